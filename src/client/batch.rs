@@ -8,17 +8,15 @@ use tonic::{Code, Request, Status};
 
 use super::call_stream::OutcomeReader;
 use super::error::ClientError;
+use super::failures::CommandReply;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, is_final};
 use super::machine_attempts::{EncodedCommand, marked};
 use super::numbers::BATCH;
-use super::position::{Command, session_request};
-use super::propose::decided;
-use super::retry::{Attempt, Attempted, answer_by, considering, pause, retry};
+use super::position::{Command, request_with_founding};
+use super::retry::{Attempt, Attempted, answer_by, error_after_attempts, pause, retry};
 use super::session::Session;
 use super::stream_items::{MAX_ANSWER, MachineOutcomes, timeout_ms};
-use crate::error::unknown_text;
-use crate::grpc::detail;
 use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
@@ -27,15 +25,6 @@ use crate::proto::{
     SubmitItems,
 };
 use crate::router::RouterCommand;
-
-/// What a node has replied to one command of a batch.
-enum Reply<R> {
-    Final(Result<R, ClientError>),
-    /// The command entered no log, and may be sent again.
-    Transient(Outcome),
-    /// The command may have been applied.
-    Unknown(String),
-}
 
 /// The commands of one attempt.
 struct Sending<C> {
@@ -57,7 +46,7 @@ trait Batched: Clone + Send + Sync + 'static {
     fn send(
         channel: Channel,
         request: Request<Sending<Self>>,
-    ) -> impl Future<Output = Result<Vec<Reply<Self::Response>>, Status>> + Send;
+    ) -> impl Future<Output = Result<Vec<CommandReply<Self::Response>>, Status>> + Send;
 }
 
 impl Session {
@@ -145,7 +134,7 @@ impl Session {
         first: u64,
         open_attempts: &OpenAttempts,
         until: Instant,
-    ) -> Attempted<(Arc<Connection>, Vec<Reply<C::Response>>)> {
+    ) -> Attempted<(Arc<Connection>, Vec<CommandReply<C::Response>>)> {
         let leader = &self.client.inner.leader;
         let connection = leader.connection(until).await?;
         let position = self.position(first);
@@ -155,7 +144,7 @@ impl Session {
             forward: self.client.inner.forward,
             until,
         };
-        let request = session_request(sending, position.session.founding, until);
+        let request = request_with_founding(sending, position.session.founding, until);
         let client = self.client.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {
@@ -209,7 +198,7 @@ impl Batched for proto::RouterCommand {
     async fn send(
         channel: Channel,
         request: Request<Sending<Self>>,
-    ) -> Result<Vec<Reply<ProposeResponse>>, Status> {
+    ) -> Result<Vec<CommandReply<ProposeResponse>>, Status> {
         let request = request.map(|sending| ProposeBatchRequest {
             commands: sending.commands,
             session: Some(sending.first),
@@ -218,8 +207,8 @@ impl Batched for proto::RouterCommand {
         let answer = RouterClient::new(channel).propose_batch(request).await?;
         let outcomes = answer.into_inner().outcomes.into_iter();
         let reply = |outcome: proto::ProposeOutcome| match outcome.outcome {
-            Some(Outcome::Response(response)) => Reply::Final(Ok(response)),
-            outcome => Reply::of_failure(outcome),
+            Some(Outcome::Response(response)) => CommandReply::Final(Ok(response)),
+            outcome => CommandReply::of_failure(outcome),
         };
         Ok(outcomes.map(reply).collect())
     }
@@ -234,7 +223,7 @@ impl Batched for EncodedCommand {
     async fn send(
         channel: Channel,
         request: Request<Sending<Self>>,
-    ) -> Result<Vec<Reply<MachineProposeResponse>>, Status> {
+    ) -> Result<Vec<CommandReply<MachineProposeResponse>>, Status> {
         let mut replies: Vec<_> = request.get_ref().commands.iter().map(|_| None).collect();
         let first = request.get_ref().commands.first();
         let is_from_json = first.is_some_and(|command| command.is_from_json);
@@ -259,15 +248,16 @@ impl Batched for EncodedCommand {
                     continue;
                 };
                 *reply = Some(match outcome {
-                    Ok(applied) => Reply::Final(Ok(MachineProposeResponse {
+                    Ok(applied) => CommandReply::Final(Ok(MachineProposeResponse {
                         response: applied.data,
                         index: applied.at.index,
                     })),
-                    Err(status) => Reply::of_status(status),
+                    Err(status) => CommandReply::of_status(status),
                 });
             }
         };
-        let or_unknown = |reply: Option<_>| reply.unwrap_or_else(|| Reply::Unknown(why.clone()));
+        let or_unknown =
+            |reply: Option<_>| reply.unwrap_or_else(|| CommandReply::Unknown(why.clone()));
         Ok(replies.into_iter().map(or_unknown).collect())
     }
 }
@@ -294,45 +284,11 @@ impl Sending<EncodedCommand> {
     }
 }
 
-impl<R> Reply<R> {
-    /// The reply for the status of a single call, whose detail is its outcome.
-    fn of_status(status: Status) -> Self {
-        let outcome = (detail(&status).map(Outcome::NotAppended))
-            .or_else(|| detail(&status).map(Outcome::NotLeader))
-            .or_else(|| detail(&status).map(Outcome::Overloaded))
-            .or_else(|| detail(&status).map(Outcome::ReplicaFailed))
-            .or_else(|| detail(&status).map(Outcome::Invalid))
-            .or_else(|| detail(&status).map(Outcome::SessionRefused));
-        match outcome {
-            Some(_) => Self::of_failure(outcome),
-            None if is_final(&status) => Self::Final(Err(ClientError::Refused(Box::new(status)))),
-            None => Self::Unknown(status.message().to_owned()),
-        }
-    }
-
-    /// The reply for any outcome but a response. `None` is a kind of outcome that this release does not know.
-    fn of_failure(outcome: Option<Outcome>) -> Self {
-        match outcome {
-            Some(Outcome::Unknown(entry)) => Self::Unknown(unknown_text(entry.index, entry.term)),
-            Some(
-                refusal @ (Outcome::NotLeader(_)
-                | Outcome::Overloaded(_)
-                | Outcome::NotAppended(_)
-                | Outcome::ReplicaFailed(_)),
-            ) => Self::Transient(refusal),
-            outcome => match outcome.map(decided) {
-                Some(Err(error)) => Self::Final(Err(error)),
-                _ => Self::Unknown("the node returned no outcome".to_owned()),
-            },
-        }
-    }
-}
-
 /// The first outcome of a batch, if all of them are transient.
-fn refusal_of_all<R>(replies: &[Reply<R>]) -> Option<&Outcome> {
-    let is_transient = |reply| matches!(reply, &Reply::Transient(_));
+fn refusal_of_all<R>(replies: &[CommandReply<R>]) -> Option<&Outcome> {
+    let is_transient = |reply| matches!(reply, &CommandReply::Transient(_));
     match replies.first() {
-        Some(Reply::Transient(first)) if replies.iter().all(is_transient) => Some(first),
+        Some(CommandReply::Transient(first)) if replies.iter().all(is_transient) => Some(first),
         _ => None,
     }
 }
@@ -366,26 +322,27 @@ impl<C: Batched> Batch<C> {
     }
 
     /// Stores the replies from command `open` on. Returns the first reply that is not final, if it is a refusal.
-    fn settle(&mut self, open: usize, replies: Vec<Reply<C::Response>>) -> Option<Outcome> {
+    fn settle(&mut self, open: usize, replies: Vec<CommandReply<C::Response>>) -> Option<Outcome> {
         let mut first_not_final = None;
         for (at, reply) in (open..self.results.len()).zip(replies) {
             match reply {
-                Reply::Unknown(why) => {
+                CommandReply::Unknown(why) => {
                     self.unknown[at] = Some(why);
                     first_not_final.get_or_insert(None);
                 }
-                Reply::Transient(refusal) => {
+                CommandReply::Transient(refusal) => {
                     first_not_final.get_or_insert(Some(refusal));
                 }
                 // One node may accept a command that another has refused, as during an upgrade.
-                Reply::Final(Ok(response)) if matches!(self.results[at], Some(Err(_))) => {
+                CommandReply::Final(Ok(response)) if matches!(self.results[at], Some(Err(_))) => {
                     self.results[at] = Some(Ok(response));
                 }
-                Reply::Final(result) if self.results[at].is_none() => {
+                CommandReply::Final(result) if self.results[at].is_none() => {
                     let unknown = self.unknown[at].as_deref();
-                    self.results[at] = Some(result.map_err(|error| considering(unknown, error)));
+                    self.results[at] =
+                        Some(result.map_err(|error| error_after_attempts(unknown, error)));
                 }
-                Reply::Final(_) => {}
+                CommandReply::Final(_) => {}
             }
         }
         first_not_final.flatten()
@@ -394,7 +351,9 @@ impl<C: Batched> Batch<C> {
     /// Ends all commands without a result.
     fn give_up(&mut self, error: &ClientError) {
         for (result, unknown) in self.results.iter_mut().zip(&self.unknown) {
-            result.get_or_insert_with(|| Err(considering(unknown.as_deref(), error.clone())));
+            result.get_or_insert_with(|| {
+                Err(error_after_attempts(unknown.as_deref(), error.clone()))
+            });
         }
     }
 }
@@ -406,13 +365,13 @@ mod tests {
     #[test]
     fn a_batch_continues_from_its_first_open_command() {
         let response = |index| {
-            Reply::Final(Ok(ProposeResponse {
+            CommandReply::Final(Ok(ProposeResponse {
                 index,
                 ..ProposeResponse::default()
             }))
         };
-        let unknown = || Reply::of_failure(Some(Outcome::Unknown(Default::default())));
-        let lost = || Reply::of_failure(Some(Outcome::NotLeader(Default::default())));
+        let unknown = || CommandReply::of_failure(Some(Outcome::Unknown(Default::default())));
+        let lost = || CommandReply::of_failure(Some(Outcome::NotLeader(Default::default())));
         let commands = vec![proto::RouterCommand::default(); 4];
         let mut batch = Batch::new(commands.into_iter()).expect("a small batch");
         let refusal = batch.settle(0, vec![response(5), unknown(), response(7), lost()]);

@@ -18,10 +18,9 @@ use super::probe::Prober;
 use super::retry::{Attempt, Attempted, NO_ANSWER};
 use super::stream_items::RouterOutcomes;
 use crate::concurrency::lock;
-use crate::grpc::{PROPOSE_STREAM, certainty, detail};
+use crate::grpc::PROPOSE_STREAM;
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ReplicaFailed, SessionRefused};
 
 /// After `n` failures in a row, the search pauses for `PAUSE * 2^min(n - 1, DOUBLINGS)`.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -111,7 +110,7 @@ impl Leader {
         if Instant::now() >= until {
             return Err(self.deadline_error());
         }
-        if let Some(connection) = self.open_connection() {
+        if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
         // Boxed, since every command in flight keeps this future and few have to search.
@@ -130,7 +129,7 @@ impl Leader {
         &self,
         until: Instant,
     ) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
-        match self.open_stream() {
+        match self.current_stream() {
             Some(open) => Ok(open),
             None => Box::pin(self.new_stream(until)).await,
         }
@@ -166,7 +165,7 @@ impl Leader {
     }
 
     /// The open connection, without a timer: this is the path of nearly every command.
-    fn open_connection(&self) -> Option<Arc<Connection>> {
+    fn current_connection(&self) -> Option<Arc<Connection>> {
         let state = self.state.try_lock().ok()?;
         let current = state.current.as_ref();
         current
@@ -174,8 +173,8 @@ impl Leader {
             .cloned()
     }
 
-    fn open_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
-        let connection = self.open_connection()?;
+    fn current_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
+        let connection = self.current_connection()?;
         let stream = connection.stream.get()?.clone();
         Some((connection, stream))
     }
@@ -239,78 +238,6 @@ impl Leader {
             self.nodes.members.note_failure();
         }
         self.note_failure(why);
-    }
-
-    /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
-    pub(super) async fn after_refusal<T>(
-        &self,
-        connection: &Arc<Connection>,
-        outcome: &Outcome,
-    ) -> Option<Attempt<T>> {
-        let (endpoint, why) = match outcome {
-            Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
-            Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
-            Outcome::Overloaded(overloaded) => {
-                let why = format!("overloaded: {} is used up", overloaded.budget);
-                return Some(Attempt::again(why, overloaded.retry_after_ms));
-            }
-            Outcome::NotAppended(refusal) => return Some(Attempt::again(&refusal.why, 0)),
-            _ => return None,
-        };
-        self.leave(connection, endpoint, why).await;
-        Some(Attempt::elsewhere(why))
-    }
-
-    /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
-    pub(super) async fn follow_redirect(
-        &self,
-        connection: &Arc<Connection>,
-        status: &Status,
-    ) -> bool {
-        if let Some(hint) = detail::<NotLeader>(status) {
-            let endpoint = &hint.leader_endpoint;
-            self.leave(connection, endpoint, &hint.why).await;
-            return true;
-        }
-        if let Some(failed) = detail::<ReplicaFailed>(status) {
-            let endpoint = &failed.leader_endpoint;
-            self.leave(connection, endpoint, &failed.what_to_do).await;
-            return failed.certainty() == Certainty::NotApplied;
-        }
-        false
-    }
-
-    /// Evaluates the error of a call that proposes something.
-    pub(super) async fn after_failure<T>(
-        &self,
-        connection: &Arc<Connection>,
-        status: Status,
-    ) -> Attempted<T> {
-        if self.follow_redirect(connection, &status).await {
-            return Ok(Attempt::elsewhere(status.message()));
-        }
-        if let Some(Invalid { field, why, .. }) = detail(&status) {
-            return Err(ClientError::Invalid { field, why });
-        }
-        if is_final(&status) {
-            return Err(ClientError::Refused(Box::new(status)));
-        }
-        if let Some(refusal) = detail::<SessionRefused>(&status) {
-            return Err(refusal_of_session(refusal));
-        }
-        let why = status.message();
-        if status.details().is_empty() {
-            // A status without a detail means that the connection broke.
-            self.lost(connection, why).await;
-        }
-        match certainty(&status) {
-            Certainty::NotApplied => {
-                let overloaded = detail::<Overloaded>(&status).unwrap_or_default();
-                Ok(Attempt::again(why, overloaded.retry_after_ms))
-            }
-            Certainty::Applied => Err(ClientError::AnswerNotKept),
-            _ => Ok(Attempt::Unknown(why.to_owned())),
-        }
     }
 
     /// Gives up a connection to a node without sessions, and adds it to those that the call has `met`. Any newer node
@@ -401,18 +328,6 @@ fn pause(failures: u32, hinted: bool) -> Duration {
         // Two nodes may each take the other for the leader, so only the first hint is followed at once.
         (0, _) | (1, true) => Duration::ZERO,
         _ => PAUSE * (1 << (failures - 1).min(DOUBLINGS)),
-    }
-}
-
-/// The error of one attempt that a session refuses. The node's certainty allows for earlier attempts, of which only the
-/// client knows.
-pub(super) fn refusal_of_session(refusal: SessionRefused) -> ClientError {
-    match refusal.certainty() {
-        Certainty::Applied => ClientError::AnswerNotKept,
-        _ => ClientError::SessionOver {
-            why: refusal.message,
-            certainty: Certainty::NotApplied,
-        },
     }
 }
 

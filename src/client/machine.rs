@@ -13,10 +13,10 @@ use super::Client;
 use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::machine_attempts::{EncodedCommand, decode, machine, marked};
-use super::machine_streams::{NewCall, Replied, Route};
-use super::position::{Command, session_request};
+use super::machine_streams::{MachineResult, NewCall, Route};
+use super::position::{Command, request_with_founding};
 use super::reads::{ReadAttempt, read_options};
-use super::stream_items::{Reply, timeout_ms, write_query};
+use super::stream_items::{MachineAnswer, timeout_ms, write_query};
 use crate::grpc::founding;
 use crate::node::ReadConsistency;
 use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};
@@ -110,7 +110,7 @@ impl Client {
     ) -> Result<MachineReadResponse, ClientError> {
         let query = Arc::new(query);
         let options = read_options(consistency);
-        let answered = self.at_one_of(self.until(), options.at_least_index, |attempt| {
+        let answered = self.read_at_any_node(self.until(), options.at_least_index, |attempt| {
             let replied = self.send_query(&attempt, &query, options, is_from_json);
             async move {
                 match replied.await {
@@ -136,7 +136,7 @@ impl Client {
         query: &Arc<Vec<u8>>,
         options: ReadOptions,
         is_from_json: bool,
-    ) -> impl Future<Output = Replied> + use<> {
+    ) -> impl Future<Output = MachineResult> + use<> {
         let ReadAttempt {
             link,
             founding,
@@ -175,7 +175,10 @@ impl Client {
             // Boxed, since the queries on a stream would otherwise each keep room for it.
             Box::pin(unary_query(
                 Channel::clone(&channel),
-                marked(session_request(message, founding, until), is_from_json),
+                marked(
+                    request_with_founding(message, founding, until),
+                    is_from_json,
+                ),
             ))
             .await
         }
@@ -210,9 +213,9 @@ impl Client {
     }
 }
 
-async fn unary_query(channel: Channel, request: Request<MachineReadRequest>) -> Replied {
+async fn unary_query(channel: Channel, request: Request<MachineReadRequest>) -> MachineResult {
     let (metadata, response, _) = machine(channel).read(request).await?.into_parts();
-    Ok(Reply {
+    Ok(MachineAnswer {
         data: Some(response.answer),
         at: response.at.unwrap_or_default(),
         founding: founding::read(&metadata),

@@ -17,12 +17,12 @@ use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{Connection, OlderNodes, is_final};
 use super::link::NODE_TIMEOUT;
-use super::machine_streams::{NewCall, Replied, Route};
-use super::position::{Command, Position, session_request};
+use super::machine_streams::{MachineResult, NewCall, Route};
+use super::position::{Command, Position, request_with_founding};
 use super::retry::{
-    Attempt, Attempted, NO_ANSWER, answer_by, considering, request, retry, time_left,
+    Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left,
 };
-use super::stream_items::{CommandFields, MAX_ANSWER, Reply, timeout_ms};
+use super::stream_items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
@@ -118,7 +118,7 @@ impl Command for EncodedCommand {
         unknown: &mut Option<String>,
     ) -> Result<MachineProposeResponse, ClientError> {
         let room = client.room(until).await;
-        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
+        let _room = room.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let attempts = CommandAttempts {
             client,
             command: self,
@@ -129,7 +129,7 @@ impl Command for EncodedCommand {
             older: OlderNodes::default(),
         };
         let result = retry(until, position.is_some(), unknown, || attempts.attempt()).await;
-        result.map_err(|error| considering(unknown.as_deref(), error))
+        result.map_err(|error| error_after_attempts(unknown.as_deref(), error))
     }
 }
 
@@ -189,7 +189,7 @@ impl CommandAttempts<'_> {
     /// `written` is the link's count of bytes before the attempt.
     async fn after_stream(
         &self,
-        outcome: StreamOutcome<Replied>,
+        outcome: StreamOutcome<MachineResult>,
         connection: Arc<Connection>,
         written: u64,
     ) -> Attempted<MachineProposeResponse> {
@@ -237,7 +237,7 @@ impl CommandAttempts<'_> {
         };
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
-            let mut request = session_request(message, founding, until);
+            let mut request = request_with_founding(message, founding, until);
             if let Some(version) = program_version {
                 request
                     .metadata_mut()
@@ -269,7 +269,7 @@ impl CommandAttempts<'_> {
 }
 
 impl Client {
-    fn applied(&self, reply: Reply) -> Attempt<MachineProposeResponse> {
+    fn applied(&self, reply: MachineAnswer) -> Attempt<MachineProposeResponse> {
         self.inner.leader.served();
         self.inner.foundings.note(reply.founding, reply.at.index);
         Attempt::Answered(MachineProposeResponse {
@@ -281,7 +281,7 @@ impl Client {
     /// Evaluates the outcome of an attempt on a stream, and first waits for it if it is overdue.
     async fn evaluate_streamed(
         self,
-        outcome: StreamOutcome<Replied>,
+        outcome: StreamOutcome<MachineResult>,
         to: Arc<Connection>,
         may_have_newer_fields: bool,
         until: Instant,
@@ -346,7 +346,11 @@ impl Client {
 }
 
 /// Makes the call. A `plain` command takes the one that every release has.
-async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: bool) -> Replied {
+async fn send(
+    channel: Channel,
+    request: Request<MachineSubmitRequest>,
+    plain: bool,
+) -> MachineResult {
     let answer = if plain {
         let request = request.map(|submit| MachineProposeRequest {
             command: submit.command,
@@ -358,7 +362,7 @@ async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: b
         service.submit(request).await?
     };
     let (metadata, applied, _) = answer.into_parts();
-    Ok(Reply {
+    Ok(MachineAnswer {
         data: applied.response,
         at: ReadAt {
             index: applied.index,

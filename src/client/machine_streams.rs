@@ -16,7 +16,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::call_stream::{CallStream, SentCall};
-use super::stream_items::{MachineOutcomes, Reply};
+use super::stream_items::{MachineAnswer, MachineOutcomes};
 use crate::concurrency::lock;
 use crate::grpc::{MAX_STREAM_ITEMS, READ_STREAM, SUBMIT_STREAM};
 use crate::in_use::InUse;
@@ -31,7 +31,7 @@ const ITEM_OVERHEAD: usize = 128;
 /// A larger command or query gains nothing from a stream, and would hold up the calls behind it.
 const MAX_PAYLOAD: usize = 64 << 10;
 
-pub(super) type Replied = Result<Reply, Status>;
+pub(super) type MachineResult = Result<MachineAnswer, Status>;
 
 /// The streams of one link.
 #[derive(Clone, Debug)]
@@ -72,7 +72,7 @@ struct State {
 
 #[derive(Debug)]
 struct Current {
-    stream: CallStream<Replied>,
+    stream: CallStream<MachineResult>,
     calls: usize,
     bytes: usize,
 }
@@ -96,7 +96,7 @@ pub(super) struct NewCall<'a> {
 }
 
 pub(super) enum Route {
-    Stream(SentCall<Replied>),
+    Stream(SentCall<MachineResult>),
     /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
     Unary(UnaryCall),
 }
@@ -137,7 +137,7 @@ impl Lane {
         self: &Arc<Self>,
         state: &'s mut State,
         call: &NewCall<'_>,
-    ) -> Option<&'s CallStream<Replied>> {
+    ) -> Option<&'s CallStream<MachineResult>> {
         if call.payload > MAX_PAYLOAD {
             return None;
         }

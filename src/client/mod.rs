@@ -62,6 +62,7 @@
 mod batch;
 mod call_stream;
 mod error;
+mod failures;
 mod follow;
 mod foundings;
 mod hedge;

@@ -77,7 +77,7 @@ impl Client {
             .clone()
             .read()
             .map_or(0, |options| options.at_least_index);
-        let answered = self.at_one_of(until, at_least, |attempt| {
+        let answered = self.read_at_any_node(until, at_least, |attempt| {
             let request = attempt.request(question.clone());
             let mut router = RouterClient::new(attempt.link.channel());
             async move { Q::call(&mut router, request).await }

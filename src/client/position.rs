@@ -47,7 +47,7 @@ pub(super) trait Command {
 }
 
 /// A request that names the founding of the cluster which its session or index is from.
-pub(super) fn session_request<T>(
+pub(super) fn request_with_founding<T>(
     message: T,
     founding: Option<Incarnation>,
     until: Instant,

@@ -10,11 +10,12 @@ use tonic::transport::Channel;
 use super::Client;
 use super::call_stream::StreamOutcome;
 use super::error::ClientError;
+use super::failures::final_result;
 use super::hedge::OpenAttempts;
-use super::leader::{Connection, ProposeStream, refusal_of_session};
+use super::leader::{Connection, ProposeStream};
 use super::link::NODE_TIMEOUT;
 use super::position::{Command, Position};
-use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, considering, retry};
+use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, retry};
 use super::stream_items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
 use crate::proto::propose_outcome::Outcome;
@@ -34,11 +35,11 @@ impl Command for RouterCommand {
         unknown: &mut Option<String>,
     ) -> Result<ProposeResponse, ClientError> {
         let room = client.room(until).await;
-        let _room = room.map_err(|error| considering(unknown.as_deref(), error))?;
+        let _room = room.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let open_attempts = OpenAttempts::default();
         let attempt = || client.stream_attempt(self, position, &open_attempts, until);
         let result = retry(until, position.is_some(), unknown, attempt).await;
-        result.map_err(|error| considering(unknown.as_deref(), error))
+        result.map_err(|error| error_after_attempts(unknown.as_deref(), error))
     }
 }
 
@@ -222,7 +223,7 @@ impl Client {
             return Ok(Attempt::Unknown(unknown_text(entry.index, entry.term)));
         }
         leader.served();
-        decided(outcome).map(Attempt::Answered)
+        final_result(outcome).map(Attempt::Answered)
     }
 }
 
@@ -232,34 +233,12 @@ fn other_founding(stream: &ProposeStream, position: &Position<'_>) -> Option<Inc
     stream.founding().filter(|theirs| *theirs != own)
 }
 
-/// The result of an attempt by a final outcome.
-pub(super) fn decided(outcome: Outcome) -> Result<ProposeResponse, ClientError> {
-    match outcome {
-        Outcome::Response(response) => Ok(response),
-        Outcome::Rejected(refusal) => Err(ClientError::Rejected(refusal)),
-        Outcome::Invalid(invalid) => Err(ClientError::Invalid {
-            field: invalid.field,
-            why: invalid.why,
-        }),
-        Outcome::SessionRefused(refusal) => Err(refusal_of_session(refusal)),
-        // Not final: callers retry after these.
-        Outcome::NotLeader(_)
-        | Outcome::Overloaded(_)
-        | Outcome::NotAppended(_)
-        | Outcome::ReplicaFailed(_)
-        | Outcome::Unknown(_) => Err(ClientError::Unknown {
-            why: "the node reported no final outcome".to_owned(),
-        }),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
     use crate::client::ClientOptions;
-    use crate::proto::{Invalid, SessionRefused};
 
     /// Thousands of callers may each keep such a future.
     #[test]
@@ -276,32 +255,5 @@ mod tests {
         options.deadline = Duration::MAX;
         let client = Client::new(options).expect("a client");
         assert!(client.until() > Instant::now());
-    }
-
-    #[test]
-    fn a_refusal_does_not_settle_an_earlier_attempt() {
-        let certainty = |outcome, unknown: bool| match decided(outcome) {
-            Ok(_) => panic!("no response"),
-            Err(error) => considering(unknown.then_some("lost"), error).certainty(),
-        };
-        let refused = |reason: &str, certainty: Certainty| {
-            Outcome::SessionRefused(SessionRefused {
-                reason: reason.into(),
-                certainty: certainty as i32,
-                ..SessionRefused::default()
-            })
-        };
-        let expired = || refused("Expired", Certainty::Unknown);
-        assert_eq!(certainty(expired(), false), Certainty::NotApplied);
-        assert_eq!(certainty(expired(), true), Certainty::Unknown);
-        let invalid = || Outcome::Invalid(Invalid::default());
-        assert_eq!(certainty(invalid(), false), Certainty::NotApplied);
-        assert_eq!(certainty(invalid(), true), Certainty::Unknown);
-        for unknown in [false, true] {
-            let kept = refused("AnswerNotKept", Certainty::Applied);
-            assert_eq!(certainty(kept, unknown), Certainty::Applied);
-            let rejected = Outcome::Rejected(crate::proto::Rejected::default());
-            assert_eq!(certainty(rejected, unknown), Certainty::NoEffect);
-        }
     }
 }

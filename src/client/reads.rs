@@ -12,7 +12,7 @@ use super::error::ClientError;
 use super::leader::is_final;
 use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::{Nodes, no_answer};
-use super::position::session_request;
+use super::position::request_with_founding;
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
 use crate::concurrency::lock;
 use crate::grpc::{detail, founding};
@@ -56,7 +56,7 @@ impl Client {
             at_least_index,
             consistency: consistency as i32,
         };
-        let answered = self.at_one_of(self.until(), at_least_index, |attempt| {
+        let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
             let request = attempt.request(message);
             let mut router = RouterClient::new(attempt.link.channel());
             async move { router.summary(request).await }
@@ -76,7 +76,7 @@ impl Client {
             at_least_index,
             consistency: consistency as i32,
         };
-        let answered = self.at_one_of(self.until(), at_least_index, |attempt| {
+        let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
             let request = attempt.request(message);
             let mut router =
                 RouterClient::new(attempt.link.channel()).max_decoding_message_size(MAX_PART);
@@ -104,7 +104,7 @@ impl Client {
 
     /// Calls one node after the other until one answers, and also returns its endpoint. `at_least` is the index that
     /// the read asks for, or 0.
-    pub(super) async fn at_one_of<T, F>(
+    pub(super) async fn read_at_any_node<T, F>(
         &self,
         until: Instant,
         at_least: LogIndex,
@@ -138,7 +138,7 @@ pub(super) struct ReadAttempt<'a> {
 
 impl ReadAttempt<'_> {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
-        session_request(message, self.founding, self.until)
+        request_with_founding(message, self.founding, self.until)
     }
 }
 

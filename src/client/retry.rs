@@ -146,7 +146,7 @@ pub(super) async fn or_overdue<T>(mut attempt: PendingAttempt<T>) -> Attempted<T
 }
 
 /// The error of a command, given why an earlier attempt may have been applied. A refusal says nothing about that one.
-pub(super) fn considering(unknown: Option<&str>, error: ClientError) -> ClientError {
+pub(super) fn error_after_attempts(unknown: Option<&str>, error: ClientError) -> ClientError {
     let Some(earlier) = unknown.filter(|_| error.certainty() == Certainty::NotApplied) else {
         return error;
     };

@@ -12,7 +12,7 @@ use tonic_prost::ProstCodec;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::leader::{OlderNodes, is_final};
-use super::position::session_request;
+use super::position::request_with_founding;
 use super::retry::{Attempt, Attempted, answer_by, retry};
 use super::{Client, Inner};
 use crate::grpc::{detail, founding};
@@ -146,12 +146,12 @@ where
     Q: Message + Copy + 'static,
     A: Message + Default + 'static,
 {
-    let request = session_request(message, founding, until);
+    let request = request_with_founding(message, founding, until);
     match unary(channel.clone(), first, method, request).await {
         Err(status) if status.code() == Code::Unimplemented => {}
         answer => return answer,
     }
-    let request = session_request(message, founding, until);
+    let request = request_with_founding(message, founding, until);
     unary(channel, second, method, request).await
 }
 

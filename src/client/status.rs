@@ -64,7 +64,7 @@ impl Client {
     /// If no [endpoint](super::ClientOptions::endpoints) returns the members.
     pub async fn status_of_all(&self) -> Result<ClusterStatus, ClientError> {
         let until = self.until();
-        let asked = self.at_one_of(until, 0, |attempt| {
+        let asked = self.read_at_any_node(until, 0, |attempt| {
             let request = attempt.request(MembershipRequest {});
             let mut cluster = ClusterClient::new(attempt.link.channel());
             async move { Ok(cluster.membership(request).await?.into_inner()) }

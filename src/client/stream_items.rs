@@ -100,7 +100,7 @@ impl OutcomeReader for RouterOutcomes {
 
 /// What a command or a query of any state machine returns.
 #[derive(Debug)]
-pub(super) struct Reply {
+pub(super) struct MachineAnswer {
     pub(super) data: Option<Vec<u8>>,
     pub(super) at: ReadAt,
     /// The founding of the cluster whose index `at` has, if the node has named it.
@@ -128,7 +128,7 @@ impl MachineOutcomes {
 
 impl OutcomeReader for MachineOutcomes {
     type Message = CallOutcomes;
-    type Outcome = Result<Reply, Status>;
+    type Outcome = Result<MachineAnswer, Status>;
 
     fn read(
         &mut self,
@@ -149,7 +149,7 @@ impl OutcomeReader for MachineOutcomes {
             // The code is that with which tonic refuses the response of a unary call.
             let too_large =
                 || Status::out_of_range("the answer is larger than the limit of 256 MiB");
-            let reply = data.ok_or_else(too_large).map(|data| Reply {
+            let reply = data.ok_or_else(too_large).map(|data| MachineAnswer {
                 data: has_data.then_some(data),
                 at: outcome.at.unwrap_or_default(),
                 founding,

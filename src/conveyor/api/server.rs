@@ -17,7 +17,7 @@ use crate::proto::router_server::RouterServer;
 use super::service::RouterService;
 use crate::grpc::PROPOSE_STREAM;
 use crate::grpc::server::call_stream::OutcomeMessages;
-use crate::grpc::server::encoded::{Encoded, RawCodec};
+use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
 use crate::grpc::server::requests::accepting;
 
 type Generated = RouterServer<RouterService>;
@@ -87,8 +87,8 @@ struct Watch(Arc<RouterService>);
 
 impl ServerStreamingService<Bytes> for Watch {
     type Response = Vec<u8>;
-    type ResponseStream = Encoded;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Encoded>, Status>> + Send>>;
+    type ResponseStream = EncodedMessages;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<EncodedMessages>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<Bytes>) -> Self::Future {
         let service = Arc::clone(&self.0);

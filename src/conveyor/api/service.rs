@@ -37,7 +37,7 @@ use crate::grpc::founding;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
-use crate::grpc::server::encoded::{AHEAD, Encoded};
+use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
@@ -148,7 +148,7 @@ impl RouterService {
     pub(crate) async fn changes(
         &self,
         request: Request<Bytes>,
-    ) -> Result<Response<Encoded>, Status> {
+    ) -> Result<Response<EncodedMessages>, Status> {
         self.watches.open(&self.node, request).await
     }
 

@@ -9,7 +9,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 pub(crate) const AHEAD: usize = 2;
 
 /// A stream of encoded messages.
-pub(crate) type Encoded = ReceiverStream<Result<Vec<u8>, Status>>;
+pub(crate) type EncodedMessages = ReceiverStream<Result<Vec<u8>, Status>>;
 
 /// Passes encoded messages through.
 #[derive(Debug, Default)]

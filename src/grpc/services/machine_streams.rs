@@ -18,7 +18,7 @@ use super::handlers::Origin;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::query_stream::QueryStream;
 use super::sessions;
-use super::stream_items::{OpenCall, Reply, Shared};
+use super::stream_items::{ItemAnswer, OpenCall, Shared};
 use super::watch::Watches;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
@@ -27,7 +27,7 @@ use crate::grpc::server::call_stream::{
     CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox, OutcomeMessages,
 };
 use crate::grpc::server::caller::Caller;
-use crate::grpc::server::encoded::{Encoded, RawCodec};
+use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
 use crate::grpc::server::metrics::MethodEntry;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
@@ -86,7 +86,7 @@ impl MachineStreams {
         self.0.streams.open(queries, request.into_inner())
     }
 
-    async fn watch(self, request: Request<Bytes>) -> Result<Response<Encoded>, Status> {
+    async fn watch(self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
         let machine = &self.0.machine;
         (machine.handlers.open_watch)(&self.0.watches, machine.node.clone(), request).await
     }
@@ -201,13 +201,15 @@ impl Calls for CommandStream {
     async fn finish(&mut self, outbox: &mut Outbox) {
         let machine = &self.shared.machine;
         let finished = self.proposals.finish(|(call, deadline), outcome| {
-            let reply = machine.respond(outcome, deadline).map(|applied| Reply {
-                data: applied.response,
-                at: Some(ReadAt {
-                    index: applied.index,
-                    ..Default::default()
-                }),
-            });
+            let reply = machine
+                .respond(outcome, deadline)
+                .map(|applied| ItemAnswer {
+                    data: applied.response,
+                    at: Some(ReadAt {
+                        index: applied.index,
+                        ..Default::default()
+                    }),
+                });
             call.answer(reply, outbox);
         });
         finished.await;

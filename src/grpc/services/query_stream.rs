@@ -19,7 +19,7 @@ use tonic::Status;
 
 use super::backlog::{Answered, Backlog, Query, StreamedQuery, Ticket};
 use super::consistency::Wanted;
-use super::stream_items::{OpenCall, Reply, Shared};
+use super::stream_items::{ItemAnswer, OpenCall, Shared};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
@@ -120,7 +120,7 @@ impl QueryStream {
             return;
         };
         self.bytes -= query.bytes;
-        let reply = answered.map(|response| Reply {
+        let reply = answered.map(|response| ItemAnswer {
             data: Some(response.answer),
             at: response.at,
         });

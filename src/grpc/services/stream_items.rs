@@ -37,13 +37,13 @@ pub(super) struct OpenCall {
 }
 
 /// What a call that succeeds returns.
-pub(super) struct Reply {
+pub(super) struct ItemAnswer {
     pub(super) data: Option<Vec<u8>>,
     pub(super) at: Option<ReadAt>,
 }
 
 impl OpenCall {
-    pub(super) fn answer(mut self, reply: Result<Reply, Status>, outbox: &mut Outbox) {
+    pub(super) fn answer(mut self, reply: Result<ItemAnswer, Status>, outbox: &mut Outbox) {
         self.metrics.began_to_answer();
         (self.metrics).end(reply.as_ref().err().map_or(Code::Ok, Status::code));
         let mut outcome = CallOutcome {
@@ -51,7 +51,7 @@ impl OpenCall {
             ..Default::default()
         };
         match reply {
-            Ok(Reply { data, at }) => {
+            Ok(ItemAnswer { data, at }) => {
                 outcome.data = data;
                 outcome.at = at;
             }

@@ -38,7 +38,7 @@ use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::server::authorize::Roles;
-use crate::grpc::server::encoded::{AHEAD, Encoded};
+use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::status::{invalid, not_leader_now, overloaded, unread, unsupported};
 
 /// Bytes of changes after which a message is sent.
@@ -51,7 +51,7 @@ const NOT_SERVED: &str = "this service does not serve watches: its program has t
 /// Receives encoded messages.
 type Sender = mpsc::Sender<Result<Vec<u8>, Status>>;
 /// The answer to a call of `Watch`.
-type Opened = Result<Response<Encoded>, Status>;
+type Opened = Result<Response<EncodedMessages>, Status>;
 /// [`Watches::open`] for the state machine that the node has.
 pub(crate) type OpenWatch =
     for<'a> fn(&'a Watches, AnyNode, Request<Bytes>) -> BoxFuture<'a, Opened>;

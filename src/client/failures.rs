@@ -1,0 +1,200 @@
+//! Evaluates how a command has failed: whether it may be sent again, where, and with which error it ends.
+//!
+//! The router reports a failure as an [`Outcome`], and a unary call or an item of `MachineStreams` as a [`Status`].
+
+use std::sync::Arc;
+
+use tonic::Status;
+
+use super::error::ClientError;
+use super::leader::{Connection, Leader, is_final};
+use super::retry::{Attempt, Attempted};
+use crate::error::unknown_text;
+use crate::grpc::{certainty, detail};
+use crate::proto::propose_outcome::Outcome;
+use crate::proto::{
+    Certainty, Invalid, NotLeader, Overloaded, ProposeResponse, ReplicaFailed, SessionRefused,
+};
+
+impl Leader {
+    /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
+    pub(super) async fn after_refusal<T>(
+        &self,
+        connection: &Arc<Connection>,
+        outcome: &Outcome,
+    ) -> Option<Attempt<T>> {
+        let (endpoint, why) = match outcome {
+            Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
+            Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
+            Outcome::Overloaded(overloaded) => {
+                let why = format!("overloaded: {} is used up", overloaded.budget);
+                return Some(Attempt::again(why, overloaded.retry_after_ms));
+            }
+            Outcome::NotAppended(refusal) => return Some(Attempt::again(&refusal.why, 0)),
+            _ => return None,
+        };
+        self.leave(connection, endpoint, why).await;
+        Some(Attempt::elsewhere(why))
+    }
+
+    /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
+    pub(super) async fn follow_redirect(
+        &self,
+        connection: &Arc<Connection>,
+        status: &Status,
+    ) -> bool {
+        if let Some(hint) = detail::<NotLeader>(status) {
+            let endpoint = &hint.leader_endpoint;
+            self.leave(connection, endpoint, &hint.why).await;
+            return true;
+        }
+        if let Some(failed) = detail::<ReplicaFailed>(status) {
+            let endpoint = &failed.leader_endpoint;
+            self.leave(connection, endpoint, &failed.what_to_do).await;
+            return failed.certainty() == Certainty::NotApplied;
+        }
+        false
+    }
+
+    /// Evaluates the error of a call that proposes something.
+    pub(super) async fn after_failure<T>(
+        &self,
+        connection: &Arc<Connection>,
+        status: Status,
+    ) -> Attempted<T> {
+        if self.follow_redirect(connection, &status).await {
+            return Ok(Attempt::elsewhere(status.message()));
+        }
+        if let Some(Invalid { field, why, .. }) = detail(&status) {
+            return Err(ClientError::Invalid { field, why });
+        }
+        if is_final(&status) {
+            return Err(ClientError::Refused(Box::new(status)));
+        }
+        if let Some(refusal) = detail::<SessionRefused>(&status) {
+            return Err(refusal_of_session(refusal));
+        }
+        let why = status.message();
+        if status.details().is_empty() {
+            // A status without a detail means that the connection broke.
+            self.lost(connection, why).await;
+        }
+        match certainty(&status) {
+            Certainty::NotApplied => {
+                let overloaded = detail::<Overloaded>(&status).unwrap_or_default();
+                Ok(Attempt::again(why, overloaded.retry_after_ms))
+            }
+            Certainty::Applied => Err(ClientError::AnswerNotKept),
+            _ => Ok(Attempt::Unknown(why.to_owned())),
+        }
+    }
+}
+
+/// What a node has replied to one command of a batch.
+pub(super) enum CommandReply<R> {
+    Final(Result<R, ClientError>),
+    /// The command entered no log, and may be sent again.
+    Transient(Outcome),
+    /// The command may have been applied.
+    Unknown(String),
+}
+
+impl<R> CommandReply<R> {
+    /// The reply for the status of a single call, whose detail is its outcome.
+    pub(super) fn of_status(status: Status) -> Self {
+        let outcome = (detail(&status).map(Outcome::NotAppended))
+            .or_else(|| detail(&status).map(Outcome::NotLeader))
+            .or_else(|| detail(&status).map(Outcome::Overloaded))
+            .or_else(|| detail(&status).map(Outcome::ReplicaFailed))
+            .or_else(|| detail(&status).map(Outcome::Invalid))
+            .or_else(|| detail(&status).map(Outcome::SessionRefused));
+        match outcome {
+            Some(_) => Self::of_failure(outcome),
+            None if is_final(&status) => Self::Final(Err(ClientError::Refused(Box::new(status)))),
+            None => Self::Unknown(status.message().to_owned()),
+        }
+    }
+
+    /// The reply for any outcome but a response. `None` is a kind of outcome that this release does not know.
+    pub(super) fn of_failure(outcome: Option<Outcome>) -> Self {
+        match outcome {
+            Some(Outcome::Unknown(entry)) => Self::Unknown(unknown_text(entry.index, entry.term)),
+            Some(
+                refusal @ (Outcome::NotLeader(_)
+                | Outcome::Overloaded(_)
+                | Outcome::NotAppended(_)
+                | Outcome::ReplicaFailed(_)),
+            ) => Self::Transient(refusal),
+            outcome => match outcome.map(final_result) {
+                Some(Err(error)) => Self::Final(Err(error)),
+                _ => Self::Unknown("the node returned no outcome".to_owned()),
+            },
+        }
+    }
+}
+
+/// The result of an attempt by a final outcome.
+pub(super) fn final_result(outcome: Outcome) -> Result<ProposeResponse, ClientError> {
+    match outcome {
+        Outcome::Response(response) => Ok(response),
+        Outcome::Rejected(refusal) => Err(ClientError::Rejected(refusal)),
+        Outcome::Invalid(invalid) => Err(ClientError::Invalid {
+            field: invalid.field,
+            why: invalid.why,
+        }),
+        Outcome::SessionRefused(refusal) => Err(refusal_of_session(refusal)),
+        // Not final: callers retry after these.
+        Outcome::NotLeader(_)
+        | Outcome::Overloaded(_)
+        | Outcome::NotAppended(_)
+        | Outcome::ReplicaFailed(_)
+        | Outcome::Unknown(_) => Err(ClientError::Unknown {
+            why: "the node reported no final outcome".to_owned(),
+        }),
+    }
+}
+
+/// The error of one attempt that a session refuses. The node's certainty allows for earlier attempts, of which only the
+/// client knows.
+fn refusal_of_session(refusal: SessionRefused) -> ClientError {
+    match refusal.certainty() {
+        Certainty::Applied => ClientError::AnswerNotKept,
+        _ => ClientError::SessionOver {
+            why: refusal.message,
+            certainty: Certainty::NotApplied,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::retry::error_after_attempts;
+    use super::*;
+
+    #[test]
+    fn a_refusal_does_not_settle_an_earlier_attempt() {
+        let certainty = |outcome, unknown: bool| match final_result(outcome) {
+            Ok(_) => panic!("no response"),
+            Err(error) => error_after_attempts(unknown.then_some("lost"), error).certainty(),
+        };
+        let refused = |reason: &str, certainty: Certainty| {
+            Outcome::SessionRefused(SessionRefused {
+                reason: reason.into(),
+                certainty: certainty as i32,
+                ..SessionRefused::default()
+            })
+        };
+        let expired = || refused("Expired", Certainty::Unknown);
+        assert_eq!(certainty(expired(), false), Certainty::NotApplied);
+        assert_eq!(certainty(expired(), true), Certainty::Unknown);
+        let invalid = || Outcome::Invalid(Invalid::default());
+        assert_eq!(certainty(invalid(), false), Certainty::NotApplied);
+        assert_eq!(certainty(invalid(), true), Certainty::Unknown);
+        for unknown in [false, true] {
+            let kept = refused("AnswerNotKept", Certainty::Applied);
+            assert_eq!(certainty(kept, unknown), Certainty::Applied);
+            let rejected = Outcome::Rejected(crate::proto::Rejected::default());
+            assert_eq!(certainty(rejected, unknown), Certainty::NoEffect);
+        }
+    }
+}
