@@ -40,11 +40,12 @@ const NO_LEADER: &str = "no leader is known";
 /// The service name for liveness.
 const LIVE: &str = "conveyor.raft.v1.Live";
 /// The service names for readiness, the same for every state machine.
-const READY: [&str; 8] = [
+const READY: [&str; 9] = [
     "",
     "conveyor.raft.v1.Router",
     "conveyor.raft.v1.Machine",
     "conveyor.raft.v1.MachineCommands",
+    "conveyor.raft.v1.MachineStreams",
     "conveyor.raft.v1.Cluster",
     "conveyor.raft.v1.Upgrade",
     "grpc.reflection.v1.ServerReflection",
@@ -115,7 +116,7 @@ fn serving(service: &str, names: &Names, verdict: Verdict) -> Option<ServingStat
         ITSELF => ready,
         BACKUP if names.backup => ready,
         service if READY.contains(&service) => ready,
-        service if names.further.iter().any(|it| it == service) => ready,
+        service if names.further.iter().any(|name| name == service) => ready,
         _ => return None,
     };
     Some(if healthy {
@@ -588,19 +589,22 @@ mod tests {
 
     #[test]
     fn every_served_service_has_a_status_and_others_are_unknown() {
-        let names = [
-            "",
-            "conveyor.raft.v1.Router",
-            "conveyor.raft.v1.MachineCommands",
-            "conveyor.raft.v1.Cluster",
-            "conveyor.raft.v1.Upgrade",
-            BACKUP,
-        ];
+        let mut pool = prost_reflect::DescriptorPool::new();
+        for descriptors in [
+            crate::proto::FILE_DESCRIPTOR_SET,
+            crate::proto::MACHINE_DESCRIPTOR_SET,
+        ] {
+            let added = pool.decode_file_descriptor_set(descriptors);
+            added.expect("descriptors");
+        }
+        let services: Vec<_> = pool.services().collect();
+        let names: Vec<_> = services.iter().map(|service| service.full_name()).collect();
+        assert!(names.contains(&BACKUP), "{names:?}");
         let with_backup = Names {
             backup: true,
             ..Names::default()
         };
-        for name in names {
+        for name in names.into_iter().chain([""]) {
             let status = |why_not| serving(name, &with_backup, live(why_not));
             assert_eq!(status(None), Some(ServingStatus::Serving), "{name}");
             assert_eq!(
