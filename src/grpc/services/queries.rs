@@ -2,10 +2,14 @@
 //!
 //! Waking a thread costs more than a small query. So a worker answers one waiting query after the other. Any of them may
 //! block, so before a worker begins one while others wait, it makes sure that another worker is starting.
+//!
+//! The threads belong to the host's blocking pool, which may be small. So a worker ends after a time slice, and its
+//! successor queues behind the host's tasks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -27,6 +31,8 @@ use crate::state_machine::with_json_rules;
 
 /// The most queries that are answered at a time. Each has a thread and at most one view.
 const WORKERS: usize = 64;
+/// A worker begins no further query after so long.
+const TIME_SLICE: Duration = Duration::from_millis(5);
 
 /// An entry of the queue. A stream goes to the end after each of its queries, so it cannot crowd out other callers.
 enum Waiting {
@@ -81,6 +87,12 @@ struct Queue {
 }
 
 impl Queue {
+    /// Whether the invariant needs another worker.
+    fn lacks_worker(&self) -> bool {
+        debug_assert!(usize::from(self.is_starting) <= self.workers && self.workers <= WORKERS);
+        !self.waiting.is_empty() && !self.is_starting && self.workers < WORKERS
+    }
+
     /// The next query whose caller still waits. It adds the streams that have to be woken to `due`.
     fn next_query(&mut self, now: Instant, due: &mut Vec<Waker>) -> Option<(Query, ReplyTo)> {
         loop {
@@ -150,7 +162,7 @@ impl Queries {
 
     /// Restores the invariant of the queue.
     fn start_worker(self: &Arc<Self>, mut queue: MutexGuard<'_, Queue>) {
-        if queue.waiting.is_empty() || queue.is_starting || queue.workers == WORKERS {
+        if !queue.lacks_worker() {
             return;
         }
         queue.is_starting = true;
@@ -160,8 +172,9 @@ impl Queries {
         self.runtime.spawn_blocking(move || queries.work());
     }
 
-    /// Answers queries until none waits.
+    /// Answers queries until none waits, or the time slice is over.
     fn work(self: Arc<Self>) {
+        let slice_end = std::time::Instant::now() + TIME_SLICE;
         let mut is_starting = true;
         let mut kept: Option<Arc<Applied<AnyView>>> = None;
         while let Some((query, reply_to)) = self.next_query(is_starting) {
@@ -180,6 +193,9 @@ impl Queries {
                 opened.and_then(|state| self.call_host(&state, &query))
             };
             reply_to.send(answered);
+            if std::time::Instant::now() >= slice_end {
+                break;
+            }
         }
         // The view counts against the limit for as long as it is open.
         drop(kept);

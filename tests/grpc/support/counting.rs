@@ -84,7 +84,7 @@ impl<const SHARES_VIEWS: bool> Frozen for Count<SHARES_VIEWS> {
 /// What the queries of an edge have done.
 #[derive(Default)]
 struct Host {
-    /// The queries "block" and "large" that have begun.
+    /// The queries "block", "slow" and "large" that have begun.
     begun: AtomicUsize,
     is_released: AtomicBool,
 }
@@ -98,6 +98,10 @@ impl Host {
                 while !self.is_released.load(Ordering::Relaxed) {
                     std::thread::sleep(Duration::from_millis(10));
                 }
+            }
+            b"slow" => {
+                self.begun.fetch_add(1, Ordering::Relaxed);
+                std::thread::sleep(Duration::from_millis(10));
             }
             b"large" => {
                 self.begun.fetch_add(1, Ordering::Relaxed);
