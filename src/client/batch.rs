@@ -280,6 +280,7 @@ impl Sending<EncodedCommand> {
         });
         SubmitItems {
             items: items.collect(),
+            cancelled: Vec::new(),
         }
     }
 }

@@ -33,6 +33,9 @@ pub(super) trait OutcomeReader: Send + 'static {
     type Message: prost::Message + Default + 'static;
     type Outcome: Send + 'static;
 
+    /// Whether the stream's method can cancel single calls.
+    const CAN_CANCEL: bool;
+
     /// The outcomes that this message completes, with the ids of their calls.
     fn read(
         &mut self,
@@ -54,14 +57,27 @@ pub(super) enum StreamOutcome<T> {
     Overdue(SentCall<T>),
 }
 
-/// A call that waits for its outcome.
+/// A call that waits for its outcome. Dropping it cancels the call, if its stream can do that.
 #[derive(Debug)]
-pub(super) struct SentCall<T>(oneshot::Receiver<StreamOutcome<T>>);
+pub(super) struct SentCall<T> {
+    outcome: oneshot::Receiver<StreamOutcome<T>>,
+    /// Its stream and its id there, while that stream may have a waiter for it.
+    waits_at: Option<(Arc<Shared<T>>, u64)>,
+}
+
+impl<T> Drop for SentCall<T> {
+    fn drop(&mut self) {
+        if let Some((shared, id)) = self.waits_at.take() {
+            shared.give_up(id);
+        }
+    }
+}
 
 impl<T> SentCall<T> {
-    pub(super) async fn outcome(self) -> StreamOutcome<T> {
-        let gone = |_| StreamOutcome::Lost("the stream has ended".to_owned());
-        self.0.await.unwrap_or_else(gone)
+    pub(super) async fn outcome(mut self) -> StreamOutcome<T> {
+        let outcome = (&mut self.outcome).await;
+        self.waits_at = None;
+        outcome.unwrap_or_else(|_| StreamOutcome::Lost("the stream has ended".to_owned()))
     }
 
     /// As [`outcome`](Self::outcome), with a timer of its own. The stream's timer is coarse, and runs on a runtime that
@@ -133,6 +149,8 @@ struct State<T> {
     sweeper_sleeps: bool,
     /// No handle is left.
     closed: bool,
+    /// As [`OutcomeReader::CAN_CANCEL`].
+    can_cancel: bool,
     /// Why the stream broke.
     broken: Option<String>,
 }
@@ -147,13 +165,13 @@ struct Waiter<T> {
 impl<T: Send + 'static> CallStream<T> {
     /// Begins to open a stream to the method at `path`. It takes calls at once. The receiver gets the error if the node
     /// does not accept the stream, and is closed if it does.
-    pub(super) fn open(
+    pub(super) fn open<R: OutcomeReader<Outcome = T>>(
         channel: Channel,
         path: &'static str,
-        reader: impl OutcomeReader<Outcome = T>,
+        reader: R,
         in_use: &InUse,
     ) -> (Self, oneshot::Receiver<Status>) {
-        let shared = Arc::new(Shared::new());
+        let shared = Arc::new(Shared::new(R::CAN_CANCEL));
         in_use.declare_budget("calls without an answer", &shared, Shared::held);
         let (refuse, refusal) = oneshot::channel();
         let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
@@ -172,7 +190,7 @@ impl<T: Send + 'static> CallStream<T> {
         (stream, refusal)
     }
 
-    fn shared(&self) -> &Shared<T> {
+    fn shared(&self) -> &Arc<Shared<T>> {
         &self.0.0
     }
 
@@ -205,8 +223,11 @@ impl<T: Send + 'static> CallStream<T> {
             overdue,
             until,
         };
-        self.shared().submit(write, waiter);
-        SentCall(outcome)
+        let id = self.shared().submit(write, waiter);
+        SentCall {
+            outcome,
+            waits_at: id.map(|id| (Arc::clone(self.shared()), id)),
+        }
     }
 }
 
@@ -223,10 +244,27 @@ impl<T> State<T> {
         self.outgoing.push_back(items);
         id
     }
+
+    /// Tells the node that a call has no waiter any more. An unsent item travels with its cancellation, so it cannot start.
+    fn cancel(&mut self, id: u64) {
+        if !self.can_cancel {
+            return;
+        }
+        if self.outgoing.is_empty() {
+            self.outgoing.push_back(Items::new(self.sent_count, 0));
+        }
+        let nth = self.outgoing.partition_point(|items| items.next() <= id);
+        self.outgoing[nth].cancel(id);
+    }
+
+    /// Whether no further message can follow. A call that waits may still need its cancellation.
+    fn is_complete(&self) -> bool {
+        self.broken.is_some() || self.closed && (!self.can_cancel || self.waiting.is_empty())
+    }
 }
 
 impl<T> Shared<T> {
-    fn new() -> Self {
+    fn new(can_cancel: bool) -> Self {
         let state = State {
             outgoing: VecDeque::new(),
             sent_count: 0,
@@ -237,6 +275,7 @@ impl<T> Shared<T> {
             waiting: FxHashMap::default(),
             sweeper_sleeps: false,
             closed: false,
+            can_cancel,
             broken: None,
         };
         Self {
@@ -265,19 +304,24 @@ impl<T> Shared<T> {
 
     /// Wakes the connection and the task that checks deadlines.
     fn wake(&self) {
+        self.wake_connection();
+        self.sweeper_wakeup.notify_one();
+    }
+
+    fn wake_connection(&self) {
         let connection = self.state().connection.take();
         if let Some(connection) = connection {
             connection.wake();
         }
-        self.sweeper_wakeup.notify_one();
     }
 
-    fn submit(&self, write: impl FnOnce(&mut FieldWriter<'_>), waiter: Waiter<T>) {
+    /// Returns the id of the call, unless it has its outcome already.
+    fn submit(&self, write: impl FnOnce(&mut FieldWriter<'_>), waiter: Waiter<T>) -> Option<u64> {
         let mut state = self.state();
         if let Some(why) = &state.broken {
             // An error means that the caller has given up, here and below.
             let _ = waiter.reply.send(StreamOutcome::NotStarted(why.clone()));
-            return;
+            return None;
         }
         let id = state.write(write);
         state.waiting.insert(id, waiter);
@@ -290,9 +334,22 @@ impl<T> Shared<T> {
         if sweeper {
             self.sweeper_wakeup.notify_one();
         }
+        Some(id)
     }
 
-    /// The next message; its items count as sent. `None` once the stream is closed or broken.
+    /// Ends the wait of a call whose caller has left.
+    fn give_up(&self, id: u64) {
+        let mut state = self.state();
+        let Some(waiter) = state.waiting.remove(&id) else {
+            return;
+        };
+        state.cancel(id);
+        drop(state);
+        drop(waiter);
+        self.wake_connection();
+    }
+
+    /// The next message; its items count as sent. `None` once no further one can follow.
     fn take(&self, context: &Context<'_>) -> Poll<Option<Items>> {
         let mut state = self.state();
         if std::mem::take(&mut state.slept) && !state.outgoing.is_empty() {
@@ -305,7 +362,7 @@ impl<T> Shared<T> {
             state.last_message_len = items.len();
             return Poll::Ready(Some(items));
         }
-        if state.closed || state.broken.is_some() {
+        if state.is_complete() {
             return Poll::Ready(None);
         }
         state.connection = Some(context.waker().clone());
@@ -320,8 +377,12 @@ impl<T> Shared<T> {
         state.answered_count += outcomes.len() as u64;
         let waiters = outcomes.iter().map(|(id, _)| state.waiting.remove(id));
         let waiters: Vec<_> = waiters.collect();
+        let is_complete = state.is_complete();
         // A woken caller may submit again at once, from another thread.
         drop(state);
+        if is_complete {
+            self.wake_connection();
+        }
         for (waiter, (_, outcome)) in waiters.into_iter().zip(outcomes) {
             if let Some(waiter) = waiter {
                 let _ = waiter.reply.send(StreamOutcome::Answered(outcome));
@@ -346,20 +407,34 @@ impl<T> Shared<T> {
         }
     }
 
-    /// Ends the wait of calls whose deadline has passed or whose caller has left, and reports those that are overdue.
-    fn sweep(&self, now: Instant) {
+    /// Ends the wait of calls whose deadline has passed, and reports those that are overdue.
+    fn sweep(self: &Arc<Self>, now: Instant) {
         let mut state = self.state();
-        let is_over = |waiter: &Waiter<T>| waiter.until <= now || waiter.reply.is_closed();
-        let late = state.waiting.extract_if(|_, waiter| is_over(waiter));
-        for (_, waiter) in late {
+        let late = state.waiting.extract_if(|_, waiter| waiter.until <= now);
+        let late: Vec<_> = late.collect();
+        let has_late = !late.is_empty();
+        for (id, waiter) in late {
+            state.cancel(id);
             let _ = waiter.reply.send(StreamOutcome::Lost(NO_ANSWER.to_owned()));
         }
-        for waiter in state.waiting.values_mut() {
+        let mut overdue = Vec::new();
+        for (id, waiter) in &mut state.waiting {
             if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
                 let (reply, outcome) = oneshot::channel();
-                let first = std::mem::replace(&mut waiter.reply, reply);
-                let _ = first.send(StreamOutcome::Overdue(SentCall(outcome)));
+                let later = SentCall {
+                    outcome,
+                    waits_at: Some((Arc::clone(self), *id)),
+                };
+                overdue.push((std::mem::replace(&mut waiter.reply, reply), later));
             }
+        }
+        // A call whose caller has just left is dropped here, which takes the lock.
+        drop(state);
+        for (first, later) in overdue {
+            let _ = first.send(StreamOutcome::Overdue(later));
+        }
+        if has_late {
+            self.wake_connection();
         }
     }
 
@@ -396,7 +471,7 @@ impl<T> Stream for Outgoing<T> {
 }
 
 /// Checks all deadlines with a single timer, until the stream has ended and no call waits.
-async fn sweep_deadlines<T>(shared: &Shared<T>) {
+async fn sweep_deadlines<T>(shared: &Arc<Shared<T>>) {
     while shared.has_waiting().await {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         shared.sweep(Instant::now());
@@ -476,7 +551,7 @@ mod tests {
     /// On another thread, the task for deadlines has found nothing and does not wait yet.
     #[tokio::test(start_paused = true)]
     async fn a_wake_up_is_kept_for_the_task_that_checks_deadlines() {
-        let shared = Shared::new();
+        let shared = Shared::new(false);
         let is_woken =
             async || tokio::time::timeout(SWEEP_INTERVAL, shared.sweeper_wakeup.notified()).await;
         shared.state().sweeper_sleeps = true;
@@ -489,7 +564,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_commands_that_were_not_taken_are_certainly_unsent() {
-        let shared = Shared::new();
+        let shared = Shared::new(false);
         let later = Instant::now() + SWEEP_INTERVAL;
         let mut taken = send(&shared, later);
         assert_eq!(take(&shared).await, Some(vec![0]));
@@ -505,7 +580,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn commands_to_a_silent_node_end_soon_after_their_deadline() {
-        let shared = Arc::new(Shared::new());
+        let shared = Arc::new(Shared::new(false));
         let swept = Arc::clone(&shared);
         tokio::spawn(async move { sweep_deadlines(&swept).await });
         let begun = Instant::now();
@@ -527,7 +602,7 @@ mod tests {
 
     #[tokio::test]
     async fn commands_submitted_before_the_next_poll_share_a_message() {
-        let shared = Shared::new();
+        let shared = Shared::new(false);
         let later = Instant::now() + SWEEP_INTERVAL;
         let look = || poll_fn(|context| Poll::Ready(shared.take(context)));
         assert!(look().await.is_pending(), "nothing to send");
@@ -540,7 +615,7 @@ mod tests {
 
     #[tokio::test]
     async fn messages_have_a_limited_number_of_items() {
-        let shared = Shared::new();
+        let shared = Shared::new(false);
         let later = Instant::now() + SWEEP_INTERVAL;
         let waiting: Vec<_> = (0..=ITEMS).map(|_| send(&shared, later)).collect();
         assert_eq!(take(&shared).await, Some((0..ITEMS).collect()));
@@ -551,7 +626,7 @@ mod tests {
     /// Nodes refuse larger messages, which would break the stream.
     #[tokio::test]
     async fn a_message_takes_no_more_items_once_it_is_large() {
-        let shared = Shared::new();
+        let shared = Shared::new(false);
         let text = "a".repeat(BYTES / 4);
         for id in 0..9 {
             assert_eq!(shared.state().write(|item| _ = item.text(2, &text)), id);
@@ -559,5 +634,50 @@ mod tests {
         for ids in [0..4, 4..8, 8..9] {
             assert_eq!(take(&shared).await, Some(ids.collect()));
         }
+    }
+
+    /// The ids of the items in the next message, and those that it cancels.
+    async fn take_with_cancelled(shared: &Shared) -> Option<(Vec<u64>, Vec<u64>)> {
+        let items = poll_fn(|context| shared.take(context)).await?;
+        let message: crate::proto::ReadItems = items.decode();
+        Some((items.ids(), message.cancelled))
+    }
+
+    #[tokio::test]
+    async fn a_dropped_or_expired_call_is_cancelled_as_early_as_possible() {
+        let shared = Arc::new(Shared::new(true));
+        let stream = CallStream(Arc::new(Handle(Arc::clone(&shared))));
+        let later = Instant::now() + SWEEP_INTERVAL;
+        let call = || stream.send(|_| {}, None, later);
+        let sent = call();
+        let _expires = call();
+        assert_eq!(take(&shared).await, Some(vec![0, 1]));
+        let answered: Vec<_> = (0..ITEMS).map(|_| call()).collect();
+        let unsent = call();
+        drop((unsent, sent));
+        let full = (2..ITEMS + 2).collect();
+        assert_eq!(take_with_cancelled(&shared).await, Some((full, vec![0])));
+        let last = vec![ITEMS + 2];
+        let message = take_with_cancelled(&shared).await;
+        assert_eq!(message, Some((last.clone(), last)));
+
+        shared.deliver((2..ITEMS + 2).map(|id| (id, ())));
+        drop((answered, stream));
+        let next = poll_fn(|context| Poll::Ready(shared.take(context)));
+        assert!(next.await.is_pending(), "a call may still be cancelled");
+        shared.sweep(later);
+        let message = take_with_cancelled(&shared).await;
+        assert_eq!(message, Some((Vec::new(), vec![1])));
+        assert_eq!(take(&shared).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_stream_that_cannot_cancel_only_forgets_a_dropped_call() {
+        let shared = Arc::new(Shared::new(false));
+        let stream = CallStream(Arc::new(Handle(Arc::clone(&shared))));
+        drop(stream.send(|_| {}, None, Instant::now()));
+        let message = take_with_cancelled(&shared).await;
+        assert_eq!(message, Some((vec![0], Vec::new())));
+        assert_eq!(shared.held(), 0);
     }
 }

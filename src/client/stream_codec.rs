@@ -19,6 +19,8 @@ pub(super) const ITEMS: u64 = 1024;
 pub(super) const BYTES: usize = 64 << 10;
 /// The tag of the items in a message, and that of the id in an item.
 const TAG: u32 = 1;
+/// The tag of the cancelled ids in a message of `MachineStreams`.
+const CANCELLED: u32 = 2;
 
 /// An encoded message, whose items have consecutive ids.
 #[derive(Debug, Default)]
@@ -44,6 +46,11 @@ impl Items {
         self.count += 1;
         FieldWriter(&mut self.message).message(TAG, |fields| write(fields.number(TAG, id)));
         id
+    }
+
+    /// Cancels an item of this or an earlier message.
+    pub(super) fn cancel(&mut self, id: u64) {
+        prost::encoding::fixed64::encode(CANCELLED, &id, &mut self.message);
     }
 
     /// The id of the next item.

@@ -88,6 +88,8 @@ impl OutcomeReader for RouterOutcomes {
     type Message = ProposeStreamResponse;
     type Outcome = Option<Outcome>;
 
+    const CAN_CANCEL: bool = false;
+
     fn read(
         &mut self,
         message: ProposeStreamResponse,
@@ -129,6 +131,8 @@ impl MachineOutcomes {
 impl OutcomeReader for MachineOutcomes {
     type Message = CallOutcomes;
     type Outcome = Result<MachineAnswer, Status>;
+
+    const CAN_CANCEL: bool = true;
 
     fn read(
         &mut self,

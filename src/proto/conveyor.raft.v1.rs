@@ -10887,6 +10887,11 @@ pub struct SubmitItems {
     /// At most 4,096.
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<SubmitItem>,
+    /// The ids of items in this or an earlier message whose callers have given up. One that the node has not started
+    /// fails with CANCELLED and the detail NotAppended, so it refuses its successors unless it is unordered. The others
+    /// go on. Every item still gets one outcome. Release 0.1.7 ignores this field.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub cancelled: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for SubmitItems {
     const NAME: &'static str = "SubmitItems";
@@ -10950,6 +10955,10 @@ pub struct ReadItems {
     /// At most 4,096.
     #[prost(message, repeated, tag = "1")]
     pub items: ::prost::alloc::vec::Vec<ReadItem>,
+    /// The ids of items in this or an earlier message whose callers have given up. One that has no outcome yet fails
+    /// with CANCELLED, and is not started. Release 0.1.7 ignores this field.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub cancelled: ::prost::alloc::vec::Vec<u64>,
 }
 impl ::prost::Name for ReadItems {
     const NAME: &'static str = "ReadItems";
@@ -11247,7 +11256,8 @@ pub mod machine_streams_client {
     use tonic::codegen::http::Uri;
     /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
     /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
-    /// its outcomes, no further message is read. Once the caller closes its side, the stream ends after the last outcome.
+    /// its outcomes, no further message is begun. Once the caller closes its side, the stream ends after the last outcome.
+    /// That cancels nothing, and no cancellation can follow it.
     ///
     /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
     /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.
@@ -11449,7 +11459,8 @@ pub mod machine_streams_server {
     }
     /// Each item of a stream is a call of its own, with the checks, deadline and errors of the unary call. Outcomes are sent
     /// as soon as they are known, in any order. With 4,096 items or 8 MiB in progress, or while the caller does not receive
-    /// its outcomes, no further message is read. Once the caller closes its side, the stream ends after the last outcome.
+    /// its outcomes, no further message is begun. Once the caller closes its side, the stream ends after the last outcome.
+    /// That cancels nothing, and no cancellation can follow it.
     ///
     /// If a stream ends with an error that has a detail, the node has started no item that is still without an outcome.
     /// The response has the metadata conveyor-raft-founding. A node of a release before 0.1.7 answers UNIMPLEMENTED.

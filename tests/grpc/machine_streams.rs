@@ -90,25 +90,6 @@ async fn concurrent_calls_share_streams_that_close_and_each_call_is_counted() {
 }
 
 #[tokio::test]
-async fn streams_outlast_the_runtime_of_the_callers_that_opened_them() {
-    let cluster = TestCluster::start(1, |_| Count::default()).await;
-    let node = cluster.leader().await;
-    let served = Served::start(node.clone(), |_| {}).await;
-    let client = client([served.endpoint()], TIMEOUT);
-    add(&client).await.expect("applied");
-    let other = client.clone();
-    let on_another_runtime = tokio::task::spawn_blocking(move || {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_all().build().expect("a runtime");
-        runtime.block_on(warm_up(&other, &node))
-    });
-    let made = 1 + on_another_runtime.await.expect("no panic");
-    // Without a session, a command that entered a dead stream would not be repeated.
-    let added = client.propose_to::<Count>(&vec![1]).await;
-    assert_eq!(added.expect("applied"), made + 1);
-}
-
-#[tokio::test]
 async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let node = cluster.leader().await;
@@ -122,12 +103,13 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
         count(&client, AtLeast(1 << 40)).await
     });
     until("they block", || served.begun() == 3).await;
+    let empty = Vec::new();
     let (panicked, unknown, large, read, invalid, oversized) = tokio::join!(
         client.query("panic", Local),
         client.query("other", Local),
         client.query("large", Local),
         count(&client, Linearizable),
-        client.propose_bytes([]),
+        client.propose_once_to::<Count>(&empty),
         client.propose_bytes(vec![1; 5 << 20]),
     );
     assert!(
@@ -146,13 +128,9 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
             "{refused:?}"
         );
     }
-    let command = vec![1];
-    let (invalid, added) = tokio::join!(
-        client.propose_bytes([]),
-        client.propose_indexed_to::<Count>(&command)
-    );
+    let (invalid, added) = tokio::join!(client.propose_once_to::<Count>(&empty), add(&client));
     assert!(invalid.is_err());
-    assert_eq!(added.expect("applied"), (node.applied_index(), made + 1));
+    assert_eq!(added.expect("applied"), made + 1);
     served.release();
     for read in blocked.join_all().await {
         read.expect("read");
@@ -179,8 +157,7 @@ async fn commands_are_applied_once_where_streams_are_refused_or_requests_are_sma
         };
         let callers = spawn(&client, 20, async |client| {
             for _ in 0..5 {
-                // Without a session, so a command that may have been sent would fail.
-                let applied = client.propose_to::<Count>(&vec![1; 2000]).await;
+                let applied = client.propose_once_to::<Count>(&vec![1; 2000]).await;
                 applied.expect("applied");
                 count(&client, Linearizable).await.expect("read");
             }
@@ -351,6 +328,95 @@ async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
     );
 }
 
+#[tokio::test]
+async fn a_command_that_arrives_with_its_cancellation_refuses_only_its_ordered_successors() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    let served = Served::start::<true>(node.clone(), |_| {}).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let mut commands = SubmitItems::default();
+    let unordered = [0, 4];
+    let item = |id| command(id, b"a", |item| item.unordered = unordered.contains(&id));
+    commands.items = (0..5).map(item).collect();
+    let mut cancellation = SubmitItems::default();
+    cancellation.cancelled = vec![0, 2, 99];
+    // Tonic sends both messages in one frame, and then closes the caller's side.
+    let response = service.submit(tokio_stream::iter([commands, cancellation]));
+    let outcomes = outcomes(response.await.expect("accepted").into_inner()).await;
+    let codes = outcomes.iter().map(|outcome| {
+        let status = outcome.failure.clone().map(Status::from)?;
+        assert!(detail::<NotAppended>(&status).is_some(), "{status:?}");
+        Some(status.code())
+    });
+    let cancelled = Some(Code::Cancelled);
+    let overtaking = Some(Code::DeadlineExceeded);
+    let expected = [cancelled, None, cancelled, overtaking, None];
+    assert_eq!(codes.collect::<Vec<_>>(), expected);
+    assert_eq!(*node.state().await, 2);
+}
+
+#[tokio::test]
+async fn a_cancelled_long_poll_ends_at_once_and_the_one_that_shares_its_wait_goes_on() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    node.propose(vec![1]).await.expect("applied");
+    let served = Served::start::<true>(node.clone(), |_| {}).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let (send, messages) = tokio::sync::mpsc::channel(1);
+    let response = service.read(ReceiverStream::new(messages)).await;
+    let mut stream = response.expect("accepted").into_inner();
+    let next = ReadOptions {
+        at_least_index: node.applied_index() + 1,
+        consistency: 0,
+    };
+    let polls = queries(3, "count", |item| {
+        item.timeout_ms = 60_000;
+        item.read = (item.id < 2).then_some(next);
+    });
+    send.send(polls).await.expect("open");
+    let local = stream.message().await.expect("open").expect("an outcome");
+    assert_eq!(local.outcomes[0].id, 2);
+
+    let mut cancellation = ReadItems::default();
+    cancellation.cancelled = vec![0, 2];
+    send.send(cancellation).await.expect("open");
+    drop(send);
+    let ended = stream.message().await.expect("open").expect("an outcome");
+    assert_eq!(ended.outcomes[0].id, 0);
+    assert_eq!(failure(&ended.outcomes[0]).code(), Code::Cancelled);
+    node.propose(vec![1]).await.expect("applied");
+    let rest = outcomes(stream).await;
+    assert_eq!(rest.len(), 1);
+    assert_eq!(rest[0].data(), 2_u64.to_le_bytes());
+}
+
+#[tokio::test]
+async fn dropped_queries_do_not_start() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let node = cluster.leader().await;
+    let served = Served::start(node.clone(), |_| {}).await;
+    let client = client([served.endpoint()], TIMEOUT);
+    warm_up(&client, &node).await;
+    let mut blocked = spawn(&client, 200, async |client| {
+        client.query("block", Local).await
+    });
+    // It keeps their stream open.
+    let _patient = spawn(&client, 1, async |client| {
+        count(&client, AtLeast(1 << 40)).await
+    });
+    until("all workers block", || served.begun() == 64).await;
+    blocked.shutdown().await;
+    // The cancellations travel ahead of this command.
+    add(&client).await.expect("applied");
+    served.release();
+    count(&client, Local).await.expect("read");
+    until("the workers rest", || {
+        node.in_use()().contains(&("queries", 0))
+    })
+    .await;
+    assert_eq!(served.begun(), 64);
+}
+
 #[derive(Message)]
 struct RawItems {
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -450,6 +516,22 @@ async fn a_worker_keeps_no_view_from_before_a_command() {
     assert_eq!(outcomes[0].data(), 0_u64.to_le_bytes());
     assert_eq!(outcomes[1].data(), 1_u64.to_le_bytes());
     drop(served);
+    runtime.shutdown_background();
+}
+
+#[tokio::test]
+async fn the_hosts_blocking_tasks_run_while_queries_keep_coming() {
+    let cluster = TestCluster::start(1, |_| Count::default()).await;
+    let (served, runtime) = served_by_one_worker(cluster.leader().await).await;
+    let mut service = MachineStreamsClient::new(channel(&served).await);
+    let message = queries(2000, "slow", |item| item.timeout_ms = 60_000);
+    let response = service.read(tokio_stream::once(message)).await;
+    until("the worker is busy", || served.begun() > 0).await;
+    runtime.spawn_blocking(|| ()).await.expect("no panic");
+    let begun = served.begun();
+    assert!(begun < 2000, "the task has waited for all queries");
+    until("the queries go on", || served.begun() > begun + 2).await;
+    drop((response, served));
     runtime.shutdown_background();
 }
 

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::stream::{BoxStream, StreamExt, select};
+use futures_util::stream::{BoxStream, Stream, StreamExt, select};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Response, Status, Streaming};
+use tonic::{Response, Status};
 use tracing::Instrument;
 
 use super::encoded::AHEAD;
@@ -44,7 +44,8 @@ pub(crate) trait Calls: Send + 'static {
     ///   wait for the slowest call in flight.
     const ACTS_AS_UNARY: bool;
 
-    /// Starts the calls of one message. Those that are refused get their outcomes at once.
+    /// Starts the calls of one message. Those that are refused get their outcomes at once. It is also called for a
+    /// message without items, which may cancel earlier ones.
     ///
     /// # Errors
     /// The status with which the stream ends. No call of this message was started then.
@@ -159,7 +160,7 @@ impl CallStreams {
     pub(crate) fn open<C: Calls>(
         &self,
         calls: C,
-        incoming: Streaming<Bytes>,
+        incoming: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
     ) -> Result<Response<OutcomeMessages>, Status> {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Err(overloaded("the count of proposal streams", 1000));
@@ -195,7 +196,7 @@ impl CallStreams {
 /// Runs until the caller is gone, or until every call has its outcome after the last message or the edge's closing.
 async fn serve<C: Calls>(
     mut calls: C,
-    mut incoming: Streaming<Bytes>,
+    mut incoming: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     send: mpsc::Sender<Result<Vec<u8>, Status>>,
     node: AnyNode,
     mut closing: watch::Receiver<bool>,
@@ -222,7 +223,7 @@ async fn serve<C: Calls>(
             },
             () = calls.finish(&mut outbox), if !is_idle && outbox.has_room() => {}
             () = closed(&mut closing), if may_close => end = Some(Err(stopping(node.leader()))),
-            message = incoming.message(), if may_read => end = match message {
+            message = incoming.next(), if may_read => end = match message.transpose() {
                 Ok(Some(message)) => start(&mut calls, &message, &mut outbox).await.err().map(Err),
                 Ok(None) => Some(Ok(())),
                 Err(status) => Some(Err(with_details(status))),

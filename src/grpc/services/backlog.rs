@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
+use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -89,10 +90,12 @@ impl Backlog {
         lock(&self.0).queries.extend(queries);
     }
 
-    /// Workers that block for good must not let the backlog grow.
-    pub(super) fn drop_expired(&self, now: Instant) {
+    /// Removes queries that have got their outcome without a worker.
+    pub(super) fn remove(&self, tickets: &FxHashSet<Ticket>) {
         let mut state = lock(&self.0);
-        state.queries.retain(|query| !query.has_expired(now));
+        state
+            .queries
+            .retain(|query| !tickets.contains(&query.ticket));
     }
 
     /// Marks the backlog as queued if it has work and is not. Returns whether it has to be put into the queue now.

@@ -15,11 +15,13 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
 use super::handlers::Origin;
+use super::inbox::Inbox;
 use super::machine::{MachineService, PROPOSE, READ, SUBMIT};
 use super::query_stream::QueryStream;
 use super::sessions;
-use super::stream_items::{ItemAnswer, OpenCall, Shared};
+use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use super::watch::Watches;
+use crate::error::ProposeError;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
@@ -68,13 +70,16 @@ impl MachineStreams {
         let machine = &self.0.machine;
         let caller = machine.roles.caller(&request, Role::Writer)?;
         sessions::check_founding(&machine.node, request.metadata())?;
+        let origin = Origin::of(request.metadata());
+        let inbox = Inbox::new(request.into_inner());
         let commands = CommandStream {
+            inbox: inbox.clone(),
             shared: Arc::clone(&self.0),
             caller,
-            origin: Origin::of(request.metadata()),
+            origin,
             proposals: Proposals::new(machine.node.clone()),
         };
-        self.0.streams.open(commands, request.into_inner())
+        self.0.streams.open(commands, inbox)
     }
 
     fn read(
@@ -82,8 +87,9 @@ impl MachineStreams {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<OutcomeMessages>, Status> {
         self.0.machine.roles.require(&request, Role::Reader)?;
-        let queries = QueryStream::new(Arc::clone(&self.0));
-        self.0.streams.open(queries, request.into_inner())
+        let inbox = Inbox::new(request.into_inner());
+        let queries = QueryStream::new(Arc::clone(&self.0), inbox.clone());
+        self.0.streams.open(queries, inbox)
     }
 
     async fn watch(self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
@@ -124,6 +130,7 @@ impl Service<http::Request<Body>> for MachineStreams {
 }
 
 struct CommandStream {
+    inbox: Inbox,
     shared: Arc<Shared>,
     caller: Caller,
     origin: Origin,
@@ -140,6 +147,14 @@ impl CommandStream {
         own_founding: Incarnation,
     ) -> Result<Proposal, Status> {
         let machine = &self.shared.machine;
+        if self.inbox.is_cancelled(item.id) {
+            return Err(cancelled());
+        }
+        // The items before it may have taken all its time.
+        if deadline.left().is_zero() {
+            let late = ProposeError::Deadline;
+            return Err(sessions::failed(&machine.node, late, deadline));
+        }
         if item.session.is_some() && !item.founding.is_empty() {
             let named = founding::from_bytes(&item.founding);
             sessions::compare_foundings(&machine.node, own_founding, named)?;
@@ -166,9 +181,10 @@ impl Calls for CommandStream {
     const ACTS_AS_UNARY: bool = true;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
+        self.inbox.catch_up().await;
         let own_founding = self.shared.machine.node.founding();
         // The items of a message have arrived together, although forwarding may have to wait between them.
-        let arrival = std::time::Instant::now();
+        let arrival = self.inbox.arrival();
         for encoded in items {
             let shared = &self.shared;
             let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox)

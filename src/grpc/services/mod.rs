@@ -7,6 +7,7 @@ pub(super) mod cluster;
 pub(crate) mod consistency;
 pub(crate) mod handlers;
 pub(super) mod health;
+mod inbox;
 pub(crate) mod machine;
 pub(crate) mod machine_streams;
 mod membership;

@@ -3,6 +3,8 @@
 //! A query waits for its index, then for its turn with the [workers](super::queries), and then for its answer. The
 //! queries of one message that ask for the same consistency wait for their index together. That wait begins after all of
 //! them have arrived, so they may share a read index. One timer serves all deadlines.
+//!
+//! A query that expires or is cancelled gets its outcome at once, at whichever of these steps it is.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,14 +14,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
+use tokio::sync::oneshot;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tonic::Status;
 
 use super::backlog::{Answered, Backlog, Query, StreamedQuery, Ticket};
 use super::consistency::Wanted;
-use super::stream_items::{ItemAnswer, OpenCall, Shared};
+use super::inbox::Inbox;
+use super::stream_items::{ItemAnswer, OpenCall, Shared, cancelled};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
@@ -30,12 +34,14 @@ const GATHERING: Duration = Duration::from_millis(1);
 
 pub(super) struct QueryStream {
     shared: Arc<Shared>,
+    inbox: Inbox,
     /// The queries without an outcome. A ticket anywhere else is ignored unless it is here too.
     open: FxHashMap<Ticket, OpenQuery>,
     /// The sum of the lengths of their items.
     bytes: usize,
     last_ticket: Ticket,
-    index_waits: FuturesUnordered<BoxFuture<'static, IndexWait>>,
+    /// One that no open query needs any more ends with `None`.
+    index_waits: FuturesUnordered<BoxFuture<'static, Option<IndexWait>>>,
     /// The queries that have their index, and their answers.
     backlog: Arc<Backlog>,
     /// Set exactly while the backlog gathers.
@@ -53,6 +59,8 @@ struct OpenQuery {
     wanted: Wanted,
     /// When the caller gives up. The node's waits end a little earlier, at the deadline in `wanted`.
     expiry: Option<Instant>,
+    /// Its wait for an index lasts while any query holds this. A cancelled long poll must not keep its place in the node.
+    needs_wait: Option<Arc<oneshot::Receiver<()>>>,
 }
 
 /// A wait for an index that has ended.
@@ -63,9 +71,10 @@ struct IndexWait {
 }
 
 impl QueryStream {
-    pub(super) fn new(shared: Arc<Shared>) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, inbox: Inbox) -> Self {
         Self {
             shared,
+            inbox,
             open: FxHashMap::default(),
             bytes: 0,
             last_ticket: 0,
@@ -76,12 +85,23 @@ impl QueryStream {
         }
     }
 
-    fn wait_for_index(&self, wanted: Wanted, tickets: Vec<Ticket>) {
+    fn wait_for_index(&mut self, wanted: Wanted, tickets: Vec<Ticket>) {
         let shared = Arc::clone(&self.shared);
+        let (mut needed, need) = oneshot::channel();
+        let need = Arc::new(need);
+        for ticket in &tickets {
+            if let Some(query) = self.open.get_mut(ticket) {
+                query.needs_wait = Some(Arc::clone(&need));
+            }
+        }
         // The task's budget would end in the middle of many waits, and the rest would be polled in vain.
         self.index_waits.push(Box::pin(unconstrained(async move {
-            let reached = wanted.reach_for(&shared.machine.node, tickets.len()).await;
-            IndexWait { tickets, reached }
+            let reached = tokio::select! {
+                biased;
+                reached = wanted.reach_for(&shared.machine.node, tickets.len()) => reached,
+                () = needed.closed() => return None,
+            };
+            Some(IndexWait { tickets, reached })
         })));
     }
 
@@ -127,23 +147,41 @@ impl QueryStream {
         query.call.answer(reply, outbox);
     }
 
-    /// Fails the queries whose callers have given up, and sets the timer for the next one.
+    /// Fails the open queries that `is_over` selects, so that no worker begins them.
+    fn withdraw(
+        &mut self,
+        is_over: impl Fn(&OpenQuery) -> bool,
+        status: fn() -> Status,
+        outbox: &mut Outbox,
+    ) {
+        let over = self.open.iter().filter(|(_, query)| is_over(query));
+        let over: FxHashSet<_> = over.map(|(ticket, _)| *ticket).collect();
+        if over.is_empty() {
+            return;
+        }
+        self.backlog.remove(&over);
+        for ticket in over {
+            self.answer(ticket, Err(status()), outbox);
+        }
+        // An idle stream is not polled, so its waits would not notice that they have ended.
+        if self.open.is_empty() {
+            self.index_waits.clear();
+        }
+    }
+
+    /// Fails the queries whose time is over, and sets the timer for the next one.
     fn expire(&mut self, outbox: &mut Outbox) {
         let now = Instant::now();
         let is_late = |query: &OpenQuery| query.expiry.is_some_and(|expiry| expiry <= now);
-        let late = self.open.iter().filter(|(_, query)| is_late(query));
-        let late: Vec<_> = late.map(|(ticket, _)| *ticket).collect();
-        for ticket in late {
-            self.answer(ticket, Err(deadline::expired()), outbox);
-        }
-        self.backlog.drop_expired(now);
+        self.withdraw(is_late, deadline::expired, outbox);
         let next = self.open.values().filter_map(|query| query.expiry).min();
         self.timer = next.map(|expiry| Box::pin(sleep_until(expiry)));
     }
 
     /// Begins, renews or ends the gathering of answers, with its timer.
     fn gather(&mut self, context: &mut Context<'_>, has_new_queries: bool) {
-        (self.gathering).take_if(|timer| timer.as_mut().poll(context).is_ready());
+        self.gathering
+            .take_if(|timer| timer.as_mut().poll(context).is_ready());
         let expects_answers = has_new_queries || self.gathering.is_some();
         if !self.backlog.gather(expects_answers) {
             self.gathering = None;
@@ -160,8 +198,10 @@ impl QueryStream {
         let before = self.open.len();
         let mut has_new_queries = false;
         while let Poll::Ready(Some(wait)) = self.index_waits.poll_next_unpin(context) {
-            has_new_queries = true;
-            self.end_index_wait(wait, outbox);
+            if let Some(wait) = wait {
+                has_new_queries = true;
+                self.end_index_wait(wait, outbox);
+            }
         }
         self.gather(context, has_new_queries);
         while !outbox.is_crowded()
@@ -186,7 +226,15 @@ impl Calls for QueryStream {
     const ACTS_AS_UNARY: bool = true;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
-        let arrival = std::time::Instant::now();
+        self.inbox.catch_up().await;
+        let has_cancellations = self.inbox.has_cancellations();
+        if has_cancellations {
+            let inbox = self.inbox.clone();
+            let is_cancelled = |query: &OpenQuery| inbox.is_cancelled(query.call.id);
+            self.withdraw(is_cancelled, cancelled, outbox);
+        }
+        let arrival = self.inbox.arrival();
+        let waited = arrival.elapsed();
         let now = Instant::now();
         let method = &self.shared.read_metrics;
         let mut groups = FxHashMap::<_, (Wanted, Vec<Ticket>)>::default();
@@ -195,6 +243,14 @@ impl Calls for QueryStream {
             let Some(item) = self.shared.admit::<ReadItem>(encoded, method, outbox) else {
                 continue;
             };
+            let call = OpenCall {
+                id: item.id,
+                metrics: method.begin(),
+            };
+            if has_cancellations && self.inbox.is_cancelled(item.id) {
+                call.answer(Err(cancelled()), outbox);
+                continue;
+            }
             let timeout = deadline::of_item(item.timeout_ms);
             let wanted = Wanted {
                 options: item.read.unwrap_or_default(),
@@ -210,18 +266,15 @@ impl Calls for QueryStream {
                 let last = tickets.len() - 1;
                 tickets.swap(0, last);
             }
-            let expiry = timeout.map(|timeout| now + timeout);
+            let expiry = timeout.map(|timeout| now + timeout.saturating_sub(waited));
             first_expiry = first_expiry.into_iter().chain(expiry).min();
-            let call = OpenCall {
-                id: item.id,
-                metrics: method.begin(),
-            };
             let query = OpenQuery {
                 call,
                 bytes: encoded.len(),
                 query: item.query,
                 wanted,
                 expiry,
+                needs_wait: None,
             };
             self.bytes += query.bytes;
             self.open.insert(self.last_ticket, query);
@@ -230,7 +283,10 @@ impl Calls for QueryStream {
             self.wait_for_index(wanted, tickets);
         }
         if let Some(expiry) = first_expiry
-            && (self.timer.as_ref()).is_none_or(|timer| expiry < timer.deadline())
+            && self
+                .timer
+                .as_ref()
+                .is_none_or(|timer| expiry < timer.deadline())
         {
             self.timer = Some(Box::pin(sleep_until(expiry)));
         }

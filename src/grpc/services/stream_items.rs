@@ -9,11 +9,12 @@ use tonic::{Code, Status};
 use super::machine::MachineService;
 use super::watch::Watches;
 use crate::grpc::call_failure;
+use crate::grpc::details::with_detail;
 use crate::grpc::server::call_stream::{CallStreams, MESSAGE_BYTES, Outbox};
 use crate::grpc::server::metrics::{Call, MethodEntry};
 use crate::grpc::status::invalid;
 use crate::proto::fields::FieldReader;
-use crate::proto::{CallOutcome, ReadAt};
+use crate::proto::{CallOutcome, Certainty, NotAppended, ReadAt};
 
 /// What all streams of the service share.
 pub(super) struct Shared {
@@ -45,7 +46,8 @@ pub(super) struct ItemAnswer {
 impl OpenCall {
     pub(super) fn answer(mut self, reply: Result<ItemAnswer, Status>, outbox: &mut Outbox) {
         self.metrics.began_to_answer();
-        (self.metrics).end(reply.as_ref().err().map_or(Code::Ok, Status::code));
+        self.metrics
+            .end(reply.as_ref().err().map_or(Code::Ok, Status::code));
         let mut outcome = CallOutcome {
             id: self.id,
             ..Default::default()
@@ -75,6 +77,15 @@ impl OpenCall {
             more
         });
     }
+}
+
+/// The status of an item that was cancelled before it had any effect.
+pub(super) fn cancelled() -> Status {
+    let detail = NotAppended {
+        why: "the caller has cancelled the call".to_owned(),
+        certainty: Certainty::NotApplied as i32,
+    };
+    with_detail(Code::Cancelled, detail.why.clone(), &detail)
 }
 
 impl Shared {
