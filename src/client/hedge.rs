@@ -149,6 +149,9 @@ impl Leader {
 
     fn probe(&self, connection: &Connection) -> Option<ProbeResult> {
         let prober = &connection.prober;
-        prober.result(&self.probed, &connection.endpoint, &connection.link)
+        let result = prober.result(&self.probed, &connection.endpoint, &connection.link);
+        // A node that has lowered its limit speaks for itself on that link, and is only too busy for the probe.
+        result
+            .filter(|result| *result != ProbeResult::Unreachable || !connection.link.is_throttled())
     }
 }

@@ -144,7 +144,12 @@ impl Leader {
             let open = connection
                 .stream
                 .get_or_try_init(|| self.open_propose_stream(connection.channel()));
-            match tokio::time::timeout_at(until.min(Instant::now() + NODE_TIMEOUT), open).await {
+            let end = match connection.link.is_throttled() {
+                // Another try would begin at the end of the connection's queue.
+                true => until,
+                false => until.min(Instant::now() + NODE_TIMEOUT),
+            };
+            match tokio::time::timeout_at(end, open).await {
                 Ok(Ok(stream)) => {
                     let stream = stream.clone();
                     return Ok((connection, stream));
@@ -270,8 +275,11 @@ impl Leader {
         ))))
     }
 
-    /// Gives up a connection that is broken.
+    /// Gives up a connection that seems broken, unless the node only [makes calls wait](Link::is_throttled).
     pub(super) async fn lost(&self, connection: &Arc<Connection>, why: &str) {
+        if connection.link.is_throttled() {
+            return;
+        }
         self.nodes.forget(&connection.endpoint);
         self.leave(connection, "", why).await;
     }

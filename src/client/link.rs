@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::call_limit::{CallLimit, SettingsReader};
 use super::machine_streams::MachineStreams;
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::concurrency::lock;
@@ -42,6 +43,7 @@ pub(super) struct Link {
 
 #[derive(Debug, Default)]
 struct Activity {
+    call_limit: Arc<CallLimit>,
     ping_limit: PingLimit,
     /// The limit was known when the link was opened, so the node is not pinged every second.
     pings_seldom: bool,
@@ -67,6 +69,8 @@ struct Times {
     called: Option<Instant>,
     /// Since when the connection has been open. A channel replaces a lost connection by itself.
     opened: Option<Instant>,
+    /// The number of connections so far. One that was asked to go away may outlast the start of the next.
+    connections: u64,
     /// The connection must not be replaced any more.
     is_last: bool,
     /// The node has announced that the open connection takes no new calls.
@@ -95,8 +99,8 @@ impl Link {
         activity.greeted.notified().await;
         Ok(Self {
             channel: Arc::new(channel),
+            streams: MachineStreams::new(&activity.call_limit),
             activity,
-            streams: MachineStreams::new(),
         })
     }
 
@@ -107,12 +111,25 @@ impl Link {
         Self {
             channel: Arc::new(lazy.expect("a URL").connect_lazy()),
             activity: Arc::default(),
-            streams: MachineStreams::new(),
+            streams: MachineStreams::new(&Arc::default()),
         }
     }
 
     pub(super) fn channel(&self) -> Channel {
         Channel::clone(&self.channel)
+    }
+
+    pub(super) fn call_limit(&self) -> &CallLimit {
+        &self.activity.call_limit
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        lock(&self.activity.times).opened.is_some()
+    }
+
+    /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no fault of the link.
+    pub(super) fn is_throttled(&self) -> bool {
+        self.call_limit().is_lowered() && self.is_connected() && self.was_heard_lately()
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been
@@ -135,8 +152,13 @@ impl Link {
         let mut cluster = ClusterClient::new(self.channel());
         let answer = cluster.membership(MembershipRequest {}).await?.into_inner();
         // A connection delivers its bytes in order.
-        (self.activity.delivered).fetch_max(written, Ordering::Relaxed);
-        let last = (self.activity.last_node).swap(answer.node_id, Ordering::Relaxed);
+        self.activity
+            .delivered
+            .fetch_max(written, Ordering::Relaxed);
+        let last = self
+            .activity
+            .last_node
+            .swap(answer.node_id, Ordering::Relaxed);
         if last != 0 && last != answer.node_id {
             self.activity.is_balanced.store(true, Ordering::Relaxed);
         }
@@ -222,12 +244,15 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream>
         return Box::new(tokio::io::empty());
     }
     times.opened = Some(Instant::now());
+    times.connections += 1;
     times.is_going_away = false;
     activity.last_node.store(0, Ordering::Relaxed);
     Box::new(ObservedStream {
         stream,
         activity: Arc::clone(activity),
+        number: times.connections,
         go_aways: activity.ping_limit.reader(),
+        settings: activity.call_limit.reader(),
     })
 }
 
@@ -235,13 +260,18 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream>
 struct ObservedStream {
     stream: Box<dyn Stream>,
     activity: Arc<Activity>,
+    /// It is the link's open connection while this equals [`Times::connections`].
+    number: u64,
     go_aways: GoAwayReader,
+    settings: SettingsReader,
 }
 
 impl ObservedStream {
     fn count_bytes(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(len)) = &written {
-            (self.activity.written).fetch_add(*len as u64, Ordering::Relaxed);
+            self.activity
+                .written
+                .fetch_add(*len as u64, Ordering::Relaxed);
         }
         written
     }
@@ -249,7 +279,11 @@ impl ObservedStream {
 
 impl Drop for ObservedStream {
     fn drop(&mut self) {
-        lock(&self.activity.times).opened = None;
+        let mut times = lock(&self.activity.times);
+        if times.connections == self.number {
+            times.opened = None;
+        }
+        drop(times);
         // A node that closes the connection at once is not silent: its calls fail without a wait.
         self.activity.greeted.notify_one();
     }
@@ -264,12 +298,17 @@ impl AsyncRead for ObservedStream {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if buffer.filled().len() > before {
-            self.go_aways.read(&buffer.filled()[before..]);
-            let mut times = lock(&self.activity.times);
+            let this = &mut *self;
+            let received = &buffer.filled()[before..];
+            this.go_aways.read(received);
+            let mut times = lock(&this.activity.times);
             times.called = None;
-            times.is_going_away |= self.go_aways.has_seen_any;
+            if times.connections == this.number {
+                this.settings.read(received);
+                times.is_going_away |= this.go_aways.has_seen_any;
+            }
             if times.heard.replace(Instant::now()).is_none() {
-                self.activity.greeted.notify_one();
+                this.activity.greeted.notify_one();
             }
         }
         polled

@@ -27,7 +27,7 @@ impl Client {
     /// Replicates a command of the state machine `S`, whose nodes serve it with `EdgeBuilder::serve_machine`, and
     /// returns its response. The command is applied at most once; [`propose_once_to`](Self::propose_once_to)
     /// applies it exactly once. Concurrent calls are applied in any order, so put changes that depend on each other
-    /// into one command.
+    /// into one command. Each is a unary call, so many concurrent ones cost more than those of `propose_once_to`.
     ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
@@ -156,12 +156,14 @@ impl Client {
                 write_query(item, query, options, timeout_ms, founding)
             })
         });
-        let channel = Arc::clone(&link.channel);
+        let link = link.clone();
         let query = Arc::clone(query);
         async move {
             let _in_progress = match route {
                 Some(Route::Stream(sent)) => match sent.outcome().await {
                     StreamOutcome::Answered(replied) => return replied,
+                    // A proxy may have cut only the stream. The unary call shows whether the node is lost.
+                    StreamOutcome::Lost(_) if link.is_connected() && Instant::now() < until => None,
                     StreamOutcome::Lost(why) => return Err(lost_query(why, until)),
                     StreamOutcome::NotStarted(_) | StreamOutcome::Overdue(_) => None,
                 },
@@ -174,7 +176,7 @@ impl Client {
             };
             // Boxed, since the queries on a stream would otherwise each keep room for it.
             Box::pin(unary_query(
-                Channel::clone(&channel),
+                link.channel(),
                 marked(
                     request_with_founding(message, founding, until),
                     is_from_json,

@@ -2,16 +2,20 @@
 //!
 //! Sessions and versions travel in the service `MachineCommands`, which nodes before 0.1.4 refuse as a whole. A command
 //! of a session never takes another way. For any other command, the client checks the version in place of such a node.
+//!
+//! A command without a session is always a unary call, since it could not be repeated after a stream has broken.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::Client;
+use super::call_limit::Slot;
 use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
@@ -21,6 +25,7 @@ use super::machine_streams::{MachineResult, NewCall, Route};
 use super::position::{Command, Position, request_with_founding};
 use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left,
+    why_unanswered,
 };
 use super::stream_items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
@@ -32,6 +37,9 @@ use crate::proto::{
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
+
+/// How often a command that waits for a slot checks whether the client has left its node.
+const RECHECK: Duration = Duration::from_millis(250);
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Clone, Debug)]
@@ -149,11 +157,14 @@ impl CommandAttempts<'_> {
     /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely needs are boxed.
     async fn attempt(&self) -> Attempted<MachineProposeResponse> {
         let connection = self.client.inner.leader.connection(self.until).await?;
+        let Some(position) = self.position else {
+            return Box::pin(self.attempt_without_session(connection)).await;
+        };
         if !self.is_first.swap(false, Ordering::Relaxed) || self.command.is_from_json {
             return Box::pin(self.unary_attempt(connection)).await;
         }
         let written = connection.link.bytes_written();
-        let sent = match self.route(&connection) {
+        let sent = match self.route(&connection, position) {
             Route::Stream(sent) => sent,
             Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
         };
@@ -164,21 +175,58 @@ impl CommandAttempts<'_> {
         evaluating.await
     }
 
-    fn route(&self, connection: &Connection) -> Route {
+    async fn attempt_without_session(
+        &self,
+        connection: Arc<Connection>,
+    ) -> Attempted<MachineProposeResponse> {
+        let slot = match connection.link.call_limit().try_slot() {
+            Some(slot) => Some(slot),
+            None => self.wait_for_slot(&connection).await?,
+        };
+        let Some(_slot) = slot else {
+            return Ok(Attempt::elsewhere("the client has left the node"));
+        };
+        self.unary_attempt(Arc::clone(&connection)).await
+    }
+
+    /// Returns `None` once the client has left the connection. The command is unsent, so another node may still get it.
+    async fn wait_for_slot<'c>(
+        &self,
+        connection: &'c Arc<Connection>,
+    ) -> Result<Option<Slot<'c>>, ClientError> {
+        let mut waiting = pin!(connection.link.call_limit().slot());
+        loop {
+            let slot = timeout_at(self.until.min(Instant::now() + RECHECK), &mut waiting).await;
+            if Instant::now() >= self.until {
+                let why = "the node takes no more commands at a time".to_owned();
+                let why = why_unanswered(why, self.until);
+                return Err(ClientError::Deadline { why });
+            }
+            let current = self.client.inner.leader.connection(self.until).await?;
+            if !Arc::ptr_eq(&current, connection) {
+                return Ok(None);
+            }
+            if let Ok(slot) = slot {
+                return Ok(Some(slot));
+            }
+        }
+    }
+
+    fn route(&self, connection: &Connection, position: &Position<'_>) -> Route {
         let now = Instant::now();
         let call = NewCall {
             channel: &connection.link.channel,
             in_use: &self.client.inner.in_use,
             payload: self.command.bytes.len(),
-            overdue: self.position.map(|_| now + NODE_TIMEOUT),
+            overdue: Some(now + NODE_TIMEOUT),
             until: self.until,
         };
         let fields = CommandFields {
-            session: self.position.map(Position::fields),
+            session: Some(position.fields()),
             timeout_ms: timeout_ms(now, self.until),
             forward: self.client.inner.forward || connection.is_detour,
         };
-        let founding = self.position.and_then(|position| position.session.founding);
+        let founding = position.session.founding;
         let EncodedCommand { bytes, version, .. } = self.command;
         let lane = &connection.link.streams.commands;
         lane.route(call, |item| {
@@ -193,8 +241,15 @@ impl CommandAttempts<'_> {
         connection: Arc<Connection>,
         written: u64,
     ) -> Attempted<MachineProposeResponse> {
-        if matches!(outcome, StreamOutcome::NotStarted(_)) && Instant::now() < self.until {
-            return self.unary_attempt(connection).await;
+        if Instant::now() < self.until {
+            match outcome {
+                StreamOutcome::NotStarted(_) => return self.unary_attempt(connection).await,
+                // A proxy may have cut only the stream. The next attempt is unary, and shows whether the node is lost.
+                StreamOutcome::Lost(why) if connection.link.is_connected() => {
+                    return Ok(Attempt::Unknown(why));
+                }
+                _ => {}
+            }
         }
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
         let attempt = self.client.clone().evaluate_streamed(

@@ -1,5 +1,8 @@
 //! Decides whether a command or query of any state machine shares a stream with others, or is a unary call.
 //!
+//! Only a call that is safe to repeat comes here: a query, or a command in a session. A stream can break although its
+//! node is healthy, as at a proxy's limit for the size of a request, and the outcomes of all its calls are then lost.
+//!
 //! A lone call is unary. One that finds another in progress opens a stream, which takes all calls for a short while and
 //! then ends with its last outcome. So an idle link has no stream, a balancer spreads the calls anew, and a connection
 //! that was asked to go away does so.
@@ -15,6 +18,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::call_limit::CallLimit;
 use super::call_stream::{CallStream, SentCall};
 use super::stream_items::{MachineAnswer, MachineOutcomes};
 use crate::concurrency::lock;
@@ -26,7 +30,7 @@ use crate::proto::fields::FieldWriter;
 const LIFETIME: Duration = Duration::from_secs(1);
 /// The most bytes that are sent on one stream. By default nginx cuts off a request that has more.
 const MAX_BYTES: usize = 1 << 20;
-/// An upper bound on what a call adds to a stream beside its command or query.
+/// An upper bound on what a call adds to a stream beside its command or query, including its cancellation.
 const ITEM_OVERHEAD: usize = 128;
 /// A larger command or query gains nothing from a stream, and would hold up the calls behind it.
 const MAX_PAYLOAD: usize = 64 << 10;
@@ -42,10 +46,10 @@ pub(super) struct MachineStreams {
 
 impl MachineStreams {
     /// Call it on the runtime that serves the link's connection.
-    pub(super) fn new() -> Self {
+    pub(super) fn new(call_limit: &Arc<CallLimit>) -> Self {
         Self {
-            commands: Lane::new(SUBMIT_STREAM),
-            queries: Lane::new(READ_STREAM),
+            commands: Lane::new(SUBMIT_STREAM, call_limit),
+            queries: Lane::new(READ_STREAM, call_limit),
         }
     }
 }
@@ -56,14 +60,13 @@ pub(super) struct Lane {
     path: &'static str,
     /// The streams run here, since the runtime of the caller that opens one may end while others still use it.
     runtime: Handle,
+    call_limit: Arc<CallLimit>,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     current: Option<Current>,
-    /// The number of streams that were opened so far.
-    opened: u64,
     /// The last stream that reached the end of its lifetime was accepted, and did not break.
     is_supported: bool,
     /// The unary calls in progress.
@@ -73,14 +76,17 @@ struct State {
 #[derive(Debug)]
 struct Current {
     stream: CallStream<MachineResult>,
+    /// The end of its lifetime.
+    ends: Instant,
     calls: usize,
     bytes: usize,
 }
 
 impl Current {
-    /// A node reads on while fewer than [`MAX_STREAM_ITEMS`] calls are in flight, so no call waits behind long polls.
+    /// A node reads on while fewer than [`MAX_STREAM_ITEMS`] calls are in flight, so no call or cancellation waits
+    /// behind long polls.
     fn has_room(&self, bytes: usize) -> bool {
-        self.calls < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
+        self.calls + 1 < MAX_STREAM_ITEMS && self.bytes + bytes <= MAX_BYTES
     }
 }
 
@@ -111,10 +117,11 @@ impl Drop for UnaryCall {
 }
 
 impl Lane {
-    fn new(path: &'static str) -> Arc<Self> {
+    fn new(path: &'static str, call_limit: &Arc<CallLimit>) -> Arc<Self> {
         Arc::new(Self {
             path,
             runtime: Handle::current(),
+            call_limit: Arc::clone(call_limit),
             state: Mutex::default(),
         })
     }
@@ -142,6 +149,8 @@ impl Lane {
             return None;
         }
         let bytes = call.payload + ITEM_OVERHEAD;
+        // The timer does not run while its runtime rests, and the node may have given up the stream since.
+        self.retire_if_old(state);
         match &state.current {
             None if state.unary == 0 => return None,
             // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
@@ -166,30 +175,32 @@ impl Lane {
         let _on_the_links_runtime = self.runtime.enter();
         let reader = MachineOutcomes::default();
         let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
+        let ends = Instant::now() + LIFETIME;
         state.current = Some(Current {
             stream,
+            ends,
             calls: 0,
             bytes: 0,
         });
-        state.opened += 1;
-        let number = state.opened;
         // The timer must not keep the stream of a link that was dropped.
         let lane = Arc::downgrade(self);
         tokio::spawn(async move {
-            tokio::time::sleep(LIFETIME).await;
+            tokio::time::sleep_until(ends).await;
             if let Some(lane) = lane.upgrade() {
-                lane.end_lifetime(number);
+                lane.retire_if_old(&mut lock(&lane.state));
             }
         });
     }
 
-    fn end_lifetime(&self, number: u64) {
-        let mut state = lock(&self.state);
-        if state.opened == number
-            && let Some(Current { stream, .. }) = state.current.take()
-        {
-            state.is_supported = stream.is_accepted() && stream.is_open();
-        }
+    /// Gives the current stream no more calls if its lifetime is over.
+    fn retire_if_old(&self, state: &mut State) {
+        let is_old = |current: &mut Current| current.ends <= Instant::now();
+        let Some(Current { stream, .. }) = state.current.take_if(is_old) else {
+            return;
+        };
+        // Under a lowered limit it may still wait for its turn. Unary calls in its place would lengthen that queue.
+        let may_be_queued = state.is_supported && self.call_limit.is_lowered();
+        state.is_supported = stream.is_open() && (stream.is_accepted() || may_be_queued);
     }
 }
 
@@ -238,5 +249,30 @@ mod tests {
 
         drop(of_link);
         assert!(!is_open(), "calls would enter a stream that nothing serves");
+    }
+
+    #[test]
+    fn a_stream_takes_no_call_after_its_lifetime_although_its_runtime_has_rested() {
+        let of_link = idle_runtime();
+        let _entered = of_link.enter();
+        let link = Link::unused("http://127.0.0.1:1");
+        let lane = &link.streams.queries;
+        lock(&lane.state).is_supported = true;
+        let in_use = InUse::default();
+        let route = || {
+            let call = NewCall {
+                channel: &link.channel,
+                in_use: &in_use,
+                payload: 1,
+                overdue: None,
+                until: Instant::now() + LIFETIME,
+            };
+            lane.route(call, |_| {})
+        };
+        let calls = [route(), route()];
+        assert!(matches!(calls, [Route::Unary(_), Route::Stream(_)]));
+        drop(calls);
+        lock(&lane.state).current.as_mut().expect("a stream").ends = Instant::now();
+        assert!(matches!(route(), Route::Unary(_)));
     }
 }

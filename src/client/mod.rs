@@ -60,6 +60,7 @@
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
 mod batch;
+mod call_limit;
 mod call_stream;
 mod error;
 mod failures;

@@ -324,9 +324,13 @@ impl Nodes {
         })
     }
 
-    /// Drops the link to `endpoint` after a failure.
+    /// Drops the link to `endpoint` after a failure, unless the node only [makes calls wait](Link::is_throttled).
     pub(super) fn forget(&self, endpoint: &str) {
         self.members.note_failure();
+        let is_kept = |link: Link| link.is_throttled() && !link.ignores_calls();
+        if self.current_link(endpoint).is_some_and(is_kept) {
+            return;
+        }
         let link = lock(&self.links).remove(endpoint);
         if link.is_some_and(|link| link.ignores_calls()) {
             self.note_silent(endpoint);

@@ -15,9 +15,12 @@ use super::hedge::OpenAttempts;
 use super::leader::{Connection, ProposeStream};
 use super::link::NODE_TIMEOUT;
 use super::position::{Command, Position};
-use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, retry};
+use super::retry::{
+    Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, pause, retry, why_unanswered,
+};
 use super::stream_items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
+use crate::grpc::details::never_left;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -70,13 +73,14 @@ impl Client {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let (leader, until) = (&self.inner.leader, self.until());
+        let leader = &self.inner.leader;
+        let until = self.until();
         loop {
             let connection = leader.connection(until).await?;
             let called = call(connection.channel());
             let Ok(called) = timeout_at(until + GRACE, called).await else {
                 leader.lost(&connection, NO_ANSWER).await;
-                let why = NO_ANSWER.to_owned();
+                let why = why_unanswered(NO_ANSWER.to_owned(), until);
                 return Err(ClientError::Unknown { why });
             };
             match called {
@@ -85,6 +89,10 @@ impl Client {
                     return Ok(answer);
                 }
                 Err(status) if leader.follow_redirect(&connection, &status).await => {}
+                Err(status) if never_left(&status) => {
+                    leader.lost(&connection, status.message()).await;
+                    pause(until).await;
+                }
                 Err(status) => {
                     if status.details().is_empty() {
                         // A status without a detail means that the connection broke.

@@ -20,6 +20,8 @@ use crate::proto::Certainty;
 pub(super) const GRACE: Duration = Duration::from_millis(250);
 /// The shortest pause before a call is repeated at the same node.
 const PAUSE: Duration = Duration::from_millis(5);
+/// Every wait of a call ends soon after [`GRACE`]. A call that ends so long after its deadline has not been running.
+const STALL: Duration = Duration::from_millis(750);
 
 /// What became of an attempt. An error ends the call.
 pub(super) type Attempted<T> = Result<Attempt<T>, ClientError>;
@@ -82,13 +84,19 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
     loop {
         let (why, pause) = match last {
             Attempt::Answered(answer) => return Ok(answer),
-            Attempt::Again { why, pause } => (why, pause),
-            Attempt::Unknown(why) if !repeatable => return Err(ClientError::Unknown { why }),
-            Attempt::Unknown(why) => (unknown.insert(why).clone(), PAUSE),
+            Attempt::Again { why, pause } => (why_unanswered(why, until), pause),
+            Attempt::Unknown(why) => {
+                let why = why_unanswered(why, until);
+                if !repeatable {
+                    return Err(ClientError::Unknown { why });
+                }
+                (unknown.insert(why).clone(), PAUSE)
+            }
             Attempt::Overdue(pending) => {
                 // The call may end before this attempt does, and its command may be applied even then.
                 overdue.push(pending);
-                (unknown.insert(NO_ANSWER.to_owned()).clone(), Duration::ZERO)
+                let why = why_unanswered(NO_ANSWER.to_owned(), until);
+                (unknown.insert(why).clone(), Duration::ZERO)
             }
         };
         let next = async {
@@ -118,6 +126,15 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
             ended => ended?,
         };
     }
+}
+
+/// Returns `why` an attempt has no answer, unless the client itself was stalled past the deadline. Its timers then end
+/// before it reads its sockets, so the node may have answered in time.
+pub(super) fn why_unanswered(why: String, until: Instant) -> String {
+    if Instant::now() < until + STALL {
+        return why;
+    }
+    "the client itself was suspended or blocked until after the deadline".to_owned()
 }
 
 /// Waits until one of the attempts ends the call. Those that only ask for another attempt are removed.
@@ -184,4 +201,29 @@ pub(super) fn request<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_client_that_was_stalled_past_its_deadline_blames_itself() {
+        for (late, is_blamed) in [(GRACE, false), (Duration::from_secs(1), true)] {
+            for repeatable in [false, true] {
+                let until = Instant::now() + NODE_TIMEOUT;
+                let attempt = || async move {
+                    sleep_until(until + late).await;
+                    Ok(Attempt::<()>::Unknown(NO_ANSWER.to_owned()))
+                };
+                let mut unknown = None;
+                let ended = retry(until, repeatable, &mut unknown, attempt).await;
+                let error = error_after_attempts(unknown.as_deref(), ended.expect_err("late"));
+                assert_eq!(error.certainty(), Certainty::Unknown);
+                let text = error.to_string();
+                assert_eq!(text.contains("the client itself"), is_blamed, "{text}");
+                assert_eq!(text.contains(NO_ANSWER), !is_blamed, "{text}");
+            }
+        }
+    }
 }

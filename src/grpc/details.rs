@@ -53,14 +53,13 @@ impl Any {
 
 /// Whether the request of a failed call may have taken effect.
 ///
-/// Taken from the node's detail. A status without one comes from the connection: the request had no effect if no
-/// connection was made or the code says that it was refused; otherwise the response may have been lost after the
-/// effect.
+/// Taken from the node's detail. A status without one comes from the connection: the request had no effect if it
+/// was never sent or the code says that it was refused; otherwise the response may have been lost after the effect.
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
     let mut stated = details.details.iter().filter_map(stated_certainty);
     // Older releases leave it unset in some details.
-    if let Some(certainty) = stated.find(|it| *it != Certainty::Unspecified) {
+    if let Some(certainty) = stated.find(|stated| *stated != Certainty::Unspecified) {
         return certainty;
     }
     let refused = matches!(
@@ -77,10 +76,16 @@ pub fn certainty(status: &Status) -> Certainty {
     }
 }
 
-fn never_left(status: &Status) -> bool {
+/// Whether no connection was made, or the connection took no more requests, as after a GOAWAY.
+///
+/// Hyper's HTTP/2 client reports an error as "canceled" only for a request that it could not queue (`send_request` in
+/// `client/conn/http2.rs`) or never took from that queue (`Envelope` in `client/dispatch.rs`). The code `Cancelled`
+/// proves nothing, since timeouts and reset streams have it too.
+pub(crate) fn never_left(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
+        let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
+        if is_unsent || error.is::<tonic::ConnectError>() {
             return true;
         }
         cause = error.source();

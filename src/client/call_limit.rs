@@ -1,0 +1,231 @@
+//! How many calls an endpoint takes at a time on one connection: its `SETTINGS_MAX_CONCURRENT_STREAMS`.
+//!
+//! The HTTP/2 library keeps further calls in one queue. Thousands of unary commands would hold up every read there, so
+//! they wait here for a *slot* instead, and leave a part of the limit to the other calls.
+//!
+//! An overloaded node lowers the limit for a while. Calls are then slow because they wait at the client, and another
+//! connection would only add to the node's load.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use crate::concurrency::lock;
+use crate::grpc::frames::{Frames, Piece};
+
+const SETTINGS: u8 = 4;
+/// A setting has an identifier of two bytes, and a value of four.
+const SETTING_LEN: usize = 6;
+const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+/// The slots of an endpoint that names no limit, or a higher one.
+const MAX_SLOTS: usize = 1 << 20;
+/// Calls that have waited under a lowered limit may still miss the default deadline for so long after it was raised.
+const AFTERMATH: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct CallLimit {
+    /// Its permits and the slots in use are `slots + excess` in all.
+    free: Semaphore,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    slots: usize,
+    /// The slots in use that are not given out again, since the limit has fallen.
+    excess: usize,
+    /// The latest limit of the connection, and its highest.
+    limit: u32,
+    highest: u32,
+    /// When a lowered limit was last replaced.
+    last_lowered: Option<Instant>,
+}
+
+/// Held by a unary command while it is in progress.
+pub(super) struct Slot<'a> {
+    limit: &'a CallLimit,
+    permit: Option<SemaphorePermit<'a>>,
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        let mut state = lock(&self.limit.state);
+        if let Some(permit) = self.permit.take()
+            && state.excess > 0
+        {
+            state.excess -= 1;
+            permit.forget();
+        }
+    }
+}
+
+impl Default for CallLimit {
+    fn default() -> Self {
+        let state = State {
+            slots: MAX_SLOTS,
+            excess: 0,
+            limit: 0,
+            highest: 0,
+            last_lowered: None,
+        };
+        Self {
+            free: Semaphore::new(MAX_SLOTS),
+            state: Mutex::new(state),
+        }
+    }
+}
+
+impl CallLimit {
+    pub(super) fn try_slot(&self) -> Option<Slot<'_>> {
+        let permit = self.free.try_acquire().ok()?;
+        Some(self.slot_of(permit))
+    }
+
+    /// Waits for a slot, in the order of arrival.
+    pub(super) async fn slot(&self) -> Slot<'_> {
+        let permit = self.free.acquire().await;
+        self.slot_of(permit.expect("the semaphore is never closed"))
+    }
+
+    fn slot_of<'a>(&'a self, permit: SemaphorePermit<'a>) -> Slot<'a> {
+        Slot {
+            limit: self,
+            permit: Some(permit),
+        }
+    }
+
+    /// Whether the limit is below an earlier one of the same connection, or was so just now.
+    pub(super) fn is_lowered(&self) -> bool {
+        let state = lock(&self.state);
+        let is_recent = |time: Instant| time.elapsed() < AFTERMATH;
+        state.limit < state.highest || state.last_lowered.is_some_and(is_recent)
+    }
+
+    /// A reader for a new connection, which may lead to a node with other settings.
+    pub(super) fn reader(self: &Arc<Self>) -> SettingsReader {
+        lock(&self.state).highest = 0;
+        SettingsReader {
+            limit: Arc::clone(self),
+            frames: Frames::default(),
+            setting: Vec::new(),
+        }
+    }
+
+    fn set(&self, limit: u32) {
+        let mut state = lock(&self.state);
+        if state.limit < state.highest {
+            state.last_lowered = Some(Instant::now());
+        }
+        state.limit = limit;
+        state.highest = state.highest.max(limit);
+        let slots = slots_within(limit);
+        let existing = state.slots + state.excess;
+        state.slots = slots;
+        self.free.add_permits(slots.saturating_sub(existing));
+        let surplus = existing.saturating_sub(slots);
+        state.excess = surplus - self.free.forget_permits(surplus);
+    }
+}
+
+/// Leaves a sixteenth of the limit to other calls, and at least room for a stream of each kind. A small limit has less
+/// to spare, since commands would otherwise go one at a time.
+fn slots_within(limit: u32) -> usize {
+    let reserved = (limit / 16).max((limit / 6).min(2));
+    (limit.saturating_sub(reserved) as usize).clamp(1, MAX_SLOTS)
+}
+
+/// Follows the bytes that a server sends, since the HTTP/2 library does not tell its limit through a channel.
+pub(super) struct SettingsReader {
+    limit: Arc<CallLimit>,
+    frames: Frames,
+    /// The beginning of the setting that is being received.
+    setting: Vec<u8>,
+}
+
+impl SettingsReader {
+    pub(super) fn read(&mut self, bytes: &[u8]) {
+        let mut offset = 0;
+        while let Some(piece) = self.frames.next(bytes, &mut offset) {
+            if let Piece::Payload {
+                kind: SETTINGS, at, ..
+            } = piece
+            {
+                bytes[at].iter().for_each(|byte| self.push(*byte));
+            }
+        }
+    }
+
+    fn push(&mut self, byte: u8) {
+        self.setting.push(byte);
+        if self.setting.len() < SETTING_LEN {
+            return;
+        }
+        if let Some(value) = self.setting.strip_prefix(&MAX_CONCURRENT_STREAMS)
+            && let Ok(value) = value.try_into()
+        {
+            self.limit.set(u32::from_be_bytes(value));
+        }
+        self.setting.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn take_all(limit: &CallLimit) -> Vec<Slot<'_>> {
+        std::iter::from_fn(|| limit.try_slot()).collect()
+    }
+
+    #[test]
+    fn only_the_limit_in_a_settings_frame_counts_at_any_split() {
+        let frame = |kind, limit| {
+            let head = [0, 0, 18, kind, 0, 0, 0, 0, 0];
+            let window = [0, 4, 0, 3, 0, 3];
+            [&head[..], &window, &[0, 3, 0, 0, 0, limit], &window].concat()
+        };
+        let bytes = [frame(SETTINGS, 128), frame(0, 5)].concat();
+        for split in 1..bytes.len() {
+            let limit = Arc::new(CallLimit::default());
+            let mut reader = limit.reader();
+            bytes.chunks(split).for_each(|chunk| reader.read(chunk));
+            assert_eq!(take_all(&limit).len(), 120);
+        }
+    }
+
+    #[test]
+    fn slots_follow_the_limit_while_they_are_in_use() {
+        let limit = CallLimit::default();
+        limit.set(12);
+        let mut held = take_all(&limit);
+        assert_eq!(held.len(), 10);
+        limit.set(5);
+        held.truncate(5);
+        assert!(limit.try_slot().is_none());
+        limit.set(9);
+        assert_eq!(take_all(&limit).len(), 3);
+        limit.set(0);
+        drop(held);
+        assert_eq!(take_all(&limit).len(), 1);
+        limit.set(1024);
+        assert_eq!(take_all(&limit).len(), 960);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_is_lowered_only_by_comparison_with_the_same_connection() {
+        let limit = Arc::new(CallLimit::default());
+        limit.set(100);
+        assert!(!limit.is_lowered());
+        limit.set(8);
+        assert!(limit.is_lowered());
+        limit.set(100);
+        assert!(limit.is_lowered(), "calls that have waited are still open");
+        tokio::time::advance(AFTERMATH).await;
+        assert!(!limit.is_lowered());
+        drop(limit.reader());
+        limit.set(8);
+        assert!(!limit.is_lowered());
+    }
+}
