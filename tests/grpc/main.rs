@@ -7,7 +7,10 @@ mod backup;
 mod backup_limits;
 mod client;
 mod client_calls;
+mod client_connections;
 mod client_hedges;
+#[cfg(feature = "testing")]
+mod client_histories;
 mod client_load;
 mod client_members;
 mod client_retries;
@@ -41,6 +44,10 @@ mod heap;
 mod http2;
 mod lifetime;
 mod limits;
+#[cfg(feature = "testing")]
+#[path = "../long/torture/linear.rs"]
+#[allow(unused_imports, reason = "the long tier uses all of it")]
+mod linear;
 #[cfg(all(feature = "server", feature = "testing"))]
 mod long_refusals;
 mod lost_quorum;
@@ -74,3 +81,7 @@ mod stream;
 mod support;
 mod upload_checks;
 mod uploads;
+
+// `linear` compiles the simulator's judges of histories, which name this module by its path in the crate.
+#[cfg(feature = "testing")]
+use conveyor_raft::types;

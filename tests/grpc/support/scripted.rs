@@ -48,7 +48,7 @@ pub(crate) struct Call {
     pub(crate) timeout: Option<http::HeaderValue>,
     pub(crate) path: String,
     requests: Streaming<Bytes>,
-    /// Until the response has begun.
+    /// Until the response has begun. A status with the code `Ok` begins it, and has its metadata.
     refusal: Option<oneshot::Sender<Status>>,
     answers: mpsc::UnboundedSender<Result<Bytes, Status>>,
 }
@@ -137,6 +137,16 @@ impl Call {
         self.refusal = None;
     }
 
+    /// Begins the response with a founding, by which the client knows that a node has accepted its stream.
+    pub(crate) fn accept_with_founding(&mut self) {
+        let mut head = Status::ok("");
+        let founding = "07".repeat(16).parse().expect("ASCII");
+        head.metadata_mut()
+            .insert("conveyor-raft-founding", founding);
+        let refusal = self.refusal.take().expect("the response has not begun");
+        refusal.send(head).expect("the caller is there");
+    }
+
     pub(crate) fn send(&mut self, message: &impl Message) {
         self.accept();
         let sent = self.answers.send(Ok(message.encode_to_vec().into()));
@@ -214,10 +224,13 @@ async fn serve(
                 answers,
             });
             async move {
-                match refused.await {
-                    Ok(status) => Err(status),
-                    Err(_) => Ok(Response::new(UnboundedReceiverStream::new(sent))),
+                let head = refused.await.unwrap_or_else(|_| Status::ok(""));
+                if head.code() != Code::Ok {
+                    return Err(head);
                 }
+                let mut response = Response::new(UnboundedReceiverStream::new(sent));
+                *response.metadata_mut() = head.metadata().clone();
+                Ok(response)
             }
         });
         let answer: Answer = Box::pin(async move {

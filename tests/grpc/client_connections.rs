@@ -1,0 +1,280 @@
+//! The Rust client's calls on one connection: under a limit for concurrent calls, after a GOAWAY, and when a stream is cut.
+
+use std::io;
+use std::time::Duration;
+
+use conveyor_raft::ReadConsistency::Local;
+use conveyor_raft::client::{Client, ClientError, ClientOptions};
+use conveyor_raft::proto::cluster_client::ClusterClient;
+use conveyor_raft::proto::{
+    Certainty, MachineProposeResponse, MachineReadResponse, ReadItems, StatusRequest,
+    StatusResponse,
+};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::join;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Mutex, broadcast};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::sleep;
+use tonic::Status;
+
+use crate::support::scripted::{Call, Scripted};
+
+const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
+const MOMENT: Duration = Duration::from_millis(100);
+
+/// One node, behind a proxy that adds frames to those of the node.
+struct Proxied {
+    node: Scripted,
+    client: Client,
+    added: broadcast::Sender<Vec<u8>>,
+    _proxy: JoinSet<()>,
+}
+
+impl Proxied {
+    /// The client has its connection when this returns.
+    async fn start() -> Self {
+        let node = Scripted::start(1);
+        let path = node.dir.path().join("proxy");
+        let listener = UnixListener::bind(&path).expect("a listener");
+        let upstream = node.dir.path().join("0");
+        let added = broadcast::Sender::new(4);
+        let frames = added.clone();
+        let mut proxy = JoinSet::new();
+        proxy.spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let node = UnixStream::connect(&upstream).await.expect("the node");
+                tokio::spawn(carry(client, node, frames.subscribe()));
+            }
+        });
+        let options = ClientOptions::new([format!("unix:{}", path.display())], None);
+        let mut proxied = Self {
+            node,
+            client: Client::new(options).expect("a client"),
+            added,
+            _proxy: proxy,
+        };
+        assert_eq!(proxied.apply_command().await, 1);
+        proxied
+    }
+
+    async fn add_frame(&self, kind: u8, payload: &[u8]) {
+        let head = [0, 0, payload.len() as u8, kind, 0, 0, 0, 0, 0];
+        let sent = self.added.send([&head, payload].concat());
+        sent.expect("a connection");
+        sleep(MOMENT).await;
+    }
+
+    async fn limit_calls(&self, limit: u8) {
+        self.add_frame(SETTINGS, &[0, 3, 0, 0, 0, limit]).await;
+    }
+
+    /// The open calls go on.
+    async fn go_away(&self) {
+        let any_stream_and_no_error = [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
+        self.add_frame(GOAWAY, &any_stream_and_no_error).await;
+    }
+
+    /// Has a command without a session applied. Returns the number of connections so far.
+    async fn apply_command(&mut self) -> usize {
+        let command = self.client.clone();
+        let command = tokio::spawn(async move { command.propose_bytes([1]).await });
+        let mut call = self.node.call("Propose").await;
+        call.send(&MachineProposeResponse::default());
+        let connections = call.connections;
+        drop(call);
+        command.await.expect("no panic").expect("applied");
+        connections
+    }
+
+    fn begin_commands(&self, count: usize) -> JoinSet<Result<MachineProposeResponse, ClientError>> {
+        let clients = (0..count).map(|_| self.client.clone());
+        let commands = clients.map(|client| async move { client.propose_bytes([1]).await });
+        commands.collect()
+    }
+
+    fn begin_query(&self) -> JoinHandle<Result<MachineReadResponse, ClientError>> {
+        let client = self.client.clone();
+        tokio::spawn(async move { client.query("count", Local).await })
+    }
+
+    /// Returns two unary queries that are in progress, and the stream that the second has opened.
+    async fn open_stream(&mut self) -> (Vec<Call>, Call) {
+        self.begin_query();
+        let mut unary = vec![self.node.call("Read").await];
+        self.begin_query();
+        let mut both = [self.node.call("Read").await, self.node.call("Read").await];
+        both.sort_by_key(|call| call.path.contains("MachineStreams"));
+        let [second, mut stream] = both;
+        unary.push(second);
+        stream.accept_with_founding();
+        sleep(MOMENT).await;
+        (unary, stream)
+    }
+}
+
+async fn read_frame(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut frame = vec![0; 9];
+    from.read_exact(&mut frame).await?;
+    let length = u32::from_be_bytes([0, frame[0], frame[1], frame[2]]);
+    frame.resize(9 + length as usize, 0);
+    from.read_exact(&mut frame[9..]).await?;
+    Ok(frame)
+}
+
+async fn carry(
+    mut client: UnixStream,
+    mut node: UnixStream,
+    mut added: broadcast::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    let (mut from_client, to_client) = client.split();
+    let (mut from_node, mut to_node) = node.split();
+    let to_client = Mutex::new(to_client);
+    let requests = async {
+        let mut preface = [0; 24];
+        from_client.read_exact(&mut preface).await?;
+        to_node.write_all(&preface).await?;
+        let mut is_acknowledged = false;
+        loop {
+            let frame = read_frame(&mut from_client).await?;
+            // The node expects an acknowledgement only of its own settings.
+            if frame[3..5] != [SETTINGS, 1] || !std::mem::replace(&mut is_acknowledged, true) {
+                to_node.write_all(&frame).await?;
+            }
+        }
+    };
+    let responses = async {
+        loop {
+            let frame = read_frame(&mut from_node).await?;
+            to_client.lock().await.write_all(&frame).await?;
+        }
+    };
+    let additions = async {
+        while let Ok(frame) = added.recv().await {
+            to_client.lock().await.write_all(&frame).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = requests => ended,
+        ended = responses => ended,
+        ended = additions => ended,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_without_a_session_are_unary_and_leave_room_for_a_read() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(16).await;
+    let commands = proxied.begin_commands(100);
+    let mut open = Vec::new();
+    for _ in 0..14 {
+        open.push(proxied.node.call("Propose").await);
+    }
+    proxied.node.assert_quiet(MOMENT).await;
+    let query = proxied.begin_query();
+    let answer = MachineReadResponse::default();
+    proxied.node.call("Read").await.send(&answer);
+    query.await.expect("no panic").expect("read");
+
+    let applied = MachineProposeResponse::default();
+    open.pop().expect("a command").send(&applied);
+    open.push(proxied.node.call("Propose").await);
+    let results = commands.join_all().await;
+    let errors = results.iter().filter_map(|result| result.as_ref().err());
+    let certainties: Vec<_> = errors.map(ClientError::certainty).collect();
+    let count = |wanted| certainties.iter().filter(|found| **found == wanted).count();
+    assert_eq!(count(Certainty::Unknown), 14);
+    assert_eq!(count(Certainty::NotApplied), 85);
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_calls_cost_the_connection_unless_the_node_has_lowered_its_limit() {
+    for (limit, connections) in [(100, 2), (4, 1)] {
+        let mut proxied = Proxied::start().await;
+        proxied.limit_calls(100).await;
+        proxied.limit_calls(limit).await;
+        let command = proxied.begin_commands(1);
+        let _late_command = proxied.node.call("Propose").await;
+        let query = proxied.begin_query();
+        let _late_query = proxied.node.call("Read").await;
+        let (command, query) = join!(command.join_all(), query);
+        assert!(command[0].is_err() && query.expect("no panic").is_err());
+        assert_eq!(proxied.apply_command().await, connections);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_falls_silent_under_a_lowered_limit_is_left_by_the_commands_that_wait() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(100).await;
+    proxied.limit_calls(1).await;
+    let _commands = proxied.begin_commands(2);
+    let first = proxied.node.call("Propose").await;
+    proxied.node.freeze_connections_of(&first);
+    let second = proxied.node.call("Propose").await;
+    assert!(second.connections > 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_a_goaway_has_kept_from_being_sent_is_made_again() {
+    let mut proxied = Proxied::start().await;
+    // An open call keeps the connection, so the next call is the first to notice the GOAWAY.
+    proxied.begin_query();
+    let _open = proxied.node.call("Read").await;
+    proxied.go_away().await;
+    assert_eq!(proxied.apply_command().await, 2);
+
+    let _command = proxied.begin_commands(1);
+    let _open = proxied.node.call("Propose").await;
+    proxied.go_away().await;
+    let status = proxied
+        .client
+        .at_leader(async |channel| ClusterClient::new(channel).status(StatusRequest {}).await);
+    let answering = async {
+        let answer = StatusResponse::default();
+        proxied.node.call("Status").await.send(&answer);
+    };
+    join!(status, answering).0.expect("answered");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_was_cancelled_after_it_was_sent_is_not_repeated() {
+    let mut proxied = Proxied::start().await;
+    let command = proxied.begin_commands(1);
+    let call = proxied.node.call("Propose").await;
+    proxied.go_away().await;
+    call.fail(Status::cancelled("operation was canceled"));
+    proxied.node.assert_quiet(10 * MOMENT).await;
+    let ended = command.join_all().await;
+    assert!(matches!(ended[0], Err(ClientError::Unknown { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_can_be_cancelled_after_its_stream_has_stopped_taking_calls() {
+    let mut proxied = Proxied::start().await;
+    let (_unary, mut stream) = proxied.open_stream().await;
+    let dropped = proxied.begin_query();
+    let id = stream.read::<ReadItems>().await.items[0].id;
+    let _patient = proxied.begin_query();
+    stream.read::<ReadItems>().await;
+    sleep(12 * MOMENT).await;
+    dropped.abort();
+    assert_eq!(stream.read::<ReadItems>().await.cancelled, [id]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_query_whose_stream_is_cut_is_asked_again_on_the_same_connection() {
+    let mut proxied = Proxied::start().await;
+    let (_unary, mut stream) = proxied.open_stream().await;
+    let query = proxied.begin_query();
+    stream.read::<ReadItems>().await;
+    stream.cut();
+    let mut again = proxied.node.call("Read").await;
+    assert_eq!(again.path, "/conveyor.raft.v1.Machine/Read");
+    assert_eq!(again.connections, 1);
+    again.send(&MachineReadResponse::default());
+    drop(again);
+    query.await.expect("no panic").expect("read");
+}
