@@ -88,6 +88,14 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} refuses commands because a budget is exhausted.
           description: Check its queue, its uncommitted bytes and its disk, and the rate of commands.
+      - alert: ConveyorRaftEdgeOverloaded
+        expr: avg_over_time(conveyor_raft_grpc_overloaded[2m]) > 0.5
+        for: 1m
+        labels:
+          severity: warn
+        annotations:
+          summary: Node {{ $labels.node }} gets more calls than it has processor time for, so calls wait.
+          description: Find the busiest method in conveyor_raft_grpc_requests_total, and check the node's processor limit.
       - alert: ConveyorRaftStatesDiffer
         expr: increase(conveyor_raft_digest_mismatches_total[1h]) > 0
         labels:

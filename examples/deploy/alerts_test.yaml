@@ -203,3 +203,16 @@ tests:
             exp_annotations:
               summary: Stages have been moving between sidecars for an hour.
               description: Nothing moves in a stable fleet. Check for pods that restart and for sidecars that miss heartbeats.
+  - name: one edge has a burst, and another stays overloaded
+    interval: 15s
+    input_series:
+      - {series: 'conveyor_raft_grpc_overloaded{node="1"}', values: 0x10 1x1 0x10}
+      - {series: 'conveyor_raft_grpc_overloaded{node="2"}', values: 0x4 1x18}
+    alert_rule_test:
+      - eval_time: 4m30s
+        alertname: ConveyorRaftEdgeOverloaded
+        exp_alerts:
+          - exp_labels: {severity: warn, node: "2"}
+            exp_annotations:
+              summary: Node 2 gets more calls than it has processor time for, so calls wait.
+              description: Find the busiest method in conveyor_raft_grpc_requests_total, and check the node's processor limit.

@@ -13,14 +13,14 @@ use super::api::server::RouterWithCodec;
 use super::api::service::RouterService;
 use crate::backup::{BackupError, BackupStore};
 #[cfg(feature = "conveyor")]
+use crate::grpc::EdgeAddress;
+#[cfg(feature = "conveyor")]
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::backup::MakeReplica;
 use crate::grpc::{
-    BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions,
+    BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions, Role,
 };
-#[cfg(feature = "conveyor")]
-use crate::grpc::{EdgeAddress, Role};
 use crate::node::RaftNode;
 use crate::node::handle::intake::Intake;
 use crate::node::untyped::replica::any_replica;
@@ -100,9 +100,14 @@ impl EdgeBuilder {
             prepared.roles.clone(),
             limits,
             prepared.edge.closing.subscribe(),
+            &prepared.overload,
         ));
         let path = format!("/{}/Propose", router_server::SERVICE_NAME);
-        (prepared.direct).add(path, &router, |it, request| it.propose(request));
+        prepared
+            .direct
+            .add(Role::Writer, path, &router, |service, request| {
+                service.propose(request)
+            });
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
         Ok(prepared.start())

@@ -100,6 +100,20 @@ pub(super) fn expiry(headers: &HeaderMap) -> impl Future<Output = Status> + use<
     }
 }
 
+/// Takes the time that a call has waited from its header `grpc-timeout`. Returns whether any is left.
+pub(super) fn deduct(headers: &mut HeaderMap, waited: Duration) -> bool {
+    let Some(timeout) = timeout(headers) else {
+        return true;
+    };
+    let left = timeout.saturating_sub(waited).as_millis();
+    // The header has at most eight digits. Of more than a day, the wait is no part that matters.
+    if left < 100_000_000 {
+        let value = format!("{left}m").try_into();
+        headers.insert(&GRPC_TIMEOUT, value.expect("digits and a letter"));
+    }
+    left > 0
+}
+
 /// The status of a call that has outlasted its timeout.
 pub(super) fn expired() -> Status {
     deadline_passed(
@@ -175,6 +189,19 @@ mod tests {
         };
         assert!(after(Duration::from_millis(1)).is_missed());
         assert!(!after(MAX).is_missed());
+    }
+
+    #[test]
+    fn a_wait_is_deducted_from_the_timeout() {
+        let waited = Duration::from_millis(1500);
+        for (asked, left) in [("2S", 500), ("1S", 0), ("100H", 360_000_000)] {
+            let header = (GRPC_TIMEOUT.clone(), asked.try_into().expect("valid"));
+            let mut headers = HeaderMap::from_iter([header]);
+            assert_eq!(deduct(&mut headers, waited), left > 0);
+            assert_eq!(timeout(&headers), Some(Duration::from_millis(left)));
+        }
+        let mut none = HeaderMap::new();
+        assert!(deduct(&mut none, MAX) && none.is_empty());
     }
 
     #[test]

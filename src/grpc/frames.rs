@@ -21,7 +21,7 @@ pub(crate) enum Piece {
 }
 
 /// Splits one direction of a connection into frames.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Frames {
     /// Bytes of the preface that are still to come.
     preface: usize,
@@ -39,6 +39,11 @@ impl Frames {
             preface: PREFACE,
             ..Self::default()
         }
+    }
+
+    /// The bytes of the current frame's payload that are still to come.
+    pub(super) fn rest_of_payload(&self) -> usize {
+        self.rest
     }
 
     /// The next piece in `bytes` from `at` on, which it advances. None once all bytes are used.

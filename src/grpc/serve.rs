@@ -34,15 +34,17 @@ use crate::types::ReplicaId;
 
 use super::identity::Role;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
-use super::server::accept::{self, Security};
+use super::server::accept;
 use super::server::authorize::Roles;
 use super::server::connection::Server;
 use super::server::connections::Connections;
 use super::server::direct::{DirectCalls, DirectMethods};
 use super::server::go_away::GoAway;
+use super::server::handshake::Security;
 use super::server::hosted::Hosted;
 use super::server::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::server::metrics::CallMetrics;
+use super::server::overload::Overload;
 use super::server::requests::{V1Alpha, accepting};
 use super::server::routed::RoutedCalls;
 use super::server::tonic_errors;
@@ -163,8 +165,10 @@ impl Prepared {
             roles: self.roles.clone(),
             callers: Arc::clone(&self.callers),
             go_away: Arc::clone(&self.edge.go_away),
+            overload: Arc::clone(&self.overload),
+            is_for_operators: port.is_for_operators,
             direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
-            routed: RoutedCalls::new(routes, metrics),
+            routed: RoutedCalls::new(routes, metrics, &self.overload),
         });
         let serving = self.edge.serving.clone();
         let serve = move |io| async move {
@@ -177,6 +181,7 @@ impl Prepared {
             port.security,
             port.permits,
             connections,
+            Arc::clone(&self.overload),
             serve,
         );
         let accepting = accepting.instrument(self.labels.span());
@@ -197,6 +202,7 @@ pub(crate) struct Port {
     listener: EdgeListener,
     security: Security,
     permits: Arc<Semaphore>,
+    is_for_operators: bool,
 }
 
 impl Port {
@@ -207,6 +213,7 @@ impl Port {
                 role: Role::Operator,
             },
             permits: Arc::new(Semaphore::new(LOCAL_CONNECTIONS)),
+            is_for_operators: true,
         }
     }
 }
@@ -249,6 +256,7 @@ pub(crate) struct Prepared {
     limits: EdgeLimits,
     labels: NodeLabels,
     callers: Arc<Callers>,
+    pub(crate) overload: Arc<Overload>,
     pub(crate) direct: DirectMethods,
     /// The services that every state machine has.
     pub(crate) routes: Routes,
@@ -410,20 +418,31 @@ impl EdgeBuilder {
         let roles = prepared.roles.clone();
         let machine = Arc::new(MachineService::new(intake, roles, handlers));
         let direct = &mut prepared.direct;
-        direct.add(PROPOSE.to_owned(), &machine, |service, request| {
-            service.propose(request)
-        });
-        direct.add(SUBMIT.to_owned(), &machine, |service, request| {
-            service.submit(request)
-        });
-        direct.add_for(
+        direct.add(
+            Role::Writer,
+            PROPOSE.to_owned(),
+            &machine,
+            |service, request| service.propose(request),
+        );
+        direct.add(
+            Role::Writer,
+            SUBMIT.to_owned(),
+            &machine,
+            |service, request| service.submit(request),
+        );
+        direct.add(
             Role::Reader,
             READ.to_owned(),
             &machine,
             |service, request| service.read(request),
         );
         let closing = prepared.edge.closing.subscribe();
-        let streams = MachineStreams::new(Arc::clone(&machine), prepared.limits, closing);
+        let streams = MachineStreams::new(
+            Arc::clone(&machine),
+            prepared.limits,
+            closing,
+            &prepared.overload,
+        );
         prepared.routes = prepared.routes.add_service(streams);
         let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
         let commands = accepting!(commands, prepared.limits.max_message_bytes);
@@ -475,10 +494,14 @@ impl EdgeBuilder {
             health::start(node, trust.clone(), names, go_away.clone(), &closing);
         let mut helpers = background(trust.clone(), backup.clone(), node.labels().span());
         helpers.push(reporting);
+        let overload = Overload::new(node.labels(), limits.max_streams);
+        let regulating = Arc::clone(&overload).run().instrument(node.labels().span());
+        helpers.push(tokio::spawn(regulating).abort_handle());
         let mut ports = vec![Port {
             listener,
             security,
             permits: connection_permits(node, limits, &connections),
+            is_for_operators: false,
         }];
         ports.extend(self.operator_socket.take().map(Port::for_operators));
         Ok(Prepared {
@@ -486,6 +509,7 @@ impl EdgeBuilder {
             limits,
             labels: node.labels(),
             callers: Arc::clone(callers),
+            overload,
             direct: DirectMethods::default(),
             edge: Edge {
                 address,

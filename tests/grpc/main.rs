@@ -60,6 +60,8 @@ mod machine_streams;
 mod machine_watches;
 mod names;
 mod ordinary_clients;
+#[cfg(feature = "testing")]
+mod overload;
 mod permissions;
 #[cfg(feature = "conveyor")]
 mod pods;

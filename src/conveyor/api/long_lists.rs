@@ -2,7 +2,8 @@
 //!
 //! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A short
 //!    list ends here.
-//! 2. Otherwise the list waits for one of a few threads, and is built there.
+//! 2. Otherwise the list waits for one of a few threads, and is built there. One that could no longer reach its caller in
+//!    time leaves the thread to the next. In a long queue, every list would otherwise be built just too late.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
@@ -10,8 +11,9 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
@@ -24,6 +26,8 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 use tonic::{Response, Status};
 
+use crate::concurrency::lock;
+use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
 
 /// The steps that a list may take on a worker. A page of the default size fits.
@@ -82,32 +86,67 @@ impl Effort {
 #[derive(Clone, Debug)]
 pub(crate) struct Lists {
     threads: Arc<Semaphore>,
+    /// How long the slower of the recent lists held their threads.
+    took: Arc<Mutex<Duration>>,
+}
+
+/// The permit for a thread.
+struct Thread {
+    _permit: OwnedSemaphorePermit,
+    since: Instant,
+    took: Arc<Mutex<Duration>>,
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        let mut took = lock(&self.took);
+        *took = self.since.elapsed().max(*took * 3 / 4);
+    }
 }
 
 /// The extension that marks a response as a long list. It passes the thread's permit on to [`EncodeLongLists`].
 #[derive(Clone)]
 struct LongList {
-    _thread: Arc<OwnedSemaphorePermit>,
+    _thread: Arc<Thread>,
 }
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
         Self {
             threads: in_use.semaphore("threads of long lists", THREADS),
+            took: Arc::default(),
         }
+    }
+
+    async fn thread(&self, deadline: Option<Instant>) -> Result<Thread, Status> {
+        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let mut permit = permit.expect("the semaphore is never closed");
+        // The list also has to be sent, and the next one may take longer.
+        let needed = 2 * *lock(&self.took);
+        if deadline.is_some_and(|deadline| deadline < Instant::now() + needed) {
+            // It gets the permit back unless another list waits.
+            drop(permit);
+            let again = Arc::clone(&self.threads).try_acquire_owned();
+            permit = again.map_err(|_| overloaded("the threads of long lists", 1000))?;
+        }
+        Ok(Thread {
+            _permit: permit,
+            since: Instant::now(),
+            took: Arc::clone(&self.took),
+        })
     }
 
     /// Answers a call with what `build` returns. That runs a second time if the list is long, so it must have no effects.
     pub(crate) async fn answer<A: Message + 'static>(
         &self,
+        deadline: Option<Instant>,
         build: impl Fn(&Effort) -> A + Send + 'static,
     ) -> Result<Response<A>, Status> {
         if let Some(short) = attempt_short(&build) {
             return Ok(Response::new(short));
         }
-        let thread = Arc::clone(&self.threads).acquire_owned().await;
         let long = LongList {
-            _thread: Arc::new(thread.expect("the semaphore is never closed")),
+            _thread: Arc::new(self.thread(deadline).await?),
         };
         // The thread holds the permit, because it goes on if the call is cancelled.
         let built = spawn_blocking(move || {
@@ -208,7 +247,8 @@ mod tests {
     /// Answers with `bytes` zeros, up to the point where the response would be sent.
     async fn long_body(lists: &Lists, bytes: usize) -> Body {
         let zeros = move |effort: &Effort| vec![0_u8; if effort.copy(bytes) { bytes } else { 0 }];
-        let (_, message, mut extensions) = lists.answer(zeros).await.expect("built").into_parts();
+        let (_, message, mut extensions) =
+            lists.answer(None, zeros).await.expect("built").into_parts();
         let long = extensions.remove().expect("the list is long");
         let encoder = ProstEncoder::new(Default::default());
         let source = tokio_stream::once(Ok(message));
@@ -234,10 +274,34 @@ mod tests {
                 let is_worker = thread::current().id() == worker;
                 format!("{visited} {}", if is_worker { "worker" } else { "thread" })
             };
-            let answer = lists.answer(search).await.expect("built").into_inner();
+            let answer = lists
+                .answer(None, search)
+                .await
+                .expect("built")
+                .into_inner();
             assert_eq!(answer, format!("{records} {place}"));
         }
         assert_eq!(lists.threads.available_permits(), THREADS);
+    }
+
+    #[tokio::test]
+    async fn a_list_that_would_be_late_gives_way_only_to_one_that_waits() {
+        let lists = Lists::new(&InUse::default());
+        let minutes = |count| Duration::from_secs(60) * count;
+        let within = |count| Some(Instant::now() + minutes(count));
+        *lock(&lists.took) = minutes(10);
+        let _first = lists.thread(within(1)).await.expect("no other list waits");
+        let second = lists.thread(None).await.expect("a free thread");
+        let take = async |deadline| lists.thread(deadline).await.is_ok();
+        let (late, in_time, patient, last, ()) = tokio::join!(
+            biased;
+            take(within(5)),
+            take(within(30)),
+            take(None),
+            take(within(1)),
+            async { drop(second) }
+        );
+        assert_eq!([late, in_time, patient, last], [false, true, true, true]);
     }
 
     #[tokio::test]

@@ -32,12 +32,13 @@ use super::propose_stream::ProposalStream;
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
 use crate::grpc::Role;
-use crate::grpc::deadline::Deadline;
+use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::founding;
 use crate::grpc::server::audit::Origin;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
+use crate::grpc::server::overload::Overload;
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
@@ -67,11 +68,12 @@ impl RouterService {
         roles: Roles,
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
+        overload: &Arc<Overload>,
     ) -> Self {
         let node = intake.node.clone();
         let in_use = node.budgets_in_use();
         Self {
-            streams: CallStreams::new(node.untyped(), limits, closing.clone()),
+            streams: CallStreams::new(node.untyped(), limits, closing.clone(), overload),
             watches: Watches::new(&node, roles.clone(), limits, closing).with_cheap_views(),
             states: in_use.semaphore("states being sent", STATES),
             lists: Lists::new(in_use),
@@ -107,6 +109,7 @@ impl RouterService {
         self.roles.require(&request, Role::Reader)?;
         let options = *request.get_mut().read();
         let read = Wanted::of(&request, options);
+        let asked = deadline::asked(&request);
         let mut request = request.into_inner();
         let token = pagination::token(&mut request)?;
         let state = match &token {
@@ -118,7 +121,7 @@ impl RouterService {
         };
         let wanted_page = request.page().take();
         let listed = Arc::clone(&state);
-        let answered = self.lists.answer(move |effort| {
+        let answered = self.lists.answer(asked, move |effort| {
             let mut page = Page::new(wanted_page.as_ref(), token.as_ref(), effort);
             let mut answer = request.clone().answer(&listed.view, &mut page);
             *answer.at() = Some(at(&listed));
@@ -165,7 +168,18 @@ impl RouterService {
         let mut outcomes = vec![ProposeOutcome::default(); count];
         let (pipeline, mut results) = self.node.pipeline();
         let mut audits = PendingAudits::default();
+        let mut known = Vec::with_capacity(count);
+        let mut window = self.streams.window.join();
+        let mut submitted = 0;
+        let mut room = 0;
         for (item, message) in (0u32..).zip(request.commands) {
+            while room == 0 {
+                room = window.reserve(submitted - known.len(), count - item as usize);
+                if room == 0 {
+                    results.receive(&mut known, count).await;
+                }
+            }
+            room -= 1;
             match command(&self.node, role, origin, Some(message)).await {
                 Ok(command) => {
                     let place = PipelineTicket {
@@ -181,6 +195,7 @@ impl RouterService {
                     pipeline
                         .submit_encoded(place, kind, payload, options, waits)
                         .await;
+                    submitted += 1;
                 }
                 Err(error) => {
                     pipeline.break_off();
@@ -189,12 +204,16 @@ impl RouterService {
             }
         }
         drop(pipeline);
-        let mut known = Vec::with_capacity(count);
-        while results.receive(&mut known, count.max(1)).await > 0 {
+        loop {
+            submitted -= known.len();
+            window.note(submitted);
             for (item, result) in known.drain(..) {
                 audits.end(item, &result);
                 let outcome = propose::outcome(&self.node, item as u32, result);
                 outcomes[item as usize] = outcome;
+            }
+            if results.receive(&mut known, count.max(1)).await == 0 {
+                break;
             }
         }
         Ok(outcomes)

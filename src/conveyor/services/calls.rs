@@ -15,7 +15,7 @@ use crate::conveyor::api::audit;
 use crate::conveyor::api::long_lists::{Effort, Lists};
 use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, propose_one};
 use crate::error::{Certainty, ProposeError};
-use crate::grpc::deadline::Deadline;
+use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
 use crate::grpc::status::{
@@ -261,10 +261,11 @@ impl Calls {
         request: Request<Q>,
         build: fn(&RouterState, &Q, &Effort) -> A,
     ) -> Result<Response<A>, Status> {
+        let asked = deadline::asked(&request);
         let state = self.read(&request).await?;
         let request = request.into_inner();
         let build = move |effort: &Effort| build(&state.view, &request, effort);
-        self.lists.answer(build).await
+        self.lists.answer(asked, build).await
     }
 
     /// The state with a command that was answered. Followers apply it later than the leader, and after a crash a node

@@ -24,7 +24,7 @@ use super::api::long_lists::{EncodeLongLists, Lists};
 use super::{capacity, leader};
 use crate::grpc::server::direct::DirectMethods;
 use crate::grpc::server::requests::accepting;
-use crate::grpc::{BackupServiceImpl, EdgeLimits};
+use crate::grpc::{BackupServiceImpl, EdgeLimits, Role};
 use crate::node::RaftNode;
 use crate::node::Untyped;
 use crate::node::handle::intake::Intake;
@@ -231,19 +231,33 @@ fn add_direct(
     checkpoints: &Arc<Checkpoints>,
 ) {
     let path = format!("/{}/Heartbeat", sidecar_coordinator_server::SERVICE_NAME);
-    direct.add(path, sidecars, |it, request| it.heartbeat(request));
+    direct.add(Role::Writer, path, sidecars, |service, request| {
+        service.heartbeat(request)
+    });
     let path = |method| format!("/{}/{method}", checkpoint_service_server::SERVICE_NAME);
-    direct.add(path("CommitOffset"), checkpoints, |it, request| {
-        it.commit_offset(request)
-    });
-    direct.add(path("CommitGroupOffset"), checkpoints, |it, request| {
-        it.commit_group_offset(request)
-    });
-    direct.add(path("ReportWatermark"), checkpoints, |it, request| {
-        it.report_watermark(request)
-    });
-    direct.add(path("SaveCheckpoint"), checkpoints, |it, request| {
-        it.save_checkpoint(request)
-    });
+    direct.add(
+        Role::Writer,
+        path("CommitOffset"),
+        checkpoints,
+        |service, request| service.commit_offset(request),
+    );
+    direct.add(
+        Role::Writer,
+        path("CommitGroupOffset"),
+        checkpoints,
+        |service, request| service.commit_group_offset(request),
+    );
+    direct.add(
+        Role::Writer,
+        path("ReportWatermark"),
+        checkpoints,
+        |service, request| service.report_watermark(request),
+    );
+    direct.add(
+        Role::Writer,
+        path("SaveCheckpoint"),
+        checkpoints,
+        |service, request| service.save_checkpoint(request),
+    );
     direct.add_aliases(earlier_names::earlier_path);
 }

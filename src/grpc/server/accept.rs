@@ -1,4 +1,4 @@
-//! Accepts client connections, performs the TLS handshake and passes connections on to the server.
+//! Accepts client connections, and passes them on to the server after their handshake.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -16,52 +16,18 @@ use tracing::Instrument;
 
 use crate::concurrency::lock;
 
-use super::connections::{Client, Connections, Registration};
+use super::connections::{Connections, Registration};
 use super::frame_limit::FrameLimiter;
 use super::frames::{Farewell, SocketAuthority};
-use super::listener::{Accepted, EdgeListener, is_own_user};
-use super::trust::Trust;
+use super::handshake::{Newcomer, Security, handshake};
+use super::listener::EdgeListener;
+use super::overload::Overload;
+use super::stream_limit::Announced;
 use crate::grpc::connect::Stream;
-use crate::grpc::identity::{Authentication, Role};
+use crate::grpc::identity::Authentication;
 
-/// The time limit of the TLS handshake, and then of the HTTP/2 preface.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same while at least [`CROWD`] connections are at those steps. They share the processors, so with the short limit
-/// all of them could fail, and come back together.
-const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
-const CROWD: usize = 128;
 /// Pause after a failed accept, so that the loop does not spin while descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-
-/// How connections are secured.
-pub(crate) enum Security {
-    Tls(Arc<Trust>),
-    Plain { role: Role },
-}
-
-impl Security {
-    /// The trust settings; none without TLS.
-    pub(crate) fn trust(&self) -> Option<Arc<Trust>> {
-        match self {
-            Self::Tls(trust) => Some(Arc::clone(trust)),
-            Self::Plain { .. } => None,
-        }
-    }
-}
-
-/// Counts, by its clones, the connections of a listener that have not begun HTTP/2.
-#[derive(Clone, Default)]
-struct Newcomer(Arc<()>);
-
-impl Newcomer {
-    /// Completes when the time for one step of its handshake is over.
-    async fn timeout(&self) {
-        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
-        if Arc::strong_count(&self.0) > CROWD {
-            tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
-        }
-    }
-}
 
 /// A client connection with its caller.
 pub(crate) struct EdgeIo {
@@ -71,6 +37,7 @@ pub(crate) struct EdgeIo {
     frames: FrameLimiter,
     farewell: Farewell,
     last_read: LastRead,
+    pub(super) announced: Announced,
     /// Mends the authority of requests on a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
@@ -135,6 +102,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
     security: Security,
     permits: Arc<Semaphore>,
     connections: Arc<Connections>,
+    overload: Arc<Overload>,
     serve: impl FnOnce(EdgeIo) -> F + Clone + Send + 'static,
 ) {
     let security = Arc::new(security);
@@ -159,9 +127,18 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         };
         let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
         let (connections, newcomer) = (connections.clone(), newcomer.clone());
+        let meter = &overload.meter;
+        let overload = Arc::clone(&overload);
         let connection = async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.
-            match Box::pin(handshake(accepted, &security, &connections, &newcomer)).await {
+            let shaking = Box::pin(handshake(
+                accepted,
+                &security,
+                &connections,
+                &newcomer,
+                &overload,
+            ));
+            match shaking.await {
                 Ok((stream, caller, registration)) => {
                     if let Authentication::Refused { why } = &caller {
                         refusals.log(from, why);
@@ -172,6 +149,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                         frames: FrameLimiter::new(Instant::now()),
                         farewell: Farewell::default(),
                         last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
+                        announced: Announced::default(),
                         authority: from.is_none().then(SocketAuthority::new),
                         preface_timeout: Some(Box::pin(async move { newcomer.timeout().await })),
                         from,
@@ -185,62 +163,8 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                 Err(None) => tracing::debug!(?from, "connection closed before its TLS handshake"),
             }
         };
-        tokio::spawn(connection.in_current_span());
+        tokio::spawn(meter.measure(connection.in_current_span()));
     }
-}
-
-/// # Errors
-/// Why the client is refused; nothing if it closed the connection first, as checks of load balancers do.
-async fn handshake(
-    accepted: Accepted,
-    security: &Security,
-    connections: &Arc<Connections>,
-    newcomer: &Newcomer,
-) -> Result<(Box<dyn Stream>, Authentication, Registration), Option<String>> {
-    let (stream, from) = match accepted {
-        Accepted::Tcp(stream, from) => (stream, from),
-        Accepted::Unix(stream) => {
-            is_own_user(&stream)?;
-            let Security::Plain { role } = *security else {
-                return Err(Some("a unix socket has no TLS".to_owned()));
-            };
-            let caller = Authentication::Plain { role };
-            return Ok((Box::new(stream), caller, connections.add(None)));
-        }
-    };
-    stream
-        .set_nodelay(true)
-        .map_err(|error| error.to_string())?;
-    let trust = match security {
-        Security::Plain { role } => {
-            let caller = Authentication::Plain { role: *role };
-            return Ok((Box::new(stream), caller, connections.add(None)));
-        }
-        Security::Tls(trust) => trust,
-    };
-    let (generation, acceptor) = trust.acceptor();
-    let accepted = tokio::select! {
-        biased;
-        accepted = acceptor.accept(stream) => accepted,
-        () = newcomer.timeout() => return Err(Some("the TLS handshake took too long".to_owned())),
-    };
-    let tls = accepted.map_err(|error| {
-        let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
-        (!gone.contains(&error.kind())).then(|| format!("TLS: {error}"))
-    })?;
-    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
-    let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
-    let caller = match chain.first() {
-        Some(certificate) => Authentication::of_certificate(certificate, trust.cluster),
-        // Health probes have no certificate, and are frequent.
-        None => Authentication::Anonymous,
-    };
-    let name = match &caller {
-        Authentication::Client { name, .. } => name.clone(),
-        _ => "without a certificate".to_owned(),
-    };
-    let registration = trust.admit(generation, Client { chain, name, from })?;
-    Ok((Box::new(tls), caller, registration))
 }
 
 /// Logs refused clients, at most one line per source address in an interval.
@@ -328,7 +252,8 @@ impl AsyncWrite for EdgeIo {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let polled = Pin::new(&mut self.stream).poll_write(cx, buf);
+        let buf = self.announced.rewrite(self.farewell.frames(), buf);
+        let polled = Pin::new(&mut self.stream).poll_write(cx, &buf);
         if let Poll::Ready(Ok(bytes)) = &polled {
             self.frames.sent(*bytes);
             if let Some(why) = self.farewell.sent(&buf[..*bytes]) {
@@ -363,18 +288,6 @@ mod tests {
         let mut after = connections.add(None);
         for end in [&mut before.end, &mut after.end] {
             assert!(end.try_recv() == Err(TryRecvError::Closed));
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_crowd_gets_more_time_for_its_handshakes() {
-        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (9000, CROWDED_TIMEOUT)] {
-            let (all, begun) = (
-                vec![Newcomer::default(); count],
-                tokio::time::Instant::now(),
-            );
-            all[0].timeout().await;
-            assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
         }
     }
 

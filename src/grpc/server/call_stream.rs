@@ -2,9 +2,12 @@
 //!
 //! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
 //! caller's sends then wait, and its stream takes bounded memory.
+//!
+//! A message is started in parts while the [window of commands](super::command_window) is full, or the edge is
+//! [overloaded](super::overload). So the items of different streams take turns.
 
 use std::collections::VecDeque;
-use std::future::ready;
+use std::future::{poll_fn, ready};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,8 +18,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 use tracing::Instrument;
 
+use super::command_window::{CommandWindow, Sender};
 use super::encoded::AHEAD;
+use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
+use super::turns::Class;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};
@@ -29,6 +35,8 @@ const MAX_BYTES: usize = 8 << 20;
 pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 /// The most outcomes that are sent in parts at a time. Further ones hold up all calls of their stream.
 const MAX_LARGE: usize = 16;
+/// So many items cost the edge about as much as one unary call.
+const ITEMS_PER_CALL: usize = 8;
 /// The tag of the only field of every message of a stream: its items, or its outcomes.
 pub(crate) const ENTRIES: u32 = 1;
 
@@ -43,6 +51,8 @@ pub(crate) trait Calls: Send + 'static {
     /// * While the edge closes it is still read, and [`start`](Self::start) has to refuse the items. They would otherwise
     ///   wait for the slowest call in flight.
     const ACTS_AS_UNARY: bool;
+    /// Whether the calls share the edge's window of commands.
+    const ARE_COMMANDS: bool = true;
 
     /// Starts the calls of one message. Those that are refused get their outcomes at once. It is also called for a
     /// message without items, which may cancel earlier ones.
@@ -138,15 +148,24 @@ pub(crate) struct CallStreams {
     permits: Arc<Semaphore>,
     /// Whether the edge is closing.
     closing: watch::Receiver<bool>,
+    overload: Arc<Overload>,
+    pub(crate) window: CommandWindow,
 }
 
 impl CallStreams {
-    pub(crate) fn new(node: AnyNode, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
+    pub(crate) fn new(
+        node: AnyNode,
+        limits: EdgeLimits,
+        closing: watch::Receiver<bool>,
+        overload: &Arc<Overload>,
+    ) -> Self {
         let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         Self {
             permits: (node.budgets_in_use()).semaphore("streams of proposals", limit),
             node,
             closing,
+            overload: Arc::clone(overload),
+            window: CommandWindow::default(),
         }
     }
 
@@ -166,8 +185,14 @@ impl CallStreams {
             return Err(overloaded("the count of proposal streams", 1000));
         };
         let (send, receive) = mpsc::channel(AHEAD);
+        let starter = Starter {
+            message: None,
+            flow: Flow::new(&self.overload, Class::Fair),
+            window: C::ARE_COMMANDS.then(|| self.window.join()),
+        };
         let serving = serve(
             calls,
+            starter,
             incoming,
             send,
             self.node.clone(),
@@ -183,7 +208,7 @@ impl CallStreams {
             let serving = serving.into_stream().filter_map(|()| ready(None));
             select(serving, messages).boxed()
         } else {
-            tokio::spawn(serving.in_current_span());
+            tokio::spawn(self.overload.meter.measure(serving.in_current_span()));
             messages.boxed()
         };
         // A stream may carry sessions that are opened later, so its client can compare their founding with this one.
@@ -196,6 +221,7 @@ impl CallStreams {
 /// Runs until the caller is gone, or until every call has its outcome after the last message or the edge's closing.
 async fn serve<C: Calls>(
     mut calls: C,
+    mut starter: Starter,
     mut incoming: impl Stream<Item = Result<Bytes, Status>> + Unpin,
     send: mpsc::Sender<Result<Vec<u8>, Status>>,
     node: AnyNode,
@@ -212,7 +238,10 @@ async fn serve<C: Calls>(
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
-        let may_read = end.is_none() && in_flight.has_room() && outbox.has_room();
+        let room = starter.note(in_flight.count);
+        let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
+        let may_read = may_go_on && starter.message.is_none();
+        let may_start = may_go_on && starter.message.is_some() && room > 0;
         let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
         tokio::select! {
             // Outcomes come first, since they make room.
@@ -223,10 +252,13 @@ async fn serve<C: Calls>(
             },
             () = calls.finish(&mut outbox), if !is_idle && outbox.has_room() => {}
             () = closed(&mut closing), if may_close => end = Some(Err(stopping(node.leader()))),
-            message = incoming.next(), if may_read => end = match message.transpose() {
-                Ok(Some(message)) => start(&mut calls, &message, &mut outbox).await.err().map(Err),
-                Ok(None) => Some(Ok(())),
-                Err(status) => Some(Err(with_details(status))),
+            turn = poll_fn(|context| starter.flow.poll_turn(context)), if may_start => {
+                end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
+            }
+            message = incoming.next(), if may_read => match message.transpose() {
+                Ok(Some(message)) => starter.message = Some(message),
+                Ok(None) => end = Some(Ok(())),
+                Err(status) => end = Some(Err(with_details(status))),
             },
         }
     }
@@ -236,14 +268,50 @@ async fn serve<C: Calls>(
     }
 }
 
-async fn start(calls: &mut impl Calls, message: &[u8], outbox: &mut Outbox) -> Result<(), Status> {
-    let items = split_entries(message, ENTRIES, MAX_STREAM_ITEMS);
-    let items = items.map_err(|error| invalid("message", error.to_string()))?;
-    if items.len() > MAX_STREAM_ITEMS {
-        let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
-        return Err(invalid("items", why));
+/// Starts the items of a stream as its turns and the window allow.
+struct Starter {
+    /// The part of the latest message whose items have not started.
+    message: Option<Bytes>,
+    flow: Flow,
+    window: Option<Sender>,
+}
+
+impl Starter {
+    /// Notes how many calls are in flight, and returns how many more the window allows.
+    fn note(&mut self, in_flight: usize) -> usize {
+        let window = self.window.as_mut();
+        window.map_or(MAX_STREAM_ITEMS, |window| window.note(in_flight))
     }
-    calls.start(&items, outbox).await
+
+    /// Starts as many items as cost the edge `turn` unary calls, or fewer.
+    async fn start(
+        &mut self,
+        calls: &mut impl Calls,
+        turn: usize,
+        outbox: &mut Outbox,
+    ) -> Result<(), Status> {
+        let message = self.message.take().expect("a turn needs a message");
+        let items = split_entries(&message, ENTRIES, MAX_STREAM_ITEMS);
+        let items = items.map_err(|error| invalid("message", error.to_string()))?;
+        if items.len() > MAX_STREAM_ITEMS {
+            let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
+            return Err(invalid("items", why));
+        }
+        let mut count = items.len().min(turn.saturating_mul(ITEMS_PER_CALL));
+        if let Some(window) = &mut self.window {
+            count = window.reserve(calls.in_flight().count, count);
+        }
+        self.flow.charge(count.div_ceil(ITEMS_PER_CALL));
+        let (now, later) = items.split_at(count);
+        if !later.is_empty() {
+            let begin = message.as_ptr().addr();
+            let end = now
+                .last()
+                .map_or(begin, |last| last.as_ptr_range().end.addr());
+            self.message = Some(message.slice(end - begin..));
+        }
+        calls.start(now, outbox).await
+    }
 }
 
 async fn closed(closing: &mut watch::Receiver<bool>) {
@@ -263,6 +331,58 @@ mod tests {
         assert!(message.len() < MESSAGE_BYTES + 30_000, "{}", message.len());
         let message = CallOutcomes::decode(&*message).expect("outcomes");
         message.outcomes.iter().map(|outcome| outcome.id).collect()
+    }
+
+    /// Calls that never end.
+    #[derive(Default)]
+    struct Started(Vec<Vec<u8>>);
+
+    impl Calls for Started {
+        const ACTS_AS_UNARY: bool = false;
+
+        async fn start(&mut self, items: &[&[u8]], _: &mut Outbox) -> Result<(), Status> {
+            self.0.extend(items.iter().map(|item| item.to_vec()));
+            Ok(())
+        }
+
+        async fn finish(&mut self, _: &mut Outbox) {}
+
+        fn in_flight(&self) -> InFlight {
+            let count = self.0.len();
+            InFlight { count, bytes: 0 }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_is_started_in_order_as_far_as_the_turn_and_the_window_allow() {
+        let items: Vec<_> = (0..100)
+            .map(|nth| vec![nth; usize::from(nth % 7)])
+            .collect();
+        let mut message = Vec::new();
+        for item in &items {
+            FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(item));
+        }
+        let window = CommandWindow::default();
+        let mut starter = Starter {
+            message: Some(message.into()),
+            flow: Flow::new(&Overload::for_tests(), Class::Fair),
+            window: Some(window.join()),
+        };
+        let mut calls = Started::default();
+        let mut start = async |turn| {
+            let mut outbox = Outbox::default();
+            let started = starter.start(&mut calls, turn, &mut outbox).await;
+            started.expect("valid");
+            calls.0.len()
+        };
+        assert_eq!(start(1).await, ITEMS_PER_CALL);
+        let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
+        others.iter_mut().for_each(|other| _ = other.note(100));
+        assert_eq!(start(usize::MAX).await, 32, "a 64th of the window");
+        drop(others);
+        start(usize::MAX).await;
+        assert_eq!(calls.0, items);
+        assert_eq!(starter.message, None);
     }
 
     #[test]

@@ -20,8 +20,11 @@ use super::authorize::Roles;
 use super::connection_waker::ConnectionWaker;
 use super::direct::DirectCalls;
 use super::go_away::GoAway;
+use super::overload::Overload;
 use super::requests::refusal;
-use super::routed::RoutedCalls;
+use super::routed::{OfConnection, RoutedCalls};
+use super::stream_limit::{OpenCalls, StreamLimit};
+use super::waiting_calls::{NewCall, WaitingCalls};
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
 use crate::node::handle::intake::{Callers, Counted};
@@ -49,6 +52,8 @@ pub(crate) struct Server {
     pub(crate) roles: Roles,
     pub(crate) callers: Arc<Callers>,
     pub(crate) go_away: Arc<GoAway>,
+    pub(crate) overload: Arc<Overload>,
+    pub(crate) is_for_operators: bool,
     pub(crate) direct: DirectCalls,
     pub(crate) routed: RoutedCalls,
 }
@@ -56,9 +61,18 @@ pub(crate) struct Server {
 impl Server {
     /// Serves a connection until it ends. Once the client is sent away, only the calls in progress go on.
     pub(crate) async fn serve(&self, io: EdgeIo) {
-        let (info, last_read) = (io.info(), io.last_read());
-        let has_role = |role| self.roles.check(&info.caller, role).is_ok();
-        let mut stay = (self.go_away).add(has_role(Role::Operator), Instant::now().into_std());
+        let shared = OfConnection::new(io.info());
+        let last_read = io.last_read();
+        let mut limit = StreamLimit::new(
+            &self.overload,
+            io.announced.clone(),
+            self.limits.max_streams,
+        );
+        let is_operator = self
+            .roles
+            .check(&shared.info.caller, Role::Operator)
+            .is_ok();
+        let mut stay = self.go_away.add(is_operator, Instant::now().into_std());
         let handshake = tokio::select! {
             biased;
             handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
@@ -69,11 +83,13 @@ impl Server {
             Err(error) => return tracing::debug!(%error, "a client did not begin HTTP/2"),
         };
         let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
-        // Tonic's services refuse the calls for which the client's role is too low.
-        let role = self.roles.check(&info.caller, Role::Reader).ok();
-        let (mut calls, mut counted) = (FuturesUnordered::new(), Counted::default());
-        // Most connections have one call at a time. `calls` would allocate for it, and wake the task once more.
-        let mut single = pin!(None);
+        let role = self.roles.check(&shared.info.caller, Role::Reader).ok();
+        let mut counted = Counted::default();
+        let mut waiting = WaitingCalls::new(&self.overload, &self.routed, self.is_for_operators);
+        let mut direct = InProgress {
+            single: pin!(None),
+            others: FuturesUnordered::new(),
+        };
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
         let ended = poll_fn(|context| {
@@ -87,45 +103,64 @@ impl Server {
                 let _ = connection.poll_closed(context);
                 return Poll::Ready(Ok(()));
             }
+            let mut admitted = None;
             loop {
                 // Before the connection is polled, so that their answers leave in this turn.
                 let mut own = waker.muted(|| {
-                    let call = single.as_mut().as_pin_mut();
-                    if call.is_some_and(|call| Future::poll(call, context).is_ready()) {
-                        single.set(None);
+                    let mut begin =
+                        |call| direct.add(self.begin(call, &shared, role, &mut counted));
+                    if let Some(call) = admitted.take() {
+                        begin(call);
                     }
-                    while !calls.is_empty() && Pin::new(&mut calls).poll_next(context).is_ready() {}
+                    waiting.poll_turns(context, begin);
+                    direct.poll(context);
                 });
-                let Some((request, mut respond)) =
-                    std::task::ready!(connection.poll_accept(&mut own)).transpose()?
-                else {
-                    return Poll::Ready(Ok::<_, h2::Error>(()));
-                };
-                if let Some(refusal) = refusal(&request) {
-                    let _ = respond.send_response(refusal, true);
-                    continue;
-                }
-                let method = self.direct.find(&request);
-                match method.filter(|method| role >= Some(method.role)) {
-                    Some(method) => {
-                        // Commands wait for those of other callers, and a caller that only reads sends none.
-                        if method.role == Role::Writer {
-                            self.callers.count(&mut counted);
-                        }
-                        let call = method.call(request, respond, &info, &self.routed);
-                        if single.is_none() {
-                            single.set(Some(call))
-                        } else {
-                            calls.push(call)
+                match connection.poll_accept(&mut own) {
+                    Poll::Ready(Some(accepted)) => {
+                        let (request, mut respond) = accepted?;
+                        match refusal(&request) {
+                            Some(refusal) => _ = respond.send_response(refusal, true),
+                            None => admitted = waiting.admit(NewCall { request, respond }),
                         }
                     }
-                    None => (self.routed).spawn(request, Bytes::new(), respond, info.clone()),
+                    Poll::Ready(None) => return Poll::Ready(Ok::<_, h2::Error>(())),
+                    Poll::Pending => {
+                        let calls = OpenCalls {
+                            waiting: waiting.len(),
+                            in_progress: direct.len() + shared.routed_calls(),
+                        };
+                        let send = || connection.set_initial_window_size(STREAM_WINDOW).is_ok();
+                        if !limit.update(calls, context, send) {
+                            return Poll::Pending;
+                        }
+                    }
                 }
             }
         });
         if let Err(error) = ended.await {
             tracing::debug!(%error, "a client's connection failed");
         }
+    }
+
+    /// Returns a direct call, which the connection has to poll, or gives any other call a task.
+    fn begin<'a>(
+        &'a self,
+        NewCall { request, respond }: NewCall,
+        shared: &'a OfConnection,
+        role: Option<Role>,
+        counted: &mut Counted,
+    ) -> Option<impl Future<Output = ()> + use<'a>> {
+        // Tonic's services refuse the calls for which the client's role is too low.
+        let method = self.direct.find(&request);
+        let Some(method) = method.filter(|method| role >= Some(method.role)) else {
+            self.routed.spawn(request, Bytes::new(), respond, shared);
+            return None;
+        };
+        // Commands wait for those of other callers, and a caller that only reads sends none.
+        if method.role == Role::Writer {
+            self.callers.count(counted);
+        }
+        Some(method.call(request, respond, shared, &self.routed))
     }
 
     fn settings(&self) -> Builder {
@@ -141,6 +176,36 @@ impl Server {
                 PENDING_RESETS_PER_STREAM.saturating_mul(streams as usize),
             );
         settings
+    }
+}
+
+/// The direct calls of a connection.
+struct InProgress<'a, F> {
+    /// Most connections have one call at a time. `others` would allocate for it, and wake the task once more.
+    single: Pin<&'a mut Option<F>>,
+    others: FuturesUnordered<F>,
+}
+
+impl<F: Future<Output = ()>> InProgress<'_, F> {
+    /// Calls are first polled in the order in which they are added.
+    fn add(&mut self, call: Option<F>) {
+        if self.single.is_none() {
+            self.single.set(call);
+        } else {
+            self.others.extend(call);
+        }
+    }
+
+    fn len(&self) -> usize {
+        usize::from(self.single.is_some()) + self.others.len()
+    }
+
+    fn poll(&mut self, context: &mut Context<'_>) {
+        let single = self.single.as_mut().as_pin_mut();
+        if single.is_some_and(|call| call.poll(context).is_ready()) {
+            self.single.set(None);
+        }
+        while !self.others.is_empty() && Pin::new(&mut self.others).poll_next(context).is_ready() {}
     }
 }
 

@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::accept::ConnectInfo;
 use super::metrics::{CallMetrics, MethodEntry};
-use super::routed::RoutedCalls;
+use super::routed::{OfConnection, RoutedCalls};
 use crate::grpc::deadline;
 use crate::grpc::identity::Role;
 use crate::grpc::refusal_size::bound_status;
@@ -101,22 +101,8 @@ struct Registered {
 }
 
 impl DirectMethods {
-    /// Adds a unary method of `service` that needs the role writer. Tonic must serve the same path.
+    /// Adds a unary method of `service` that needs `role`. Tonic must serve the same path.
     pub(crate) fn add<S, Q, A>(
-        &mut self,
-        path: String,
-        service: &Arc<S>,
-        method: fn(&S, Request<Q>) -> Handled<'_, A>,
-    ) where
-        S: Send + Sync + 'static,
-        Q: Message + Default + 'static,
-        A: Message + 'static,
-    {
-        self.add_for(Role::Writer, path, service, method);
-    }
-
-    /// As [`add`](Self::add), for a method that needs `role`.
-    pub(crate) fn add_for<S, Q, A>(
         &mut self,
         role: Role,
         path: String,
@@ -190,9 +176,10 @@ impl Method {
         &self,
         mut request: http::Request<RecvStream>,
         mut respond: SendResponse<Bytes>,
-        info: &ConnectInfo,
+        connection: &OfConnection,
         routed: &RoutedCalls,
     ) {
+        let info = &connection.info;
         let (mut read, expiry) = (Bytes::new(), deadline::expiry(request.headers()));
         let reading = read_message(request.body_mut(), &mut read, self.max_message);
         let answer = match within(MESSAGE_TIMEOUT, reading).await {
@@ -200,7 +187,7 @@ impl Method {
             _ => None,
         };
         let Some(answer) = answer else {
-            return routed.spawn(request, read, respond, info.clone());
+            return routed.spawn(request, read, respond, connection);
         };
         // The message shares the connection's read buffer, which is reused only if nothing else refers to it.
         drop((request, read));

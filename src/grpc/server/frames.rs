@@ -19,6 +19,11 @@ pub(super) struct Farewell {
 }
 
 impl Farewell {
+    /// Where the bytes that were written end.
+    pub(super) fn frames(&self) -> &Frames {
+        &self.frames
+    }
+
     pub(super) fn heard_client(&mut self) {
         self.awaits_answer = false;
     }

@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http_body::{Body as _, Frame};
 use tokio::runtime::Handle;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
@@ -16,7 +18,9 @@ use tower::ServiceExt;
 use tracing::Instrument;
 
 use super::accept::ConnectInfo;
+use super::delay::Meter;
 use super::metrics::CallMetrics;
+use super::overload::Overload;
 use super::tonic_errors;
 use crate::grpc::deadline;
 use crate::grpc::refusal_size::bound_status;
@@ -27,21 +31,54 @@ thread_local! {
     pub(crate) static ROUTED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
+/// What the calls of one connection share.
+pub(super) struct OfConnection {
+    pub(super) info: ConnectInfo,
+    /// Each task of a call holds a clone.
+    tasks: Arc<()>,
+}
+
+impl OfConnection {
+    pub(super) fn new(info: ConnectInfo) -> Self {
+        let tasks = Arc::default();
+        Self { info, tasks }
+    }
+
+    pub(super) fn routed_calls(&self) -> usize {
+        Arc::strong_count(&self.tasks) - 1
+    }
+}
+
 /// The services of one listener.
 pub(crate) struct RoutedCalls {
     routes: Routes,
     metrics: CallMetrics,
     runtime: Handle,
+    meter: Arc<Meter>,
 }
 
 impl RoutedCalls {
     /// The calls will run on the current runtime.
-    pub(crate) fn new(routes: Routes, metrics: CallMetrics) -> Self {
+    pub(crate) fn new(routes: Routes, metrics: CallMetrics, overload: &Overload) -> Self {
         Self {
             routes: routes.prepare(),
             metrics,
             runtime: Handle::current(),
+            meter: Arc::clone(&overload.meter),
         }
+    }
+
+    /// Ends a call that has not begun.
+    pub(super) fn refuse(
+        &self,
+        request: &Request<RecvStream>,
+        mut respond: SendResponse<Bytes>,
+        status: Status,
+    ) {
+        let mut call = self.metrics.of(request.uri().path()).begin();
+        call.end(status.code());
+        // An error means that the client is gone.
+        let _ = respond.send_response(status.into_http(), true);
     }
 
     /// Starts the task of a call. `read` is the part of the request's body that was read already.
@@ -50,16 +87,18 @@ impl RoutedCalls {
         mut request: Request<RecvStream>,
         read: Bytes,
         mut respond: SendResponse<Bytes>,
-        info: ConnectInfo,
+        connection: &OfConnection,
     ) {
         #[cfg(test)]
         ROUTED.set(ROUTED.get() + 1);
         let call = self.metrics.of(request.uri().path()).begin();
         let expiry = deadline::expiry(request.headers());
-        request.extensions_mut().insert(info);
+        request.extensions_mut().insert(connection.info.clone());
         let request = request.map(|stream| Body::new(RequestBody { read, stream }));
         let answer = self.routes.clone().oneshot(request);
+        let counted = Arc::clone(&connection.tasks);
         let answering = async move {
+            let _counted = counted;
             let response = tokio::select! {
                 biased;
                 // First, since a node that has stalled finds a call together with its cancellation.
@@ -71,7 +110,8 @@ impl RoutedCalls {
                 tracing::debug!(%error, "a response was cut off");
             }
         };
-        self.runtime.spawn(answering.in_current_span());
+        let answering = self.meter.measure(answering.in_current_span());
+        self.runtime.spawn(answering);
     }
 }
 

@@ -31,6 +31,7 @@ use crate::grpc::server::call_stream::{
 use crate::grpc::server::caller::Caller;
 use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
 use crate::grpc::server::metrics::MethodEntry;
+use crate::grpc::server::overload::Overload;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{READ_STREAM, SUBMIT_STREAM, WATCH_STREAM, founding};
@@ -45,6 +46,7 @@ impl MachineStreams {
         machine: Arc<MachineService>,
         limits: EdgeLimits,
         closing: watch::Receiver<bool>,
+        overload: &Arc<Overload>,
     ) -> Self {
         let labels = machine.node.labels();
         Self(Arc::new(Shared {
@@ -54,7 +56,7 @@ impl MachineStreams {
                 limits,
                 closing.clone(),
             ),
-            streams: CallStreams::new(machine.node.clone(), limits, closing),
+            streams: CallStreams::new(machine.node.clone(), limits, closing, overload),
             machine,
             max_message: limits.max_message_bytes,
             propose_metrics: MethodEntry::of_path(labels, PROPOSE),

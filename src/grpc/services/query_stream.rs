@@ -224,6 +224,7 @@ impl QueryStream {
 
 impl Calls for QueryStream {
     const ACTS_AS_UNARY: bool = true;
+    const ARE_COMMANDS: bool = false;
 
     async fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> Result<(), Status> {
         self.inbox.catch_up().await;

@@ -41,14 +41,14 @@ pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
 
 /// Counts events in the current period and the one before.
 #[derive(Debug)]
-struct Recent {
+pub(crate) struct Recent {
     period: Duration,
     end: Instant,
     counts: [usize; 2],
 }
 
 impl Recent {
-    fn new(period: Duration) -> Self {
+    pub(crate) fn new(period: Duration) -> Self {
         Self {
             period,
             end: Instant::now(),
@@ -57,7 +57,7 @@ impl Recent {
     }
 
     /// The higher of the two counts.
-    fn count(&mut self, now: Instant) -> usize {
+    pub(crate) fn count(&mut self, now: Instant) -> usize {
         if now >= self.end {
             let follows = now < self.end + self.period;
             self.counts = [0, if follows { self.counts[0] } else { 0 }];
@@ -66,9 +66,9 @@ impl Recent {
         self.counts[0].max(self.counts[1])
     }
 
-    fn add(&mut self, now: Instant) {
+    pub(crate) fn add(&mut self, now: Instant, events: usize) {
         self.count(now);
-        self.counts[0] += 1;
+        self.counts[0] += events;
     }
 }
 
@@ -96,7 +96,7 @@ impl Callers {
         let now = Instant::now();
         if counted.0.is_none_or(|end| now >= end) {
             let mut recent = lock(&self.0);
-            recent.add(now);
+            recent.add(now, 1);
             counted.0 = Some(recent.end);
         }
     }
@@ -152,7 +152,7 @@ impl Drop for InProgress<'_> {
     fn drop(&mut self) {
         let mut backlog = lock(self.0);
         backlog.in_progress -= 1;
-        backlog.ended.add(Instant::now());
+        backlog.ended.add(Instant::now(), 1);
     }
 }
 
@@ -311,7 +311,7 @@ mod tests {
         assert!(callers.active(Instant::now()) <= 1);
         let end = lock(&callers.0).end;
         let mut recent = lock(&callers.0);
-        (0..9).for_each(|_| recent.add(end));
+        recent.add(end, 9);
         assert_eq!(
             [1, 2].map(|periods| recent.count(end + periods * ACTIVE)),
             [9, 0]

@@ -1,0 +1,202 @@
+//! Learns who the client of a new connection is, through TLS or from the kind of listener.
+
+use std::future::{pending, poll_fn};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::server::Acceptor;
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
+
+use super::connections::{Client, Connections, Registration};
+use super::listener::{Accepted, is_own_user};
+use super::overload::{Flow, Overload};
+use super::trust::Trust;
+use super::turns::Class;
+use crate::grpc::connect::Stream;
+use crate::grpc::identity::{Authentication, Role};
+
+/// The time limit of the TLS handshake, and then of the HTTP/2 preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same while at least [`CROWD`] connections are at those steps. They share the processors, so with the short limit
+/// all of them could fail, and come back together.
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
+const CROWD: usize = 128;
+
+/// How connections are secured.
+pub(crate) enum Security {
+    Tls(Arc<Trust>),
+    Plain { role: Role },
+}
+
+impl Security {
+    /// The trust settings; none without TLS.
+    pub(crate) fn trust(&self) -> Option<Arc<Trust>> {
+        match self {
+            Self::Tls(trust) => Some(Arc::clone(trust)),
+            Self::Plain { .. } => None,
+        }
+    }
+}
+
+/// Counts, by its clones, the connections of a listener that have not begun HTTP/2.
+#[derive(Clone, Default)]
+pub(super) struct Newcomer(Arc<()>);
+
+impl Newcomer {
+    /// Completes when the time for one step of its handshake is over.
+    pub(super) async fn timeout(&self) {
+        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+        if Arc::strong_count(&self.0) > CROWD {
+            tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
+        }
+    }
+}
+
+/// # Errors
+/// Why the client is refused; nothing if it closed the connection first, as checks of load balancers do.
+pub(super) async fn handshake(
+    accepted: Accepted,
+    security: &Security,
+    connections: &Arc<Connections>,
+    newcomer: &Newcomer,
+    overload: &Arc<Overload>,
+) -> Result<(Box<dyn Stream>, Authentication, Registration), Option<String>> {
+    let (stream, from) = match accepted {
+        Accepted::Tcp(stream, from) => (stream, from),
+        Accepted::Unix(stream) => {
+            is_own_user(&stream)?;
+            let Security::Plain { role } = *security else {
+                return Err(Some("a unix socket has no TLS".to_owned()));
+            };
+            let caller = Authentication::Plain { role };
+            return Ok((Box::new(stream), caller, connections.add(None)));
+        }
+    };
+    stream
+        .set_nodelay(true)
+        .map_err(|error| error.to_string())?;
+    let trust = match security {
+        Security::Plain { role } => {
+            let caller = Authentication::Plain { role: *role };
+            return Ok((Box::new(stream), caller, connections.add(None)));
+        }
+        Security::Tls(trust) => trust,
+    };
+    let (generation, acceptor) = trust.acceptor();
+    let accepted = tokio::select! {
+        biased;
+        accepted = accept_tls(stream, &acceptor, overload) => accepted,
+        () = newcomer.timeout() => return Err(Some("the TLS handshake took too long".to_owned())),
+    };
+    let tls = accepted.map_err(|error| {
+        let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
+        (!gone.contains(&error.kind())).then(|| format!("TLS: {error}"))
+    })?;
+    let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
+    let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
+    let caller = match chain.first() {
+        Some(certificate) => Authentication::of_certificate(certificate, trust.cluster),
+        // Health probes have no certificate, and are frequent.
+        None => Authentication::Anonymous,
+    };
+    let name = match &caller {
+        Authentication::Client { name, .. } => name.clone(),
+        _ => "without a certificate".to_owned(),
+    };
+    let registration = trust.admit(generation, Client { chain, name, from })?;
+    Ok((Box::new(tls), caller, registration))
+}
+
+/// The costly part waits for a turn of an overloaded edge. A client gets none until it has sent its whole hello, or once
+/// it has left.
+async fn accept_tls(
+    stream: TcpStream,
+    acceptor: &TlsAcceptor,
+    overload: &Arc<Overload>,
+) -> io::Result<TlsStream<TcpStream>> {
+    let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    let mut flow = Flow::new(overload, Class::Handshake);
+    tokio::select! {
+        biased;
+        error = departure(&hello.io) => return Err(error),
+        _ = poll_fn(|context| flow.poll_turn(context)) => {}
+    }
+    hello.into_stream(Arc::clone(acceptor.config())).await
+}
+
+/// Completes when a client that waits for the server's hello closes its connection.
+async fn departure(stream: &TcpStream) -> io::Error {
+    match stream.peek(&mut [0]).await {
+        Ok(0) => io::ErrorKind::UnexpectedEof.into(),
+        // Early data hides the end.
+        Ok(_) => pending().await,
+        Err(error) => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::server::ResolvesServerCertUsingSni;
+    use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::quic::tls::provider;
+
+    /// Sends a hello to a server without a certificate, so that a handshake fails with `InvalidData` once it is begun.
+    async fn fail_handshake(overload: &Arc<Overload>, client_leaves: bool) -> io::ErrorKind {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let mut client = std::net::TcpStream::connect(address).expect("connected");
+        let config = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("TLS 1.3")
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+        let hello = ClientConnection::new(config.into(), address.ip().into());
+        hello
+            .expect("a client")
+            .write_tls(&mut client)
+            .expect("sent");
+        let _staying = (!client_leaves).then_some(client);
+
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("TLS 1.3")
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+        let (stream, _) = listener.accept().await.expect("accepted");
+        let accepted = accept_tls(stream, &Arc::new(config).into(), overload).await;
+        accepted.expect_err("no certificate").kind()
+    }
+
+    #[tokio::test]
+    async fn an_overloaded_edge_begins_a_handshake_only_for_a_client_that_still_waits() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        assert_eq!(
+            fail_handshake(&overload, true).await,
+            io::ErrorKind::UnexpectedEof
+        );
+        tokio::spawn(Arc::clone(&overload).run());
+        assert_eq!(
+            fail_handshake(&overload, false).await,
+            io::ErrorKind::InvalidData
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_gets_more_time_for_its_handshakes() {
+        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (9000, CROWDED_TIMEOUT)] {
+            let (all, begun) = (
+                vec![Newcomer::default(); count],
+                tokio::time::Instant::now(),
+            );
+            all[0].timeout().await;
+            assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! What clients see of an edge that has more work than processor time.
+
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use conveyor_raft::RouterStateMachine;
+use conveyor_raft::grpc::{Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role};
+use conveyor_raft::testing::TestCluster;
+use futures_util::future::join_all;
+use h2::client::{ResponseFuture, SendRequest};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tonic::{Code, Status};
+
+use crate::common::clusters::until;
+
+const USUAL_LIMIT: usize = 1024;
+const CONNECTIONS: usize = 32;
+
+/// An edge with one worker, and a service that keeps the worker for 2 ms in each call.
+struct Slow {
+    edge: Edge,
+    runtime: Option<Runtime>,
+    /// The methods of the calls, in the order in which they began.
+    begun: Arc<Mutex<Vec<String>>>,
+    _cluster: TestCluster<RouterStateMachine>,
+}
+
+impl Slow {
+    async fn start() -> Self {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let begun = Arc::<Mutex<Vec<String>>>::default();
+        let noted = Arc::clone(&begun);
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let noted = Arc::clone(&noted);
+            async move {
+                let method = &request.uri().path()["/test.Slow/".len()..];
+                noted.lock().expect("lock").push(method.to_owned());
+                std::thread::sleep(Duration::from_millis(2));
+                if method == "Watch" {
+                    std::future::pending::<()>().await;
+                }
+                Ok::<_, Infallible>(Status::ok("").into_http::<Body>())
+            }
+        });
+        let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
+        let builder = EdgeBuilder::new(options).add_service("test.Slow", Role::Reader, service);
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build();
+        let runtime = runtime.expect("a runtime");
+        let node = cluster.node(1);
+        let edge = runtime.spawn(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            builder.serve(node, listener).expect("an edge")
+        });
+        Self {
+            edge: edge.await.expect("started"),
+            runtime: Some(runtime),
+            begun,
+            _cluster: cluster,
+        }
+    }
+
+    async fn client(&self) -> SendRequest<Bytes> {
+        let stream = TcpStream::connect(self.edge.local_addr().expect("TCP")).await;
+        let stream = stream.expect("connected");
+        stream.set_nodelay(true).expect("set");
+        let (client, connection) = h2::client::handshake(stream).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        client
+    }
+
+    fn begun(&self) -> Vec<String> {
+        self.begun.lock().expect("lock").clone()
+    }
+}
+
+impl Drop for Slow {
+    fn drop(&mut self) {
+        self.runtime
+            .take()
+            .expect("dropped once")
+            .shutdown_background();
+    }
+}
+
+/// Queues a call, which leaves once the connection's limit allows it.
+fn send(client: &SendRequest<Bytes>, method: &str, timeout: &str) -> ResponseFuture {
+    let request = Request::post(format!("http://localhost/test.Slow/{method}"))
+        .header("content-type", "application/grpc")
+        .header("grpc-timeout", timeout);
+    let sent = client
+        .clone()
+        .send_request(request.body(()).expect("valid"), true);
+    sent.expect("the connection is open").0
+}
+
+async fn code(call: ResponseFuture) -> Code {
+    let response = tokio::time::timeout(Duration::from_secs(60), call).await;
+    let response = response.expect("an answer in time").expect("no reset");
+    Status::from_header_map(response.headers())
+        .expect("a status")
+        .code()
+}
+
+/// Connections that each want more calls in progress than the edge can answer in time.
+struct Crowd {
+    clients: Vec<SendRequest<Bytes>>,
+    callers: JoinSet<()>,
+    ends: Arc<AtomicBool>,
+}
+
+impl Crowd {
+    /// Returns once all connections have a low limit.
+    async fn flood(slow: &Slow) -> Self {
+        let clients = join_all((0..CONNECTIONS).map(|_| slow.client())).await;
+        let ends = Arc::<AtomicBool>::default();
+        let mut callers = JoinSet::new();
+        for client in clients.iter().cycle().take(12 * CONNECTIONS) {
+            let client = client.clone();
+            let ends = Arc::clone(&ends);
+            callers.spawn(async move {
+                while !ends.load(Ordering::Relaxed) {
+                    assert_eq!(code(send(&client, "Work", "1H")).await, Code::Ok);
+                }
+            });
+        }
+        let is_low = |client: &SendRequest<Bytes>| client.current_max_send_streams() < 32;
+        until("low limits", || clients.iter().all(is_low)).await;
+        Self {
+            clients,
+            callers,
+            ends,
+        }
+    }
+
+    /// Checks that no call has failed.
+    async fn end(self) -> Vec<SendRequest<Bytes>> {
+        self.ends.store(true, Ordering::Relaxed);
+        self.callers.join_all().await;
+        self.clients
+    }
+}
+
+#[tokio::test]
+async fn a_crowd_waits_at_its_clients_while_a_quiet_client_passes_and_gets_its_limit_back_when_idle()
+ {
+    let slow = Slow::start().await;
+    let crowd = Crowd::flood(&slow).await;
+    let quiet = slow.client().await;
+    let mut passed = Vec::new();
+    for _ in 0..3 {
+        let before = slow.begun().len();
+        assert_eq!(code(send(&quiet, "Quiet", "1H")).await, Code::Ok);
+        let since = slow.begun().split_off(before);
+        passed.extend(since.iter().position(|method| method == "Quiet"));
+    }
+    // In the order of arrival it would wait for about eight calls of each connection.
+    assert!(
+        passed.iter().any(|&calls| calls < 4 * CONNECTIONS),
+        "{passed:?}"
+    );
+    assert_eq!(quiet.current_max_send_streams(), USUAL_LIMIT);
+
+    let idle = crowd.end().await;
+    let is_usual = |client: &SendRequest<Bytes>| client.current_max_send_streams() == USUAL_LIMIT;
+    until("the usual limits", || idle.iter().all(is_usual)).await;
+}
+
+#[tokio::test]
+async fn a_heartbeat_passes_its_connections_backlog_of_which_only_late_and_cancelled_calls_are_not_served()
+ {
+    let slow = Slow::start().await;
+    let crowd = Crowd::flood(&slow).await;
+    // These all leave before the client learns of a lower limit.
+    let client = slow.client().await;
+    let backlog: Vec<_> = (0..40).map(|_| send(&client, "Backlog", "1H")).collect();
+    let late = send(&client, "Late", "20m");
+    let cancelled = send(&client, "Cancelled", "1H");
+    assert_eq!(code(send(&client, "Heartbeat", "1H")).await, Code::Ok);
+    drop(cancelled);
+    crowd.end().await;
+    assert_eq!(
+        join_all(backlog.into_iter().map(code)).await,
+        [Code::Ok; 40]
+    );
+    assert_eq!(code(late).await, Code::DeadlineExceeded);
+
+    let mut own = slow.begun();
+    own.retain(|method| method != "Work");
+    assert_eq!(own.len(), 41, "{own:?}");
+    assert_eq!(own[40], "Backlog");
+}
+
+#[tokio::test]
+async fn watches_leave_a_connection_its_share() {
+    let slow = Slow::start().await;
+    let crowd = Crowd::flood(&slow).await;
+    let client = &crowd.clients[0];
+    let _watches: Vec<_> = (0..16).map(|_| send(client, "Watch", "1H")).collect();
+    assert_eq!(code(send(client, "Work", "1H")).await, Code::Ok);
+    assert!(client.current_max_send_streams() < USUAL_LIMIT);
+    crowd.end().await;
+}
