@@ -10,6 +10,7 @@ use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
 use prost::Message;
+use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Status};
@@ -38,45 +39,15 @@ const OPTIONAL: &[&[u8]] = &[
     crate::proto::FLEET_DESCRIPTOR_SET,
 ];
 
-/// The part of `google.protobuf.FileDescriptorSet` with the names of services and methods.
-#[derive(Clone, PartialEq, Message)]
-struct Files {
-    #[prost(message, repeated, tag = "1")]
-    files: Vec<File>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct File {
-    #[prost(string, tag = "2")]
-    package: String,
-    #[prost(message, repeated, tag = "6")]
-    services: Vec<Named>,
-}
-
-/// A service with its methods, or a method.
-#[derive(Clone, PartialEq, Message)]
-struct Named {
-    #[prost(string, tag = "1")]
-    name: String,
-    #[prost(message, repeated, tag = "2")]
-    methods: Vec<Method>,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Method {
-    #[prost(string, tag = "1")]
-    name: String,
-}
-
 /// The paths of all methods.
 fn paths(sets: &[&[u8]]) -> Vec<String> {
     let mut paths = Vec::new();
     for &set in sets {
-        let files = Files::decode(set).unwrap_or_default().files;
-        for File { package, services } in files {
-            for Named { name, methods } in services {
-                let path = |method: &Method| format!("/{package}.{name}/{}", method.name);
-                paths.extend(methods.iter().map(path));
+        for file in FileDescriptorSet::decode(set).unwrap_or_default().file {
+            for service in &file.service {
+                let prefix = format!("/{}.{}", file.package(), service.name());
+                let methods = service.method.iter();
+                paths.extend(methods.map(|method| format!("{prefix}/{}", method.name())));
             }
         }
     }
