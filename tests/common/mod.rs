@@ -32,6 +32,13 @@ pub(crate) fn log_unit(dir: &Path) -> usize {
     DirReader::open(dir).expect("a directory").unit() as usize
 }
 
+/// A runtime on which a client edge has a single thread for queries.
+pub(crate) fn runtime_with_one_blocking_thread() -> tokio::runtime::Runtime {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(1).max_blocking_threads(1);
+    builder.enable_all().build().expect("a runtime")
+}
+
 /// Held by a test that runs nodes. At its end the [`watched`](rest::watched) ones are checked.
 #[must_use = "the test must keep the guard until its end"]
 pub(crate) struct TestGuard {

@@ -493,9 +493,7 @@ async fn few_answers_are_made_for_a_caller_that_does_not_read() {
 
 /// An edge whose runtime has a single thread for queries.
 async fn served_by_one_worker(node: RaftNode<Count>) -> (Served, Runtime) {
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(1).max_blocking_threads(1);
-    let runtime = builder.enable_all().build().expect("a runtime");
+    let runtime = crate::common::runtime_with_one_blocking_thread();
     let serving = runtime.spawn(Served::start(node, |_| {}));
     (serving.await.expect("no panic"), runtime)
 }

@@ -112,9 +112,7 @@ async fn a_streamed_query_gets_no_view_from_before_a_command_and_leaves_none_ope
         }
         Ok(format!("{:?}", view.notes).into_bytes())
     };
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(1).max_blocking_threads(1);
-    let runtime = builder.enable_all().build().expect("a runtime");
+    let runtime = common::runtime_with_one_blocking_thread();
     let serving = runtime.spawn(async move {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Reader });
