@@ -42,6 +42,9 @@ trait Batched: Clone + Send + Sync + 'static {
     /// Whether a node appends no command after an invalid one, so that a batch may need an attempt for each.
     const STOPS_AT_INVALID: bool = false;
 
+    /// The index at which the command was applied.
+    fn index(response: &Self::Response) -> u64;
+
     /// Returns a reply for each command, in their order.
     fn send(
         channel: Channel,
@@ -110,6 +113,11 @@ impl Session {
             }
             let (connection, replies) = answered?;
             let refusal = batch.settle(open, replies);
+            let applied = batch.results[open..].iter().flatten().flatten();
+            if let Some(index) = applied.map(C::index).max() {
+                let founding = self.position(first).session.founding;
+                self.client.inner.foundings.note(founding, index);
+            }
             if batch.first_open().is_none() {
                 leader.served();
                 break;
@@ -195,6 +203,10 @@ impl Session {
 impl Batched for proto::RouterCommand {
     type Response = ProposeResponse;
 
+    fn index(response: &ProposeResponse) -> u64 {
+        response.index
+    }
+
     async fn send(
         channel: Channel,
         request: Request<Sending<Self>>,
@@ -218,6 +230,10 @@ impl Batched for EncodedCommand {
     type Response = MachineProposeResponse;
 
     const STOPS_AT_INVALID: bool = true;
+
+    fn index(response: &MachineProposeResponse) -> u64 {
+        response.index
+    }
 
     /// Each attempt has a stream of its own, since a stream appends nothing after a command that has failed.
     async fn send(

@@ -96,6 +96,11 @@ impl CallLimit {
         }
     }
 
+    /// The limit while the node is not overloaded, if it has named one above 0.
+    pub(super) fn highest(&self) -> Option<u32> {
+        Some(lock(&self.state).highest).filter(|limit| *limit > 0)
+    }
+
     /// Whether the limit is below an earlier one of the same connection, or was so just now.
     pub(super) fn is_lowered(&self) -> bool {
         let state = lock(&self.state);

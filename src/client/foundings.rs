@@ -17,6 +17,9 @@ struct Known {
     current: Option<Seen>,
     /// Of the others, the one with the highest index. Other callers of this client may still hold its indexes.
     earlier: Option<Seen>,
+    /// The highest index without a founding since `current` last changed. A stream that was opened before its cluster
+    /// was founded names none for as long as it lasts.
+    unnamed: LogIndex,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +32,11 @@ struct Seen {
 impl Foundings {
     /// Notes the index in an answer. A node of an older release names no founding.
     pub(super) fn note(&self, founding: Option<Incarnation>, index: LogIndex) {
+        let mut known = lock(&self.0);
         let Some(founding) = founding.filter(|founding| !founding.is_none()) else {
+            known.unnamed = known.unnamed.max(index);
             return;
         };
-        let mut known = lock(&self.0);
         match &mut known.current {
             Some(current) if current.founding == founding => {
                 current.index = current.index.max(index);
@@ -41,8 +45,19 @@ impl Foundings {
                 let replaced = current.replace(Seen { founding, index });
                 let others = [replaced, known.earlier].into_iter().flatten();
                 known.earlier = others.max_by_key(|seen| seen.index);
+                known.unnamed = 0;
             }
         }
+    }
+
+    /// The highest index in an answer of the cluster that has answered last, or 0, and that cluster's founding.
+    pub(super) fn latest(&self) -> (LogIndex, Option<Incarnation>) {
+        let known = lock(&self.0);
+        let named = known.current.map_or(0, |seen| seen.index);
+        (
+            named.max(known.unnamed),
+            known.current.map(|seen| seen.founding),
+        )
     }
 
     /// The founding to name in a read that has to reflect `index`.
@@ -76,5 +91,19 @@ mod tests {
         assert_eq!(named, [new, old, old, new]);
         foundings.note(new, 50);
         assert_eq!(foundings.of_index(51), new);
+    }
+
+    #[test]
+    fn the_latest_index_is_never_one_of_an_earlier_founding() {
+        let [old, new] = [1, 2].map(|byte| Some(Incarnation([byte; 16])));
+        let foundings = Foundings::default();
+        assert_eq!(foundings.latest(), (0, None));
+        foundings.note(old, 50);
+        foundings.note(old, 40);
+        assert_eq!(foundings.latest(), (50, old));
+        foundings.note(Some(Incarnation::NONE), 60);
+        assert_eq!(foundings.latest(), (60, old));
+        foundings.note(new, 10);
+        assert_eq!(foundings.latest(), (10, new));
     }
 }

@@ -93,7 +93,7 @@ struct State {
 impl Leader {
     pub(super) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
         Self {
-            probed: nodes.with_own_links(),
+            probed: nodes.with_own_links(None),
             nodes,
             follow_hints,
             in_use,

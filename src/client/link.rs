@@ -21,8 +21,9 @@ use tonic::transport::Channel;
 use super::call_limit::{CallLimit, SettingsReader};
 use super::machine_streams::MachineStreams;
 use super::ping_limit::{GoAwayReader, PingLimit};
+use super::watch_room::WatchRoom;
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
+use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, Windows, connect_with};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{MembershipRequest, MembershipResponse};
 
@@ -59,6 +60,7 @@ struct Activity {
     times: Mutex<Times>,
     /// Ends the wait of a new link for the node's first bytes.
     greeted: Notify,
+    watch_room: WatchRoom,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +85,7 @@ impl Link {
         endpoint: &str,
         identity: Option<&EdgeIdentity>,
         ping_limit: PingLimit,
+        windows: Option<Windows>,
     ) -> Result<Self, ConnectError> {
         let activity = Arc::new(Activity {
             pings_seldom: ping_limit.is_known(),
@@ -95,7 +98,7 @@ impl Link {
         };
         let shared = Arc::clone(&activity);
         let observe = Arc::new(move |stream| observe(stream, &shared));
-        let channel = connect_with(endpoint, identity, interval, observe).await?;
+        let channel = connect_with(endpoint, identity, interval, windows, observe).await?;
         activity.greeted.notified().await;
         Ok(Self {
             channel: Arc::new(channel),
@@ -130,6 +133,10 @@ impl Link {
     /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no fault of the link.
     pub(super) fn is_throttled(&self) -> bool {
         self.call_limit().is_lowered() && self.is_connected() && self.was_heard_lately()
+    }
+
+    pub(super) fn watch_room(&self) -> &WatchRoom {
+        &self.activity.watch_room
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been

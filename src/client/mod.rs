@@ -85,8 +85,10 @@ mod ping_limit;
 mod position;
 mod probe;
 mod propose;
+mod read_ahead;
 mod reads;
 mod records;
+mod renewal;
 mod retry;
 mod router_watch;
 mod session;
@@ -96,6 +98,7 @@ mod stream_codec;
 mod stream_items;
 mod upload;
 mod watch;
+mod watch_room;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -117,7 +120,7 @@ pub use upload::{UploadOptions, upload_backup};
 pub use watch::{MachineNews, MachineWatcher, WatchFailure};
 
 use crate::concurrency as sync;
-use crate::grpc::{ConnectError, EdgeIdentity, check};
+use crate::grpc::{ConnectError, EdgeFiles, EdgeIdentity, check};
 use crate::in_use::InUse;
 use crate::node::handle::session_pool::SessionPool;
 use foundings::Foundings;
@@ -213,7 +216,7 @@ impl Client {
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
-                watched: nodes.with_own_links(),
+                watched: nodes.with_own_links(Some(watch_room::WINDOWS)),
                 nodes,
                 poller: OnceLock::new(),
                 sessions: Arc::default(),
@@ -229,6 +232,12 @@ impl Client {
     #[doc(hidden)]
     pub fn in_use(&self) -> Vec<(&'static str, usize)> {
         self.inner.in_use.all()
+    }
+
+    /// Takes the certificate for each new connection from these files, which it reads on a thread of the runtime.
+    #[doc(hidden)]
+    pub fn reread_certificates(&self, files: EdgeFiles) {
+        self.inner.nodes.renewal.read_from(files);
     }
 
     /// The deadline of a call that starts now.

@@ -14,8 +14,9 @@ use super::error::ClientError;
 use super::link::{Link, NODE_TIMEOUT};
 use super::members::Members;
 use super::ping_limit::PingLimit;
+use super::renewal::Renewal;
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity};
+use crate::grpc::{ConnectError, EdgeIdentity, Windows};
 use crate::proto::MembershipResponse;
 
 /// While calls pass over a silent node, it is dialled this often in the background.
@@ -35,6 +36,9 @@ type Dial = watch::Receiver<Option<Result<Link, String>>>;
 pub(super) struct Nodes {
     pub(super) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
+    pub(super) renewal: Arc<Renewal>,
+    /// Without these, links have the windows of the HTTP/2 library.
+    windows: Option<Windows>,
     links: Mutex<FxHashMap<String, Link>>,
     /// The dials that calls wait for, and when each has begun.
     dials: Mutex<HashMap<String, (Dial, Instant)>>,
@@ -53,6 +57,8 @@ impl Nodes {
         Self {
             members: Arc::new(Members::new(endpoints)),
             identity,
+            renewal: Arc::default(),
+            windows: None,
             links: Mutex::default(),
             dials: Mutex::default(),
             ping_limits: Arc::default(),
@@ -64,8 +70,10 @@ impl Nodes {
     }
 
     /// The same nodes with links of their own, for calls that must not share a connection with the others.
-    pub(super) fn with_own_links(&self) -> Arc<Self> {
+    pub(super) fn with_own_links(&self, windows: Option<Windows>) -> Arc<Self> {
         Arc::new(Self {
+            windows,
+            renewal: Arc::clone(&self.renewal),
             members: Arc::clone(&self.members),
             ping_limits: Arc::clone(&self.ping_limits),
             ..Self::new(Vec::new(), self.identity.clone())
@@ -75,6 +83,7 @@ impl Nodes {
     /// Links of their own that may lead to any cluster, and whose failures do not affect the client's calls.
     pub(super) fn unchecked(&self) -> Arc<Self> {
         Arc::new(Self {
+            renewal: Arc::clone(&self.renewal),
             ping_limits: Arc::clone(&self.ping_limits),
             ..Self::new(Vec::new(), self.identity.clone())
         })
@@ -268,7 +277,9 @@ impl Nodes {
             .entry(endpoint.to_owned())
             .or_default())
         .clone();
-        let link = Link::open(endpoint, self.identity.as_ref(), ping_limit).await?;
+        let renewed = self.renewal.identity(endpoint);
+        let identity = renewed.as_ref().or(self.identity.as_ref());
+        let link = Link::open(endpoint, identity, ping_limit, self.windows).await?;
         if !self.members.needs_check(endpoint) {
             return Ok(link);
         }
@@ -334,6 +345,15 @@ impl Nodes {
         let link = lock(&self.links).remove(endpoint);
         if link.is_some_and(|link| link.ignores_calls()) {
             self.note_silent(endpoint);
+        }
+    }
+
+    /// Gives later calls to `endpoint` another link than this one, which has not failed.
+    pub(super) fn retire(&self, endpoint: &str, link: &Link) {
+        let mut links = lock(&self.links);
+        let is_same = |current: &Link| Arc::ptr_eq(&current.channel, &link.channel);
+        if links.get(endpoint).is_some_and(is_same) {
+            links.remove(endpoint);
         }
     }
 

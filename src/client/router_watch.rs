@@ -48,6 +48,9 @@ impl Client {
     /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and continues
     /// at another node if one is lost. The deadline of [`ClientOptions`](super::ClientOptions) does not apply.
     ///
+    /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
+    /// within 2 s, the state comes without them, and they follow as changes.
+    ///
     /// If one command changes a record several times, only the last change arrives. To follow your own state machine,
     /// use [`watch_machine`](Self::watch_machine).
     pub fn watch(&self, options: WatchOptions) -> Watcher {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::client::Grpc;
@@ -16,11 +17,14 @@ use super::error::ClientError;
 use super::leader::is_final;
 use super::link::Link;
 use super::nodes::Nodes;
+use super::read_ahead::ReadAhead;
 use super::retry::NO_ANSWER;
-use crate::grpc::{WATCH_STREAM, detail, founding};
+use crate::grpc::{WATCH_STREAM, at_least, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::machine_watch_response::Event;
-use crate::proto::{Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchRequest};
+use crate::proto::{
+    Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchEndReason, WatchRequest,
+};
 use crate::types::Incarnation;
 
 /// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
@@ -37,7 +41,9 @@ const MAX_MESSAGE: usize = 64 << 20;
 #[derive(Debug)]
 struct WatchStream {
     messages: Streaming<MachineWatchResponse>,
+    ahead: ReadAhead,
     link: Link,
+    _room: OwnedSemaphorePermit,
     /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
     founding: Option<Incarnation>,
 }
@@ -104,6 +110,8 @@ pub struct MachineWatcher {
     founding: Option<Incarnation>,
     /// What was returned so far is void, as a state that was received in part is. The next stream begins with a `Reset`.
     needs_reset: bool,
+    /// A node has given up sending a state, since the caller was too slow. Later states are read ahead.
+    was_too_slow: bool,
     /// Failures in a row.
     failures: u32,
     /// Number of nodes that lack changes, and the lowest index that they can continue from.
@@ -123,6 +131,9 @@ impl Client {
     /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is lost.
     /// The deadline of [`ClientOptions`](super::ClientOptions) does not apply. If one command changes a record several
     /// times, only the last change arrives.
+    ///
+    /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
+    /// within 2 s, the state comes without them, and they follow as changes.
     ///
     /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and the
     /// state again. One that began after an index fails with [`WatchFailure::Compacted`].
@@ -173,6 +184,7 @@ impl MachineWatcher {
             seen,
             founding: None,
             needs_reset: false,
+            was_too_slow: false,
             failures: 0,
             compacted: None,
             unsupported: 0,
@@ -196,21 +208,23 @@ impl MachineWatcher {
                 }
                 continue;
             };
+            if let Some(message) = stream.ahead.pop() {
+                let founding = stream.founding;
+                let seen_before = self.seen.unwrap_or(0);
+                let news = self.take(message);
+                self.adopt_founding(founding, self.seen > Some(seen_before));
+                if let Some(news) = news {
+                    return Ok(news);
+                }
+                continue;
+            }
             let since = *self.waits_since.get_or_insert_with(Instant::now);
             let nodes = &self.client.inner.watched;
             let message = stream.messages.message();
             let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
-            let founding = stream.founding;
             self.waits_since = None;
             match message {
-                Ok(Some(message)) => {
-                    let seen_before = self.seen.unwrap_or(0);
-                    let news = self.take(message);
-                    self.adopt_founding(founding, self.seen > Some(seen_before));
-                    if let Some(news) = news {
-                        return Ok(news);
-                    }
-                }
+                Ok(Some(message)) => stream.ahead.push(message),
                 Ok(None) => self.stream = None,
                 Err(status) => self.lost(&status)?,
             }
@@ -237,6 +251,26 @@ impl MachineWatcher {
         Some(MachineNews::Changes(entry))
     }
 
+    fn request(&self) -> Request<WatchRequest> {
+        let mut request = Request::new(WatchRequest {
+            prefixes: self.options.prefixes.clone(),
+            from: self.seen,
+            renewals: self.options.renewals,
+        });
+        // The call names one index, and the founding that this index is from.
+        let founding = if self.seen.is_some() {
+            self.founding
+        } else {
+            let (index, founding) = self.client.inner.foundings.latest();
+            at_least::write(request.metadata_mut(), index);
+            founding
+        };
+        if let Some(founding) = founding {
+            founding::write(request.metadata_mut(), founding);
+        }
+        request
+    }
+
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
         let failures = self.failures;
@@ -245,28 +279,29 @@ impl MachineWatcher {
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
         self.endpoint = self.watched().nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
-        let mut request = Request::new(WatchRequest {
-            prefixes: self.options.prefixes.clone(),
-            from: self.seen,
-            renewals: self.options.renewals,
-        });
-        if let Some(founding) = self.founding {
-            founding::write(request.metadata_mut(), founding);
-        }
+        let request = self.request();
         let nodes = Arc::clone(self.watched());
         let endpoint = self.endpoint.clone();
         let method = self.method;
+        let ahead = if self.was_too_slow {
+            ReadAhead::of_state()
+        } else {
+            ReadAhead::default()
+        };
         self.attempt.spawn(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
-            let link = nodes.link(&endpoint).await.map_err(Status::unavailable)?;
+            let linked = link_with_room(&nodes, &endpoint).await;
+            let (link, room) = linked.map_err(Status::unavailable)?;
             let call = call_watch(link.channel(), method, request);
             let response = await_node(&nodes, &endpoint, &link, Instant::now(), call).await?;
             Ok(WatchStream {
                 founding: founding::read(response.metadata()),
                 messages: response.into_inner(),
+                ahead,
                 link,
+                _room: room,
             })
         });
     }
@@ -387,11 +422,27 @@ impl MachineWatcher {
                 Some(MachineNews::Reset { index: reset.index })
             }
             // The stream ends next, and is resumed at another node.
-            Event::End(_) => {
+            Event::End(end) => {
+                self.was_too_slow |= self.seen.is_none() && end.reason() == WatchEndReason::Behind;
                 self.stream = None;
                 None
             }
         }
+    }
+}
+
+/// A link to `endpoint`, and room on it for one watch.
+async fn link_with_room(
+    nodes: &Arc<Nodes>,
+    endpoint: &str,
+) -> Result<(Link, OwnedSemaphorePermit), String> {
+    loop {
+        let link = nodes.link(endpoint).await?;
+        if let Some(room) = link.watch_room().take(link.call_limit().highest()) {
+            return Ok((link, room));
+        }
+        // Its watches keep the full link open, and the last one closes it.
+        nodes.retire(endpoint, &link);
     }
 }
 

@@ -34,7 +34,7 @@ impl Watched {
             let event = self.watch.next().await;
             self.take(event, &mut found)?;
         }
-        while let Some(event) = self.watch.try_next().transpose() {
+        while let Some(event) = self.watch.next_if_ready().transpose() {
             self.take(event, &mut found)?;
         }
         Some(found)
@@ -42,7 +42,7 @@ impl Watched {
 
     /// See [`StateWatch::until_stalled`].
     pub(super) async fn until_stalled(&self) {
-        self.watch.until_stalled(true).await;
+        self.watch.until_stalled(|_| false).await;
     }
 
     fn take(

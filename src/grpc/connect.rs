@@ -82,7 +82,21 @@ pub async fn connect(
     endpoint: &str,
     identity: Option<&EdgeIdentity>,
 ) -> Result<Channel, ConnectError> {
-    connect_with(endpoint, identity, KEEPALIVE_INTERVAL, Arc::new(|it| it)).await
+    connect_with(
+        endpoint,
+        identity,
+        KEEPALIVE_INTERVAL,
+        None,
+        Arc::new(|stream| stream),
+    )
+    .await
+}
+
+/// The bytes that a node may send before they are read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Windows {
+    pub(crate) call: u32,
+    pub(crate) connection: u32,
 }
 
 /// Wraps the byte stream of a new connection.
@@ -93,11 +107,14 @@ pub(crate) async fn connect_with(
     endpoint: &str,
     identity: Option<&EdgeIdentity>,
     ping_interval: Duration,
+    windows: Option<Windows>,
     wrap: Wrap,
 ) -> Result<Channel, ConnectError> {
     let (uri, transport) = prepare(endpoint, identity)?;
     let settings = Endpoint::from(uri)
         .connect_timeout(CONNECT_TIMEOUT)
+        .initial_stream_window_size(windows.map(|windows| windows.call))
+        .initial_connection_window_size(windows.map(|windows| windows.connection))
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
     let connected = settings

@@ -22,6 +22,7 @@
 //!
 //! The feature `client` alone includes only what clients need.
 
+pub(crate) mod at_least;
 mod call_failure;
 mod connect;
 #[cfg(feature = "grpc")]
@@ -52,7 +53,7 @@ mod tls;
 #[cfg(feature = "grpc")]
 pub use crate::released::grpc::*;
 pub use connect::{ConnectError, connect};
-pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, check, connect_with};
+pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, Windows, check, connect_with};
 pub use details::{certainty, detail};
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]

@@ -6,8 +6,8 @@ use conveyor_raft::client::{MachineNews, WatchFailure, WatchNews, Watcher};
 use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
-    Compacted, WatchChanges, WatchEnd, WatchProgress, WatchRequest, WatchReset, WatchResponse,
-    WatchState, WatchedEntry,
+    Compacted, WatchChanges, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset,
+    WatchResponse, WatchState, WatchedEntry,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -96,6 +96,39 @@ async fn a_watch_that_breaks_after_any_message_misses_and_repeats_nothing() {
         expected.extend(from.is_none().then_some("reset 0"));
         assert_eq!(news, expected, "after {count} messages");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_was_too_slow_for_a_state_receives_the_next_one_ahead() {
+    let mut nodes = Scripted::start(1);
+    let mut watcher = nodes.client().watch(WatchOptions::default());
+    let events = async {
+        for _ in 0..2 {
+            let news = in_time("a part and a reset", watcher.next()).await;
+            news.expect("it goes on");
+        }
+    };
+    let ((), mut second) = tokio::join!(events, async {
+        let mut first = nodes.call("Watch").await;
+        tell(&mut first, state(5, false));
+        let reason = WatchEndReason::Behind.into();
+        tell(
+            &mut first,
+            Told::End(WatchEnd {
+                reason,
+                resume_from: None,
+            }),
+        );
+        let mut second = nodes.call("Watch").await;
+        tell(&mut second, state(6, false));
+        second
+    });
+    let early = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await;
+    assert!(early.is_err(), "{early:?}");
+    for told in [state(6, true), changes(&[7]), progress(LAST)] {
+        tell(&mut second, told);
+    }
+    assert_eq!(news(&mut watcher).await, ["state 6", "state 6", "change 7"]);
 }
 
 fn compacted(oldest: u64) -> Status {

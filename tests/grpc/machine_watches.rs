@@ -24,6 +24,7 @@ use conveyor_raft::{
     WatchFrom, WatchOptions,
 };
 use serde::{Deserialize, Serialize};
+use tonic::Request;
 
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::watched;
@@ -379,6 +380,14 @@ async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
     node.shutdown().await;
 }
 
+async fn pass_a_second() {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(1)).await;
+    tokio::time::resume();
+    // The connection needs real time to answer its pings.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+}
+
 /// The view of a std collection is a whole copy once a command has followed it.
 #[tokio::test]
 async fn a_watcher_that_stops_reading_gives_up_its_copy_of_the_state() {
@@ -401,16 +410,158 @@ async fn a_watcher_that_stops_reading_gives_up_its_copy_of_the_state() {
 
     let begun = tokio::time::Instant::now();
     while node.watchers() > 0 {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(1)).await;
-        tokio::time::resume();
-        // The connection needs real time to answer its pings.
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        pass_a_second().await;
         assert!(begun.elapsed() < Duration::from_secs(60), "the watch ends");
     }
     until("the copy is freed", || copy.strong_count() == 0).await;
     assert_eq!(mirror.update().await.len(), 23);
     assert_eq!(mirror.resets, 1);
+    edge.shutdown().await;
+    node.shutdown().await;
+}
+
+async fn a_slow_reader_gets_the_state<S: StateMachine<Command = Set>>(machine: S) {
+    const RECORDS: usize = 250;
+    let places = Places::new(1);
+    let node = start(&places, machine).await;
+    let text = "x".repeat(12 << 10);
+    for nth in 0..RECORDS {
+        set(&node, &format!("/a/{nth}"), Some(&text)).await;
+    }
+    let dir = folder();
+    let edge = serve_watches(&node, &dir.path().join("edge"));
+    let mut mirror = Mirror::new(&client(&[&edge]), "/a/");
+    let mut records = 0;
+    while records < 25 {
+        let news = in_time("a part", mirror.watcher.next()).await;
+        let Ok(MachineNews::State(part)) = news else {
+            panic!("expected the state: {news:?}");
+        };
+        if records == 0 {
+            // While the state is idle, the reader may even pause.
+            for _ in 0..25 {
+                pass_a_second().await;
+            }
+        }
+        for _ in part.records {
+            pass_a_second().await;
+            records += 1;
+            if records == 5 {
+                set(&node, "/b", Some("the view is old from here on")).await;
+            }
+        }
+    }
+    assert_eq!(mirror.update().await.len(), RECORDS - records);
+    assert_eq!(mirror.resets, 0);
+    edge.shutdown().await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_slow_reader_gets_a_serde_state_without_a_reset() {
+    let _guard = waiting_guard();
+    a_slow_reader_gets_the_state(InMemory::<Notes>::default()).await;
+}
+
+#[tokio::test]
+async fn a_slow_reader_gets_the_state_of_a_store_without_a_reset() {
+    let _guard = waiting_guard();
+    a_slow_reader_gets_the_state(OnDisk::new(StoredNotes::default()).expect("a store")).await;
+}
+
+/// A watcher that is held up turns to a new connection after 15 s.
+const NOT_HELD_UP: Duration = Duration::from_secs(10);
+
+#[tokio::test]
+async fn watchers_that_do_not_read_hold_up_no_other_of_their_client() {
+    let _guard = waiting_guard();
+    let places = Places::new(1);
+    let node = start(&places, InMemory::<Notes>::default()).await;
+    let dir = folder();
+    let edge = serve_watches(&node, &dir.path().join("edge"));
+    let client = client(&[&edge]);
+    let mut busy: Vec<_> = (0..8).map(|_| Mirror::new(&client, "/bulk")).collect();
+    let mut lock = Mirror::new(&client, "/lock");
+    for mirror in busy.iter_mut().chain([&mut lock]) {
+        mirror.update().await;
+    }
+    let large = "x".repeat(100 << 10);
+    for _ in 0..25 {
+        set(&node, "/bulk", Some(&large)).await;
+        set(&node, "/lock", Some("")).await;
+        let update = tokio::time::timeout(NOT_HELD_UP, lock.update()).await;
+        assert_eq!(update.expect("at once"), ["/lock"]);
+    }
+    drop(busy);
+    edge.shutdown().await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_client_has_more_watches_than_a_connection_has_calls() {
+    let _guard = waiting_guard();
+    let places = Places::new(1);
+    let node = start(&places, InMemory::<Notes>::default()).await;
+    let dir = folder();
+    for max_streams in [4, 120] {
+        let mut options = options();
+        options.limits.max_streams = max_streams;
+        let edge = EdgeBuilder::new(options).serve_watches();
+        let edge = serve(edge, &node, &dir.path().join(max_streams.to_string()));
+        let client = client(&[&edge]);
+        let mut mirrors: Vec<_> = (0..130).map(|_| Mirror::new(&client, "/")).collect();
+        let states = futures_util::future::join_all(mirrors.iter_mut().map(Mirror::update));
+        tokio::time::timeout(NOT_HELD_UP, states)
+            .await
+            .expect("at once");
+        assert_eq!(node.watchers(), 130);
+        drop(mirrors);
+        until("the watches end", || node.watchers() == 0).await;
+        edge.shutdown().await;
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_watch_waits_a_while_for_an_index_unless_it_is_of_another_founding() {
+    let _guard = waiting_guard();
+    let places = Places::new(1);
+    let node = start(&places, InMemory::<Notes>::default()).await;
+    set(&node, "/a", Some("")).await;
+    let dir = folder();
+    let edge = serve_watches(&node, &dir.path().join("edge"));
+    let channel = connect(&edge.address().to_string(), None).await;
+    let streams = MachineStreamsClient::new(channel.expect("a channel"));
+    // Returns the index of the first state.
+    let watch = async |index: u64, founding: &str| {
+        let mut request = Request::new(WatchRequest::default());
+        let metadata = request.metadata_mut();
+        metadata.insert("conveyor-raft-at-least-index", index.into());
+        metadata.insert("conveyor-raft-founding", founding.parse().expect("ASCII"));
+        let response = streams.clone().watch(request).await.expect("a watch");
+        let message = response.into_inner().message().await.expect("no error");
+        match message.and_then(|message| message.event) {
+            Some(Event::State(part)) => part.index,
+            event => panic!("expected the state: {event:?}"),
+        }
+    };
+    let next = node.applied_index() + 1;
+    let (index, ()) = tokio::join!(watch(next, ""), async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        set(&node, "/b", Some("")).await;
+    });
+    assert_eq!(index, next);
+
+    let begun = tokio::time::Instant::now();
+    let other = "7".repeat(32);
+    assert_eq!(watch(next + 9, &other).await, next);
+    assert!(begun.elapsed() < Duration::from_secs(2), "it does not wait");
+    let (index, ()) = tokio::join!(in_time("the state", watch(next + 9, "")), async {
+        for _ in 0..4 {
+            pass_a_second().await;
+        }
+    });
+    assert_eq!(index, next);
     edge.shutdown().await;
     node.shutdown().await;
 }

@@ -6,8 +6,10 @@
 //! `Router.Watch` and `MachineStreams.Watch` send the same bytes. Their messages differ only in the declared type of a
 //! value, which the state machine has encoded and which is copied here.
 
+use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -34,15 +36,20 @@ use crate::types::Incarnation;
 use super::consistency::check_confirmed;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::details::with_detail;
-use crate::grpc::founding;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::status::{invalid, not_leader_now, overloaded, unread, unsupported};
+use crate::grpc::{at_least, founding};
 
 /// Bytes of changes after which a message is sent.
 const MESSAGE: usize = 256 << 10;
+/// Bytes of records after which a message of an unfinished state is sent. Only a message that has been taken shows that a
+/// caller still reads, so a slow one must be able to take several before it counts as stalled.
+const STATE_MESSAGE: usize = 8 << 10;
+/// How long a watch waits for the index that its first state should reflect.
+const INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Watches that begin at a time, if each opens a view of its own. Such a view may cost an open file.
 const OWN_VIEWS: usize = 64;
 const NOT_SERVED: &str = "this service does not serve watches: its program has to call \
@@ -65,7 +72,8 @@ pub(crate) struct Watches {
     own_views: Arc<Semaphore>,
     /// Whether the edge is closing.
     closing: watch::Receiver<bool>,
-    /// See [`StateWatch::until_stalled`]. This is known only of the router.
+    /// An old view costs only as much memory as the changes since then, and is no whole copy of the state or open
+    /// transaction. This is known only of the router.
     views_are_cheap: bool,
 }
 
@@ -74,6 +82,14 @@ struct Permits {
     _watch: OwnedSemaphorePermit,
     /// Held until the first state is sent.
     own_view: Option<OwnedSemaphorePermit>,
+}
+
+impl Permits {
+    /// Whether this watch holds one of the views of a store, and none is left for a new watch.
+    fn keeps_others_waiting(&self) -> bool {
+        let own_views = self.own_view.as_ref().map(OwnedSemaphorePermit::semaphore);
+        own_views.is_some_and(|views| views.available_permits() == 0)
+    }
 }
 
 impl Watches {
@@ -129,6 +145,7 @@ impl Watches {
     ) -> Opened {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
+        reach_named_index(node, request.metadata(), deadline).await;
         let permits = self.admit(S::SHARES_VIEWS, deadline).await?;
         // The watch begins with the current state, so that must be available.
         if node.applied_within(deadline.left()).await.is_none() {
@@ -186,6 +203,26 @@ impl Watches {
             own_view,
         })
     }
+}
+
+/// Waits a while for the index that the caller has seen elsewhere, so that the state has the caller's own commands.
+async fn reach_named_index<S: StateMachine>(
+    node: &RaftNode<S>,
+    metadata: &MetadataMap,
+    deadline: Deadline,
+) {
+    let Some(index) = at_least::read(metadata) else {
+        return;
+    };
+    // A node that is in no cluster yet may be about to join the caller's.
+    let is_foreign = names_other_founding(node, node.founding(), metadata).unwrap_or(false);
+    // A stale node would wait in vain, and its refusal sends the caller to another one.
+    if index <= node.applied_index() || is_foreign || node.stale().is_some() {
+        return;
+    }
+    // After a timeout the watch begins with an older state, and the commands follow as changes.
+    let timeout = INDEX_WAIT.min(deadline.left() / 2);
+    let _ = node.wait_applied(index, timeout).await;
 }
 
 /// The options of an encoded request.
@@ -262,27 +299,36 @@ async fn send_events<S: StateMachine>(
     let mut until_stale = pin!(until_stale);
     // An event that was taken from the watch and is not sent yet.
     let mut next = None;
+    // The messages of a part of the state that are not sent yet.
+    let mut unsent = VecDeque::new();
     let mut stale = None;
     loop {
         let reads_state = watch.resume_from().is_none();
         if !reads_state {
             permits.own_view = None;
         }
-        let Some(slot) = reserve(&send, watch.until_stalled(views_are_cheap)).await else {
+        // A view costs nothing for as long as it is the current state.
+        let must_give_up_view =
+            |is_old: bool| (is_old && !views_are_cheap) || permits.keeps_others_waiting();
+        let Some(slot) = reserve(&send, watch.until_stalled(must_give_up_view)).await else {
             let resume_from = watch.resume_from();
-            drop((watch, permits));
+            drop((watch, permits, unsent));
             let behind = encode(Told::End(end(WatchEnded::Behind { resume_from })));
             // An error means that the caller is gone.
             let _ = send.send(Ok(behind)).await;
             return;
         };
+        if let Some(message) = unsent.pop_front() {
+            slot.send(Ok(message));
+            continue;
+        }
         if S::ON_DISK && reads_state && next.is_none() && !*closing.borrow() {
             tokio::select! {
                 () = watch.wait_for_view() => {}
                 () = send.closed() => return,
             }
             // A scan of a store may wait for the disk, which must not block other calls.
-            let scan = tokio::task::spawn_blocking(move || (watch.try_next(), watch));
+            let scan = tokio::task::spawn_blocking(move || (watch.next_if_ready(), watch));
             let Ok((event, returned)) = scan.await else {
                 return;
             };
@@ -310,7 +356,10 @@ async fn send_events<S: StateMachine>(
         let ended = told.is_err();
         let message = match told {
             Ok(WatchEvent::Changes(entry)) => changes(entry, &mut watch, &mut next),
-            Ok(WatchEvent::State(part)) => state(&part),
+            Ok(WatchEvent::State(part)) => {
+                unsent = state_messages(&part);
+                unsent.pop_front().expect("a part has a message")
+            }
             Ok(WatchEvent::Progress { index, time_us }) => encode(Told::Progress(WatchProgress {
                 index,
                 time_ms: time_us / 1000,
@@ -350,7 +399,7 @@ fn changes<S: StateMachine>(
             if changes.0.len() >= MESSAGE {
                 break;
             }
-            match watch.try_next().transpose() {
+            match watch.next_if_ready().transpose() {
                 Some(Ok(WatchEvent::Changes(entry))) => at_hand = Some(entry),
                 other => *next = other,
             }
@@ -375,20 +424,30 @@ fn write_entry(fields: &mut FieldWriter<'_>, entry: &ChangedEntry) {
     }
 }
 
-/// A [`WatchResponse`] with a part of the state.
-fn state(part: &StateRecords) -> Vec<u8> {
-    let mut message = Vec::new();
-    FieldWriter(&mut message).message(1, |fields| {
-        fields.number(1, part.index).number(2, part.time_us / 1000);
-        for (key, value) in part.records() {
-            fields.message(3, |fields| {
-                fields.text(1, key);
-                fields.message(2, |record| record.0.extend_from_slice(value));
-            });
-        }
-        fields.number(4, part.complete.into());
-    });
-    message
+/// A part of the state, as one [`WatchResponse`] or several.
+///
+/// The last part stays whole, since the watch has dropped its view by then. So a small state is a single message.
+fn state_messages(part: &StateRecords) -> VecDeque<Vec<u8>> {
+    let mut messages = VecDeque::new();
+    let mut records = part.records().peekable();
+    while messages.is_empty() || records.peek().is_some() {
+        let mut message = Vec::new();
+        FieldWriter(&mut message).message(1, |fields| {
+            fields.number(1, part.index).number(2, part.time_us / 1000);
+            for (key, value) in records.by_ref() {
+                fields.message(3, |fields| {
+                    fields.text(1, key);
+                    fields.message(2, |record| record.0.extend_from_slice(value));
+                });
+                if !part.complete && fields.0.len() >= STATE_MESSAGE {
+                    break;
+                }
+            }
+            fields.number(4, part.complete.into());
+        });
+        messages.push_back(message);
+    }
+    messages
 }
 
 fn cause(cause: Cause) -> WatchCause {

@@ -282,10 +282,22 @@ impl<S: StateMachine> StateView<S> {
 
     /// Asks for what [`applied`](Self::applied) returns, and leaves the wait to the caller.
     pub(crate) fn applied_later(&self) -> oneshot::Receiver<Opened<Applied<S::View>>> {
+        self.ask_for_view(IfClosed::Wait)
+    }
+
+    /// As [`applied_later`](Self::applied_later), for a caller that blocks a
+    /// [shared thread](Self::applied_on_shared_thread) meanwhile.
+    pub(crate) fn applied_later_on_shared_thread(
+        &self,
+    ) -> oneshot::Receiver<Opened<Applied<S::View>>> {
+        self.ask_for_view(IfClosed::Take)
+    }
+
+    fn ask_for_view(&self, if_closed: IfClosed) -> oneshot::Receiver<Opened<Applied<S::View>>> {
         let (reply, answer) = oneshot::channel();
         let mut reply = Some(Reader::Task(reply));
         let mut reader = || reply.take().expect("a request is answered in one way");
-        if let Some(opened) = self.request(IfClosed::Wait, &mut reader) {
+        if let Some(opened) = self.request(if_closed, &mut reader) {
             reader().answer(opened);
         }
         answer

@@ -166,13 +166,13 @@ impl Feed {
         }
     }
 
-    /// Checks that a watcher which reads the state can continue with changes afterwards.
-    pub(super) fn check(&self, cursor: &mut Cursor) -> Next {
+    /// Checks that a watcher which reads the state at `index` can get the changes afterwards, if need be by resuming.
+    pub(super) fn check(&self, cursor: &mut Cursor, index: LogIndex) -> Next {
         let mut state = self.state();
         if let Some(restored) = state.restored_since(cursor) {
             return restored;
         }
-        if state.topics.is_behind(cursor.topic, cursor.at) {
+        if index < state.history.start() && state.topics.is_behind(cursor.topic, cursor.at) {
             Next::Behind
         } else {
             Next::Nothing(state.index, state.time_us)

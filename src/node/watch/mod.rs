@@ -4,6 +4,7 @@
 //! that to the [feed] once readers can see the state. The feed keeps a limited history, and the position of each
 //! watcher in it, so that a change is stored once and a slow watcher delays no other.
 
+mod blocking;
 mod feed;
 #[cfg(test)]
 mod interleavings;

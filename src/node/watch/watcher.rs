@@ -8,6 +8,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+use super::blocking::block_within;
 use super::feed::{Cursor, Next};
 use super::segment::Segment;
 use super::topics::Filter;
@@ -24,6 +25,8 @@ use crate::types::{LogIndex, Micros};
 
 /// The longest time without [`WatchEvent::Progress`] or another event.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the first [`StateWatch::try_next`] waits for a view of the state.
+const FIRST_VIEW_WAIT: Duration = Duration::from_millis(50);
 /// Bytes of records in one [`WatchEvent::State`].
 const PART: usize = 256 << 10;
 /// Segments that are searched before other tasks get their turn.
@@ -172,6 +175,8 @@ pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     /// Log time there or later.
     time_us: Micros,
     progress_due: Instant,
+    /// [`try_next`](Self::try_next) has been called, and never blocks again.
+    was_tried: bool,
 }
 
 enum Phase<S: StateMachine> {
@@ -311,6 +316,7 @@ impl<S: StateMachine> StateWatch<S> {
             seen: 0,
             time_us: 0,
             progress_due: Instant::now() + PROGRESS_INTERVAL,
+            was_tried: false,
             shared,
         };
         match options.from {
@@ -409,11 +415,36 @@ impl<S: StateMachine> StateWatch<S> {
         }
     }
 
-    /// Returns the next event if it is available without waiting.
+    /// Returns the next event if one is available.
+    ///
+    /// The first call blocks for up to 50 ms while the node applies a command, so that draining a new watch yields the
+    /// state. After a longer command, the state comes with a later call. It is whole once a part is
+    /// [`complete`](StateRecords::complete).
     ///
     /// # Errors
     /// As [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<WatchEvent>, WatchEnded> {
+        if !std::mem::replace(&mut self.was_tried, true) {
+            self.block_for_view();
+        }
+        self.next_if_ready()
+    }
+
+    fn block_for_view(&mut self) {
+        self.take_view();
+        let Phase::Opening(answer) = &mut self.phase else {
+            return;
+        };
+        // The first request waits for the readers of the present view, which may need this very thread.
+        *answer = self
+            .shared
+            .typed_view::<S>()
+            .applied_later_on_shared_thread();
+        block_within(FIRST_VIEW_WAIT, self.wait_for_view());
+    }
+
+    /// As [`try_next`](Self::try_next), but never blocks.
+    pub(crate) fn next_if_ready(&mut self) -> Result<Option<WatchEvent>, WatchEnded> {
         Ok(match self.step()? {
             Step::Event(told) => Some(told),
             Step::Again | Step::Idle => None,
@@ -447,7 +478,7 @@ impl<S: StateMachine> StateWatch<S> {
             let feed = &self.shared.feed;
             let next = match &mut self.phase {
                 Phase::Opening(_) => return Ok(Step::Idle),
-                Phase::Reading { .. } => feed.check(&mut self.cursor),
+                Phase::Reading { state, .. } => feed.check(&mut self.cursor, state.id.index),
                 Phase::Replaying(number) => feed.replay(&mut self.cursor, number, self.seen),
                 Phase::Following => feed.take(&mut self.cursor),
                 Phase::Failed => return Err(WatchEnded::Stopped { resume_from: None }),
@@ -603,16 +634,18 @@ impl<S: StateMachine> StateWatch<S> {
     /// Waits until a watch from which nothing is taken meanwhile has to end, and counts it as behind. It polls, so that
     /// changes do not wake stalled watchers.
     ///
-    /// `views_are_cheap` says that an old view costs only as much memory as the changes since then. Otherwise it may be
-    /// a whole copy of the state or an open transaction, which a stalled watch gives up at once.
-    pub(crate) async fn until_stalled(&self, views_are_cheap: bool) {
+    /// A view is kept until the history no longer reaches back to it, unless `must_give_up_view` says otherwise. That
+    /// is told whether entries have been applied since the view was taken.
+    pub(crate) async fn until_stalled(&self, must_give_up_view: impl Fn(bool) -> bool) {
         let feed = &self.shared.feed;
         // A view that has yet to be taken is of about this entry.
         let asked_at = self.shared.applied_index();
         loop {
             tokio::time::sleep(STALL).await;
             // The view also holds the records that are not watched, so changes of any key make it cost memory.
-            let is_costly = |index: LogIndex| !views_are_cheap || index < feed.start();
+            let is_costly = |index: LogIndex| {
+                index < feed.start() || must_give_up_view(index < self.shared.applied_index())
+            };
             let holds_costly_view = match &self.phase {
                 Phase::Opening(answer) => !answer.is_empty() && is_costly(asked_at),
                 Phase::Reading { state, .. } => is_costly(state.id.index),

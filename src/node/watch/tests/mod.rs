@@ -1,5 +1,7 @@
 //! Watchers over an applier of their own, without a node.
 
+mod stalls;
+
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -373,8 +375,11 @@ fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     }
     let told = words(&mut slow);
     assert_eq!(told, ["Behind { resume_from: Some(1) }"]);
-    // One that has not read the state has nothing to resume from.
-    assert_eq!(words(&mut reads), ["Behind { resume_from: None }"]);
+    // One that has not read the state gets it, since the history has the changes behind it.
+    assert_eq!(
+        words(&mut reads),
+        ["0 has ", "Behind { resume_from: Some(0) }"]
+    );
     assert_eq!(words(&mut other), ["0 has "], "it is not behind");
     assert_eq!(alone.behind.load(Ordering::Relaxed), 2);
     // It resumes without a loss.
@@ -508,7 +513,7 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
 
 /// An entry that is applied between the two would be in neither the state nor the changes.
 #[test]
-fn a_watch_joins_the_feed_and_does_not_block_while_it_waits_for_the_state() {
+fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     let shared = &Alone::new().shared;
     // A reader now has to wait for the state.
     let applying = shared.typed_view::<Router>().current();
@@ -516,7 +521,20 @@ fn a_watch_joins_the_feed_and_does_not_block_while_it_waits_for_the_state() {
     let watch = StateWatch::<Router>::new(Arc::clone(shared), &WatchOptions::default());
     let mut watch = watch.expect("it begins");
     assert_eq!(shared.feed.watchers(), 1);
+    assert!(matches!(watch.next_if_ready(), Ok(None)));
+    let begun = std::time::Instant::now();
     assert!(matches!(watch.try_next(), Ok(None)));
+    assert!(
+        begun.elapsed() >= Duration::from_millis(50),
+        "the first call waits"
+    );
+    for _ in 0..400 {
+        assert!(matches!(watch.try_next(), Ok(None)));
+    }
+    assert!(
+        begun.elapsed() < Duration::from_secs(10),
+        "no later one does"
+    );
     assert_eq!(watch.resume_from(), None);
     drop(applying);
     shared.typed_view::<Router>().release();
@@ -751,31 +769,4 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             );
         }
     }
-}
-
-/// A watch of `/sidecars/` misses nothing here, but holds a view of the offsets until it has read the state.
-#[cfg(feature = "grpc")]
-#[tokio::test(start_paused = true)]
-async fn a_stalled_watch_ends_once_it_is_behind_or_holds_an_outdated_state() {
-    let mut node = Alone::with_limits(100_000, 1000);
-    let all = node.watch(&[], WatchFrom::State);
-    let [unread, mut read] = [(); 2].map(|()| node.watch(&["/sidecars/"], WatchFrom::State));
-    while read.try_next().expect("open").is_some() {}
-    for (offsets, expected) in [
-        (1..2, [false; 3]),
-        (2..100, [true, false, false]),
-        (100..5000, [true, true, false]),
-    ] {
-        for number in offsets {
-            node.apply([offset("orders", number)]);
-        }
-        for (watch, ends) in [&all, &unread, &read].into_iter().zip(expected) {
-            let ended = tokio::time::timeout(
-                std::time::Duration::from_secs(60),
-                watch.until_stalled(true),
-            );
-            assert_eq!(ended.await.is_ok(), ends, "{watch:?}");
-        }
-    }
-    assert_eq!(node.behind.load(Ordering::Relaxed), 3);
 }
