@@ -1,13 +1,17 @@
 //! Watchers of three processes across elections, kills, restarts and snapshots: each sees every change once and in
 //! order.
 
+use std::io::Read;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use conveyor_raft::client::{Client, ClientOptions, Session};
+use conveyor_raft::client::{Client, ClientOptions, Session, WatchNews};
 use conveyor_raft::grpc::connect;
 use conveyor_raft::proto::TransferLeadershipRequest;
 use conveyor_raft::proto::cluster_client::ClusterClient;
+use conveyor_raft::{RouterCommand, WatchOptions};
 
 use crate::common;
 use crate::common::processes;
@@ -261,4 +265,124 @@ async fn the_watch_command_continues_at_another_node() {
     assert_eq!(output.status.code(), Some(1));
     let said = processes::stderr(&output);
     assert!(said.contains("without --from"), "{said}");
+}
+
+fn create_pipeline(id: &str) -> RouterCommand {
+    RouterCommand::CreatePipeline {
+        pipeline_id: id.into(),
+        name: String::new(),
+        config: Vec::new(),
+    }
+}
+
+/// The watchers take turns at the nodes, and a follower applies a command later than the leader answers it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_state_of_a_watch_has_its_clients_commands_at_every_node() {
+    let _guard = common::waiting_guard();
+    let site = Site::new(3);
+    let _nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
+    let caller = Caller::new(&site);
+    caller.leader().await;
+    let client = client(&site, 1..=3);
+    let session = client.open_session().await.expect("a session");
+    caller.agree(session.id()).await;
+    for nth in 0..30 {
+        let create = create_pipeline(&format!("p-{nth}"));
+        let applied = if nth % 2 == 0 {
+            client.propose_once(create).await
+        } else {
+            session
+                .propose_batch(vec![create])
+                .await
+                .expect("room")
+                .remove(0)
+        };
+        let written = applied.expect("applied").index;
+        let begun = Instant::now();
+        let news = client.watch(WatchOptions::default()).next().await;
+        let Ok(WatchNews::State { index, .. }) = news else {
+            panic!("expected the state: {news:?}");
+        };
+        let has_given_up = begun.elapsed() >= Duration::from_secs(2);
+        assert!(
+            index >= written || has_given_up,
+            "{index} is before {written}"
+        );
+    }
+}
+
+fn watch_command(site: &Site) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(processes::BINARY);
+    command.args(["watch", "--endpoint", &site.endpoint(1)]);
+    command.arg("--certs").arg(site.path("certs"));
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_watch_command_ends_with_its_reader_and_obeys_a_timeout_with_once() {
+    let _guard = common::waiting_guard();
+    let site = Site::new(1);
+    let mut limited = watch_command(&site);
+    let ended = limited.args(["--once", "--timeout", "1"]).output();
+    let output = tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
+    assert_eq!(output.expect("it runs").status.code(), Some(3));
+
+    let _node = site.start(1);
+    let created = client(&site, [1]).propose_once(create_pipeline("p")).await;
+    created.expect("applied");
+    let pipe = std::io::pipe().expect("a pipe");
+    let sockets = UnixStream::pair().expect("sockets");
+    let outputs: [(OwnedFd, OwnedFd); 2] = [
+        (pipe.0.into(), pipe.1.into()),
+        (sockets.0.into(), sockets.1.into()),
+    ];
+    for (reader, writer) in outputs {
+        let mut program = watch_command(&site)
+            .stdout(writer)
+            .spawn()
+            .expect("it runs");
+        // The only line is written at once, so no later write shows that the reader has gone.
+        std::fs::File::from(reader)
+            .read_exact(&mut [0])
+            .expect("the state");
+        let ended = tokio::time::timeout(TIMEOUT, program.wait()).await;
+        assert!(ended.expect("it ends").expect("its status").success());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_watch_command_reads_renewed_certificates() {
+    let _guard = common::waiting_guard();
+    let site = Site::new(1);
+    let node = site.start(1);
+    let printed = site.path("printed");
+    let output = std::fs::File::create(&printed).expect("output");
+    let _program = watch_command(&site)
+        .stdout(output)
+        .spawn()
+        .expect("it runs");
+    let create_and_see = async |id: &str| {
+        let created = client(&site, [1]).propose_once(create_pipeline(id)).await;
+        created.expect("applied");
+        let text = || std::fs::read_to_string(&printed).expect("output");
+        until(id, async || text().contains(id)).await;
+        text()
+    };
+    create_and_see("before").await;
+    node.kill();
+    let dir = site.path("certs");
+    for step in ["trust", "issue", "retire"] {
+        let output = processes::run(&[
+            "certs",
+            "rotate",
+            step,
+            "--dir",
+            dir.to_str().expect("UTF-8"),
+        ]);
+        assert!(output.status.success(), "{}", processes::stderr(&output));
+    }
+    let _node = site.start(1);
+    let text = create_and_see("after").await;
+    assert_eq!(text.lines().count(), 2, "it has resumed: {text}");
 }

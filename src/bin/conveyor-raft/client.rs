@@ -75,6 +75,8 @@ pub(crate) struct ClientArgs {
 pub(crate) struct Client {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
+    /// Where the identity was read.
+    pub(crate) files: Option<EdgeFiles>,
     timeout: Duration,
     /// Finds and follows the leader.
     pub(crate) cluster: conveyor_raft::client::Client,
@@ -140,6 +142,7 @@ impl Client {
             cluster: conveyor_raft::client::Client::new(options)?,
             endpoints,
             identity,
+            files,
             timeout,
             forward,
             json: args.format.json(),

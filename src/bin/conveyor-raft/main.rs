@@ -106,7 +106,7 @@ async fn run(Cli { command, log }: Cli, matches: &ArgMatches) -> Result<(), Fail
         Command::Propose(args) => propose::run(args).await,
         Command::Query(args) => query::run(args).await,
         Command::State(args) => state::run(args).await,
-        Command::Watch(args) => watch::run(args).await,
+        Command::Watch(args) => watch::run(args, matches).await,
         Command::Pipelines(args) => fleet::pipelines::run(args).await,
         Command::Sidecars(args) => fleet::sidecars::run(args).await,
         Command::Groups(args) => fleet::groups::run(args).await,

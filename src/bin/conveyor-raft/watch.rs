@@ -1,16 +1,21 @@
 //! `conveyor-raft watch`.
 
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use clap::Args;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args};
 use conveyor_raft::client::{
     ClientError, MachineNews, MachineWatcher, WatchFailure, WatchNews, Watcher,
 };
 use conveyor_raft::node::{WatchFrom, WatchOptions};
 use conveyor_raft::proto::{WatchCause, WatchedValue};
 use serde_json::{Value, json};
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
+use tokio::time::Instant;
 use tonic::Code;
 
 use crate::client::{Client, ClientArgs, failure};
@@ -20,17 +25,19 @@ use crate::output::{self, note};
 
 /// A node reports progress every 5 s, so after this time no node serves the watch.
 const SILENCE: Duration = Duration::from_secs(20);
-/// The watch ends after so many times [`SILENCE`]. Nodes that restart look like nodes that are gone, so this is long.
-const MAX_SILENCES: u32 = 30;
+/// How often a lasting silence is reported again.
+const REMINDER: Duration = Duration::from_secs(600);
 
 /// Show changes of the replicated state as they happen.
 ///
 /// Without --from, prints the current state first, then each change. If the node becomes unavailable, the watch
-/// continues at another one without missing a change, also at members that were added later. Runs until Ctrl-C.
+/// continues at another one without missing a change, also at members that were added later. It waits out an outage of
+/// any length, and reads its certificates again for each new connection. Runs until Ctrl-C, or until its output is
+/// closed.
 ///
 /// The exit code is 1 if no node still has the next changes; start again without --from. It is 3 if all known nodes
-/// were removed and no member can be reached, or if no node has served the watch for ten minutes. --timeout does not
-/// shorten that wait, even with --once.
+/// were removed and no member can be reached, or if you give both --once and --timeout and no node answers in that
+/// time.
 ///
 /// A service with a state machine of its own must call `serve_watches`. Its values are converted from MessagePack to
 /// JSON, unless you give --raw.
@@ -81,9 +88,26 @@ struct Shown {
     is_up_to_date: bool,
 }
 
-pub(crate) async fn run(args: WatchArgs) -> Result<(), Failure> {
+pub(crate) async fn run(args: WatchArgs, matches: &ArgMatches) -> Result<(), Failure> {
+    let own_matches = matches.subcommand().map(|(_, own)| own);
+    let timeout_source = own_matches.and_then(|own| own.value_source("timeout"));
+    // Without a timeout of its own, a script waits for a cluster that is still starting.
+    let is_limited = args.once && timeout_source != Some(ValueSource::DefaultValue);
+    tokio::select! {
+        shown = show(args, is_limited) => shown,
+        _ = tokio::signal::ctrl_c() => Ok(()),
+        Ok(()) = until_output_closes() => Ok(()),
+    }
+}
+
+/// Prints the events. With `is_limited`, the first one has to arrive within the timeout.
+async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
+    if let Some(files) = &client.files {
+        client.cluster.reread_certificates(files.clone());
+    }
     client.cluster.follow_members();
+    let first_due = is_limited.then(|| Instant::now() + client.timeout());
     let options = WatchOptions {
         prefixes: args.prefixes,
         from: args.from.map_or(WatchFrom::State, WatchFrom::After),
@@ -92,20 +116,20 @@ pub(crate) async fn run(args: WatchArgs) -> Result<(), Failure> {
     let mut source = Source::Router(client.cluster.watch(options.clone()));
     let mut has_shown = false;
     loop {
+        let due = first_due.filter(|_| !has_shown);
         let shown = match &mut source {
-            Source::Router(watcher) => match wait_for(watcher.next()).await? {
-                None => return Ok(()),
+            Source::Router(watcher) => match wait_for(watcher.next(), due).await? {
                 // The nodes of other state machines do not have the router's service.
-                Some(Err(failed)) if !has_shown && is_unimplemented(&failed) => {
+                Err(failed) if !has_shown && is_unimplemented(&failed) => {
                     source = Source::Machine(client.cluster.watch_machine(options.clone()));
                     continue;
                 }
-                Some(news) => router_events(news.map_err(over)?)?,
+                news => router_events(news.map_err(over)?)?,
             },
-            Source::Machine(watcher) => match wait_for(watcher.next()).await? {
-                None => return Ok(()),
-                Some(news) => machine_events(news.map_err(over)?, args.raw)?,
-            },
+            Source::Machine(watcher) => {
+                let news = wait_for(watcher.next(), due).await?;
+                machine_events(news.map_err(over)?, args.raw)?
+            }
         };
         has_shown = true;
         let mut out = io::stdout().lock();
@@ -125,28 +149,47 @@ pub(crate) async fn run(args: WatchArgs) -> Result<(), Failure> {
     }
 }
 
-/// Awaits the next event. Returns `None` after Ctrl-C.
-async fn wait_for<T>(event: impl Future<Output = T>) -> Result<Option<T>, Failure> {
-    tokio::select! {
-        event = event => Ok(Some(event)),
-        _ = tokio::signal::ctrl_c() => Ok(None),
-        failure = give_up() => Err(failure),
+/// Awaits the next event, and reports an outage meanwhile. It fails only if the event is not there when it is `due`.
+async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Result<T, Failure> {
+    let begun = Instant::now();
+    let mut event = std::pin::pin!(event);
+    let mut report_at = begun + SILENCE;
+    let mut has_reported = false;
+    loop {
+        let until = due.map_or(report_at, |due| due.min(report_at));
+        if let Ok(event) = tokio::time::timeout_at(until, &mut event).await {
+            return Ok(event);
+        }
+        if due == Some(until) {
+            let why =
+                "no node has served the watch within the timeout; `status --all` shows who answers";
+            return Err(Failure::new(why).with(Exit::Unavailable));
+        }
+        if has_reported {
+            let minutes = begun.elapsed().as_secs() / 60;
+            note!(
+                "no node has served the watch for {minutes} minutes; still trying. If the nodes were replaced, give the new endpoints"
+            );
+        } else {
+            note!("no node serves the watch; still trying");
+        }
+        has_reported = true;
+        report_at = Instant::now() + REMINDER;
     }
 }
 
-/// Counts periods of silence, so that the time for which this process was suspended counts as one at most.
-async fn give_up() -> Failure {
-    for silences in 0..MAX_SILENCES {
-        tokio::time::sleep(SILENCE).await;
-        if silences == 0 {
-            note!("no node serves the watch; still trying");
-        }
+/// Waits until the reader of standard output has gone. A write would show that too, but a quiet watch makes none.
+///
+/// # Errors
+/// If the output is a file, which has no reader.
+async fn until_output_closes() -> io::Result<()> {
+    // The checked constructor would make the output non-blocking, for all processes that share it, and refuse a socket.
+    let output = pipe::Sender::from_owned_fd_unchecked(io::stdout().as_fd().try_clone_to_owned()?)?;
+    while !output.ready(Interest::WRITABLE).await?.is_write_closed() {
+        // This makes tokio wait for the next change of the readiness.
+        let _ = output.try_io(|| Err::<(), _>(io::ErrorKind::WouldBlock.into()));
     }
-    let minutes = (SILENCE * MAX_SILENCES).as_secs() / 60;
-    let why = format!(
-        "no node has served the watch for {minutes} minutes: if the nodes were replaced, give the new endpoints"
-    );
-    Failure::new(why).with(Exit::Unavailable)
+    Ok(())
 }
 
 fn is_unimplemented(failed: &WatchFailure) -> bool {
@@ -360,10 +403,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watch_outlasts_a_slow_restart_but_not_a_silence_without_end() {
-        let restart = tokio::time::sleep(Duration::from_secs(300));
-        assert!(matches!(wait_for(restart).await, Ok(Some(()))));
-        let failure = wait_for(std::future::pending::<()>()).await;
-        assert!(failure.is_err_and(|failure| failure.exit() == Exit::Unavailable));
+    async fn a_watch_outlasts_any_outage_unless_its_event_is_due() {
+        let outage = || tokio::time::sleep(Duration::from_secs(3600));
+        assert!(wait_for(outage(), None).await.is_ok());
+        for timeout in [1, 20, 60].map(Duration::from_secs) {
+            let begun = Instant::now();
+            let failed = wait_for(outage(), Some(begun + timeout)).await;
+            assert!(failed.is_err_and(|failure| failure.exit() == Exit::Unavailable));
+            assert_eq!(begun.elapsed(), timeout);
+        }
     }
 }
