@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use tonic::codegen::http::{HeaderMap, HeaderName};
 use tonic::{Request, Status};
 
+use super::server::accept::connection_of;
 use super::status::deadline_passed;
+use crate::node::proposal::proposer::Proposer;
 use crate::proto::Certainty;
 
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -30,10 +32,11 @@ pub(crate) fn asked<T>(request: &Request<T>) -> Option<Instant> {
     Instant::now().checked_add(asked - LONG_MARGIN.min(asked / 10))
 }
 
-/// The deadline of one call.
+/// The deadline of one call, and its connection. Together they decide where its command waits at an overloaded leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Deadline {
     at: Instant,
+    connection: Option<u64>,
 }
 
 impl Default for Deadline {
@@ -41,6 +44,7 @@ impl Default for Deadline {
     fn default() -> Self {
         Self {
             at: Instant::now() + DEFAULT,
+            connection: None,
         }
     }
 }
@@ -48,14 +52,23 @@ impl Default for Deadline {
 impl Deadline {
     /// From the header `grpc-timeout`: 5 s without one, 60 s at most.
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
-        Self::after(Instant::now(), header(request))
+        Self {
+            // Calls whose connection is unknown might share one.
+            connection: connection_of(request).or(Some(u64::MAX)),
+            ..Self::after(Instant::now(), header(request))
+        }
     }
 
     /// The deadline of a call that came at `arrival` with this timeout.
     pub(crate) fn after(arrival: Instant, timeout: Option<Duration>) -> Self {
         Self {
             at: arrival + budget(timeout),
+            connection: None,
         }
+    }
+
+    pub(crate) fn proposer(self) -> Proposer {
+        self.connection.map_or(Proposer::Call, Proposer::Connection)
     }
 
     pub(crate) fn left(self) -> Duration {
@@ -186,6 +199,7 @@ mod tests {
     fn a_deadline_that_the_leader_has_rounded_down_counts_as_missed() {
         let after = |left| Deadline {
             at: Instant::now() + left,
+            connection: None,
         };
         assert!(after(Duration::from_millis(1)).is_missed());
         assert!(!after(MAX).is_missed());

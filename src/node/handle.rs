@@ -39,6 +39,7 @@ use super::inbox::Request;
 use super::metrics::proposals::{ProposalMetrics, ProposalTimer};
 use super::proposal::UNANSWERED;
 use super::proposal::envelope::{InSession, encode_again};
+use super::proposal::proposer::Proposer;
 use super::status::NodeStatus;
 use super::versions::needed_by;
 use crate::core::RaftRole;
@@ -399,7 +400,12 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> Result<Proposal<S>, ProposeError> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
-        match self.queue_command(&timer, self.encode(None, &command), options) {
+        match self.queue_command(
+            &timer,
+            self.encode(None, &command),
+            options,
+            Proposer::Submit,
+        ) {
             Ok(answer) => Ok(Proposal {
                 answer,
                 metrics: Arc::clone(&self.shared().proposal_metrics),
@@ -422,7 +428,7 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> impl Future<Output = Result<S::Response, ProposeError>> {
         let mut queued = self
-            .queue_command(&timer, payload, options)
+            .queue_command(&timer, payload, options, Proposer::Call)
             .map_err(Box::new);
         std::future::poll_fn(move |context| {
             let result = match &mut queued {

@@ -8,6 +8,7 @@ use tonic::Status;
 use crate::error::ProposeError;
 use crate::node::handle::intake::{Handling, Intake};
 use crate::node::proposal::envelope::{encode, encode_with};
+use crate::node::proposal::proposer::Proposer;
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::propose_outcome::Outcome as Item;
 use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
@@ -108,6 +109,7 @@ pub(super) fn encode_command(
 /// Proposes one command.
 pub(crate) async fn propose_one(
     intake: &Arc<Intake<RouterStateMachine>>,
+    proposer: Proposer,
     session: Option<InSession>,
     command: &RouterCommand,
     options: ProposeOptions,
@@ -117,6 +119,7 @@ pub(crate) async fn propose_one(
         // A refusal would let later commands of a session overtake this one.
         may_refuse: reports_progress(command) && session.is_none(),
         awaits_local_apply: awaits_local_apply(command),
+        proposer,
     };
     let proposed = intake.propose(encoded, options, handling).await;
     proposed.map(|(_, response)| response)

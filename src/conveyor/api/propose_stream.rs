@@ -13,6 +13,7 @@ use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::call_stream::{Calls, InFlight, Outbox};
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::status::invalid;
+use crate::node::proposal::proposer::Proposer;
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::ProposeOutcome;
 use crate::router::RouterResponse;
@@ -32,9 +33,9 @@ struct Call {
 }
 
 impl ProposalStream {
-    pub(super) fn new(node: RaftNode, role: Role, origin: Origin) -> Self {
+    pub(super) fn new(node: RaftNode, role: Role, origin: Origin, proposer: Proposer) -> Self {
         Self {
-            proposals: Proposals::new(node.untyped()),
+            proposals: Proposals::new(node.untyped(), proposer),
             node,
             role,
             origin,

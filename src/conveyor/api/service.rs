@@ -143,7 +143,8 @@ impl RouterService {
     ) -> Result<Response<OutcomeMessages>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         sessions::check_founding(&self.node, request.metadata())?;
-        let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request));
+        let proposer = Deadline::of(&request).proposer();
+        let commands = ProposalStream::new(self.node.clone(), role, Origin::of(&request), proposer);
         self.streams.open(commands, request.into_inner())
     }
 
@@ -166,7 +167,7 @@ impl RouterService {
         let first = in_session(request.session)?;
         let count = request.commands.len();
         let mut outcomes = vec![ProposeOutcome::default(); count];
-        let (pipeline, mut results) = self.node.pipeline();
+        let (pipeline, mut results) = self.node.pipeline_of(deadline.proposer());
         let mut audits = PendingAudits::default();
         let mut known = Vec::with_capacity(count);
         let mut window = self.streams.window.join();
@@ -260,7 +261,8 @@ impl Router for RouterService {
         let command = command.map_err(CommandError::status)?;
         let options = options(deadline, request.forward);
         let mut audit = audit::begin(&origin, &command);
-        let proposed = propose::propose_one(&self.intake, at, &command, options).await;
+        let proposer = deadline.proposer();
+        let proposed = propose::propose_one(&self.intake, proposer, at, &command, options).await;
         let response = proposed.map_err(|error| self.failure(error, deadline));
         audit::settle(audit.as_deref_mut(), &response);
         answer(response?)

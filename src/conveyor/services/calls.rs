@@ -100,7 +100,8 @@ impl Calls {
                 forward: true,
             };
             let known = self.node.term_and_leader();
-            let error = match propose_one(&self.intake, None, &command, options).await {
+            let proposer = deadline.proposer();
+            let error = match propose_one(&self.intake, proposer, None, &command, options).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };

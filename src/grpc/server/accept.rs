@@ -56,12 +56,10 @@ pub(super) struct ConnectInfo {
     /// None on a unix socket.
     pub(super) from: Option<SocketAddr>,
     /// No other connection of this process has this number.
-    #[cfg_attr(not(feature = "conveyor"), allow(dead_code))]
     serial: u64,
 }
 
 /// Identifies the connection of a request. A tonic server of the user's own tells only the client's address and port.
-#[cfg(feature = "conveyor")]
 pub(crate) fn connection_of<T>(request: &tonic::Request<T>) -> Option<u64> {
     use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
     match request.extensions().get::<ConnectInfo>() {

@@ -5,6 +5,7 @@ use rustc_hash::FxHashMap;
 use super::call_stream::InFlight;
 use crate::node::handle::intake::Encoded;
 use crate::node::handle::pipeline::{IndexedOutcome, IndexedOutcomes, UntypedPipeline};
+use crate::node::proposal::proposer::Proposer;
 use crate::node::{AnyNode, InSession, PipelineTicket, ProposeOptions};
 
 /// The most outcomes that are received at once.
@@ -36,8 +37,8 @@ pub(crate) struct Proposals<T> {
 }
 
 impl<T> Proposals<T> {
-    pub(crate) fn new(node: AnyNode) -> Self {
-        let (pipeline, outcomes) = UntypedPipeline::indexed(node);
+    pub(crate) fn new(node: AnyNode, proposer: Proposer) -> Self {
+        let (pipeline, outcomes) = UntypedPipeline::indexed(node, proposer);
         Self {
             pipeline,
             outcomes,

@@ -117,6 +117,7 @@ impl MachineService {
         let handling = Handling {
             may_refuse: true,
             awaits_local_apply: true,
+            proposer: deadline.proposer(),
         };
         let proposed = self.intake.propose_untyped(encoded, options, handling);
         let response = self.respond(proposed.await, deadline)?;

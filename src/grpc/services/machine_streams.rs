@@ -73,13 +73,14 @@ impl MachineStreams {
         let caller = machine.roles.caller(&request, Role::Writer)?;
         sessions::check_founding(&machine.node, request.metadata())?;
         let origin = Origin::of(request.metadata());
+        let proposer = Deadline::of(&request).proposer();
         let inbox = Inbox::new(request.into_inner());
         let commands = CommandStream {
             inbox: inbox.clone(),
             shared: Arc::clone(&self.0),
             caller,
             origin,
-            proposals: Proposals::new(machine.node.clone()),
+            proposals: Proposals::new(machine.node.clone(), proposer),
         };
         self.0.streams.open(commands, inbox)
     }

@@ -3,6 +3,10 @@
 mod admission;
 pub(super) mod decoding;
 mod forwarding;
+mod labels;
+mod passing;
+#[cfg(test)]
+mod passing_tests;
 mod traces;
 
 use std::collections::VecDeque;
@@ -20,6 +24,7 @@ use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
+use labels::Labels;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.
@@ -34,6 +39,7 @@ pub(super) struct Proposals {
     pub(super) admission: Admission,
     decoding: Decoding,
     peer_streams: PeerStreams,
+    labels: Labels,
     /// The last entry that a leader reported as applied, in its answer to a forwarded proposal.
     leader_applied: LogId,
     /// Own proposals that are not committed.
@@ -60,6 +66,7 @@ impl Proposals {
             admission: Admission::default(),
             decoding: Decoding::new(),
             peer_streams: PeerStreams::default(),
+            labels: Labels::default(),
             leader_applied: LogId::default(),
             uncommitted: VecDeque::new(),
             uncommitted_bytes: 0,
@@ -68,7 +75,7 @@ impl Proposals {
     }
 
     /// What is in use, by name. The pattern has no `..`, so that a new field has to be considered here.
-    pub(super) fn in_use(&self) -> [Used; 6] {
+    pub(super) fn in_use(&self) -> [Used; 7] {
         let Self {
             queued,
             queued_deadline: _,
@@ -77,6 +84,7 @@ impl Proposals {
             admission: _,
             decoding,
             peer_streams,
+            labels,
             leader_applied: _,
             uncommitted,
             uncommitted_bytes,
@@ -87,6 +95,7 @@ impl Proposals {
             ("proposals that wait for room", queued.len()),
             ("proposals that wait to be decoded", decoding.held()),
             ("sequences of other nodes that proposals wait in", sequences),
+            ("records of forwarded commands", labels.held()),
             ("uncommitted proposals", uncommitted.len()),
             ("uncommitted bytes", *uncommitted_bytes),
             ("spans of syncs", traces.syncing()),
@@ -236,7 +245,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return false;
         }
         self.proposals.queue_all(proposals);
-        (self.proposals.admission).refuse_late(now.mono, unapplied, &mut self.proposals.queued);
+        (self.proposals.admission).check_late(now.mono, unapplied, &mut self.proposals.queued);
         let admitted =
             (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
         let fitting = self.proposals.fitting(admitted + 1, self.room());

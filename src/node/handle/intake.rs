@@ -13,6 +13,7 @@ use super::{DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::concurrency::lock;
 use crate::error::ProposeError;
 use crate::node::proposal::pending::PendingProposal;
+use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
@@ -32,6 +33,13 @@ const BACKLOG: Duration = Duration::from_millis(500);
 const MIN_BACKLOG: usize = 4096;
 /// A call with a shorter deadline than this is admitted only behind a shorter backlog, in proportion.
 const FULL_DEADLINE: Duration = Duration::from_secs(1);
+/// Deadlines beyond each of these have a backlog of their own. Such calls may wait for long, and would otherwise take
+/// all the room before the leader can let a more urgent command pass them.
+const LONG_DEADLINES: [Duration; 3] = [
+    Duration::from_secs(6),
+    Duration::from_secs(12),
+    Duration::from_secs(24),
+];
 
 /// The budget that a refusal names.
 pub(crate) const BUDGET: &str = "the room for calls in progress";
@@ -109,6 +117,7 @@ pub(crate) struct Handling {
     pub(crate) may_refuse: bool,
     /// A follower answers only once it has applied the command itself.
     pub(crate) awaits_local_apply: bool,
+    pub(crate) proposer: Proposer,
 }
 
 /// Proposes the commands of one edge's unary calls, in the order of their arrival.
@@ -133,25 +142,29 @@ struct Gathered {
 
 /// The calls that can be refused.
 struct Backlog {
-    in_progress: usize,
+    /// By the number of [`LONG_DEADLINES`] that their deadline exceeds.
+    in_progress: [usize; LONG_DEADLINES.len() + 1],
     ended: Recent,
 }
 
 impl Backlog {
-    fn admits(&mut self, now: Instant, deadline: Duration) -> bool {
+    fn admits(&mut self, now: Instant, deadline: Duration, class: usize) -> bool {
         let share = (deadline.div_duration_f32(FULL_DEADLINE)).clamp(1.0 / 16.0, 1.0);
         let limit = self.ended.count(now).max(MIN_BACKLOG) as f32 * share;
-        self.in_progress < limit as usize
+        self.in_progress[class] < limit as usize
     }
 }
 
 /// An admitted call; it counts until it is dropped.
-struct InProgress<'a>(&'a Mutex<Backlog>);
+struct InProgress<'a> {
+    backlog: &'a Mutex<Backlog>,
+    class: usize,
+}
 
 impl Drop for InProgress<'_> {
     fn drop(&mut self) {
-        let mut backlog = lock(self.0);
-        backlog.in_progress -= 1;
+        let mut backlog = lock(self.backlog);
+        backlog.in_progress[self.class] -= 1;
         backlog.ended.add(Instant::now(), 1);
     }
 }
@@ -177,7 +190,7 @@ impl<S: 'static> Intake<S> {
                 has_timer: false,
             }),
             backlog: Mutex::new(Backlog {
-                in_progress: 0,
+                in_progress: [0; _],
                 ended: Recent::new(BACKLOG),
             }),
         })
@@ -213,6 +226,7 @@ impl<S: 'static> Intake<S> {
         });
         let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
+            proposal.proposer = handling.proposer;
             refusal.map_or(Ok(()), Err)?;
             self.gather(now, proposal);
             Ok(())
@@ -221,10 +235,14 @@ impl<S: 'static> Intake<S> {
     }
 
     fn admit(&self, now: Instant, deadline: Duration) -> Option<InProgress<'_>> {
+        let class = LONG_DEADLINES.partition_point(|long| *long < deadline);
         let mut backlog = lock(&self.backlog);
-        backlog.admits(now, deadline).then(|| {
-            backlog.in_progress += 1;
-            InProgress(&self.backlog)
+        backlog.admits(now, deadline, class).then(|| {
+            backlog.in_progress[class] += 1;
+            InProgress {
+                backlog: &self.backlog,
+                class,
+            }
         })
     }
 
@@ -268,6 +286,7 @@ mod tests {
         let handling = Handling {
             may_refuse,
             awaits_local_apply: false,
+            proposer: Proposer::Call,
         };
         Box::pin(intake.propose(encoded, options, handling))
     }
@@ -339,5 +358,18 @@ mod tests {
         assert!(!is_refused(false, DEFAULT_DEADLINE).await);
         backlog.pop();
         assert!(!is_refused(true, DEFAULT_DEADLINE).await);
+    }
+
+    #[tokio::test]
+    async fn calls_with_long_and_with_usual_deadlines_do_not_take_each_others_room() {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let intake = Intake::new(cluster.leader().await);
+        let fill = |seconds| {
+            let admit = || intake.admit(Instant::now(), Duration::from_secs(seconds));
+            std::iter::from_fn(admit).collect::<Vec<_>>()
+        };
+        let backlogs = [30, 5, 10, 60].map(fill);
+        let admitted = backlogs.each_ref().map(Vec::len);
+        assert_eq!(admitted, [MIN_BACKLOG, MIN_BACKLOG, MIN_BACKLOG, 0]);
     }
 }

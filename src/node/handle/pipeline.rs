@@ -13,6 +13,7 @@ use crate::node::proposal::envelope::InSession;
 use crate::node::proposal::ordering::{OrderedStream, StreamPosition};
 use crate::node::proposal::pending::{PendingProposal, Reply};
 use crate::node::proposal::pipeline_reply::{OutcomeSink, PipelineReply};
+use crate::node::proposal::proposer::Proposer;
 #[cfg(feature = "grpc")]
 use crate::node::untyped::response::AnyResponse;
 use crate::released::DefaultStateMachine;
@@ -36,6 +37,7 @@ pub(crate) struct UntypedPipeline {
     node: AnyNode,
     outcomes: Arc<dyn OutcomeSink>,
     stream: Arc<OrderedStream>,
+    proposer: Proposer,
 }
 
 impl std::fmt::Debug for UntypedPipeline {
@@ -107,10 +109,15 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
+        self.pipeline_of(Proposer::new_pipeline())
+    }
+
+    /// Opens a pipeline whose commands also keep their order with the other commands of `proposer`.
+    pub(crate) fn pipeline_of(&self, proposer: Proposer) -> (Pipeline<S>, Outcomes<S>) {
         let (sender, outcomes) = mpsc::unbounded_channel::<(u64, Outcome<S>)>();
         let pipeline = Pipeline {
             node: self.clone(),
-            untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender)),
+            untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender), proposer),
         };
         (pipeline, Outcomes { outcomes })
     }
@@ -166,19 +173,23 @@ impl<S: StateMachine> Pipeline<S> {
 }
 
 impl UntypedPipeline {
-    fn new(node: AnyNode, outcomes: Arc<dyn OutcomeSink>) -> Self {
+    fn new(node: AnyNode, outcomes: Arc<dyn OutcomeSink>, proposer: Proposer) -> Self {
         Self {
             node,
             outcomes,
             stream: Arc::default(),
+            proposer,
         }
     }
 
     /// Opens a pipeline whose outcomes have the indexes of their commands.
     #[cfg(feature = "grpc")]
-    pub(crate) fn indexed(node: AnyNode) -> (Self, IndexedOutcomes) {
+    pub(crate) fn indexed(node: AnyNode, proposer: Proposer) -> (Self, IndexedOutcomes) {
         let (sender, outcomes) = mpsc::unbounded_channel();
-        (Self::new(node, Arc::new(IndexedSink(sender))), outcomes)
+        (
+            Self::new(node, Arc::new(IndexedSink(sender)), proposer),
+            outcomes,
+        )
     }
 
     /// As [`Pipeline::submit_encoded`].
@@ -234,6 +245,7 @@ impl UntypedPipeline {
         let deadline = self.node.deadline(options);
         let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
+        proposal.proposer = self.proposer;
         proposal.forward = options.forward;
         proposal.awaits_local_apply = awaits_local_apply;
         proposal.trace = trace;

@@ -12,6 +12,7 @@ use crate::error::{Budget, ProposeError};
 use crate::node::metrics::proposals::ProposalTimer;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::CommandError;
 use crate::types::{EntryKind, LogIndex, Micros, NodeId, Term};
@@ -42,9 +43,12 @@ impl<S> RaftNode<S> {
         timer: &ProposalTimer,
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
+        proposer: Proposer,
     ) -> Result<Answer<R>, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        self.queue(self.command_proposal(timer, payload, reply.into(), options)?)?;
+        let mut proposal = self.command_proposal(timer, payload, reply.into(), options)?;
+        proposal.proposer = proposer;
+        self.queue(proposal)?;
         Ok(answer)
     }
 
@@ -57,6 +61,7 @@ impl<S> RaftNode<S> {
     ) -> Result<PendingProposal, ProposeError> {
         let deadline = self.deadline(options);
         let mut proposal = PendingProposal::new(EntryKind::Command, payload?, reply, deadline);
+        proposal.proposer = Proposer::Call;
         proposal.forward = options.forward;
         proposal.trace = timer.trace();
         Ok(proposal)

@@ -36,6 +36,8 @@ pub(crate) struct Ticket {
 /// A forwarded proposal with the leader's answer.
 pub(crate) struct LeaderAnswer {
     pub(crate) ticket: Ticket,
+    /// When the proposal was sent, on the driver's clock.
+    pub(crate) sent: Micros,
     pub(crate) proposal: PendingProposal,
     pub(crate) outcome: ForwardOutcome,
 }
@@ -261,6 +263,7 @@ impl ForwardedProposals {
         };
         self.answered(std::iter::once(LeaderAnswer {
             ticket,
+            sent: 0,
             proposal,
             outcome,
         }));
@@ -296,6 +299,7 @@ mod tests {
         };
         let named = all.answered(std::iter::once(LeaderAnswer {
             ticket,
+            sent: 0,
             proposal,
             outcome,
         }));

@@ -6,6 +6,7 @@ pub(super) mod forwarded_change;
 pub(super) mod ordering;
 pub(crate) mod pending;
 pub(crate) mod pipeline_reply;
+pub(crate) mod proposer;
 pub(crate) mod system_entry;
 pub(crate) mod trace;
 

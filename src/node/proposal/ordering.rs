@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock, atomic};
 
 use super::sync::{AtomicU64, Ordering};
 use crate::network::InLine;
+use crate::node::proposal::proposer::Label;
 use crate::types::NodeId;
 
 /// Streams of other nodes that are remembered before idle ones are forgotten. What still arrives in a forgotten
@@ -115,12 +116,14 @@ impl StreamPosition {
     }
 
     /// Its position at `leader`. None, and the stream is broken here, if earlier proposals are on their way
-    /// elsewhere, or were refused.
-    pub(crate) fn forward_to(&self, leader: NodeId) -> Option<InLine> {
+    /// elsewhere, or were refused. A stream keeps its `label` while it has proposals on their way.
+    pub(crate) fn forward_to(&self, leader: NodeId, label: Option<Label>) -> Option<InLine> {
         let route = &self.stream.route;
         let number = route.number.load(Ordering::Relaxed);
         let sequence_number = if self.is_first() {
-            route.number.store(new_number(), Ordering::Relaxed);
+            let unique = new_number();
+            let number = label.map_or(unique, |label| label.sequence(unique));
+            route.number.store(number, Ordering::Relaxed);
             route.leader.store(leader, Ordering::Relaxed);
             route.first.store(self.position, Ordering::Relaxed);
             Some(0)
@@ -142,11 +145,11 @@ impl StreamPosition {
     }
 }
 
-/// Another one for each stream, also after a restart. Never 0.
-fn new_number() -> u64 {
+/// Another one for each stream, also after a restart. It is never 0, and its highest bit is left for a [`Label`].
+pub(crate) fn new_number() -> u64 {
     static FIRST: OnceLock<u64> = OnceLock::new();
     static COUNT: atomic::AtomicU64 = atomic::AtomicU64::new(1);
-    let first = FIRST.get_or_init(|| RandomState::new().hash_one(0_u8) >> 1);
+    let first = FIRST.get_or_init(|| RandomState::new().hash_one(0_u8) >> 2);
     first + COUNT.fetch_add(1, Ordering::Relaxed)
 }
 

@@ -18,6 +18,7 @@ use super::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 use super::trace::Trace;
 use crate::error::ProposeError;
 use crate::network::{ForwardOutcome, ForwardReply};
+use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::info::EncodeResponse;
 use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
@@ -35,6 +36,9 @@ pub(crate) struct PendingProposal {
     pub(crate) payload: Bytes,
     /// When the caller stops waiting, on the driver's clock.
     pub(crate) deadline: Micros,
+    /// The time that was left when an overloaded leader first checked it; zero before.
+    pub(crate) patience: Micros,
+    pub(crate) proposer: Proposer,
     /// Whether a node that does not lead forwards it to the leader, once.
     pub(crate) forward: bool,
     /// If it is forwarded: whether the answer waits until this node has applied it, so that its state has the command.
@@ -95,6 +99,8 @@ impl PendingProposal {
             kind,
             payload,
             deadline,
+            patience: 0,
+            proposer: Proposer::Submit,
             forward: false,
             awaits_local_apply: true,
             id: LogId::default(),

@@ -1,13 +1,21 @@
 //! What a leader appends, holds back and refuses while its state machine is slow.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::drivers::{Answer, Drivers, led};
+use tokio::sync::oneshot;
+
+use super::drivers::{Answer, Drivers, Journal, led};
 use crate::error::ProposeError;
 use crate::node::apply::apply_time::Work;
-use crate::types::{Micros, NodeId};
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::ordering::StreamPosition;
+use crate::node::proposal::pending::PendingProposal;
+use crate::node::proposal::proposer::Proposer;
+use crate::types::{EntryKind, Micros, NodeId};
 
 const MILLISECOND: Micros = 1_000;
+const IMPORT_COST: Micros = 20 * MILLISECOND;
 
 /// Three nodes whose leader admits by the time that it is told, and applies only in [`work`].
 fn measured() -> (Drivers, NodeId) {
@@ -117,4 +125,84 @@ fn an_idle_leader_forgets_one_slow_measurement_and_appends_a_first_window() {
     let _answers: Vec<_> = (0..100).map(|_| drivers.propose(leader, "next")).collect();
     drivers.run(MILLISECOND, |_| false);
     assert_eq!(unapplied(&drivers, leader), 64);
+}
+
+/// Sends a command to any node. `edit` changes the proposal.
+fn send(
+    drivers: &Drivers,
+    to: NodeId,
+    command: &str,
+    edit: impl FnOnce(&mut PendingProposal),
+) -> Answer {
+    let (reply, answer) = oneshot::channel();
+    let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
+    let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
+    proposal.forward = true;
+    edit(&mut proposal);
+    drivers.submit(to, proposal);
+    answer
+}
+
+/// Queues 8 s of work with a deadline of 30 s, and lets the leader begin with it.
+fn import(drivers: &mut Drivers, leader: NodeId, at: NodeId, proposer: Proposer) -> Vec<Answer> {
+    let send = |number: u32| {
+        send(drivers, at, &number.to_string(), |proposal| {
+            proposal.proposer = proposer;
+            proposal.deadline = drivers.now + 30_000 * MILLISECOND;
+        })
+    };
+    let answers = (0..400).map(send).collect();
+    work(drivers, leader, IMPORT_COST, 2_000 * MILLISECOND);
+    answers
+}
+
+#[test]
+fn commands_that_would_be_late_pass_an_import_at_any_node() {
+    // The nodes of the importer and of the holder, counted from the leader.
+    for offsets in [[0, 0], [0, 1], [1, 0], [1, 1], [1, 2]] {
+        let (mut drivers, leader) = measured();
+        let [importer, holder] = offsets.map(|offset| (leader - 1 + offset) % 3 + 1);
+        let mut imports = import(&mut drivers, leader, importer, Proposer::Connection(1));
+        let stream = Arc::default();
+        let commands = [("a", false), ("b", true), ("c", true), ("d", false)];
+        let mut urgent = commands.map(|(command, is_ordered)| {
+            send(&drivers, holder, command, |proposal| {
+                proposal.proposer = Proposer::Connection(2);
+                proposal.position = is_ordered.then(|| StreamPosition::next_of(&stream));
+            })
+        });
+        work(&mut drivers, leader, IMPORT_COST, 2_000 * MILLISECOND);
+        assert_eq!(outcomes(&mut urgent), [4, 0, 0], "{offsets:?}");
+        work(&mut drivers, leader, IMPORT_COST, 5_000 * MILLISECOND);
+        assert_eq!(outcomes(&mut imports), [400, 0, 0], "{offsets:?}");
+        let applied = drivers.applied(leader);
+        let numbers = applied.iter().filter_map(|text| text.parse::<u32>().ok());
+        assert!(numbers.is_sorted());
+        let letters = applied.iter().filter(|text| text.parse::<u32>().is_err());
+        assert!(letters.eq(["a", "b", "c", "d"]));
+    }
+}
+
+#[test]
+fn a_command_is_refused_rather_than_pass_one_of_its_own_proposer() {
+    let pairs = [
+        [Proposer::Connection(1); 2],
+        [Proposer::Submit; 2],
+        [Proposer::Submit, Proposer::Call],
+    ];
+    for [importer, proposer] in pairs {
+        for offset in [0, 1] {
+            let (mut drivers, leader) = measured();
+            let node = (leader - 1 + offset) % 3 + 1;
+            let _imports = import(&mut drivers, leader, node, importer);
+            let mut urgent = [proposer, Proposer::Pipeline(1)].map(|proposer| {
+                send(&drivers, node, "urgent", |proposal| {
+                    proposal.proposer = proposer;
+                })
+            });
+            work(&mut drivers, leader, IMPORT_COST, 2_000 * MILLISECOND);
+            assert_eq!(outcomes(&mut urgent[..1]), [0, 1, 0], "{proposer:?}");
+            assert_eq!(outcomes(&mut urgent[1..]), [1, 0, 0]);
+        }
+    }
 }

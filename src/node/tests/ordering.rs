@@ -61,13 +61,16 @@ fn a_stream_changes_its_route_only_between_answers() {
     let stream = Arc::default();
     let next_position = || StreamPosition::next_of(&stream);
     let first = next_position();
-    let number = first.forward_to(2).expect("nothing is under way").number;
+    let number = first
+        .forward_to(2, None)
+        .expect("nothing is under way")
+        .number;
     let second = next_position();
-    assert_eq!(second.forward_to(2), Some(at(number, 1)));
+    assert_eq!(second.forward_to(2, None), Some(at(number, 1)));
     first.settle(true);
     second.settle(true);
     let third = next_position();
-    let other = third.forward_to(3).expect("all before are answered");
+    let other = third.forward_to(3, None).expect("all before are answered");
     assert!(other.place == 0 && other.number != number);
     third.settle(true);
     let here = next_position();
@@ -79,35 +82,38 @@ fn a_stream_changes_its_route_only_between_answers() {
     );
     let sixth = next_position();
     assert_eq!(
-        sixth.forward_to(2),
+        sixth.forward_to(2, None),
         None,
         "nothing may be forwarded while proposals wait in the local log"
     );
     assert!(next_position().is_overtaking());
     let stream = Arc::default();
     let there = StreamPosition::next_of(&stream);
-    assert!(there.forward_to(2).is_some());
+    assert!(there.forward_to(2, None).is_some());
     let next = StreamPosition::next_of(&stream);
     assert!(
         !next.may_append(),
         "nothing may be appended while a forwarded proposal is unanswered"
     );
-    assert_eq!(StreamPosition::next_of(&stream).forward_to(2), None);
+    assert_eq!(StreamPosition::next_of(&stream).forward_to(2, None), None);
 }
 
 #[test]
 fn a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
     let stream = Arc::<OrderedStream>::default();
     let [first, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
-    assert!(first.forward_to(2).is_some());
-    assert_eq!([second.forward_to(3), third.forward_to(2)], [None, None]);
+    assert!(first.forward_to(2, None).is_some());
+    assert_eq!(
+        [second.forward_to(3, None), third.forward_to(2, None)],
+        [None, None]
+    );
     // Nor back to its former leader, from the log of this node.
     let stream = Arc::<OrderedStream>::default();
     let [there, here, back] = [(); 3].map(|()| StreamPosition::next_of(&stream));
-    assert!(there.forward_to(2).is_some());
+    assert!(there.forward_to(2, None).is_some());
     there.settle(true);
     assert!(here.may_append());
-    assert_eq!(back.forward_to(2), None);
+    assert_eq!(back.forward_to(2, None), None);
 }
 
 #[test]
@@ -130,8 +136,8 @@ fn a_position_that_arrives_late_is_refused() {
     let [late, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
     assert!(third.may_append());
     third.settle(true);
-    assert_eq!(second.forward_to(2).map(|at| at.place), Some(0));
-    assert_eq!(late.forward_to(2), None);
+    assert_eq!(second.forward_to(2, None).map(|at| at.place), Some(0));
+    assert_eq!(late.forward_to(2, None), None);
     assert!(
         second.is_overtaking(),
         "the positions after the late one must be refused"

@@ -7,10 +7,10 @@
 
 use std::collections::VecDeque;
 
-use crate::error::ProposeError;
+use super::passing::{Forecast, Passing};
 use crate::node::apply::apply_time::Work;
 use crate::node::proposal::pending::PendingProposal;
-use crate::types::{EntryKind, LogIndex, Micros};
+use crate::types::{LogIndex, Micros};
 
 /// The longest time that the entries in the log may keep the applier busy.
 const HORIZON: Micros = 500_000;
@@ -47,6 +47,7 @@ struct Hold {
     /// Microseconds for an entry by the last two measurements; 0 before there are any.
     costs: [f64; 2],
     next_check: Micros,
+    passing: Passing,
 }
 
 impl Admission {
@@ -67,6 +68,7 @@ impl Admission {
             *cost = cost.min(self.earlier_cost);
         }
         if let Some(hold) = &mut self.hold {
+            hold.passing.earn(work.entries);
             hold.work.add(work);
             if hold.work.took.as_micros() >= EVIDENCE.into() {
                 hold.costs = [std::mem::take(&mut hold.work).cost(), hold.costs[0]];
@@ -108,8 +110,8 @@ impl Admission {
         self.hold.as_ref().map(|hold| hold.applied)
     }
 
-    /// Refuses the queued commands that would be applied too late, and moves the entries of sessions to the front.
-    pub(super) fn refuse_late(
+    /// Lets the queued commands that would be applied too late pass others, or refuses them.
+    pub(super) fn check_late(
         &mut self,
         now: Micros,
         unapplied: u64,
@@ -119,24 +121,11 @@ impl Admission {
             return;
         };
         hold.next_check = now + CHECK_INTERVAL;
-        let cost = hold.costs[0].min(hold.costs[1]);
-        let (mut commands, mut before) = (VecDeque::new(), unapplied);
-        for proposal in std::mem::take(queued) {
-            let needs = ((before + 1) as f64 * cost) as Micros;
-            let has = proposal.deadline.saturating_sub(now) / 16 * 15;
-            if proposal.kind == EntryKind::System {
-                queued.push_back(proposal);
-            } else if needs <= has || proposal.is_internal() {
-                before += 1;
-                commands.push_back(proposal);
-            } else {
-                proposal.answer(Err(ProposeError::Overloaded {
-                    budget: "the time that the state machine has for commands",
-                    // An odd delay tells a follower which limit this is; see `Budget`.
-                    retry_after_ms: ((needs - has) / 1000).clamp(50, 999) | 1,
-                }));
-            }
-        }
-        queued.append(&mut commands);
+        let forecast = Forecast {
+            now,
+            unapplied,
+            cost: hold.costs[0].min(hold.costs[1]),
+        };
+        hold.passing.check(forecast, queued);
     }
 }

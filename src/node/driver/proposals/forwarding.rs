@@ -4,15 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::labels::Labels;
 use crate::error::ProposeError;
 use crate::network::{
-    Forward, ForwardOutcome, ForwardReply, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
+    Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
 };
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::inbox::Queues;
 use crate::node::proposal::forwarded::LeaderAnswer;
+use crate::node::proposal::ordering::new_number;
 use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::proposer::{Label, Proposer};
 use crate::node::proposal::trace::Trace;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
@@ -36,7 +39,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for proposal in proposals {
             match leader.filter(|_| proposal.forward) {
                 Some(leader) => {
-                    add_forward(&self.shared, now, leader, proposal, &error, &mut batch)
+                    let labels = &mut self.proposals.labels;
+                    add_forward(
+                        &self.shared,
+                        labels,
+                        now,
+                        leader,
+                        proposal,
+                        &error,
+                        &mut batch,
+                    )
                 }
                 None => proposal.answer(Err(ProposeError::clone(&error))),
             }
@@ -50,6 +62,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(in crate::node::driver) fn pass_answers(&mut self, now: Now, queues: &mut Queues) {
         for (peer, outcome) in queues.peer_answers.drain(..) {
             peer.answer(Ok(outcome));
+        }
+        for answer in &queues.leader_answers {
+            self.proposals
+                .labels
+                .answered(answer.sent, &answer.proposal);
         }
         if !queues.leader_answers.is_empty()
             && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
@@ -111,7 +128,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             line,
             ..
         } = forward;
-        let position = match line {
+        let label = line.and_then(|at| Label::of(at.number));
+        let position = match line.filter(|at| !Label::is_single(at.number)) {
             Some(at) => match self.proposals.peer_streams.enter(from.node, at) {
                 Some(position) => Some(position),
                 None => return reply.answer(Ok(ForwardOutcome::Overtaking)),
@@ -126,6 +144,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
+        proposal.proposer = Proposer::Peer(from.node, label);
         proposal.trace = Trace::of_peer(self.shared.me.node, from);
         if let Some(proposal) = self.decode(now, proposal, Some(from)) {
             self.proposals.queue(proposal);
@@ -136,6 +155,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 /// Adds a proposal to the batch for the leader, or refuses it. Its caller gets `error` if it cannot be sent.
 fn add_forward(
     shared: &NodeContext,
+    labels: &mut Labels,
     now: Now,
     leader: NodeId,
     mut proposal: PendingProposal,
@@ -146,12 +166,16 @@ fn add_forward(
     if left == 0 {
         return proposal.answer(Err(ProposeError::Deadline));
     }
+    let label = labels.choose(now.mono, &proposal);
     let line = match &proposal.position {
-        Some(position) => match position.forward_to(leader) {
+        Some(position) => match position.forward_to(leader, label) {
             Some(line) => Some(line),
             None => return proposal.answer(Err(ProposeError::Overtaking)),
         },
-        None => None,
+        None => label.map(|label| InLine {
+            number: label.single(new_number()),
+            place: 0,
+        }),
     };
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
     let budgets = &shared.budgets;
@@ -162,6 +186,7 @@ fn add_forward(
             retry_after_ms: 10,
         }));
     };
+    labels.sent(now.mono, &proposal, label);
     if let Some(trace) = &mut proposal.trace {
         trace.forwarding();
     }
@@ -178,6 +203,7 @@ fn add_forward(
             let unsent = |Unsent| ProposeError::clone(&not_leader).into();
             let answer = LeaderAnswer {
                 ticket,
+                sent: now.mono,
                 proposal,
                 outcome: answer.unwrap_or_else(unsent),
             };

@@ -26,7 +26,7 @@ fn second_is_appended(
             StreamPosition::next_of(&stream),
             StreamPosition::next_of(&stream),
         );
-        assert!(first.forward_to(2).is_some());
+        assert!(first.forward_to(2, None).is_some());
         let appended = Arc::new(AtomicBool::new(false));
         let theirs = Arc::clone(&appended);
         let network = thread::spawn(move || outcome(&first, &theirs));
