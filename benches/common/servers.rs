@@ -95,6 +95,10 @@ impl Servers {
         }
     }
 
+    pub(crate) fn process_ids(&self) -> [u32; NODES] {
+        std::array::from_fn(|node| self.processes[node].id())
+    }
+
     /// The user and system time of each node so far, in seconds.
     pub(crate) fn processor_seconds(&self) -> [f64; NODES] {
         std::array::from_fn(|node| processor_seconds(self.processes[node].id()))

@@ -12,6 +12,8 @@ const SERVICES: [&str; 3] = ["source", "transform", "sink"];
 const GROUP_PARTITIONS: u32 = 8;
 const SOURCE_PARTITIONS: u32 = 4;
 const CHECKPOINT_BYTES: usize = 4 << 10;
+/// A service expires, and a sidecar is lost, after so long without a renewal or heartbeat.
+pub(crate) const LEASE_SECONDS: f64 = 30.0;
 pub(crate) const GROUP_MEMBERS: u32 = 4;
 /// For each sidecar of a pipeline, the stage whose service it offers: two replicas of the source and of the
 /// transform, and one of the sink.
@@ -61,7 +63,7 @@ pub(crate) struct Call {
     pub(crate) sidecar: u32,
     pub(crate) kind: Kind,
     /// The service, the partition or the pipeline.
-    nth: u32,
+    pub(crate) nth: u32,
     /// The pool of services that the sidecar belongs to, or that the pipeline uses.
     pool: u32,
     /// Numbers the calls of the whole fleet without gaps.
@@ -184,24 +186,6 @@ impl Call {
             ),
         }
     }
-
-    /// The equivalent for etcd, which stores the same message under a key of this call.
-    pub(crate) fn put(self, position: u64) -> Request {
-        let put = PutRequest {
-            key: format!("shop/{:?}/{}/{}", self.kind, self.sidecar, self.nth),
-            value: self.request(position).message,
-        };
-        unary("/etcdserverpb.KV/Put", &put)
-    }
-}
-
-/// The fields of `etcdserverpb.PutRequest` that are used.
-#[derive(Message)]
-struct PutRequest {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
 }
 
 /// Conveyor's responses to commands all start with a flag, named `success`, `accepted` or `acknowledged`.
@@ -215,11 +199,12 @@ pub(crate) fn is_success(response: &[u8]) -> bool {
     Response::decode(response).expect("a response").success
 }
 
-fn unary(path: &'static str, message: &impl Message) -> Request {
+pub(crate) fn unary(path: &'static str, message: &impl Message) -> Request {
     Request {
         path,
         message: message.encode_to_vec(),
         stream: None,
+        expiry: None,
     }
 }
 

@@ -1,4 +1,6 @@
 //! A fleet against a cluster. Each call is sent when it is due, whether or not earlier ones were answered.
+//!
+//! Heartbeats and renewals go before other calls, both here and on a connection whose limit of streams is reached.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -8,6 +10,7 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 use crate::calls::{self, Call, GROUP_MEMBERS, Kind};
+use crate::etcd;
 use crate::http2::Request;
 use crate::options::{Options, Side};
 use crate::outcomes::Outcome;
@@ -22,6 +25,9 @@ const COUNT_INTERVAL: f64 = 0.02;
 const RETRY_DELAY: f64 = 0.05;
 /// The seconds that a run waits for late answers. The nodes' own deadline for a call is 5 s.
 const ANSWER_TIMEOUT: f64 = 6.0;
+/// The seconds after which a call is cancelled if its connection has not taken it. A queue without an end would make
+/// every call late, whatever the nodes do. Heartbeats and renewals wait for as long as it takes.
+const LONGEST_WAIT: f64 = 1.0;
 /// The sidecars that are set up together. They must all be ready long before a lease ends.
 const BATCH: u32 = 500;
 /// Calls of the set-up in flight.
@@ -73,7 +79,9 @@ impl Schedule {
 pub(crate) struct Fleet {
     pub(crate) servers: Servers,
     sockets: Sockets<Tag>,
-    pub(crate) is_etcd: bool,
+    is_etcd: bool,
+    /// Whether renewals go to leases of etcd. Otherwise it gets them as puts.
+    has_etcd_leases: bool,
     start: Instant,
     pub(crate) sidecars: u32,
     /// Shifts the load by this many connections. Neighbouring connections lead to different nodes.
@@ -82,6 +90,9 @@ pub(crate) struct Fleet {
     liveness: Schedule,
     /// Offsets, watermarks and checkpoints, or the operator's calls.
     progress: Schedule,
+    /// If set, progress is reported whenever fewer calls than this are open, and not by its schedule.
+    depth: Option<usize>,
+    open: usize,
     /// The calls of the load since the last [`Fleet::finish`], and the number of those before.
     outcomes: Vec<Outcome>,
     earlier: usize,
@@ -92,18 +103,29 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts a cluster and opens all connections.
     pub(crate) fn start(side: &Side, options: &Options) -> Self {
+        Self::start_with(side, options, options.connections, &[])
+    }
+
+    /// As [`Fleet::start`], with another number of connections, and with variables for the nodes.
+    pub(crate) fn start_with(
+        side: &Side,
+        options: &Options,
+        connections: usize,
+        variables: &[(&str, &str)],
+    ) -> Self {
         let certs_program = if side.is_etcd {
             &options.program
         } else {
             &side.program
         };
-        let servers = Servers::start(side, certs_program, options.is_test);
+        let servers = Servers::start_with(side, certs_program, options.is_test, variables);
         let (nodes, tls) = (servers.addresses.clone(), servers.tls.clone());
-        let count = options.connections.max(NODES);
+        let count = connections.max(NODES);
         let mut fleet = Self {
             servers,
             sockets: Sockets::new(nodes, tls, count),
             is_etcd: side.is_etcd,
+            has_etcd_leases: false,
             start: Instant::now(),
             sidecars: 0,
             moved: 0,
@@ -112,6 +134,8 @@ impl Fleet {
                 ..Schedule::default()
             },
             progress: Schedule::default(),
+            depth: None,
+            open: 0,
             outcomes: Vec::new(),
             earlier: 0,
             connection_memory: 0.0,
@@ -168,11 +192,23 @@ impl Fleet {
     /// Adds sidecars with their services and groups, until their usual calls come to `rate` a second.
     pub(crate) fn grow_to(&mut self, rate: f64) {
         let wanted = (rate / calls::rate_of_sidecar(|_| true)).ceil() as u32;
+        self.add_sidecars(wanted);
+    }
+
+    /// Sets up so many sidecars, whose services have leases at etcd too.
+    pub(crate) fn add_sidecars_with_leases(&mut self, count: u32) {
+        self.has_etcd_leases = self.is_etcd;
+        self.add_sidecars(count);
+    }
+
+    fn add_sidecars(&mut self, wanted: u32) {
         let wanted = wanted.next_multiple_of(GROUP_MEMBERS);
         while self.sidecars < wanted {
             let new = self.sidecars..wanted.min(self.sidecars + BATCH);
             if !self.is_etcd {
                 self.register(new.clone());
+            } else if self.has_etcd_leases {
+                self.grant_leases(new.clone());
             }
             self.keep_alive(new, Kind::keeps_alive);
         }
@@ -192,6 +228,18 @@ impl Fleet {
         let first = first.map(|call| (call.number as usize, self.request(call)));
         let responses = self.complete(first.collect(), IN_FLIGHT);
         assert!(responses.iter().all(|it| calls::is_success(it)));
+    }
+
+    fn grant_leases(&mut self, new: Range<u32>) {
+        let calls = new.flat_map(Call::all_of);
+        let renewals: Vec<_> = calls.filter(|call| call.kind == Kind::Renewal).collect();
+        for request in [etcd::grant_lease, etcd::renew_lease] {
+            let requests = renewals
+                .iter()
+                .map(|call| (call.connection(), request(*call)));
+            // With more in flight, a slow etcd would let them time out, and fall further behind with each repetition.
+            self.complete(requests.collect(), IN_FLIGHT / 8);
+        }
     }
 
     pub(crate) fn keep_alive(&mut self, new: Range<u32>, by: impl Fn(Kind) -> bool) {
@@ -217,6 +265,12 @@ impl Fleet {
         self.progress = progress;
     }
 
+    /// Until [`Fleet::finish`], reports progress as fast as the cluster answers, with so many calls open.
+    pub(crate) fn keep_in_flight(&mut self, depth: usize) {
+        self.offer(f64::from(self.sidecars) * calls::rate_of_sidecar(|_| true));
+        self.depth = Some(depth);
+    }
+
     pub(crate) fn run_for(&mut self, seconds: f64) {
         let end = self.now() + seconds;
         while self.now() < end {
@@ -228,6 +282,9 @@ impl Fleet {
     /// Ends the offered load, waits for late answers, and returns the outcomes of all calls since the last time.
     pub(crate) fn finish(&mut self) -> Vec<Outcome> {
         let end = self.now();
+        if self.depth.take().is_some() {
+            self.progress = Schedule::default();
+        }
         // A generator that is behind still owes the calls that were due.
         while self.liveness.next_due().min(self.progress.next_due()) < end {
             self.exchange();
@@ -241,6 +298,26 @@ impl Fleet {
         }
         self.earlier += self.outcomes.len();
         std::mem::take(&mut self.outcomes)
+    }
+
+    /// The leases of services, at the node that has the fewest.
+    pub(crate) fn leases(&mut self) -> u64 {
+        let at_node = |node| {
+            if self.is_etcd {
+                etcd::count_leases(&self.complete(vec![(node, etcd::list_leases())], 1)[0])
+            } else {
+                self.metric(node, "services")
+            }
+        };
+        (0..NODES).map(at_node).min().unwrap_or_default()
+    }
+
+    pub(crate) fn term(&mut self) -> u64 {
+        if self.is_etcd {
+            etcd::term(&self.complete(vec![(0, etcd::get_status())], 1)[0])
+        } else {
+            self.metric(0, "term")
+        }
     }
 
     /// A figure of `GetMetrics` at a node.
@@ -261,6 +338,7 @@ impl Fleet {
         let mut responses = vec![Vec::new(); requests.len()];
         let mut queue: VecDeque<_> = (0..requests.len()).map(|at| (0.0, at)).collect();
         let mut sent = 0;
+        let mut last_error = None;
         while sent > 0 || !queue.is_empty() {
             let now = self.now();
             while sent < in_flight
@@ -270,12 +348,19 @@ impl Fleet {
                 self.send(connection, request, Tag::SetUp(at));
                 sent += 1;
             }
-            assert!(now < timeout, "no answer to {}", requests[0].1.path);
+            assert!(
+                now < timeout,
+                "no answer to {}; last error: {last_error:?}",
+                requests[0].1.path
+            );
             for (at, result) in self.exchange() {
                 sent -= 1;
                 match result {
                     Ok(response) => responses[at] = response,
+                    // The lease exists, since an attempt that timed out has taken effect.
+                    Err(Code::FailedPrecondition) if requests[at].1.path == etcd::GRANT_LEASE => {}
                     Err(code) => {
+                        last_error = Some(code);
                         let path = requests[at].1.path;
                         assert!(is_transient(code), "{path}: {code:?}");
                         self.servers.assert_running();
@@ -289,11 +374,38 @@ impl Fleet {
 
     fn request(&self, call: Call) -> Request {
         let position = self.start.elapsed().as_micros() as u64;
-        if self.is_etcd {
-            call.put(position)
+        if self.renews_etcd_lease(call) {
+            etcd::renew_lease(call)
+        } else if self.is_etcd {
+            etcd::put(call, position)
         } else {
             call.request(position)
         }
+    }
+
+    fn renews_etcd_lease(&self, call: Call) -> bool {
+        self.has_etcd_leases && call.kind == Kind::Renewal
+    }
+
+    /// Whether a response says that the call has taken effect.
+    fn is_success(&self, call: Call, response: &[u8]) -> bool {
+        if self.renews_etcd_lease(call) {
+            etcd::is_renewed(response)
+        } else {
+            self.is_etcd || calls::is_success(response)
+        }
+    }
+
+    /// Takes a call that is to be made by `now`, with the time at which it was due.
+    fn next_call(&mut self, now: f64) -> Option<(f64, Call)> {
+        if self.liveness.next_due() <= now {
+            return Some((self.liveness.next_due(), self.liveness.take()));
+        }
+        let due = match self.depth {
+            Some(depth) => (self.open < depth).then_some(now)?,
+            None => self.progress.next_due(),
+        };
+        (due <= now).then(|| (due, self.progress.take()))
     }
 
     fn send(&mut self, connection: usize, request: Request, tag: Tag) {
@@ -307,42 +419,44 @@ impl Fleet {
         let now = self.now();
         let mut wait = Duration::ZERO;
         for _ in 0..BURST {
-            let schedule = if self.liveness.next_due() < self.progress.next_due() {
-                &mut self.liveness
-            } else {
-                &mut self.progress
-            };
-            let due = schedule.next_due();
-            if due > now {
+            let Some((due, call)) = self.next_call(now) else {
                 wait = Duration::from_millis(1);
                 break;
-            }
-            let call = schedule.take();
+            };
             let tag = Tag::Load(self.earlier + self.outcomes.len());
             self.outcomes.push(Outcome {
                 call,
                 due,
+                lag: now - due,
                 ended: f64::INFINITY,
                 code: None,
             });
-            self.send(call.connection() + self.moved, self.request(call), tag);
+            let mut request = self.request(call);
+            if !call.kind.keeps_alive() {
+                request.expiry = Some(self.start + Duration::from_secs_f64(due + LONGEST_WAIT));
+            }
+            self.open += 1;
+            self.send(call.connection() + self.moved, request, tag);
         }
         let answers = self.sockets.poll(wait);
         let (now, mut of_set_up) = (self.now(), Vec::new());
         for answer in answers {
             match answer.tag {
                 Tag::SetUp(at) => of_set_up.push((at, answer.result)),
-                Tag::Load(number) if number >= self.earlier => {
-                    let outcome = &mut self.outcomes[number - self.earlier];
-                    outcome.ended = now;
-                    outcome.code = Some(match answer.result {
-                        Ok(response) if self.is_etcd || calls::is_success(&response) => Code::Ok,
-                        // The sidecar or the service is no longer registered.
-                        Ok(_) => Code::NotFound,
-                        Err(code) => code,
-                    });
+                Tag::Load(number) => {
+                    self.open -= 1;
+                    if let Some(at) = number.checked_sub(self.earlier) {
+                        let call = self.outcomes[at].call;
+                        let code = match answer.result {
+                            Ok(response) if self.is_success(call, &response) => Code::Ok,
+                            // The sidecar or the service is no longer registered.
+                            Ok(_) => Code::NotFound,
+                            Err(code) => code,
+                        };
+                        self.outcomes[at].ended = now;
+                        self.outcomes[at].code = Some(code);
+                    }
                 }
-                Tag::Load(_) => {}
             }
         }
         of_set_up

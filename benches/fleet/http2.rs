@@ -4,6 +4,7 @@
 //! writes frames directly and has no task or timer for a call.
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use tonic::Code;
 
@@ -46,6 +47,8 @@ pub(crate) struct Request {
     /// Requests with the same key share a stream that stays open, and each is answered by a message on it. Without a
     /// key the call is unary.
     pub(crate) stream: Option<u32>,
+    /// When it is cancelled if it still waits to be sent. Requests without an expiry go before all that have one.
+    pub(crate) expiry: Option<Instant>,
 }
 
 /// The outcome of the request that was sent with `tag`.
@@ -71,11 +74,13 @@ pub(crate) struct Connection<T> {
     has_tls: bool,
     next_id: u32,
     streams: Vec<Stream<T>>,
-    /// Requests that the server's windows or its limit of streams hold back.
+    /// Requests that the server's windows or its limit of streams hold back, without and with an expiry.
+    urgent: Vec<(Request, T)>,
     waiting: VecDeque<(Request, T)>,
     window: i64,
     initial_window: i64,
-    max_streams: usize,
+    /// `None` until the server's first settings have arrived.
+    max_streams: Option<usize>,
     received: u32,
     statuses: StatusReader,
     /// The header block that is being received, and whether it ends its stream.
@@ -99,10 +104,11 @@ impl<T> Connection<T> {
             has_tls,
             next_id: 1,
             streams: Vec::new(),
+            urgent: Vec::new(),
             waiting: VecDeque::new(),
             window: DEFAULT_WINDOW,
             initial_window: DEFAULT_WINDOW,
-            max_streams: usize::MAX,
+            max_streams: None,
             received: 0,
             statuses: StatusReader::default(),
             block: (Vec::new(), false),
@@ -110,11 +116,41 @@ impl<T> Connection<T> {
         }
     }
 
-    pub(crate) fn send(&mut self, request: Request, tag: T) {
-        if !(self.waiting.is_empty() && self.has_room(&request)) {
-            return self.waiting.push_back((request, tag));
+    pub(crate) fn send(&mut self, request: Request, tag: T, answers: &mut Vec<Answer<T>>) {
+        let is_urgent = request.expiry.is_none();
+        let is_next = is_urgent || (self.urgent.is_empty() && self.waiting.is_empty());
+        if is_next && self.has_room(&request) {
+            self.write(&request, tag);
+        } else if is_urgent {
+            self.urgent.push((request, tag));
+        } else {
+            self.cancel_expired(answers);
+            self.waiting.push_back((request, tag));
         }
-        self.write(&request, tag);
+    }
+
+    fn cancel_expired(&mut self, answers: &mut Vec<Answer<T>>) {
+        let has_expired = |(request, _): &mut (Request, T)| request.expiry < Some(Instant::now());
+        while let Some((_, tag)) = self.waiting.pop_front_if(has_expired) {
+            fail([tag], Code::Cancelled, answers);
+        }
+    }
+
+    fn write_waiting(&mut self, answers: &mut Vec<Answer<T>>) {
+        // A renewal on an open stream need not wait for a heartbeat that needs a new one.
+        for (request, tag) in std::mem::take(&mut self.urgent) {
+            self.send(request, tag, answers);
+        }
+        self.cancel_expired(answers);
+        while self.urgent.is_empty()
+            && self
+                .waiting
+                .front()
+                .is_some_and(|(request, _)| self.has_room(request))
+            && let Some((request, tag)) = self.waiting.pop_front()
+        {
+            self.write(&request, tag);
+        }
     }
 
     /// Whether the server has sent GOAWAY and has answered all that it will.
@@ -125,7 +161,8 @@ impl<T> Connection<T> {
     /// Fails every request that has no answer.
     pub(crate) fn close(self, answers: &mut Vec<Answer<T>>) {
         let sent = self.streams.into_iter().flat_map(|it| it.unanswered);
-        let all = sent.chain(self.waiting.into_iter().map(|(_, tag)| tag));
+        let unsent = self.urgent.into_iter().chain(self.waiting);
+        let all = sent.chain(unsent.map(|(_, tag)| tag));
         fail(all, Code::Unavailable, answers);
     }
 
@@ -136,9 +173,11 @@ impl<T> Connection<T> {
 
     fn has_room(&self, request: &Request) -> bool {
         let length = (MESSAGE_HEADER + request.message.len()) as i64;
+        // Every open stream counts, and the server may lower its limit below their number.
+        let may_open = self.streams.len() < self.max_streams.unwrap_or(1) && !self.is_going_away;
         let credit = match self.open_stream(request) {
             Some(at) => self.streams[at].credit,
-            None if self.streams.len() < self.max_streams && !self.is_going_away => 0,
+            None if may_open => 0,
             None => return false,
         };
         length <= self.window.min(self.initial_window + credit)
@@ -186,11 +225,7 @@ impl<T> Connection<T> {
         }
         input.drain(..input.len() - rest.len());
         self.input = input;
-        while self.waiting.front().is_some_and(|it| self.has_room(&it.0))
-            && let Some((request, tag)) = self.waiting.pop_front()
-        {
-            self.write(&request, tag);
-        }
+        self.write_waiting(answers);
     }
 
     fn handle(&mut self, kind: u8, flags: u8, id: u32, body: &[u8], answers: &mut Vec<Answer<T>>) {
@@ -230,7 +265,8 @@ impl<T> Connection<T> {
                 fail(stream.unanswered, Code::Unavailable, answers);
             }
             (SETTINGS, _) if flags & ACK == 0 => {
-                body.chunks_exact(6).for_each(|it| self.set(it));
+                self.max_streams.get_or_insert(usize::MAX);
+                body.chunks_exact(6).for_each(|setting| self.set(setting));
                 frame(&mut self.output, SETTINGS, ACK, 0, |_| {});
             }
             (PING, _) if flags & ACK == 0 => {
@@ -252,7 +288,7 @@ impl<T> Connection<T> {
         let value = word(&setting[2..]);
         match u16::from_be_bytes([setting[0], setting[1]]) {
             HEADER_TABLE_SIZE => assert!(value as usize >= hpack::TABLE_BYTES, "a small table"),
-            MAX_CONCURRENT_STREAMS => self.max_streams = value as usize,
+            MAX_CONCURRENT_STREAMS => self.max_streams = Some(value as usize),
             INITIAL_WINDOW_SIZE => self.initial_window = value.into(),
             _ => {}
         }
@@ -339,4 +375,47 @@ fn unpadded(flags: u8, body: &[u8]) -> &[u8] {
 
 fn word(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(*bytes.first_chunk().expect("four bytes"))
+}
+
+/// Checks that a connection follows a limit of streams that changes. A bench has no test harness, so each run calls this.
+pub(crate) fn check() {
+    let request = |stream, expiry| Request {
+        path: "/",
+        message: Vec::new(),
+        stream,
+        expiry,
+    };
+    let limit = |streams: u32| {
+        let mut bytes = Vec::new();
+        frame(&mut bytes, SETTINGS, 0, 0, |out| {
+            out.extend(MAX_CONCURRENT_STREAMS.to_be_bytes());
+            out.extend(streams.to_be_bytes());
+        });
+        bytes
+    };
+    let sent = |connection: &Connection<&'static str>| -> Vec<&str> {
+        let streams = connection.streams.iter();
+        streams
+            .flat_map(|stream| stream.unanswered.clone())
+            .collect()
+    };
+    let now = Instant::now();
+    let later = now + std::time::Duration::from_secs(3600);
+    let mut connection = Connection::new(false);
+    let mut answers = Vec::new();
+    connection.receive(&limit(100), &mut answers);
+    connection.send(request(Some(1), None), "renewal", &mut answers);
+    connection.output.clear();
+    connection.receive(&limit(1), &mut answers);
+    assert_eq!(connection.output, [0, 0, 0, SETTINGS, ACK, 0, 0, 0, 0]);
+    connection.send(request(None, Some(now)), "expired", &mut answers);
+    connection.send(request(None, Some(later)), "offset", &mut answers);
+    connection.send(request(None, None), "heartbeat", &mut answers);
+    connection.send(request(Some(1), None), "renewal", &mut answers);
+    assert_eq!(sent(&connection), ["renewal", "renewal"]);
+    connection.receive(&limit(2), &mut answers);
+    assert_eq!(sent(&connection)[2..], ["heartbeat"]);
+    connection.receive(&limit(100), &mut answers);
+    assert_eq!(sent(&connection)[2..], ["heartbeat", "offset"]);
+    assert!(answers.iter().map(|answer| answer.tag).eq(["expired"]));
 }

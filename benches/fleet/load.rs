@@ -86,7 +86,7 @@ pub(crate) fn run(options: &Options) -> Vec<Sweep> {
     sides.into_iter().map(median).collect()
 }
 
-pub(crate) fn sweep(side: &Side, options: &Options) -> Sweep {
+fn sweep(side: &Side, options: &Options) -> Sweep {
     let mut fleet = Fleet::start(side, options);
     println!(
         "\n{}: {} connections, {:.1} KiB each",
@@ -122,18 +122,11 @@ pub(crate) fn sweep(side: &Side, options: &Options) -> Sweep {
 
 /// Measures a fleet that offers `rate` calls a second, and then ends that load.
 pub(crate) fn observe(fleet: &mut Fleet, rate: f64, seconds: f64) -> Point {
-    let term = |fleet: &mut Fleet| {
-        if fleet.is_etcd {
-            0
-        } else {
-            fleet.metric(0, "term")
-        }
-    };
     let read_clocks = |fleet: &Fleet| {
         let own = processor_seconds(std::process::id());
         (fleet.now(), fleet.servers.processor_seconds(), own)
     };
-    let first_term = term(fleet);
+    let first_term = fleet.term();
     let (start, nodes_before, own_before) = read_clocks(fleet);
     fleet.run_for(seconds);
     let (end, nodes, own) = read_clocks(fleet);
@@ -145,6 +138,6 @@ pub(crate) fn observe(fleet: &mut Fleet, rate: f64, seconds: f64) -> Point {
         nodes: std::array::from_fn(|it| (nodes[it] - nodes_before[it]) / (end - start)),
         generator: (own - own_before) / (end - start),
         memory,
-        terms: term(fleet) - first_term,
+        terms: fleet.term() - first_term,
     }
 }

@@ -7,12 +7,13 @@
 //! * `load` assumes services that commit offsets.
 //!   It offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
 //!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
-//! * `overload` offers 1.5 times the most that `load` saw answered.
+//! * `overload` limits the processor time of the nodes, measures their capacity, and offers up to three times as much.
 //! * `placement` creates pipelines for a fleet of five sidecars for each pipeline. It then restarts a sink that half
 //!   as many pipelines on 100 sources share, and times unrelated commits meanwhile.
 //!
-//! All but `load` use the first side that is not etcd. The variables below start with `CONVEYOR_FLEET_`. Each connection
-//! needs an open file, and the nodes inherit variables such as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.
+//! `load` uses all sides, and `overload` those without TLS if there are any. The others use the first side that is not etcd.
+//! The variables below start with `CONVEYOR_FLEET_`. Each connection needs an open file, and the nodes inherit variables such
+//! as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -21,14 +22,14 @@
 //! | `OTHER` | the program of `other`, such as an earlier release | none |
 //! | `ETCD` | the program of `etcd` | `etcd`, if installed |
 //! | `RATES` | a list of calls a second | 2,000 to 36,000 |
-//! | `CONNECTIONS` | connections to all nodes together | 10,000 |
-//! | `SECONDS` | the time for which a rate is measured | 5 |
-//! | `ROUNDS` | runs of each side, of which the median counts | 1 |
-//! | `BASE_RATE` | the base rate for `overload`, in calls a second | measured |
-//! | `OVERLOAD_SECONDS` | the duration of the overload | 35 |
+//! | `CONNECTIONS` | connections to all nodes together | 10,000, and 900 for `overload` |
+//! | `SECONDS` | the time for which `load` measures a rate | 5 |
+//! | `ROUNDS` | runs of each side in `load`, of which the median counts | 1 |
+//! | `CORES` | the processor time of each node in `overload` | 0.2 |
 //! | `PIPELINES` | pipelines for `placement` | 2,000 |
 
 mod calls;
+mod etcd;
 mod generator;
 mod hpack;
 mod http2;
@@ -37,11 +38,14 @@ mod options;
 mod outcomes;
 mod overload;
 mod placement;
+mod plots;
 mod report;
 #[path = "../common/servers.rs"]
 mod servers;
 mod shipped;
 mod sockets;
+mod table;
+mod throttle;
 
 use std::fs;
 use std::path::Path;
@@ -66,42 +70,47 @@ fn main() {
         return println!("fleet has the parts {}", PARTS.join(", "));
     }
     let options = Options::read(has("--test"));
-    allow_open_files(options.connections as u64 + 100);
+    let connections = if shipped || load || placement {
+        options.connections
+    } else {
+        options.overload_connections
+    };
+    allow_open_files(connections as u64 + 100);
     hpack::check();
+    http2::check();
 
     let mut docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     let copy = tempfile::tempdir().expect("a directory");
     if options.is_test || !has("write") {
         fs::create_dir(copy.path().join("benchmarks")).expect("a directory");
-        fs::copy(
-            docs.join("benchmarks.md"),
-            copy.path().join("benchmarks.md"),
-        )
-        .expect("a copy");
+        for page in [report::OVERVIEW, report::DETAILS] {
+            fs::copy(docs.join(page), copy.path().join(page)).expect("a copy");
+        }
         docs = copy.path().to_owned();
     }
 
-    let mut sweeps = Vec::new();
     if load {
-        sweeps = load::run(&options);
+        let sweeps = load::run(&options);
         println!("\n{}", report::summary(&sweeps));
         report::write_load(&docs, &options, &sweeps).expect("the results are written");
     }
+    if overload {
+        let has_tls = options.sides.iter().all(|side| side.has_tls);
+        let sides = options.sides.iter().filter(|side| side.has_tls == has_tls);
+        let runs: Vec<_> = sides.map(|side| overload::run(side, &options)).collect();
+        if !runs.is_empty() {
+            println!("\n{}", overload::table(&runs));
+            report::write_overload(&docs, &options, &runs).expect("the results are written");
+        }
+    }
     let add = |part, table| {
         println!("\n{table}");
-        report::write_part(&docs, part, table).expect("the results are written");
+        report::write_part(&docs.join(report::OVERVIEW), part, table)
+            .expect("the results are written");
     };
-    if let Some(at) = options.sides.iter().position(|it| !it.is_etcd) {
-        let side = &options.sides[at];
+    if let Some(side) = options.sides.iter().find(|side| !side.is_etcd) {
         if shipped {
             add("shipped", shipped::run(side, &options));
-        }
-        if overload {
-            let base_rate = options.base_rate.unwrap_or_else(|| match sweeps.get(at) {
-                Some(sweep) => sweep.peak(),
-                None => load::sweep(side, &options).peak(),
-            });
-            add("overload", overload::run(side, base_rate, &options));
         }
         if placement {
             add("placement", placement::run(side, &options));

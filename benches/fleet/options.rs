@@ -16,8 +16,8 @@ pub(crate) struct Options {
     pub(crate) connections: usize,
     pub(crate) seconds: f64,
     pub(crate) rounds: usize,
-    pub(crate) base_rate: Option<f64>,
-    pub(crate) overload_seconds: f64,
+    pub(crate) overload_connections: usize,
+    pub(crate) cores: f64,
     pub(crate) pipelines: u32,
 }
 
@@ -50,12 +50,8 @@ impl Options {
             connections: count("CONNECTIONS", "10000", "12"),
             seconds: number("SECONDS", "5", "0.25"),
             rounds: count("ROUNDS", "1", "1"),
-            // On busy cores, the short sweep of a test may see no answer at all.
-            base_rate: variable("BASE_RATE")
-                .map(|it| positive("BASE_RATE", &it))
-                .or(is_test.then_some(28.0)),
-            // A lease lasts 30 s.
-            overload_seconds: number("OVERLOAD_SECONDS", "35", "0.5"),
+            overload_connections: count("CONNECTIONS", "900", "12"),
+            cores: number("CORES", "0.2", "0.5"),
             pipelines: count("PIPELINES", "2000", "2") as u32,
             program,
         }

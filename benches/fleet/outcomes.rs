@@ -9,10 +9,14 @@ use crate::calls::Call;
 
 /// A rate is sustained if 99 % of its calls succeed within this time after they were due.
 pub(crate) const LATENCY_LIMIT: f64 = 0.05;
+/// A call is in time if it succeeds within this time after it was due. It is the default deadline of the nodes.
+const DEADLINE: f64 = 5.0;
 
 pub(crate) struct Outcome {
     pub(crate) call: Call,
     pub(crate) due: f64,
+    /// How much later the generator got to it.
+    pub(crate) lag: f64,
     pub(crate) ended: f64,
     /// The status, if the call has ended.
     pub(crate) code: Option<Code>,
@@ -22,6 +26,8 @@ pub(crate) struct Outcome {
 pub(crate) struct Summary {
     /// The successful answers a second that arrived within the span.
     pub(crate) answered: f64,
+    /// Those of them that were in time.
+    pub(crate) in_time: f64,
     /// Of the calls that were due within the span: the sorted latencies of the successful ones, and the number of the
     /// others by their status.
     latencies: Vec<f64>,
@@ -31,9 +37,11 @@ pub(crate) struct Summary {
 impl Summary {
     pub(crate) fn of(outcomes: &[Outcome], span: Range<f64>) -> Self {
         let (mut arrived, mut latencies, mut failed) = (0.0, Vec::new(), BTreeMap::new());
+        let mut in_time = 0.0;
         for outcome in outcomes {
             if outcome.code == Some(Code::Ok) && span.contains(&outcome.ended) {
                 arrived += 1.0;
+                in_time += f64::from(outcome.ended - outcome.due <= DEADLINE);
             }
             match outcome.code {
                 _ if !span.contains(&outcome.due) => {}
@@ -44,6 +52,7 @@ impl Summary {
         latencies.sort_by(f64::total_cmp);
         Self {
             answered: arrived / (span.end - span.start),
+            in_time: in_time / (span.end - span.start),
             latencies,
             failed,
         }

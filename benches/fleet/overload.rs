@@ -1,124 +1,241 @@
-//! A cluster is offered more than it can answer, for longer than a lease lasts.
+//! A cluster with little processor time is offered up to three times what it can answer, for longer than a lease lasts.
+
+use std::ops::Range;
 
 use tonic::Code;
 
-use crate::calls::Kind;
+use crate::calls::{Kind, LEASE_SECONDS};
 use crate::generator::Fleet;
 use crate::options::{Options, Side};
 use crate::outcomes::{LATENCY_LIMIT, Outcome, Summary};
-use crate::report::{Table, thousands};
-use crate::servers::NODES;
+use crate::table::{Table, thousands};
+use crate::throttle::Throttle;
 
-/// The rates during the overload, and before and after it, as multiples of the base rate.
-const OVERLOAD: f64 = 1.5;
-const USUAL: f64 = 0.5;
-/// A sidecar is lost after these seconds without a heartbeat.
-const LEASE: f64 = 30.0;
-/// The time after the overload is judged in this many steps.
-const STEPS: u32 = 20;
+/// Each rate as a multiple of the capacity, and the seconds for which it is offered. Its second half is measured.
+const STEPS: [(f64, f64); 5] = [(0.5, 4.0), (1.0, 4.0), (1.5, 8.0), (2.0, 8.0), (3.0, 32.0)];
+/// The seconds for which the first rate is offered again afterwards, and the parts in which they are judged.
+const RECOVERY: f64 = 12.0;
+const RECOVERY_PARTS: u32 = 12;
+/// The capacity is what a cluster answers with this many calls in flight. It is measured for the last two thirds of
+/// these seconds.
+const CAPACITY_DEPTH: usize = 2048;
+const CAPACITY_SECONDS: f64 = 6.0;
+/// The fleet does not grow with the rate, so that every side has the same leases.
+const SIDECARS: u32 = 900;
+/// Those of etcd and of Conveyor's operator. The defaults are too short for a node that is stopped most of the time.
+const TIMEOUTS: [(&str, &str); 3] = [
+    ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "100"),
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MIN_MS", "1000"),
+    ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2000"),
+];
 
-/// `base_rate` is the most calls a second that this side has answered under rising load.
-pub(crate) fn run(side: &Side, base_rate: f64, options: &Options) -> Table {
-    let mut fleet = Fleet::start(side, options);
-    // During the overload the fleet makes its usual mixture. Before and after it, it commits less often.
-    fleet.grow_to(OVERLOAD * base_rate);
-    let (services, term) = (fleet.metric(0, "services"), fleet.metric(0, "term"));
-    fleet.offer(USUAL * base_rate);
-    fleet.run_for(options.warm_up());
-    let phases = [
-        (USUAL, options.seconds),
-        (OVERLOAD, options.overload_seconds),
-        (USUAL, 2.0 * options.seconds),
-    ];
-    let [(before, usual_memory), (during, peak), (after, late_peak)] =
-        phases.map(|(load, seconds)| {
-            fleet.offer(load * base_rate);
-            let (start, mut memory) = (fleet.now(), 0.0);
-            while fleet.now() < start + seconds {
-                fleet.run_for(0.1);
-                memory = fleet.servers.memory().into_iter().fold(memory, f64::max);
-            }
-            (start..fleet.now(), memory / f64::from(1 << 20))
-        });
-    let outcomes = fleet.finish();
-    let left = (0..NODES).map(|node| fleet.metric(node, "services")).min();
-    let expired = services.saturating_sub(left.unwrap_or_default());
-    let lost = lost_sidecars(&outcomes, fleet.sidecars, before.start, after.end);
-    let (usual, overloaded) = (
-        Summary::of(&outcomes, before),
-        Summary::of(&outcomes, during),
-    );
-
-    // Latency is usual again once every later step has a p99 within the limit, or within twice the p99 before.
-    let limit = LATENCY_LIMIT.max(2.0 * usual.percentile(99));
-    let step = (after.end - after.start) / f64::from(STEPS);
-    let last_slow = (0..STEPS).rfind(|nth| {
-        let start = after.start + f64::from(*nth) * step;
-        Summary::of(&outcomes, start..start + step).share_within(limit) < 0.99
-    });
-    let recovery = match last_slow.map_or(0, |nth| nth + 1) {
-        STEPS => format!("not within {:.1} s", after.end - after.start),
-        steps => format!("after {:.1} s", f64::from(steps) * step),
-    };
-
-    let latency = |calls: &Summary| {
-        let [p50, p99] = [50, 99].map(|it| calls.percentile(it) * 1e3);
-        format!("{p50:.1} ms, {p99:.1} ms")
-    };
-    let share = overloaded.answered / base_rate * 100.0;
-    let offered = thousands(OVERLOAD * base_rate);
-    let reasons = Some(overloaded.reasons()).filter(|it| !it.is_empty());
-    let rows = [
-        ("base rate, calls a second", thousands(base_rate)),
-        (
-            "offered, calls a second",
-            format!("{offered} for {} s", options.overload_seconds),
-        ),
-        (
-            "answered, calls a second",
-            format!(
-                "{} ({share:.0} % of the base rate)",
-                thousands(overloaded.answered)
-            ),
-        ),
-        (
-            "refused calls",
-            reasons.unwrap_or_else(|| "none".to_owned()),
-        ),
-        (
-            "p50 and p99 before, at half of the base rate",
-            latency(&usual),
-        ),
-        ("p50 and p99 of the answered calls", latency(&overloaded)),
-        (
-            "expired leases of services",
-            format!("{expired} of {}", thousands(services as f64)),
-        ),
-        (
-            "lost sidecars",
-            format!("{lost} of {}", thousands(fleet.sidecars.into())),
-        ),
-        ("new terms", (fleet.metric(0, "term") - term).to_string()),
-        (
-            "memory of a node, before and at most",
-            format!("{usual_memory:.0} MiB, {:.0} MiB", peak.max(late_peak)),
-        ),
-        ("latency is usual again", recovery),
-    ];
-    Table::of_pairs(["overload", &side.name], rows)
+/// One side under rising overload.
+pub(crate) struct Run {
+    pub(crate) side: String,
+    /// The calls a second that were offered, and those that were answered in time.
+    pub(crate) points: Vec<(f64, f64)>,
+    rows: Vec<(String, String)>,
 }
 
-/// Counts the sidecars that went for a lease without an acknowledged heartbeat, between `start` and `end`.
-fn lost_sidecars(outcomes: &[Outcome], sidecars: u32, start: f64, end: f64) -> usize {
-    let mut heard = vec![(None, false); sidecars as usize];
-    let heartbeats = outcomes.iter().filter(|it| it.call.kind == Kind::Heartbeat);
-    for outcome in heartbeats.filter(|it| it.code == Some(Code::Ok)) {
-        let (last, was_lost) = &mut heard[outcome.call.sidecar as usize];
-        *was_lost |= outcome.ended - last.unwrap_or(start) > LEASE;
-        *last = Some(outcome.ended);
+/// A time in which one rate was offered.
+struct Step {
+    offered: f64,
+    span: Range<f64>,
+    /// The most MiB that a node had.
+    memory: f64,
+    /// The processors that the busiest node kept busy.
+    cores: f64,
+}
+
+impl Step {
+    fn run(fleet: &mut Fleet, offered: f64, seconds: f64) -> Self {
+        fleet.offer(offered);
+        let start = fleet.now();
+        let used_before = fleet.servers.processor_seconds();
+        let mut memory = 0.0;
+        while fleet.now() < start + seconds {
+            fleet.run_for(0.1);
+            memory = fleet.servers.memory().into_iter().fold(memory, f64::max);
+        }
+        let end = fleet.now();
+        let used = fleet
+            .servers
+            .processor_seconds()
+            .into_iter()
+            .zip(used_before);
+        let most_used = used.map(|(now, before)| now - before).fold(0.0, f64::max);
+        Self {
+            offered,
+            span: start..end,
+            memory: memory / f64::from(1 << 20),
+            cores: most_used / (end - start),
+        }
     }
-    let lost = heard
+
+    fn summary(&self, outcomes: &[Outcome]) -> Summary {
+        let middle = self.span.start.midpoint(self.span.end);
+        Summary::of(outcomes, middle..self.span.end)
+    }
+}
+
+pub(crate) fn run(side: &Side, options: &Options) -> Run {
+    let (sidecars, depth, time_scale) = if options.is_test {
+        (12, 8, 0.01)
+    } else {
+        (SIDECARS, CAPACITY_DEPTH, 1.0)
+    };
+    let mut fleet = Fleet::start_with(side, options, options.overload_connections, &TIMEOUTS);
+    fleet.add_sidecars_with_leases(sidecars);
+    let leases = fleet.leases();
+    let term = fleet.term();
+
+    let throttle = Throttle::start(fleet.servers.process_ids(), options.cores);
+    let capacity = capacity(&mut fleet, depth, CAPACITY_SECONDS * time_scale);
+    println!(
+        "\n{}: a capacity of {capacity:.0} calls a second",
+        side.name
+    );
+    let mut offer = |multiple: f64, seconds: f64| {
+        Step::run(&mut fleet, multiple * capacity, seconds * time_scale)
+    };
+    let steps = STEPS.map(|(multiple, seconds)| offer(multiple, seconds));
+    let after = offer(STEPS[0].0, RECOVERY);
+    drop(throttle);
+    let outcomes = fleet.finish();
+    let expired = leases.saturating_sub(fleet.leases());
+    let terms = fleet.term() - term;
+
+    let summaries = steps.each_ref().map(|step| step.summary(&outcomes));
+    let mut rows = vec![("capacity, calls a second".to_owned(), thousands(capacity))];
+    for ((multiple, _), summary) in STEPS.iter().zip(&summaries) {
+        let share = summary.in_time / capacity * 100.0;
+        rows.push((
+            format!("answered within 5 s at {multiple} times the capacity, calls a second"),
+            format!("{} ({share:.0} %)", thousands(summary.in_time)),
+        ));
+    }
+    let [first, .., last] = &steps;
+    let [usual, .., overloaded] = &summaries;
+    let failed = Some(overloaded.reasons()).filter(|reasons| !reasons.is_empty());
+    let lost = lost_sidecars(&outcomes, sidecars, first.span.start..after.span.end);
+    let peak = steps
         .iter()
-        .filter(|(last, was_lost)| *was_lost || end - last.unwrap_or(start) > LEASE);
-    lost.count()
+        .map(|step| step.memory)
+        .fold(after.memory, f64::max);
+    let lag = outcomes
+        .iter()
+        .map(|outcome| outcome.lag)
+        .fold(0.0, f64::max);
+    let more = [
+        ("p50 and p99 at half of the capacity", latency(usual)),
+        (
+            "p50 and p99 at three times the capacity",
+            latency(overloaded),
+        ),
+        (
+            "calls that failed there",
+            failed.unwrap_or_else(|| "none".to_owned()),
+        ),
+        (
+            "cores of the busiest node there",
+            format!("{:.2}", last.cores),
+        ),
+        (
+            "expired leases of living services",
+            format!("{expired} of {}", thousands(leases as f64)),
+        ),
+        ("lost sidecars", format!("{lost} of {sidecars}")),
+        ("longest heartbeat or renewal", longest_heartbeat(&outcomes)),
+        ("new terms", terms.to_string()),
+        (
+            "memory of a node, before and at most",
+            format!("{:.0} MiB, {peak:.0} MiB", first.memory),
+        ),
+        (
+            "latency is usual again",
+            recovery(&outcomes, usual, after.span),
+        ),
+        (
+            "longest delay in the generator",
+            format!("{:.0} ms", lag * 1e3),
+        ),
+    ];
+    rows.extend(more.map(|(name, value)| (name.to_owned(), value)));
+    let points = steps.iter().zip(&summaries);
+    Run {
+        side: side.name.clone(),
+        points: points
+            .map(|(step, summary)| (step.offered, summary.in_time))
+            .collect(),
+        rows,
+    }
+}
+
+/// Has a column for each run.
+pub(crate) fn table(runs: &[Run]) -> Table {
+    let sides = runs.iter().map(|run| run.side.as_str());
+    let heading: Vec<_> = std::iter::once("overload").chain(sides).collect();
+    let rows = runs[0].rows.iter().enumerate().map(|(nth, (name, _))| {
+        let values = runs.iter().map(|run| run.rows[nth].1.clone());
+        std::iter::once(name.clone()).chain(values).collect()
+    });
+    Table::new(&heading, rows)
+}
+
+fn capacity(fleet: &mut Fleet, depth: usize, seconds: f64) -> f64 {
+    fleet.keep_in_flight(depth);
+    fleet.run_for(seconds / 3.0);
+    let start = fleet.now();
+    fleet.run_for(seconds * 2.0 / 3.0);
+    let end = fleet.now();
+    // On busy cores, the short run of a test may see no answer at all.
+    Summary::of(&fleet.finish(), start..end).answered.max(1.0)
+}
+
+fn latency(calls: &Summary) -> String {
+    let [p50, p99] = [50, 99].map(|percent| calls.percentile(percent) * 1e3);
+    if p50.is_nan() {
+        return "no answer".to_owned();
+    }
+    format!("{} ms, {} ms", thousands(p50), thousands(p99))
+}
+
+/// The longest time until a heartbeat or renewal ended, whatever its status.
+fn longest_heartbeat(outcomes: &[Outcome]) -> String {
+    let heartbeats = outcomes
+        .iter()
+        .filter(|outcome| outcome.call.kind.keeps_alive());
+    let times = heartbeats.map(|outcome| outcome.ended - outcome.due);
+    match times.fold(0.0, f64::max) {
+        f64::INFINITY => "no answer".to_owned(),
+        seconds => format!("{seconds:.1} s"),
+    }
+}
+
+/// Latency is usual again once every later part of `span` has a p99 within the limit, or within twice the usual one.
+fn recovery(outcomes: &[Outcome], usual: &Summary, span: Range<f64>) -> String {
+    let limit = LATENCY_LIMIT.max(2.0 * usual.percentile(99));
+    let part = (span.end - span.start) / f64::from(RECOVERY_PARTS);
+    let last_slow = (0..RECOVERY_PARTS).rfind(|nth| {
+        let start = span.start + f64::from(*nth) * part;
+        Summary::of(outcomes, start..start + part).share_within(limit) < 0.99
+    });
+    match last_slow.map_or(0, |nth| nth + 1) {
+        RECOVERY_PARTS => format!("not within {:.0} s", span.end - span.start),
+        parts => format!("after {:.0} s", f64::from(parts) * part),
+    }
+}
+
+/// Counts the sidecars that went for a lease without an acknowledged heartbeat within `span`.
+fn lost_sidecars(outcomes: &[Outcome], sidecars: u32, span: Range<f64>) -> usize {
+    let mut heard = vec![(span.start, false); sidecars as usize];
+    for outcome in outcomes {
+        if outcome.call.kind == Kind::Heartbeat && outcome.code == Some(Code::Ok) {
+            let (last, was_lost) = &mut heard[outcome.call.sidecar as usize];
+            *was_lost |= outcome.ended - *last > LEASE_SECONDS;
+            *last = outcome.ended.max(*last);
+        }
+    }
+    let is_lost = |(last, was_lost): &(f64, bool)| *was_lost || span.end - last > LEASE_SECONDS;
+    heard.into_iter().filter(is_lost).count()
 }

@@ -3,8 +3,8 @@
 use crate::calls::{Call, Kind, REPLICAS, create_pipeline, register_replica};
 use crate::generator::{Fleet, IN_FLIGHT};
 use crate::options::{Options, Side};
-use crate::report::{Table, thousands};
 use crate::servers::NODES;
+use crate::table::{Table, thousands};
 
 pub(crate) fn run(side: &Side, options: &Options) -> Table {
     let sidecars = options.pipelines * REPLICAS.len() as u32;

@@ -1,66 +1,21 @@
-//! The results as Markdown tables and as a plot.
+//! The results as Markdown tables in the pages of the manual.
 
 use std::error::Error;
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::path::Path;
-
-use plotters::prelude::*;
 
 use crate::load::{Point, Sweep};
 use crate::options::Options;
-use crate::outcomes::LATENCY_LIMIT;
+use crate::overload::{self, Run};
+use crate::plots;
+use crate::table::{Table, thousands};
+
+/// The pages with results, below `docs`.
+pub(crate) const OVERVIEW: &str = "benchmarks.md";
+pub(crate) const DETAILS: &str = "benchmarks/fleet.md";
 
 /// The line that ends the results of a part in the manual.
 const END: &str = "<!-- to here -->";
-
-/// Colours that readers with a colour vision deficiency can tell apart.
-const COLOURS: [RGBColor; 6] = [
-    RGBColor(0, 114, 178),
-    RGBColor(86, 180, 233),
-    RGBColor(0, 158, 115),
-    RGBColor(213, 94, 0),
-    RGBColor(230, 159, 0),
-    RGBColor(204, 121, 167),
-];
-
-/// Rows of cells, starting with the heading.
-pub(crate) struct Table(Vec<Vec<String>>);
-
-impl Table {
-    pub(crate) fn of_pairs(
-        heading: [&str; 2],
-        rows: impl IntoIterator<Item = (impl Into<String>, String)>,
-    ) -> Self {
-        let rows = rows
-            .into_iter()
-            .map(|(name, value)| vec![name.into(), value]);
-        Self::new(&heading, rows)
-    }
-
-    pub(crate) fn new(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Self {
-        let heading = heading.iter().map(|it| (*it).to_owned()).collect();
-        Self(std::iter::once(heading).chain(rows).collect())
-    }
-}
-
-impl Display for Table {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (nth, row) in self.0.iter().enumerate() {
-            writeln!(out, "| {} |", row.join(" | "))?;
-            if nth == 0 {
-                writeln!(out, "{}|", "|---".repeat(row.len()))?;
-            }
-        }
-        Ok(())
-    }
-}
-
-pub(crate) fn thousands(number: f64) -> String {
-    match number.round() as u64 {
-        small @ ..1000 => small.to_string(),
-        large => format!("{},{:03}", thousands((large / 1000) as f64), large % 1000),
-    }
-}
 
 /// The highest rate that each side sustained.
 pub(crate) fn summary(sweeps: &[Sweep]) -> Table {
@@ -120,15 +75,14 @@ fn machine() -> String {
     )
 }
 
-/// Replaces the results of a part in `benchmarks.md` below `docs`.
+/// Replaces the results of a part in a page.
 pub(crate) fn write_part(
-    docs: &Path,
+    file: &Path,
     part: &str,
     results: impl Display,
 ) -> Result<(), Box<dyn Error>> {
     let start = format!("<!-- `cargo bench --bench fleet -- {part} write` writes from here -->");
-    let file = docs.join("benchmarks.md");
-    let page = std::fs::read_to_string(&file)?;
+    let page = std::fs::read_to_string(file)?;
     let (before, rest) = page.split_once(&start).ok_or(start.as_str())?;
     let (_, after) = rest.split_once(END).ok_or(END)?;
     Ok(std::fs::write(
@@ -137,7 +91,7 @@ pub(crate) fn write_part(
     )?)
 }
 
-/// Writes the summary of the part `load`, and `benchmarks/fleet.md` with its plot.
+/// Writes the summary of the part `load`, its details and its plot.
 pub(crate) fn write_load(
     docs: &Path,
     options: &Options,
@@ -158,62 +112,31 @@ pub(crate) fn write_load(
         "{summary}\n![p99 latency against load](benchmarks/fleet.svg)\n\n{setting}\n\
          [A fleet's calls](benchmarks/fleet.md) has the results at each rate.\n"
     );
-    write_part(docs, "load", overview)?;
+    write_part(&docs.join(OVERVIEW), "load", overview)?;
 
-    let mut page = format!(
-        "# A fleet's calls\n\n\
-         `cargo bench --bench fleet -- load write` writes this page. [Benchmarks](../benchmarks.md#services-that-commit-offsets) \
-         describes the\nload and has the main figures.\n\n{setting}\n"
-    );
+    let mut page = format!("{setting}\n");
     for sweep in sweeps {
-        page += &format!("\n## {}\n\n{}", sweep.side, details(sweep));
+        page += &format!("\n### {}\n\n{}", sweep.side, details(sweep));
     }
-    std::fs::write(docs.join("benchmarks/fleet.md"), page)?;
-    plot(&docs.join("benchmarks/fleet.svg"), sweeps)
+    write_part(&docs.join(DETAILS), "load", page)?;
+    plots::latency(&docs.join("benchmarks/fleet.svg"), sweeps)
 }
 
-fn plot(file: &Path, sweeps: &[Sweep]) -> Result<(), Box<dyn Error>> {
-    let line = |sweep: &Sweep| {
-        let points = sweep.points.iter();
-        let points = points.map(|it| (it.offered, (it.calls.percentile(99) * 1e3).clamp(1.0, 1e4)));
-        points.filter(|(_, p99)| !p99.is_nan()).collect::<Vec<_>>()
-    };
-    let points = sweeps.iter().flat_map(|it| &it.points);
-    let right = 1.05 * points.map(|it| it.offered).fold(1.0, f64::max);
-    let area = SVGBackend::new(file, (800, 440)).into_drawing_area();
-    area.fill(&WHITE)?;
-    let mut chart = ChartBuilder::on(&area)
-        .margin(16)
-        .x_label_area_size(48)
-        .y_label_area_size(72)
-        .build_cartesian_2d(0.0..right, (1.0..1e4).log_scale())?;
-    chart
-        .configure_mesh()
-        .max_light_lines(0)
-        .label_style(("sans-serif", 16))
-        .x_label_formatter(&|it| thousands(*it))
-        .y_label_formatter(&|it| thousands(*it))
-        .x_desc("calls offered a second")
-        .y_desc("p99 latency of the answered calls, ms")
-        .draw()?;
-    let limit = [0.0, right].map(|x| (x, LATENCY_LIMIT * 1e3));
-    let grey = BLACK.mix(0.5).stroke_width(1);
-    let drawn = chart
-        .draw_series(LineSeries::new(limit, grey))?
-        .label("50 ms");
-    drawn.legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], grey));
-    for (sweep, colour) in sweeps.iter().zip(COLOURS.iter().cycle()) {
-        let style = colour.filled().stroke_width(2);
-        let drawn = chart.draw_series(LineSeries::new(line(sweep), style).point_size(3))?;
-        let drawn = drawn.label(&sweep.side);
-        drawn.legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], style));
-    }
-    chart
-        .configure_series_labels()
-        .position(SeriesLabelPosition::LowerRight)
-        .label_font(("sans-serif", 15))
-        .background_style(WHITE.mix(0.8))
-        .border_style(BLACK)
-        .draw()?;
-    Ok(area.present()?)
+/// Writes the table of the part `overload`, and its plot.
+pub(crate) fn write_overload(
+    docs: &Path,
+    options: &Options,
+    runs: &[Run],
+) -> Result<(), Box<dyn Error>> {
+    let results = format!(
+        "{}\n![calls answered in time against calls offered](benchmarks/overload.svg)\n\n\
+         Each node had {} cores of a machine with {}.\n\
+         The calls came from {} connections.\n",
+        overload::table(runs),
+        options.cores,
+        machine(),
+        thousands(options.overload_connections as f64),
+    );
+    write_part(&docs.join(OVERVIEW), "overload", results)?;
+    plots::throughput(&docs.join("benchmarks/overload.svg"), runs)
 }

@@ -4,7 +4,7 @@ use crate::calls::{Call, REPLICAS, create_pipeline};
 use crate::generator::{Fleet, IN_FLIGHT};
 use crate::load::observe;
 use crate::options::{Options, Side};
-use crate::report::{Table, thousands};
+use crate::table::{Table, thousands};
 
 const SIDECARS_PER_PIPELINE: u32 = 20;
 /// The most replicas that a stage behind the source gets.

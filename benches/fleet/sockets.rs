@@ -64,7 +64,7 @@ impl<T> Sockets<T> {
             let result = Err(Code::Unavailable);
             return self.answers.push(Answer { tag, result });
         };
-        socket.http2.send(request, tag);
+        socket.http2.send(request, tag, &mut self.answers);
         if socket.flush().is_err()
             && let Some(socket) = self.sockets[connection].take()
         {
