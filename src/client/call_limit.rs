@@ -13,9 +13,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
-use crate::grpc::frames::{Frames, Piece};
+use crate::grpc::frames::{Frames, Piece, SETTINGS};
 
-const SETTINGS: u8 = 4;
 /// A setting has an identifier of two bytes, and a value of four.
 const SETTING_LEN: usize = 6;
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];

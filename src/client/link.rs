@@ -135,6 +135,17 @@ impl Link {
         self.call_limit().is_lowered() && self.is_connected() && self.was_heard_lately()
     }
 
+    /// Lets the runtime read what the node has sent to an idle link. A runtime that has rested between calls of `block_on`
+    /// would otherwise write a command to a connection that the node has closed since, and its outcome would be unknown.
+    pub(super) async fn catch_up(&self) {
+        if !self.was_heard_lately() {
+            // Tokio polls its sockets before it resumes a task that has yielded.
+            tokio::task::yield_now().await;
+            // It resumes such tasks in reverse, so this restores the order of concurrent commands.
+            tokio::task::yield_now().await;
+        }
+    }
+
     pub(super) fn watch_room(&self) -> &WatchRoom {
         &self.activity.watch_room
     }

@@ -157,6 +157,7 @@ impl CommandAttempts<'_> {
     /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely needs are boxed.
     async fn attempt(&self) -> Attempted<MachineProposeResponse> {
         let connection = self.client.inner.leader.connection(self.until).await?;
+        connection.link.catch_up().await;
         let Some(position) = self.position else {
             return Box::pin(self.attempt_without_session(connection)).await;
         };

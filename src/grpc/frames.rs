@@ -5,6 +5,7 @@ use std::ops::Range;
 /// Length of the client's connection preface.
 pub(super) const PREFACE: usize = 24;
 pub(super) const HEAD: usize = 9;
+pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const GOAWAY: u8 = 7;
 
 /// A part of a frame.

@@ -1,6 +1,9 @@
 //! The Rust client's calls on one connection: under a limit for concurrent calls, after a GOAWAY, and when a stream is cut.
 
 use std::io;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use conveyor_raft::ReadConsistency::Local;
@@ -29,6 +32,8 @@ struct Proxied {
     node: Scripted,
     client: Client,
     added: broadcast::Sender<Vec<u8>>,
+    /// The proxy's side of each connection of the client.
+    sockets: mpsc::Receiver<OwnedFd>,
     _proxy: JoinSet<()>,
 }
 
@@ -41,9 +46,12 @@ impl Proxied {
         let upstream = node.dir.path().join("0");
         let added = broadcast::Sender::new(4);
         let frames = added.clone();
+        let (accepted, sockets) = mpsc::channel();
         let mut proxy = JoinSet::new();
         proxy.spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
+                let socket = client.as_fd().try_clone_to_owned().expect("a copy");
+                accepted.send(socket).expect("the test runs");
                 let node = UnixStream::connect(&upstream).await.expect("the node");
                 tokio::spawn(carry(client, node, frames.subscribe()));
             }
@@ -53,6 +61,7 @@ impl Proxied {
             node,
             client: Client::new(options).expect("a client"),
             added,
+            sockets,
             _proxy: proxy,
         };
         assert_eq!(proxied.apply_command().await, 1);
@@ -237,6 +246,22 @@ async fn a_call_that_a_goaway_has_kept_from_being_sent_is_made_again() {
         proxied.node.call("Status").await.send(&answer);
     };
     join!(status, answering).0.expect("answered");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_is_not_sent_on_a_connection_that_was_closed_while_the_runtime_rested() {
+    let mut proxied = Proxied::start().await;
+    sleep(30 * MOMENT).await;
+    // No task runs between this and the command.
+    let socket = proxied.sockets.try_recv().expect("a connection");
+    let socket = std::os::unix::net::UnixStream::from(socket);
+    socket.shutdown(Shutdown::Both).expect("closed");
+    let answering = async {
+        let applied = MachineProposeResponse::default();
+        proxied.node.call("Propose").await.send(&applied);
+    };
+    let (result, ()) = join!(proxied.client.propose_bytes([1]), answering);
+    result.expect("applied");
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,9 +17,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 
 use super::overload::Overload;
-use crate::grpc::frames::{Frames, Piece};
+use crate::grpc::frames::{Frames, Piece, SETTINGS};
 
-const SETTINGS: u8 = 4;
 /// The identifier of the setting (RFC 9113, section 6.5.2).
 const MAX_CONCURRENT_STREAMS: u8 = 3;
 /// Calls that stay in progress for this long wait for something other than the edge, as watches and long polls do.
