@@ -145,7 +145,10 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
             format!("{expired} of {}", thousands(leases as f64)),
         ),
         ("lost sidecars", format!("{lost} of {sidecars}")),
-        ("longest heartbeat or renewal", longest_heartbeat(&outcomes)),
+        (
+            "longest heartbeat or renewal",
+            longest_heartbeat(&outcomes, after.span.end),
+        ),
         ("new terms", terms.to_string()),
         (
             "memory of a node, before and at most",
@@ -200,11 +203,12 @@ fn latency(calls: &Summary) -> String {
     format!("{} ms, {} ms", thousands(p50), thousands(p99))
 }
 
-/// The longest time until a heartbeat or renewal ended, whatever its status.
-fn longest_heartbeat(outcomes: &[Outcome]) -> String {
+/// The longest time until a heartbeat or renewal ended, whatever its status. The generator does not wait for those that
+/// were due after `end`.
+fn longest_heartbeat(outcomes: &[Outcome], end: f64) -> String {
     let heartbeats = outcomes
         .iter()
-        .filter(|outcome| outcome.call.kind.keeps_alive());
+        .filter(|outcome| outcome.call.kind.keeps_alive() && outcome.due < end);
     let times = heartbeats.map(|outcome| outcome.ended - outcome.due);
     match times.fold(0.0, f64::max) {
         f64::INFINITY => "no answer".to_owned(),
