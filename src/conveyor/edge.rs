@@ -124,7 +124,8 @@ impl EdgeBuilder {
         let services = super::Services::new(intake.node.clone())
             .max_message_bytes(limits.max_message_bytes)
             .max_watches(limits.max_watches)
-            .pod_ordinals(self.operator_pods);
+            .pod_ordinals(self.operator_pods)
+            .overload(&to.overload);
         let roles = to.roles.clone();
         let operator = move |request: tonic::Request<()>| {
             let admitted = roles.require_operator(&request, "BackupService");

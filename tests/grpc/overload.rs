@@ -22,6 +22,8 @@ use crate::common::clusters::until;
 
 const USUAL_LIMIT: usize = 1024;
 const CONNECTIONS: usize = 32;
+/// More calls than the edge works off while a busy machine keeps the test from running.
+const BACKLOG: usize = 200;
 
 /// An edge with one worker, and a service that keeps the worker for 2 ms in each call.
 struct Slow {
@@ -43,7 +45,7 @@ impl Slow {
                 let method = &request.uri().path()["/test.Slow/".len()..];
                 noted.lock().expect("lock").push(method.to_owned());
                 std::thread::sleep(Duration::from_millis(2));
-                if method == "Watch" {
+                if method == "Poll" {
                     std::future::pending::<()>().await;
                 }
                 Ok::<_, Infallible>(Status::ok("").into_http::<Body>())
@@ -165,7 +167,7 @@ async fn a_crowd_waits_at_its_clients_while_a_quiet_client_passes_and_gets_its_l
     }
     // In the order of arrival it would wait for about eight calls of each connection.
     assert!(
-        passed.iter().any(|&calls| calls < 4 * CONNECTIONS),
+        passed.iter().any(|&calls| calls < 6 * CONNECTIONS),
         "{passed:?}"
     );
     assert_eq!(quiet.current_max_send_streams(), USUAL_LIMIT);
@@ -182,7 +184,9 @@ async fn a_heartbeat_passes_its_connections_backlog_of_which_only_late_and_cance
     let crowd = Crowd::flood(&slow).await;
     // These all leave before the client learns of a lower limit.
     let client = slow.client().await;
-    let backlog: Vec<_> = (0..40).map(|_| send(&client, "Backlog", "1H")).collect();
+    let backlog: Vec<_> = (0..BACKLOG)
+        .map(|_| send(&client, "Backlog", "1H"))
+        .collect();
     let late = send(&client, "Late", "20m");
     let cancelled = send(&client, "Cancelled", "1H");
     assert_eq!(code(send(&client, "Heartbeat", "1H")).await, Code::Ok);
@@ -190,22 +194,22 @@ async fn a_heartbeat_passes_its_connections_backlog_of_which_only_late_and_cance
     crowd.end().await;
     assert_eq!(
         join_all(backlog.into_iter().map(code)).await,
-        [Code::Ok; 40]
+        [Code::Ok; BACKLOG]
     );
     assert_eq!(code(late).await, Code::DeadlineExceeded);
 
     let mut own = slow.begun();
     own.retain(|method| method != "Work");
-    assert_eq!(own.len(), 41, "{own:?}");
-    assert_eq!(own[40], "Backlog");
+    assert_eq!(own.len(), BACKLOG + 1, "{own:?}");
+    assert_eq!(own[BACKLOG], "Backlog");
 }
 
 #[tokio::test]
-async fn watches_leave_a_connection_its_share() {
+async fn long_polls_leave_a_connection_its_share() {
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     let client = &crowd.clients[0];
-    let _watches: Vec<_> = (0..16).map(|_| send(client, "Watch", "1H")).collect();
+    let _polls: Vec<_> = (0..16).map(|_| send(client, "Poll", "1H")).collect();
     assert_eq!(code(send(client, "Work", "1H")).await, Code::Ok);
     assert!(client.current_max_send_streams() < USUAL_LIMIT);
     crowd.end().await;

@@ -17,6 +17,7 @@ use crate::conveyor::api::propose::{check_names, is_heartbeat, is_position, prop
 use crate::error::{Certainty, ProposeError};
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::server::audit::{Audit, Origin};
+use crate::grpc::server::overload::Overload;
 use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
 use crate::grpc::status::{
     BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread,
@@ -52,6 +53,8 @@ pub(super) struct Calls {
     pub(super) intake: Arc<Intake<RouterStateMachine>>,
     /// Whether the edge is closing; `None` on a server of the caller's own, which does not tell.
     pub(super) closing: Option<watch::Receiver<bool>>,
+    /// The load of the edge; `None` on such a server too.
+    pub(super) overload: Option<Arc<Overload>>,
     /// The budget of watches.
     pub(super) watches: Arc<Semaphore>,
     pub(super) lists: Lists,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -15,6 +16,8 @@ use crate::concurrency::lock;
 use crate::conveyor::told::Told;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
+use crate::grpc::server::overload::Flow;
+use crate::grpc::server::turns::Class;
 use crate::node::{RaftNode, ReadConsistency};
 use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::{
@@ -93,6 +96,10 @@ impl HeartbeatStream {
         mut requests: Streaming<HeartbeatRequest>,
     ) -> ReceiverStream<Result<HeartbeatResponse, Status>> {
         let (send, receive) = mpsc::channel(AHEAD);
+        let overload = self.calls.overload.clone();
+        let mut flow = overload
+            .as_ref()
+            .map(|overload| Flow::new(overload, Class::Urgent));
         let answering = async move {
             let mut end = pin!(self.calls.streams_end());
             // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
@@ -109,7 +116,14 @@ impl HeartbeatStream {
                     status = &mut end => vec![Err(status)],
                     () = self.revoked.notified() => self.revocations().await,
                     request = next => match request {
-                        Ok(Some(request)) => vec![self.heartbeat(request).await],
+                        Ok(Some(request)) => tokio::select! {
+                            biased;
+                            _ = OptionFuture::from(flow.as_mut().map(Flow::take_turn)) => {
+                                vec![self.heartbeat(request).await]
+                            }
+                            // An edge that was dropped gives no turns.
+                            status = &mut end => vec![Err(status)],
+                        },
                         // The caller is gone.
                         Ok(None) | Err(_) => return,
                     },
@@ -133,7 +147,10 @@ impl HeartbeatStream {
                 }
             }
         };
-        tokio::spawn(answering.in_current_span());
+        match overload {
+            Some(overload) => overload.spawn(answering),
+            None => _ = tokio::spawn(answering.in_current_span()),
+        }
         ReceiverStream::new(receive)
     }
 

@@ -23,6 +23,7 @@ use tracing::Instrument;
 use super::api::long_lists::{EncodeLongLists, Lists};
 use super::{capacity, leader};
 use crate::grpc::server::direct::DirectMethods;
+use crate::grpc::server::overload::Overload;
 use crate::grpc::server::requests::accepting;
 use crate::grpc::{BackupServiceImpl, EdgeLimits, Role};
 use crate::node::RaftNode;
@@ -59,6 +60,7 @@ pub struct Services {
     max_message_bytes: usize,
     max_watches: usize,
     pod_ordinals: bool,
+    overload: Option<Arc<Overload>>,
 }
 
 /// Adds a server under both of its names.
@@ -84,6 +86,7 @@ impl Services {
             max_message_bytes: limits.max_message_bytes,
             max_watches: limits.max_watches,
             pod_ordinals: false,
+            overload: None,
         }
     }
 
@@ -117,6 +120,12 @@ impl Services {
     /// See [`EdgeBuilder::operator_pods`](crate::grpc::EdgeBuilder::operator_pods).
     pub(super) fn pod_ordinals(mut self, pod_ordinals: bool) -> Self {
         self.pod_ordinals = pod_ordinals;
+        self
+    }
+
+    /// Lets the heartbeats of streams take turns while that edge is overloaded.
+    pub(super) fn overload(mut self, overload: &Arc<Overload>) -> Self {
+        self.overload = Some(Arc::clone(overload));
         self
     }
 
@@ -186,6 +195,7 @@ impl Services {
             node: self.node,
             intake,
             closing,
+            overload: self.overload,
             level_in_use: Arc::default(),
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
         };

@@ -9,6 +9,7 @@
 use std::collections::VecDeque;
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -16,13 +17,12 @@ use futures_util::stream::{BoxStream, Stream, StreamExt, select};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
-use tracing::Instrument;
 
 use super::command_window::{CommandWindow, Sender};
 use super::encoded::AHEAD;
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
-use super::turns::Class;
+use super::turns::{CALL, Class};
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};
@@ -54,11 +54,11 @@ pub(crate) trait Calls: Send + 'static {
     /// Whether the calls share the edge's window of commands.
     const ARE_COMMANDS: bool = true;
 
-    /// Starts the calls of one message. Those that are refused get their outcomes at once. It is also called for a
-    /// message without items, which may cancel earlier ones.
+    /// Starts the calls of a message, or of its next part. Those that are refused get their outcomes at once. It is also
+    /// called for a message without items, which may cancel earlier ones.
     ///
     /// # Errors
-    /// The status with which the stream ends. No call of this message was started then.
+    /// The status with which the stream ends. None of these calls was started then.
     fn start(
         &mut self,
         items: &[&[u8]],
@@ -69,6 +69,12 @@ pub(crate) trait Calls: Send + 'static {
     fn finish(&mut self, outbox: &mut Outbox) -> impl Future<Output = ()> + Send;
 
     fn in_flight(&self) -> InFlight;
+
+    /// Whether its commands have long deadlines, so that others may pass them at the leader. Such a stream leaves the
+    /// window, since the leader gives away the time of commands that it does not see.
+    fn is_patient(&self) -> bool {
+        false
+    }
 }
 
 /// The calls that have no outcome yet.
@@ -185,11 +191,7 @@ impl CallStreams {
             return Err(overloaded("the count of proposal streams", 1000));
         };
         let (send, receive) = mpsc::channel(AHEAD);
-        let starter = Starter {
-            message: None,
-            flow: Flow::new(&self.overload, Class::Fair),
-            window: C::ARE_COMMANDS.then(|| self.window.join()),
-        };
+        let starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
         let serving = serve(
             calls,
             starter,
@@ -208,7 +210,7 @@ impl CallStreams {
             let serving = serving.into_stream().filter_map(|()| ready(None));
             select(serving, messages).boxed()
         } else {
-            tokio::spawn(self.overload.meter.measure(serving.in_current_span()));
+            self.overload.spawn(serving);
             messages.boxed()
         };
         // A stream may carry sessions that are opened later, so its client can compare their founding with this one.
@@ -252,7 +254,7 @@ async fn serve<C: Calls>(
             },
             () = calls.finish(&mut outbox), if !is_idle && outbox.has_room() => {}
             () = closed(&mut closing), if may_close => end = Some(Err(stopping(node.leader()))),
-            turn = poll_fn(|context| starter.flow.poll_turn(context)), if may_start => {
+            turn = poll_fn(|context| starter.poll_turn(context)), if may_start => {
                 end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
             }
             message = incoming.next(), if may_read => match message.transpose() {
@@ -272,18 +274,41 @@ async fn serve<C: Calls>(
 struct Starter {
     /// The part of the latest message whose items have not started.
     message: Option<Bytes>,
+    /// Whether that message was checked as a whole.
+    is_checked: bool,
     flow: Flow,
+    /// The items that the last turn still allows. A stream of small messages would otherwise need a turn for each.
+    rest_of_turn: usize,
     window: Option<Sender>,
 }
 
 impl Starter {
+    fn new(overload: &Arc<Overload>, window: Option<Sender>) -> Self {
+        Self {
+            message: None,
+            is_checked: false,
+            flow: Flow::new(overload, Class::Fair),
+            rest_of_turn: 0,
+            window,
+        }
+    }
+
     /// Notes how many calls are in flight, and returns how many more the window allows.
     fn note(&mut self, in_flight: usize) -> usize {
         let window = self.window.as_mut();
         window.map_or(MAX_STREAM_ITEMS, |window| window.note(in_flight))
     }
 
-    /// Starts as many items as cost the edge `turn` unary calls, or fewer.
+    /// Waits for a turn, and returns how many items it allows. That is `usize::MAX` without an overload.
+    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<usize> {
+        if self.rest_of_turn > 0 {
+            return Poll::Ready(self.rest_of_turn);
+        }
+        let calls = self.flow.poll_turn(context, 1);
+        calls.map(|calls| calls.saturating_mul(ITEMS_PER_CALL))
+    }
+
+    /// Starts up to `turn` items of the message.
     async fn start(
         &mut self,
         calls: &mut impl Calls,
@@ -291,18 +316,32 @@ impl Starter {
         outbox: &mut Outbox,
     ) -> Result<(), Status> {
         let message = self.message.take().expect("a turn needs a message");
-        let items = split_entries(&message, ENTRIES, MAX_STREAM_ITEMS);
+        let in_flight = calls.in_flight().count;
+        // Splitting all the rest for each part would take quadratic time.
+        let limit = if self.is_checked {
+            turn.min(self.note(in_flight))
+        } else {
+            MAX_STREAM_ITEMS
+        };
+        let items = split_entries(&message, ENTRIES, limit);
         let items = items.map_err(|error| invalid("message", error.to_string()))?;
         if items.len() > MAX_STREAM_ITEMS {
             let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
             return Err(invalid("items", why));
         }
-        let mut count = items.len().min(turn.saturating_mul(ITEMS_PER_CALL));
+        let mut count = items.len().min(limit).min(turn);
         if let Some(window) = &mut self.window {
-            count = window.reserve(calls.in_flight().count, count);
+            count = window.reserve(in_flight, count);
         }
-        self.flow.charge(count.div_ceil(ITEMS_PER_CALL));
+        if turn != usize::MAX {
+            // A message without items is work too.
+            let begun = count.max(1);
+            self.rest_of_turn = turn - begun;
+            self.flow
+                .charge(CALL * begun as u64 / ITEMS_PER_CALL as u64);
+        }
         let (now, later) = items.split_at(count);
+        self.is_checked = !later.is_empty();
         if !later.is_empty() {
             let begin = message.as_ptr().addr();
             let end = now
@@ -310,7 +349,9 @@ impl Starter {
                 .map_or(begin, |last| last.as_ptr_range().end.addr());
             self.message = Some(message.slice(end - begin..));
         }
-        calls.start(now, outbox).await
+        calls.start(now, outbox).await?;
+        self.window.take_if(|_| calls.is_patient());
+        Ok(())
     }
 }
 
@@ -337,6 +378,8 @@ mod tests {
     #[derive(Default)]
     struct Started(Vec<Vec<u8>>);
 
+    const PATIENT: &[u8] = b"patient";
+
     impl Calls for Started {
         const ACTS_AS_UNARY: bool = false;
 
@@ -351,6 +394,10 @@ mod tests {
             let count = self.0.len();
             InFlight { count, bytes: 0 }
         }
+
+        fn is_patient(&self) -> bool {
+            self.0.iter().any(|item| item == PATIENT)
+        }
     }
 
     #[tokio::test]
@@ -363,11 +410,8 @@ mod tests {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(item));
         }
         let window = CommandWindow::default();
-        let mut starter = Starter {
-            message: Some(message.into()),
-            flow: Flow::new(&Overload::for_tests(), Class::Fair),
-            window: Some(window.join()),
-        };
+        let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
+        starter.message = Some(message.into());
         let mut calls = Started::default();
         let mut start = async |turn| {
             let mut outbox = Outbox::default();
@@ -375,7 +419,7 @@ mod tests {
             started.expect("valid");
             calls.0.len()
         };
-        assert_eq!(start(1).await, ITEMS_PER_CALL);
+        assert_eq!(start(8).await, 8);
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
         assert_eq!(start(usize::MAX).await, 32, "a 64th of the window");
@@ -383,6 +427,50 @@ mod tests {
         start(usize::MAX).await;
         assert_eq!(calls.0, items);
         assert_eq!(starter.message, None);
+    }
+
+    #[tokio::test]
+    async fn a_full_window_does_not_hold_back_a_patient_stream() {
+        let mut message = Vec::new();
+        for _ in 0..100 {
+            FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(PATIENT));
+        }
+        let window = CommandWindow::default();
+        let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
+        others.iter_mut().for_each(|other| _ = other.note(100));
+        let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
+        starter.message = Some(message.into());
+        let mut calls = Started::default();
+        for expected in [32, 100] {
+            let mut outbox = Outbox::default();
+            let started = starter.start(&mut calls, usize::MAX, &mut outbox).await;
+            started.expect("valid");
+            assert_eq!(calls.0.len(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_turn_covers_many_small_messages() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let regulator = tokio::spawn(Arc::clone(&overload).run());
+        let mut starter = Starter::new(&overload, None);
+        let mut turn = poll_fn(|context| starter.poll_turn(context)).now_or_never();
+        assert_eq!(turn, None);
+        turn = Some(poll_fn(|context| starter.poll_turn(context)).await);
+        regulator.abort();
+
+        let mut message = Vec::new();
+        FieldWriter(&mut message).message(ENTRIES, |_| {});
+        let mut calls = Started::default();
+        while let Some(items) = turn {
+            starter.message = Some(message.clone().into());
+            let mut outbox = Outbox::default();
+            let started = starter.start(&mut calls, items, &mut outbox).await;
+            started.expect("valid");
+            turn = poll_fn(|context| starter.poll_turn(context)).now_or_never();
+        }
+        assert_eq!(calls.0.len(), 128);
     }
 
     #[test]

@@ -16,8 +16,6 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// The window of an idle edge. A leader with a tenth of a core must take this many from every node at once, and still
 /// answer its peers within an election timeout.
 const LEAST_WINDOW: usize = 2048;
-/// The smallest part of a sender.
-const LEAST_PART: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct CommandWindow(Arc<Mutex<Window>>);
@@ -88,7 +86,7 @@ impl Sender {
         }
         let size = window.answered.count(now).max(LEAST_WINDOW);
         let free = size.saturating_sub(window.in_flight);
-        let part = (size / senders).max(LEAST_PART);
+        let part = (size / senders).max(1);
         free.max(part.saturating_sub(in_flight))
     }
 }
@@ -113,11 +111,12 @@ mod tests {
         assert_eq!(second.room_at(100, now), LEAST_WINDOW / 2 - 100);
         assert_eq!(first.room_at(LEAST_WINDOW, now), 0);
         assert_eq!(window.join().room_at(0, now), LEAST_WINDOW / 3);
-        let mut crowd: Vec<_> = (0..1000).map(|_| window.join()).collect();
+        let mut crowd: Vec<_> = (0..3000).map(|_| window.join()).collect();
         crowd
             .iter_mut()
             .for_each(|sender| _ = sender.room_at(1, now));
-        assert_eq!(window.join().room_at(0, now), LEAST_PART);
+        assert_eq!(window.join().room_at(0, now), 1);
+        crowd.truncate(1000);
         drop(first);
         assert_eq!(second.room_at(100, now), LEAST_WINDOW - 1100);
     }

@@ -127,7 +127,8 @@ impl Server {
                     Poll::Pending => {
                         let calls = OpenCalls {
                             waiting: waiting.len(),
-                            in_progress: direct.len() + shared.routed_calls(),
+                            in_progress: direct.len() + shared.unanswered_calls(),
+                            responding: shared.responding_calls(),
                         };
                         let send = || connection.set_initial_window_size(STREAM_WINDOW).is_ok();
                         if !limit.update(calls, context, send) {

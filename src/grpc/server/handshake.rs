@@ -1,6 +1,6 @@
 //! Learns who the client of a new connection is, through TLS or from the kind of listener.
 
-use std::future::{pending, poll_fn};
+use std::future::pending;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +122,7 @@ async fn accept_tls(
     tokio::select! {
         biased;
         error = departure(&hello.io) => return Err(error),
-        _ = poll_fn(|context| flow.poll_turn(context)) => {}
+        () = flow.take_turn() => {}
     }
     hello.into_stream(Arc::clone(acceptor.config())).await
 }

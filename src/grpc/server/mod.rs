@@ -26,5 +26,5 @@ pub(crate) mod routed;
 mod stream_limit;
 pub(crate) mod tonic_errors;
 pub(super) mod trust;
-mod turns;
+pub(crate) mod turns;
 mod waiting_calls;

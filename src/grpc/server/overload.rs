@@ -9,11 +9,12 @@
 //! * A connection may keep only a *share* of calls waiting, and [is told so](super::stream_limit). The others wait at
 //!   the client, where they cost the node nothing.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicUsize};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use metrics::{Gauge, describe_gauge, gauge};
@@ -21,9 +22,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Instrument;
 
 use super::delay::{LATE, Meter};
-use super::turns::{CALL, Class, Turns, Waiter};
+use super::turns::{CALL, CREDIT, Class, Turns, Waiter};
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
 
@@ -40,6 +42,8 @@ const CALLS_PER_TURN: usize = 16;
 const LEAST_BATCH: usize = 8;
 /// The same while the host's tasks take most of the time between two batches.
 const LARGEST_BATCH: usize = 256;
+/// The longest pause between two batches while a long task of the host has one of several workers.
+const LONGEST_YIELD: Duration = Duration::from_millis(20);
 /// How often the metric of the delay is updated outside an overload.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A shorter overload is only a burst, and is not logged.
@@ -87,6 +91,11 @@ impl Overload {
 
     pub(super) fn is_on(&self) -> bool {
         self.meter.is_late()
+    }
+
+    /// Starts a task whose work counts as the edge's.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        tokio::spawn(self.meter.measure(task.in_current_span()));
     }
 
     /// The calls that a connection may keep waiting during an overload.
@@ -164,8 +173,9 @@ impl Overload {
                 let _ = timeout_at(next_step, self.turn_wanted.notified()).await;
                 continue;
             }
-            // Tokio resumes this task only after it has run other tasks and polled its sockets and timers.
-            yield_now().await;
+            // Tokio resumes this task only after it has run other tasks and polled its sockets and timers. No other
+            // worker can take it over until then, unless a timer wakes it.
+            let _ = timeout(LONGEST_YIELD, yield_now()).await;
             batch = if self.meter.since(reading) < now.elapsed() / 2 {
                 (batch * 2).min(LARGEST_BATCH)
             } else {
@@ -222,54 +232,88 @@ fn next_share(share: u32, delay: Duration) -> u32 {
 
 /// A source of work that takes turns with others: a connection's calls, a stream's items or a handshake.
 #[derive(Debug)]
-pub(super) struct Flow {
+pub(crate) struct Flow {
     pub(super) overload: Arc<Overload>,
     class: Class,
     /// The virtual time at which the work of its last turn ends.
     finish: u64,
+    /// The work of that turn.
+    begun: u64,
+    /// Whether it was queued as [busy](Waiter::is_busy).
+    is_busy: bool,
     turn: Option<oneshot::Receiver<()>>,
 }
 
 impl Flow {
-    pub(super) fn new(overload: &Arc<Overload>, class: Class) -> Self {
+    pub(crate) fn new(overload: &Arc<Overload>, class: Class) -> Self {
         Self {
             overload: Arc::clone(overload),
             class,
             finish: 0,
+            begun: 0,
+            is_busy: false,
             turn: None,
         }
     }
 
-    /// Waits for a turn, and returns how many calls may begin. Without an overload, all may begin at once.
-    pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<usize> {
-        if self.turn.is_none() && self.overload.is_on() {
-            self.queue();
+    /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload, all may begin at
+    /// once.
+    pub(super) fn poll_turn(&mut self, context: &mut Context<'_>, backlog: usize) -> Poll<usize> {
+        let wanted = CALL * backlog.min(CALLS_PER_TURN) as u64;
+        loop {
+            if let Some(turn) = &mut self.turn {
+                if Pin::new(turn).poll(context).is_ready() {
+                    self.turn = None;
+                    self.begun = 0;
+                    return Poll::Ready(CALLS_PER_TURN);
+                }
+                // A flow whose backlog has grown gives up the place that it got as a quiet one.
+                if self.is_busy || wanted <= CREDIT {
+                    return Poll::Pending;
+                }
+            }
+            self.turn = self.queue(wanted);
+            if self.turn.is_none() {
+                return Poll::Ready(usize::MAX);
+            }
         }
-        let Some(turn) = &mut self.turn else {
-            return Poll::Ready(usize::MAX);
-        };
-        let _ = ready!(Pin::new(turn).poll(context));
-        self.turn = None;
-        Poll::Ready(CALLS_PER_TURN)
     }
 
-    fn queue(&mut self) {
+    /// Waits until the work of one call may begin.
+    pub(crate) async fn take_turn(&mut self) {
+        poll_fn(|context| self.poll_turn(context, 1)).await;
+        self.charge(CALL);
+    }
+
+    fn queue(&mut self, wanted: u64) -> Option<oneshot::Receiver<()>> {
+        if !self.overload.is_on() {
+            return None;
+        }
         let mut waiters = lock(&self.overload.waiters);
-        if self.overload.is_on() {
-            let (turn, waiting) = oneshot::channel();
-            let since = self.overload.meter.read();
-            let waiter = Waiter { since, turn };
-            self.finish = waiters.turns.push(self.class, self.finish, waiter);
-            self.turn = Some(waiting);
-            drop(waiters);
-            self.overload.turn_wanted.notify_one();
+        // The overload ends under this lock.
+        if !self.overload.is_on() {
+            return None;
         }
+        let (turn, waiting) = oneshot::channel();
+        self.is_busy = wanted > CREDIT;
+        let waiter = Waiter {
+            since: self.overload.meter.read(),
+            // More calls may arrive until the turn comes.
+            work: wanted.max(self.begun),
+            is_busy: self.is_busy,
+            turn,
+        };
+        self.finish = waiters.turns.push(self.class, self.finish, waiter);
+        drop(waiters);
+        self.overload.turn_wanted.notify_one();
+        Some(waiting)
     }
 
-    /// Counts the calls that were begun in a turn.
-    pub(super) fn charge(&mut self, calls: usize) {
+    /// Counts the work that was begun in a turn.
+    pub(super) fn charge(&mut self, work: u64) {
         if self.overload.is_on() {
-            self.finish += CALL * calls as u64;
+            self.finish += work;
+            self.begun += work;
         }
     }
 }
@@ -292,7 +336,7 @@ impl Overload {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
+    use std::task::Waker;
 
     use tokio::time::sleep;
 
@@ -303,7 +347,7 @@ mod tests {
         let overload = Overload::for_tests();
         tokio::spawn(Arc::clone(&overload).run());
         let mut flow = Flow::new(&overload, Class::Fair);
-        let mut turn = async || poll_fn(|context| flow.poll_turn(context)).await;
+        let mut turn = async || poll_fn(|context| flow.poll_turn(context, 1)).await;
         assert_eq!(turn().await, usize::MAX);
         overload.make_late();
         assert_eq!(turn().await, CALLS_PER_TURN);
@@ -322,5 +366,22 @@ mod tests {
         assert_eq!(shares, [256, 64, 16, 8, 8, 16, 32, 64, 128, 256, 512, 1024]);
         assert_eq!(end.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(turn().await, usize::MAX);
+    }
+
+    #[tokio::test]
+    async fn a_flow_whose_backlog_grows_lets_a_later_quiet_one_pass() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let mut context = Context::from_waker(Waker::noop());
+        let [mut flooding, mut quiet] = [(); 2].map(|()| Flow::new(&overload, Class::Fair));
+        for backlog in 1..=8 {
+            assert!(flooding.poll_turn(&mut context, backlog).is_pending());
+        }
+        assert!(quiet.poll_turn(&mut context, 1).is_pending());
+        drop(lock(&overload.waiters).turns.pop());
+        assert!(flooding.poll_turn(&mut context, 8).is_pending());
+        assert!(quiet.poll_turn(&mut context, 1).is_ready());
+        drop(lock(&overload.waiters).turns.pop());
+        assert!(flooding.poll_turn(&mut context, 8).is_ready());
     }
 }

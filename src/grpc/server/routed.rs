@@ -34,18 +34,27 @@ thread_local! {
 /// What the calls of one connection share.
 pub(super) struct OfConnection {
     pub(super) info: ConnectInfo,
-    /// Each task of a call holds a clone.
-    tasks: Arc<()>,
+    /// The task of a call holds a clone of this until its response begins.
+    unanswered: Arc<()>,
+    /// It holds a clone of this from then on, as a watch does for its whole life.
+    responding: Arc<()>,
 }
 
 impl OfConnection {
     pub(super) fn new(info: ConnectInfo) -> Self {
-        let tasks = Arc::default();
-        Self { info, tasks }
+        Self {
+            info,
+            unanswered: Arc::default(),
+            responding: Arc::default(),
+        }
     }
 
-    pub(super) fn routed_calls(&self) -> usize {
-        Arc::strong_count(&self.tasks) - 1
+    pub(super) fn unanswered_calls(&self) -> usize {
+        Arc::strong_count(&self.unanswered) - 1
+    }
+
+    pub(super) fn responding_calls(&self) -> usize {
+        Arc::strong_count(&self.responding) - 1
     }
 }
 
@@ -96,9 +105,9 @@ impl RoutedCalls {
         request.extensions_mut().insert(connection.info.clone());
         let request = request.map(|stream| Body::new(RequestBody { read, stream }));
         let answer = self.routes.clone().oneshot(request);
-        let counted = Arc::clone(&connection.tasks);
+        let unanswered = Arc::clone(&connection.unanswered);
+        let responding = Arc::downgrade(&connection.responding);
         let answering = async move {
-            let _counted = counted;
             let response = tokio::select! {
                 biased;
                 // First, since a node that has stalled finds a call together with its cancellation.
@@ -106,6 +115,8 @@ impl RoutedCalls {
                 Ok(response) = answer => tonic_errors::response_with_details(response),
                 status = expiry => status.into_http(),
             };
+            let _responding = responding.upgrade();
+            drop(unanswered);
             if let Err(error) = send(respond, call.measure(response)).await {
                 tracing::debug!(%error, "a response was cut off");
             }

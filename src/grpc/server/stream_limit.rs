@@ -21,7 +21,7 @@ use crate::grpc::frames::{Frames, Piece, SETTINGS};
 
 /// The identifier of the setting (RFC 9113, section 6.5.2).
 const MAX_CONCURRENT_STREAMS: u8 = 3;
-/// Calls that stay in progress for this long wait for something other than the edge, as watches and long polls do.
+/// Calls that stay in progress for this long wait for something other than the edge, as long polls do.
 const LONG_LIVED: Duration = Duration::from_millis(500);
 
 /// The limit that replaces the content of a connection's SETTINGS frames. It is 0 until the limit first changes.
@@ -59,7 +59,10 @@ impl Announced {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenCalls {
     pub(super) waiting: usize,
+    /// Those that have begun, and have no response yet.
     pub(super) in_progress: usize,
+    /// Those whose response is being sent, such as watches and heartbeat streams.
+    pub(super) responding: usize,
 }
 
 /// The limit of one connection.
@@ -142,8 +145,9 @@ impl<'a> StreamLimit<'a> {
             return self.usual;
         };
         let long_lived = lowered.count_long_lived(calls.in_progress, context);
-        // With half as many again, a client that opens hundreds of watches needs only a few steps.
-        let allowance = u32::try_from(long_lived + long_lived / 2).unwrap_or(u32::MAX);
+        // With half as many again, a client that opens hundreds of long polls needs only a few steps.
+        let allowance = calls.responding + long_lived + long_lived / 2;
+        let allowance = u32::try_from(allowance).unwrap_or(u32::MAX);
         share.saturating_add(allowance).min(self.usual)
     }
 }
@@ -151,6 +155,28 @@ impl<'a> StreamLimit<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_never_count_against_the_share_and_long_polls_only_at_first() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let share = overload.share();
+        let mut limit = StreamLimit::new(&overload, Announced::default(), 1024);
+        let mut wanted = |in_progress, responding| {
+            let calls = OpenCalls {
+                waiting: share as usize,
+                in_progress,
+                responding,
+            };
+            limit.wanted(calls, &mut Context::from_waker(std::task::Waker::noop()))
+        };
+        assert_eq!(wanted(0, 0), share);
+        assert_eq!(wanted(0, 300), share + 300);
+        assert_eq!(wanted(0, 1000), 1024);
+        assert_eq!(wanted(20, 0), share);
+        sleep(2 * LONG_LIVED).await;
+        assert_eq!(wanted(20, 0), share + 30);
+    }
 
     #[test]
     fn only_the_setting_is_replaced_wherever_a_write_ends() {

@@ -1,10 +1,10 @@
 //! The order in which an overloaded edge takes up work.
 //!
-//! There are three queues, which are served in rotation, so that none can starve another:
+//! Each [`Class`] has a queue and a part of the work, so that none can starve another:
 //!
-//! * Urgent calls are served in the order of their arrival.
-//! * Other calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the
-//!   fewest calls is next. A quiet client therefore passes all that flood the node.
+//! * Calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the fewest
+//!   calls is next. A quiet client therefore passes all that flood the node.
+//! * Urgent calls have such a queue of their own, and get up to twice as much work done as the others.
 //! * TLS handshakes are served newest first. The oldest client is the most likely to give up before its handshake ends.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,18 +13,14 @@ use tokio::sync::oneshot;
 
 use super::delay::Reading;
 
-/// The virtual time that one call takes.
-pub(super) const CALL: u64 = 1 << 16;
+/// The work of one call. Virtual time is measured in work.
+pub(crate) const CALL: u64 = 1 << 16;
 /// How far a flow that has rested may be behind those that have not. So many of its calls pass them all.
-const CREDIT: u64 = 4 * CALL;
-
-/// The turns of one rotation, of which all but two are urgent ones. Such a turn seldom has more than one call, and a fair
-/// one has many.
-const ROTATION: u8 = 18;
+pub(super) const CREDIT: u64 = 4 * CALL;
 
 /// The queue in which a flow waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Class {
+pub(crate) enum Class {
     Urgent,
     Fair,
     Handshake,
@@ -34,58 +30,58 @@ pub(super) enum Class {
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) since: Reading,
+    /// The work that it is expected to begin in its turn.
+    pub(super) work: u64,
+    /// It wants to begin more than [`CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
+    pub(super) is_busy: bool,
     pub(super) turn: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    urgent: VecDeque<Waiter>,
-    /// By virtual start time, and then by arrival.
-    fair: BTreeMap<(u64, u64), Waiter>,
+    urgent: FairQueue,
+    fair: FairQueue,
     handshakes: VecDeque<Waiter>,
-    /// The lowest start time that a flow can get. It is `CREDIT` behind the flows that never rest.
-    earliest: u64,
-    arrivals: u64,
-    rotation: u8,
+    /// The weighted work that each class has begun. The class with the least is next.
+    served: [u64; 3],
 }
 
 impl Turns {
     /// Queues a flow whose last turn has ended at the virtual time `finish`. Returns the start time of this turn.
     pub(super) fn push(&mut self, class: Class, finish: u64, waiter: Waiter) -> u64 {
-        let start = finish.max(self.earliest);
         match class {
-            Class::Urgent => self.urgent.push_back(waiter),
-            Class::Fair => {
-                self.arrivals += 1;
-                self.fair.insert((start, self.arrivals), waiter);
+            Class::Urgent => self.urgent.push(finish, waiter),
+            Class::Fair => self.fair.push(finish, waiter),
+            Class::Handshake => {
+                self.handshakes.push_back(waiter);
+                finish
             }
-            Class::Handshake => self.handshakes.push_back(waiter),
         }
-        start
     }
 
     /// The next flow that still waits.
     pub(super) fn pop(&mut self) -> Option<Waiter> {
-        while !(self.urgent.is_empty() && self.fair.is_empty() && self.handshakes.is_empty()) {
-            self.rotation = (self.rotation + 1) % ROTATION;
-            let next = match self.rotation {
-                1 => self.pop_fair(),
-                2 => self.handshakes.pop_back(),
-                _ => self.urgent.pop_front(),
-            };
-            if let Some(waiter) = next.filter(|waiter| !waiter.turn.is_closed()) {
-                return Some(waiter);
-            }
-        }
-        None
+        let mut classes = [Class::Urgent, Class::Fair, Class::Handshake];
+        classes.sort_by_key(|class| self.served[*class as usize]);
+        classes.into_iter().find_map(|class| self.pop_from(class))
     }
 
-    fn pop_fair(&mut self) -> Option<Waiter> {
-        let ((start, _), waiter) = self.fair.pop_first()?;
-        // Time also passes while only new flows are served, since they would otherwise starve the others.
-        let passed = CALL.div_ceil(self.fair.len() as u64 + 1);
-        self.earliest = (self.earliest + passed).max(start.saturating_sub(CREDIT));
+    fn pop_from(&mut self, class: Class) -> Option<Waiter> {
+        let (waiter, weight) = match class {
+            Class::Urgent => (self.urgent.pop()?, 1),
+            Class::Fair => (self.fair.pop()?, 2),
+            // A handshake takes as long as many calls.
+            Class::Handshake => (self.pop_handshake()?, 16),
+        };
+        // A class that has had no work saves up no turns.
+        let now = self.served[class as usize];
+        self.served = self.served.map(|served| served.max(now));
+        self.served[class as usize] += weight * waiter.work.max(CALL);
         Some(waiter)
+    }
+
+    fn pop_handshake(&mut self) -> Option<Waiter> {
+        std::iter::from_fn(|| self.handshakes.pop_back()).find(|waiter| !waiter.turn.is_closed())
     }
 
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
@@ -94,6 +90,35 @@ impl Turns {
             self.handshakes.pop_front();
         }
         self.handshakes.front().map(|waiter| waiter.since)
+    }
+}
+
+#[derive(Debug, Default)]
+struct FairQueue {
+    /// By virtual start time, and then by arrival.
+    waiters: BTreeMap<(u64, u64), Waiter>,
+    /// The lowest start time that a flow can get. It is `CREDIT` behind the flows that never rest.
+    earliest: u64,
+    arrivals: u64,
+}
+
+impl FairQueue {
+    fn push(&mut self, finish: u64, waiter: Waiter) -> u64 {
+        let forfeited = if waiter.is_busy { CREDIT } else { 0 };
+        let start = finish.max(self.earliest + forfeited);
+        self.arrivals += 1;
+        self.waiters.insert((start, self.arrivals), waiter);
+        start
+    }
+
+    fn pop(&mut self) -> Option<Waiter> {
+        let ((start, _), waiter) = std::iter::from_fn(|| self.waiters.pop_first())
+            .find(|(_, waiter)| !waiter.turn.is_closed())?;
+        // Time also passes while only new flows are served, since they would otherwise starve the others. A round takes
+        // less than a call, so that flows with one call in each round fall behind the quiet ones.
+        let passed = (CALL / 2).div_ceil(self.waiters.len() as u64 + 1);
+        self.earliest = (self.earliest + passed).max(start.saturating_sub(CREDIT));
+        Some(waiter)
     }
 }
 
@@ -106,23 +131,31 @@ mod tests {
     #[derive(Default)]
     struct Flows {
         turns: Turns,
+        classes: Vec<Class>,
         starts: Vec<u64>,
         waiting: Vec<Option<oneshot::Receiver<()>>>,
     }
 
     impl Flows {
-        fn add(&mut self, class: Class) -> usize {
+        fn add(&mut self, class: Class, calls: u64) -> usize {
+            let flow = self.starts.len();
+            self.classes.push(class);
             self.starts.push(0);
             self.waiting.push(None);
-            self.wait(self.starts.len() - 1, class, 0);
-            self.starts.len() - 1
+            self.wait(flow, 0, calls);
+            flow
         }
 
-        fn wait(&mut self, flow: usize, class: Class, calls: u64) {
+        fn wait(&mut self, flow: usize, begun: u64, wanted: u64) {
             let (turn, waiting) = oneshot::channel();
-            let since = Meter::new(1).read();
-            let finish = self.starts[flow] + calls * CALL;
-            self.starts[flow] = self.turns.push(class, finish, Waiter { since, turn });
+            let waiter = Waiter {
+                since: Meter::new(1).read(),
+                work: wanted * CALL,
+                is_busy: wanted * CALL > CREDIT,
+                turn,
+            };
+            let finish = self.starts[flow] + begun * CALL;
+            self.starts[flow] = self.turns.push(self.classes[flow], finish, waiter);
             self.waiting[flow] = Some(waiting);
         }
 
@@ -137,22 +170,23 @@ mod tests {
         /// Serves the next flow, which begins so many calls and waits again.
         fn flood(&mut self, calls: impl Fn(usize) -> u64) -> usize {
             let flow = self.next().expect("a flow waits");
-            self.wait(flow, Class::Fair, calls(flow));
+            self.wait(flow, calls(flow), calls(flow));
             flow
         }
     }
 
-    fn flooding(count: usize) -> Flows {
+    /// Flows of one class that have begun so many calls in each of so many rounds.
+    fn flooding(class: Class, count: usize, calls: u64, rounds: usize) -> Flows {
         let mut flows = Flows::default();
-        (0..count).for_each(|_| _ = flows.add(Class::Fair));
-        (0..2 * count).for_each(|_| _ = flows.flood(|_| 8));
+        (0..count).for_each(|_| _ = flows.add(class, calls));
+        (0..rounds * count).for_each(|_| _ = flows.flood(|_| calls));
         flows
     }
 
     #[test]
     fn flows_get_equal_numbers_of_calls() {
-        let mut flows = flooding(2);
-        let calls = |flow| [16, 2][flow];
+        let mut flows = flooding(Class::Fair, 2, 8, 2);
+        let calls = |flow| [16, 6][flow];
         let mut begun = [0_u64; 2];
         for _ in 0..900 {
             let flow = flows.flood(calls);
@@ -162,35 +196,50 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_flow_passes_a_crowd_at_any_time() {
-        let mut flows = flooding(100);
-        let quiet = flows.add(Class::Fair);
-        for _ in 0..20 {
-            assert_eq!(flows.next(), Some(quiet));
-            (0..70).for_each(|_| _ = flows.flood(|_| 8));
-            flows.wait(quiet, Class::Fair, 1);
+    fn a_quiet_flow_passes_a_crowd_from_its_first_round_on() {
+        for class in [Class::Fair, Class::Urgent] {
+            let mut flows = flooding(class, 100, 8, 0);
+            let quiet = flows.add(class, 1);
+            for _ in 0..20 {
+                assert_eq!(flows.next(), Some(quiet));
+                (0..150).for_each(|_| _ = flows.flood(|_| 8));
+                flows.wait(quiet, 1, 1);
+            }
         }
     }
 
     #[test]
+    fn a_quiet_flow_passes_a_crowd_of_single_calls() {
+        let mut flows = flooding(Class::Fair, 100, 1, 3);
+        let quiet = flows.add(Class::Fair, 1);
+        assert_eq!(flows.next(), Some(quiet));
+    }
+
+    #[test]
     fn new_flows_do_not_starve_an_old_one() {
-        let mut flows = flooding(1);
+        let mut flows = flooding(Class::Fair, 1, 8, 2);
         let is_served = (0..100).any(|_| {
-            flows.add(Class::Fair);
+            flows.add(Class::Fair, 1);
             flows.next() == Some(0)
         });
         assert!(is_served);
     }
 
     #[test]
-    fn the_queues_rotate_and_the_newest_handshake_that_still_waits_is_first() {
-        let mut flows = Flows::default();
-        for (class, count) in [(Class::Fair, 3), (Class::Handshake, 3), (Class::Urgent, 17)] {
-            (0..count).for_each(|_| _ = flows.add(class));
-        }
+    fn a_flood_of_urgent_calls_leaves_a_third_to_the_others() {
+        let mut flows = flooding(Class::Urgent, 20, 16, 2);
+        let other = flows.add(Class::Fair, 1);
+        let calls = |flow| if flow == other { 1 } else { 16 };
+        let others = (0..900).filter(|_| flows.flood(calls) == other).count();
+        assert!(others.abs_diff(800) <= 8, "{others} beside 1,600");
+    }
+
+    #[test]
+    fn handshakes_alternate_with_calls_and_the_newest_that_still_waits_is_first() {
+        let mut flows = flooding(Class::Fair, 3, 8, 0);
+        (0..3).for_each(|_| _ = flows.add(Class::Handshake, 1));
         flows.waiting[4] = None;
         let order: Vec<_> = std::iter::from_fn(|| flows.next()).collect();
-        let expected = [0, 5].into_iter().chain(6..22).chain([1, 22, 2, 3]);
-        assert_eq!(order, Vec::from_iter(expected));
+        assert_eq!(order, [0, 5, 1, 3, 2]);
     }
 }

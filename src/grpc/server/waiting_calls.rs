@@ -15,21 +15,24 @@ use tonic::codegen::http::Request;
 use super::delay::Reading;
 use super::overload::{Flow, Overload};
 use super::routed::RoutedCalls;
-use super::turns::Class;
+use super::turns::{CALL, Class};
 use crate::grpc::deadline;
 use crate::grpc::status::{deadline_passed, overloaded};
 use crate::proto::Certainty;
 
-/// How the paths of calls end that keep a client, a lease or the node itself alive.
-const URGENT: [&str; 5] = [
+/// How the paths of calls end that keep a client, a lease or the node itself alive. A deregistration is among them so
+/// that no later registration passes it.
+const URGENT: [&str; 7] = [
     "/Heartbeat",
     "/KeepAlive",
     "/Register",
+    "/Deregister",
     "/RegisterSidecar",
+    "/conveyor.raft.v1.Cluster/Membership",
     "/grpc.health.v1.Health/Check",
 ];
-/// While so many calls wait on all connections, one that exceeds its connection's share is refused. That bounds the
-/// memory if many clients send all their calls before they learn of the share.
+/// While so many calls wait on all connections, one that exceeds its connection's share is refused. That bounds
+/// their number if many clients send all their calls before they learn of the share.
 const MOST_WAITING: usize = 65_536;
 
 /// A call whose headers were read.
@@ -144,7 +147,7 @@ impl Lane<'_> {
 
     fn poll_turns(&mut self, context: &mut Context<'_>, begin: &mut impl FnMut(NewCall)) {
         while !self.calls.is_empty()
-            && let Poll::Ready(most) = self.flow.poll_turn(context)
+            && let Poll::Ready(most) = self.flow.poll_turn(context, self.calls.len())
         {
             let mut begun = 0;
             while begun < most
@@ -162,7 +165,7 @@ impl Lane<'_> {
                     self.refuse(call, deadline_passed(why, Certainty::NotApplied));
                 }
             }
-            self.flow.charge(begun);
+            self.flow.charge(CALL * begun as u64);
         }
     }
 

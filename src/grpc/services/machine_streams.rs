@@ -81,6 +81,7 @@ impl MachineStreams {
             caller,
             origin,
             proposals: Proposals::new(machine.node.clone(), proposer),
+            is_patient: false,
         };
         self.0.streams.open(commands, inbox)
     }
@@ -138,6 +139,8 @@ struct CommandStream {
     caller: Caller,
     origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
+    /// Its latest command has a longer deadline than the default.
+    is_patient: bool,
 }
 
 impl CommandStream {
@@ -204,7 +207,9 @@ impl Calls for CommandStream {
                 id: item.id,
                 metrics: method.begin(),
             };
-            let deadline = Deadline::after(arrival, deadline::of_item(item.timeout_ms));
+            let timeout = deadline::of_item(item.timeout_ms);
+            self.is_patient = timeout > Some(deadline::DEFAULT);
+            let deadline = Deadline::after(arrival, timeout);
             let unordered = item.unordered;
             match self.accept(item, encoded.len(), deadline, own_founding) {
                 Ok(proposal) => self.proposals.submit((call, deadline), proposal).await,
@@ -236,5 +241,9 @@ impl Calls for CommandStream {
 
     fn in_flight(&self) -> InFlight {
         self.proposals.in_flight()
+    }
+
+    fn is_patient(&self) -> bool {
+        self.is_patient
     }
 }
