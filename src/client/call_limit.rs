@@ -200,6 +200,12 @@ mod tests {
     }
 
     #[test]
+    fn a_small_limit_is_left_to_the_commands() {
+        let slots = [1, 2, 5, 6, 12, 48].map(slots_within);
+        assert_eq!(slots, [1, 2, 5, 5, 10, 45]);
+    }
+
+    #[test]
     fn slots_follow_the_limit_while_they_are_in_use() {
         let limit = CallLimit::default();
         limit.set(12);

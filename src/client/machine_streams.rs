@@ -217,6 +217,17 @@ mod tests {
         built.expect("a runtime")
     }
 
+    fn route_a_call(link: &Link, lane: &Arc<Lane>, in_use: &InUse) -> Route {
+        let call = NewCall {
+            channel: &link.channel,
+            in_use,
+            payload: 1,
+            overdue: None,
+            until: Instant::now() + LIFETIME,
+        };
+        lane.route(call, |_| {})
+    }
+
     #[test]
     fn a_stream_ends_with_the_runtime_of_its_link_and_not_with_that_of_a_caller() {
         let of_link = idle_runtime();
@@ -226,16 +237,7 @@ mod tests {
         };
         let lane = &link.streams.commands;
         let in_use = InUse::default();
-        let route = || {
-            let call = NewCall {
-                channel: &link.channel,
-                in_use: &in_use,
-                payload: 1,
-                overdue: None,
-                until: Instant::now() + LIFETIME,
-            };
-            lane.route(call, |_| {})
-        };
+        let route = || route_a_call(&link, lane, &in_use);
         let is_open = || {
             let state = lock(&lane.state);
             state.current.as_ref().expect("a stream").stream.is_open()
@@ -259,16 +261,7 @@ mod tests {
         let lane = &link.streams.queries;
         lock(&lane.state).is_supported = true;
         let in_use = InUse::default();
-        let route = || {
-            let call = NewCall {
-                channel: &link.channel,
-                in_use: &in_use,
-                payload: 1,
-                overdue: None,
-                until: Instant::now() + LIFETIME,
-            };
-            lane.route(call, |_| {})
-        };
+        let route = || route_a_call(&link, lane, &in_use);
         let calls = [route(), route()];
         assert!(matches!(calls, [Route::Unary(_), Route::Stream(_)]));
         drop(calls);

@@ -16,11 +16,10 @@ use super::leader::{Connection, ProposeStream};
 use super::link::NODE_TIMEOUT;
 use super::position::{Command, Position};
 use super::retry::{
-    Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, pause, retry, why_unanswered,
+    Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, retry, why_unanswered,
 };
 use super::stream_items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
-use crate::grpc::details::never_left;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -89,10 +88,6 @@ impl Client {
                     return Ok(answer);
                 }
                 Err(status) if leader.follow_redirect(&connection, &status).await => {}
-                Err(status) if never_left(&status) => {
-                    leader.lost(&connection, status.message()).await;
-                    pause(until).await;
-                }
                 Err(status) => {
                     if status.details().is_empty() {
                         // A status without a detail means that the connection broke.
@@ -162,6 +157,7 @@ impl Client {
             }
             outcome => Box::pin(self.after_stream_attempt(
                 outcome,
+                stream.founding(),
                 connection,
                 open_attempts,
                 written,
@@ -192,15 +188,19 @@ impl Client {
     async fn after_stream_attempt(
         &self,
         outcome: StreamOutcome<Option<Outcome>>,
+        founding: Option<Incarnation>,
         to: Arc<Connection>,
         open_attempts: &OpenAttempts,
         written: u64,
         until: Instant,
     ) -> Attempted<ProposeResponse> {
         if !matches!(outcome, StreamOutcome::Overdue(_)) {
-            return self.clone().evaluate(outcome, to, until).await;
+            return self.clone().evaluate(outcome, founding, to, until).await;
         }
-        let attempt = Box::pin(self.clone().evaluate(outcome, Arc::clone(&to), until));
+        let attempt = Box::pin(
+            self.clone()
+                .evaluate(outcome, founding, Arc::clone(&to), until),
+        );
         let leader = &self.inner.leader;
         leader
             .await_overdue(&to, open_attempts, written, attempt)
@@ -211,6 +211,7 @@ impl Client {
     async fn evaluate(
         self,
         outcome: StreamOutcome<Option<Outcome>>,
+        founding: Option<Incarnation>,
         to: Arc<Connection>,
         until: Instant,
     ) -> Attempted<ProposeResponse> {
@@ -231,7 +232,9 @@ impl Client {
             return Ok(Attempt::Unknown(unknown_text(entry.index, entry.term)));
         }
         leader.served();
-        final_result(outcome).map(Attempt::Answered)
+        let response = final_result(outcome)?;
+        self.inner.foundings.note(founding, response.index);
+        Ok(Attempt::Answered(response))
     }
 }
 

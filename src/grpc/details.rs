@@ -78,10 +78,10 @@ pub fn certainty(status: &Status) -> Certainty {
 
 /// Whether no connection was made, or the connection took no more requests, as after a GOAWAY.
 ///
-/// Hyper's HTTP/2 client reports an error as "canceled" only for a request that it could not queue (`send_request` in
-/// `client/conn/http2.rs`) or never took from that queue (`Envelope` in `client/dispatch.rs`). The code `Cancelled`
+/// Hyper's HTTP/2 client reports an error as "canceled" only for a request whose body it has never sent
+/// (`send_request` in `client/conn/http2.rs`, and `Envelope` in `client/dispatch.rs`). The code `Cancelled`
 /// proves nothing, since timeouts and reset streams have it too.
-pub(crate) fn never_left(status: &Status) -> bool {
+fn never_left(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
         let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);

@@ -10,8 +10,8 @@ use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    Certainty, MachineProposeResponse, MachineReadResponse, ReadItems, StatusRequest,
-    StatusResponse,
+    Certainty, MachineProposeRequest, MachineProposeResponse, MachineReadResponse, ReadItems,
+    StatusRequest,
 };
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::join;
@@ -234,18 +234,37 @@ async fn a_call_that_a_goaway_has_kept_from_being_sent_is_made_again() {
     let _open = proxied.node.call("Read").await;
     proxied.go_away().await;
     assert_eq!(proxied.apply_command().await, 2);
+}
 
-    let _command = proxied.begin_commands(1);
-    let _open = proxied.node.call("Propose").await;
+#[tokio::test(start_paused = true)]
+async fn concurrent_commands_keep_their_order_after_a_rest() {
+    let mut proxied = Proxied::start().await;
+    sleep(Duration::from_secs(3)).await;
+    let mut commands = JoinSet::new();
+    for byte in 0..4 {
+        let client = proxied.client.clone();
+        commands.spawn(async move { client.propose_bytes([byte]).await });
+    }
+    let mut calls = Vec::new();
+    for byte in 0..4 {
+        let mut call = proxied.node.call("Propose").await;
+        let request: MachineProposeRequest = call.read().await;
+        assert_eq!(request.command, [byte]);
+        calls.push(call);
+    }
+}
+
+/// It may have made other calls before the one that was not sent.
+#[tokio::test(start_paused = true)]
+async fn a_goaway_does_not_make_at_leader_run_its_function_again() {
+    let mut proxied = Proxied::start().await;
+    proxied.begin_query();
+    let _open = proxied.node.call("Read").await;
     proxied.go_away().await;
-    let status = proxied
-        .client
-        .at_leader(async |channel| ClusterClient::new(channel).status(StatusRequest {}).await);
-    let answering = async {
-        let answer = StatusResponse::default();
-        proxied.node.call("Status").await.send(&answer);
-    };
-    join!(status, answering).0.expect("answered");
+    let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
+    let error = proxied.client.at_leader(ask).await.expect_err("not sent");
+    assert!(matches!(error, ClientError::Refused(_)), "{error}");
+    assert_eq!(error.certainty(), Certainty::NotApplied);
 }
 
 #[tokio::test(start_paused = true)]
