@@ -423,9 +423,12 @@ impl MachineWatcher {
             }
             // The stream ends next, and is resumed at another node.
             Event::End(end) => {
-                self.was_too_slow |= self.seen.is_none() && end.reason() == WatchEndReason::Behind;
                 self.stream = None;
-                None
+                let is_cut = self.seen.is_none() && end.reason() == WatchEndReason::Behind;
+                self.was_too_slow |= is_cut;
+                // The caller may pause after the reset, and the next stream must not be left unread meanwhile.
+                let resets = is_cut && std::mem::take(&mut self.needs_reset);
+                resets.then_some(MachineNews::Reset { index: 0 })
             }
         }
     }

@@ -10,15 +10,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::grpc::Windows;
 
-/// The most watches on one connection. RFC 9113 recommends that a server allows at least so many calls.
-const WATCHES_PER_LINK: u32 = 100;
+/// The most watches on one connection. By default a node allows so many calls.
+const WATCHES_PER_LINK: u32 = 1024;
 /// The bytes that are received for a watcher that does not read.
 const WATCH_WINDOW: u32 = 1 << 20;
 
 pub(super) const WINDOWS: Windows = Windows {
     call: WATCH_WINDOW,
-    // The HTTP/2 library announces free room only in large steps, so the sum of the calls' windows would not do.
-    connection: 2 * WATCHES_PER_LINK * WATCH_WINDOW,
+    // The HTTP/2 library announces free room only in large steps, so the sum of the calls' windows would not do. This is
+    // the largest window that HTTP/2 allows.
+    connection: 2 * WATCHES_PER_LINK * WATCH_WINDOW - 1,
 };
 
 /// A permit for each watch that a link has room for.

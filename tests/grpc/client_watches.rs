@@ -108,7 +108,7 @@ async fn a_watcher_that_was_too_slow_for_a_state_receives_the_next_one_ahead() {
             news.expect("it goes on");
         }
     };
-    let ((), mut second) = tokio::join!(events, async {
+    let ((), _first) = tokio::join!(events, async {
         let mut first = nodes.call("Watch").await;
         tell(&mut first, state(5, false));
         let reason = WatchEndReason::Behind.into();
@@ -119,11 +119,14 @@ async fn a_watcher_that_was_too_slow_for_a_state_receives_the_next_one_ahead() {
                 resume_from: None,
             }),
         );
+        first
+    });
+    let early = tokio::time::timeout(Duration::from_secs(1), watcher.next());
+    let (early, mut second) = tokio::join!(early, async {
         let mut second = nodes.call("Watch").await;
         tell(&mut second, state(6, false));
         second
     });
-    let early = tokio::time::timeout(Duration::from_secs(1), watcher.next()).await;
     assert!(early.is_err(), "{early:?}");
     for told in [state(6, true), changes(&[7]), progress(LAST)] {
         tell(&mut second, told);

@@ -21,8 +21,8 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::error::ReadError;
 use crate::node::{
-    AnyNode, ChangedEntry, RaftNode, Stale, StateRecords, StateWatch, WatchEnded, WatchError,
-    WatchEvent, WatchFrom, WatchOptions,
+    AnyNode, ChangedEntry, RaftNode, ReadConsistency, ReadOptions, Stale, StateRecords, StateWatch,
+    WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
 };
 use crate::proto::fields::FieldWriter;
 use crate::proto::watch_response::Told;
@@ -222,7 +222,12 @@ async fn reach_named_index<S: StateMachine>(
     }
     // After a timeout the watch begins with an older state, and the commands follow as changes.
     let timeout = INDEX_WAIT.min(deadline.left() / 2);
-    let _ = node.wait_applied(index, timeout).await;
+    let options = ReadOptions {
+        consistency: ReadConsistency::AtLeast(index),
+        deadline: Some(timeout),
+    };
+    // This opens no view, since the watch is not within the budget of views yet.
+    let _ = node.reach(options).await;
 }
 
 /// The options of an encoded request.
@@ -357,7 +362,13 @@ async fn send_events<S: StateMachine>(
         let message = match told {
             Ok(WatchEvent::Changes(entry)) => changes(entry, &mut watch, &mut next),
             Ok(WatchEvent::State(part)) => {
-                unsent = state_messages(&part);
+                // A pause does not end a watch whose view is cheap.
+                let most = if views_are_cheap {
+                    usize::MAX
+                } else {
+                    STATE_MESSAGE
+                };
+                unsent = state_messages(&part, most);
                 unsent.pop_front().expect("a part has a message")
             }
             Ok(WatchEvent::Progress { index, time_us }) => encode(Told::Progress(WatchProgress {
@@ -424,10 +435,10 @@ fn write_entry(fields: &mut FieldWriter<'_>, entry: &ChangedEntry) {
     }
 }
 
-/// A part of the state, as one [`WatchResponse`] or several.
+/// A part of the state, as [`WatchResponse`]s that each end after `most` bytes.
 ///
 /// The last part stays whole, since the watch has dropped its view by then. So a small state is a single message.
-fn state_messages(part: &StateRecords) -> VecDeque<Vec<u8>> {
+fn state_messages(part: &StateRecords, most: usize) -> VecDeque<Vec<u8>> {
     let mut messages = VecDeque::new();
     let mut records = part.records().peekable();
     while messages.is_empty() || records.peek().is_some() {
@@ -439,7 +450,7 @@ fn state_messages(part: &StateRecords) -> VecDeque<Vec<u8>> {
                     fields.text(1, key);
                     fields.message(2, |record| record.0.extend_from_slice(value));
                 });
-                if !part.complete && fields.0.len() >= STATE_MESSAGE {
+                if !part.complete && fields.0.len() >= most {
                     break;
                 }
             }
