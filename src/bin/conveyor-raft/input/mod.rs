@@ -175,8 +175,10 @@ fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
         position: 0,
         value: Err(why),
     };
+    // The text of a file from Windows may have a byte-order mark or Ctrl-Z.
+    let bare = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
     // Valid JSON has no line end within a string. On a single line, it needs no indentation.
-    let text = match serde_json::from_str::<IgnoredAny>(text.trim().trim_end_matches(',')) {
+    let text = match serde_json::from_str::<IgnoredAny>(bare.trim_end_matches(',')) {
         Ok(_) => text.replace(LINE_ENDS, " "),
         Err(_) => text.to_owned(),
     };

@@ -163,6 +163,7 @@ fn an_argument_may_have_several_lines_and_comments() {
     for end in ["\n", "\r\n", "\r"] {
         for (text, count) in [
             ("{\"All\": [\n\"a\\nb\"\n]},\n", 1),
+            ("\u{feff}{\"All\":\n[\"a\\nb\"]}\n\u{1a}", 1),
             ("# saved\n{\"All\":[\"a\\nb\"]}", 1),
             ("{\"All\":[\"a\\nb\"]}\n\n{\"All\":[\"a\\nb\"]}\n# two", 2),
         ] {
