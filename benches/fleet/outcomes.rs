@@ -10,7 +10,7 @@ use crate::calls::Call;
 /// A rate is sustained if 99 % of its calls succeed within this time after they were due.
 pub(crate) const LATENCY_LIMIT: f64 = 0.05;
 /// A call is in time if it succeeds within this time after it was due. It is the default deadline of the nodes.
-const DEADLINE: f64 = 5.0;
+pub(crate) const DEADLINE: f64 = 5.0;
 
 pub(crate) struct Outcome {
     pub(crate) call: Call,

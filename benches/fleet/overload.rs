@@ -7,7 +7,7 @@ use tonic::Code;
 use crate::calls::{Kind, LEASE_SECONDS};
 use crate::generator::Fleet;
 use crate::options::{Options, Side};
-use crate::outcomes::{LATENCY_LIMIT, Outcome, Summary};
+use crate::outcomes::{DEADLINE, LATENCY_LIMIT, Outcome, Summary};
 use crate::table::{Table, thousands};
 use crate::throttle::Throttle;
 
@@ -16,9 +16,10 @@ const STEPS: [(f64, f64); 5] = [(0.5, 4.0), (1.0, 4.0), (1.5, 8.0), (2.0, 8.0), 
 /// The seconds for which the first rate is offered again afterwards, and the parts in which they are judged.
 const RECOVERY: f64 = 12.0;
 const RECOVERY_PARTS: u32 = 12;
-/// The capacity is what a cluster answers with this many calls in flight. It is measured for the last two thirds of
-/// these seconds.
-const CAPACITY_DEPTH: usize = 2048;
+/// The capacity is the most that a cluster answers with one of these numbers of calls in flight. With the larger one,
+/// the calls of a connection share system calls.
+const CAPACITY_DEPTHS: [usize; 2] = [2048, 8192];
+/// The seconds for each of them, of which the last two thirds are measured.
 const CAPACITY_SECONDS: f64 = 6.0;
 /// The fleet does not grow with the rate, so that every side has the same leases.
 const SIDECARS: u32 = 900;
@@ -79,10 +80,10 @@ impl Step {
 }
 
 pub(crate) fn run(side: &Side, options: &Options) -> Run {
-    let (sidecars, depth, time_scale) = if options.is_test {
-        (12, 8, 0.01)
+    let (sidecars, depths, time_scale) = if options.is_test {
+        (12, [4, 8], 0.01)
     } else {
-        (SIDECARS, CAPACITY_DEPTH, 1.0)
+        (SIDECARS, CAPACITY_DEPTHS, 1.0)
     };
     let mut fleet = Fleet::start_with(side, options, options.overload_connections, &TIMEOUTS);
     fleet.add_sidecars_with_leases(sidecars);
@@ -90,7 +91,7 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let term = fleet.term();
 
     let throttle = Throttle::start(fleet.servers.process_ids(), options.cores);
-    let capacity = capacity(&mut fleet, depth, CAPACITY_SECONDS * time_scale);
+    let capacity = capacity(&mut fleet, depths, CAPACITY_SECONDS * time_scale);
     println!(
         "\n{}: a capacity of {capacity:.0} calls a second",
         side.name
@@ -185,14 +186,24 @@ pub(crate) fn table(runs: &[Run]) -> Table {
     Table::new(&heading, rows)
 }
 
-fn capacity(fleet: &mut Fleet, depth: usize, seconds: f64) -> f64 {
+fn capacity(fleet: &mut Fleet, [shallow, deep]: [usize; 2], seconds: f64) -> f64 {
+    // On busy cores, the short run of a test may see no answer at all.
+    let rate = rate_at(fleet, shallow, seconds).max(1.0);
+    // A slow side would answer none of so many calls in time, and begin the first step with their backlog.
+    if deep as f64 / rate > DEADLINE {
+        return rate;
+    }
+    rate.max(rate_at(fleet, deep, seconds))
+}
+
+/// The calls a second that are answered with `depth` calls in flight.
+fn rate_at(fleet: &mut Fleet, depth: usize, seconds: f64) -> f64 {
     fleet.keep_in_flight(depth);
     fleet.run_for(seconds / 3.0);
     let start = fleet.now();
     fleet.run_for(seconds * 2.0 / 3.0);
     let end = fleet.now();
-    // On busy cores, the short run of a test may see no answer at all.
-    Summary::of(&fleet.finish(), start..end).answered.max(1.0)
+    Summary::of(&fleet.finish(), start..end).answered
 }
 
 fn latency(calls: &Summary) -> String {
