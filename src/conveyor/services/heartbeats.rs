@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -69,6 +69,27 @@ pub(super) async fn wake_owners(node: RaftNode, listeners: Arc<Listeners>) {
     }
 }
 
+/// Keeps streams that send heartbeats without a pause from taking an overloaded edge.
+struct Pace {
+    flow: Option<Flow>,
+    last: Option<Instant>,
+}
+
+impl Pace {
+    /// A heartbeat after such a pause needs no turn.
+    const PAUSE: Duration = Duration::from_secs(1);
+
+    async fn admit(&mut self) {
+        let is_early = |last: Instant| last.elapsed() < Self::PAUSE;
+        if let Some(flow) = &mut self.flow
+            && self.last.is_some_and(is_early)
+        {
+            flow.take_turn().await;
+        }
+        self.last = Some(Instant::now());
+    }
+}
+
 pub(super) struct HeartbeatStream {
     calls: Calls,
     listeners: Arc<Listeners>,
@@ -97,9 +118,12 @@ impl HeartbeatStream {
     ) -> ReceiverStream<Result<HeartbeatResponse, Status>> {
         let (send, receive) = mpsc::channel(AHEAD);
         let overload = self.calls.overload.clone();
-        let mut flow = overload
-            .as_ref()
-            .map(|overload| Flow::new(overload, Class::Urgent));
+        let mut pace = Pace {
+            flow: overload
+                .as_ref()
+                .map(|overload| Flow::new(overload, Class::Urgent)),
+            last: None,
+        };
         let answering = async move {
             let mut end = pin!(self.calls.streams_end());
             // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
@@ -118,9 +142,7 @@ impl HeartbeatStream {
                     request = next => match request {
                         Ok(Some(request)) => tokio::select! {
                             biased;
-                            _ = OptionFuture::from(flow.as_mut().map(Flow::take_turn)) => {
-                                vec![self.heartbeat(request).await]
-                            }
+                            () = pace.admit() => vec![self.heartbeat(request).await],
                             // An edge that was dropped gives no turns.
                             status = &mut end => vec![Err(status)],
                         },

@@ -38,7 +38,10 @@ const FIRST_SHARE: u32 = 256;
 const LEAST_SHARE: u32 = 8;
 /// The calls that a flow may begin in one turn.
 const CALLS_PER_TURN: usize = 16;
-/// The turns that are given at a time, for each worker. Between two such batches the runtime polls its sockets.
+/// The usual work of a turn in a flood.
+const USUAL_TURN: u64 = LEAST_SHARE as u64 * CALL;
+/// The usual turns whose work is given out at a time, for each worker. Between two such batches the runtime polls its
+/// sockets.
 const LEAST_BATCH: usize = 8;
 /// The same while the host's tasks take most of the time between two batches.
 const LARGEST_BATCH: usize = 256;
@@ -187,15 +190,21 @@ impl Overload {
     /// Returns whether any flow was waiting.
     fn give_turns(&self, batch: usize) -> bool {
         let wanted = batch * self.meter.workers as usize;
-        // At least one, since work that needs no turn could otherwise hold up new calls for ever.
-        let count = wanted.saturating_sub(self.meter.runnable_tasks()).max(1);
+        // Work that needs no turn, such as reading a new flood, must not hold up all calls.
+        let count = wanted.saturating_sub(self.meter.runnable_tasks()).max(2);
+        // Heartbeats need a turn each, so the same number of turns would give them too little.
+        let mut work = count as u64 * USUAL_TURN;
         let mut waiters = lock(&self.waiters);
         if let Some(since) = waiters.turns.oldest_handshake() {
             self.meter.note_wait(since);
         }
-        let next: Vec<_> = std::iter::from_fn(|| waiters.turns.pop())
-            .take(count)
-            .collect();
+        let mut next = Vec::new();
+        while work > 0
+            && let Some(waiter) = waiters.turns.pop()
+        {
+            work = work.saturating_sub(waiter.work);
+            next.push(waiter);
+        }
         drop(waiters);
         for waiter in &next {
             self.meter.note_wait(waiter.since);
@@ -366,6 +375,24 @@ mod tests {
         assert_eq!(shares, [256, 64, 16, 8, 8, 16, 32, 64, 128, 256, 512, 1024]);
         assert_eq!(end.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(turn().await, usize::MAX);
+    }
+
+    #[tokio::test]
+    async fn single_calls_get_many_turns_at_a_time_although_the_runtime_is_busy() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let _runnable: Vec<_> = (0..100).map(|_| overload.meter.measure(async {})).collect();
+        let mut flows: Vec<_> = (0..50)
+            .map(|_| Flow::new(&overload, Class::Urgent))
+            .collect();
+        let mut context = Context::from_waker(Waker::noop());
+        let mut count_turns = || {
+            let polled = flows.iter_mut().map(|flow| flow.poll_turn(&mut context, 1));
+            polled.filter(Poll::is_ready).count()
+        };
+        assert_eq!(count_turns(), 0);
+        assert!(overload.give_turns(LEAST_BATCH));
+        assert_eq!(count_turns(), 16);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 //!
 //! * Calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the fewest
 //!   calls is next. A quiet client therefore passes all that flood the node.
-//! * Urgent calls have such a queue of their own, and get up to twice as much work done as the others.
+//! * Urgent calls have such a queue of their own, and get a larger part.
 //! * TLS handshakes are served newest first. The oldest client is the most likely to give up before its handshake ends.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -15,6 +15,9 @@ use super::delay::Reading;
 
 /// The work of one call. Virtual time is measured in work.
 pub(crate) const CALL: u64 = 1 << 16;
+const HANDSHAKE: u64 = 8 * CALL;
+/// Urgent calls get so many times the work of another class, since a lease ends while its renewal waits.
+const URGENT_PARTS: u64 = 8;
 /// How far a flow that has rested may be behind those that have not. So many of its calls pass them all.
 pub(super) const CREDIT: u64 = 4 * CALL;
 
@@ -53,7 +56,8 @@ impl Turns {
             Class::Urgent => self.urgent.push(finish, waiter),
             Class::Fair => self.fair.push(finish, waiter),
             Class::Handshake => {
-                self.handshakes.push_back(waiter);
+                let work = HANDSHAKE;
+                self.handshakes.push_back(Waiter { work, ..waiter });
                 finish
             }
         }
@@ -69,14 +73,13 @@ impl Turns {
     fn pop_from(&mut self, class: Class) -> Option<Waiter> {
         let (waiter, weight) = match class {
             Class::Urgent => (self.urgent.pop()?, 1),
-            Class::Fair => (self.fair.pop()?, 2),
-            // A handshake takes as long as many calls.
-            Class::Handshake => (self.pop_handshake()?, 16),
+            Class::Fair => (self.fair.pop()?, URGENT_PARTS),
+            Class::Handshake => (self.pop_handshake()?, URGENT_PARTS),
         };
         // A class that has had no work saves up no turns.
         let now = self.served[class as usize];
         self.served = self.served.map(|served| served.max(now));
-        self.served[class as usize] += weight * waiter.work.max(CALL);
+        self.served[class as usize] += weight * waiter.work;
         Some(waiter)
     }
 
@@ -226,12 +229,12 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_urgent_calls_leaves_a_third_to_the_others() {
+    fn a_flood_of_urgent_calls_leaves_a_ninth_to_the_others() {
         let mut flows = flooding(Class::Urgent, 20, 16, 2);
         let other = flows.add(Class::Fair, 1);
         let calls = |flow| if flow == other { 1 } else { 16 };
         let others = (0..900).filter(|_| flows.flood(calls) == other).count();
-        assert!(others.abs_diff(800) <= 8, "{others} beside 1,600");
+        assert!(others.abs_diff(600) <= 8, "{others} beside 4,800");
     }
 
     #[test]
