@@ -34,12 +34,16 @@ const OVERLOADED: &str = "conveyor_raft_grpc_overloaded";
 
 /// The share with which an overload begins.
 const FIRST_SHARE: u32 = 256;
-/// With fewer calls to a read or write of a socket, the system calls would halve the throughput.
-const LEAST_SHARE: u32 = 8;
+/// With fewer calls to a read or write of a socket, the system calls lower the throughput.
+const FLOOD_SHARE: u32 = 8;
+/// The share while more than [`CROWD`] flows wait. A client's own heartbeat may have to wait until its share is answered,
+/// which must not take a small node as long as a lease lasts.
+const CROWD_SHARE: u32 = 4;
+const CROWD: usize = 1024;
 /// The calls that a flow may begin in one turn.
 const CALLS_PER_TURN: usize = 16;
 /// The usual work of a turn in a flood.
-const USUAL_TURN: u64 = LEAST_SHARE as u64 * CALL;
+const USUAL_TURN: u64 = FLOOD_SHARE as u64 * CALL;
 /// The usual turns whose work is given out at a time, for each worker. Between two such batches the runtime polls its
 /// sockets.
 const LEAST_BATCH: usize = 8;
@@ -157,7 +161,8 @@ impl Overload {
             if now >= next_step {
                 next_step = now + LATE;
                 let delay = self.report_delay();
-                let share = next_share(self.share(), delay);
+                let flows = lock(&self.waiters).turns.fair_flows();
+                let share = next_share(self.share(), delay, flows);
                 if share > self.highest_share {
                     return;
                 }
@@ -229,9 +234,14 @@ impl Overload {
 }
 
 /// The share falls fast, since a backlog grows until it is low enough. Doubling it must not make the edge late.
-fn next_share(share: u32, delay: Duration) -> u32 {
+fn next_share(share: u32, delay: Duration, waiting_flows: usize) -> u32 {
+    let least = if waiting_flows > CROWD {
+        CROWD_SHARE
+    } else {
+        FLOOD_SHARE
+    };
     if delay > LATE {
-        (share / 4).max(LEAST_SHARE)
+        (share / 4).max(least)
     } else if delay < LATE / 2 {
         share * 2
     } else {
@@ -375,6 +385,13 @@ mod tests {
         assert_eq!(shares, [256, 64, 16, 8, 8, 16, 32, 64, 128, 256, 512, 1024]);
         assert_eq!(end.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         assert_eq!(turn().await, usize::MAX);
+    }
+
+    #[test]
+    fn thousands_of_waiting_connections_get_a_smaller_share() {
+        let shares = [300, 3000].map(|flows| next_share(8, 2 * LATE, flows));
+        assert_eq!(shares, [8, 4]);
+        assert_eq!(next_share(4, 2 * LATE, 300), 8);
     }
 
     #[tokio::test]

@@ -87,6 +87,11 @@ impl Turns {
         std::iter::from_fn(|| self.handshakes.pop_back()).find(|waiter| !waiter.turn.is_closed())
     }
 
+    /// About how many flows wait with calls that are not urgent.
+    pub(super) fn fair_flows(&self) -> usize {
+        self.fair.waiters.len()
+    }
+
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
     pub(super) fn oldest_handshake(&mut self) -> Option<Reading> {
         while self.handshakes.front()?.turn.is_closed() {
