@@ -167,15 +167,16 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Splits a message into the encoded messages of its repeated field `tag`, and skips other fields as prost does. Stops
+/// Finds the encoded messages of the repeated field `tag` in a message, and skips other fields as prost does. Stops
 /// after `limit` + 1 entries, since an empty one takes two bytes in the message and hundreds once it is decoded.
 #[cfg(feature = "grpc")]
-pub(crate) fn split_entries(
+pub(crate) fn find_entries(
     mut message: &[u8],
     tag: u32,
     limit: usize,
-) -> Result<Vec<&[u8]>, prost::DecodeError> {
+) -> Result<Vec<std::ops::Range<usize>>, prost::DecodeError> {
     use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, skip_field};
+    let length = message.len();
     let mut entries = Vec::new();
     while !message.is_empty() && entries.len() <= limit {
         let (found, wire_type) = decode_key(&mut message)?;
@@ -185,7 +186,7 @@ pub(crate) fn split_entries(
         if found == tag {
             check_wire_type(WireType::LengthDelimited, wire_type)?;
             decode_varint(&mut field)?;
-            entries.push(&field[..field.len() - message.len()]);
+            entries.push(length - field.len()..length - message.len());
         }
     }
     Ok(entries)

@@ -117,14 +117,14 @@ pub(super) fn write_outcome(item: &mut FieldWriter<'_>, id: u64, outcome: Propos
 mod tests {
     use super::*;
     use crate::grpc::server::call_stream::ENTRIES;
-    use crate::proto::fields::split_entries;
+    use crate::proto::fields::find_entries;
     use crate::proto::propose_outcome::Outcome as Detail;
     use crate::proto::{ProposeStreamRequest, ProposeStreamResponse};
     use crate::router::RouterCommand;
 
     fn read(message: &[u8], limit: usize) -> Result<Vec<Item<'_>>, DecodeError> {
-        let items = split_entries(message, ENTRIES, limit)?;
-        items.into_iter().map(Item::decode).collect()
+        let items = find_entries(message, ENTRIES, limit)?.into_iter();
+        items.map(|item| Item::decode(&message[item])).collect()
     }
 
     fn item(id: u64, command: RouterCommand) -> ProposeItem {

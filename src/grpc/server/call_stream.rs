@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::future::{poll_fn, ready};
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -27,7 +28,7 @@ use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};
 use crate::node::AnyNode;
-use crate::proto::fields::{FieldWriter, split_entries};
+use crate::proto::fields::{FieldWriter, find_entries};
 
 /// The most bytes of the items in flight.
 const MAX_BYTES: usize = 8 << 20;
@@ -258,7 +259,10 @@ async fn serve<C: Calls>(
                 end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
             }
             message = incoming.next(), if may_read => match message.transpose() {
-                Ok(Some(message)) => starter.message = Some(message),
+                Ok(Some(message)) => match Received::new(message) {
+                    Ok(message) => starter.message = Some(message),
+                    Err(status) => end = Some(Err(status)),
+                },
                 Ok(None) => end = Some(Ok(())),
                 Err(status) => end = Some(Err(with_details(status))),
             },
@@ -270,12 +274,30 @@ async fn serve<C: Calls>(
     }
 }
 
+/// A message whose items are being started.
+struct Received {
+    bytes: Bytes,
+    /// Where the items are that have not started.
+    items: VecDeque<Range<usize>>,
+}
+
+impl Received {
+    fn new(bytes: Bytes) -> Result<Self, Status> {
+        let items = find_entries(&bytes, ENTRIES, MAX_STREAM_ITEMS);
+        let items = items.map_err(|error| invalid("message", error.to_string()))?;
+        if items.len() > MAX_STREAM_ITEMS {
+            let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
+            return Err(invalid("items", why));
+        }
+        let items = items.into();
+        Ok(Self { bytes, items })
+    }
+}
+
 /// Starts the items of a stream as its turns and the window allow.
 struct Starter {
-    /// The part of the latest message whose items have not started.
-    message: Option<Bytes>,
-    /// Whether that message was checked as a whole.
-    is_checked: bool,
+    /// The latest message, until all its items have started.
+    message: Option<Received>,
     flow: Flow,
     /// The items that the last turn still allows. A stream of small messages would otherwise need a turn for each.
     rest_of_turn: usize,
@@ -286,7 +308,6 @@ impl Starter {
     fn new(overload: &Arc<Overload>, window: Option<Sender>) -> Self {
         Self {
             message: None,
-            is_checked: false,
             flow: Flow::new(overload, Class::Fair),
             rest_of_turn: 0,
             window,
@@ -315,23 +336,10 @@ impl Starter {
         turn: usize,
         outbox: &mut Outbox,
     ) -> Result<(), Status> {
-        let message = self.message.take().expect("a turn needs a message");
-        let in_flight = calls.in_flight().count;
-        // Splitting all the rest for each part would take quadratic time.
-        let limit = if self.is_checked {
-            turn.min(self.note(in_flight))
-        } else {
-            MAX_STREAM_ITEMS
-        };
-        let items = split_entries(&message, ENTRIES, limit);
-        let items = items.map_err(|error| invalid("message", error.to_string()))?;
-        if items.len() > MAX_STREAM_ITEMS {
-            let why = format!("are more than the {MAX_STREAM_ITEMS} that fit in a message");
-            return Err(invalid("items", why));
-        }
-        let mut count = items.len().min(limit).min(turn);
+        let mut message = self.message.take().expect("a turn needs a message");
+        let mut count = message.items.len().min(turn);
         if let Some(window) = &mut self.window {
-            count = window.reserve(in_flight, count);
+            count = window.reserve(calls.in_flight().count, count);
         }
         if turn != usize::MAX {
             // A message without items is work too.
@@ -340,16 +348,10 @@ impl Starter {
             self.flow
                 .charge(CALL * begun as u64 / ITEMS_PER_CALL as u64);
         }
-        let (now, later) = items.split_at(count);
-        self.is_checked = !later.is_empty();
-        if !later.is_empty() {
-            let begin = message.as_ptr().addr();
-            let end = now
-                .last()
-                .map_or(begin, |last| last.as_ptr_range().end.addr());
-            self.message = Some(message.slice(end - begin..));
-        }
-        calls.start(now, outbox).await?;
+        let items = message.items.drain(..count);
+        let items: Vec<_> = items.map(|item| &message.bytes[item]).collect();
+        calls.start(&items, outbox).await?;
+        self.message = (!message.items.is_empty()).then_some(message);
         self.window.take_if(|_| calls.is_patient());
         Ok(())
     }
@@ -411,7 +413,7 @@ mod tests {
         }
         let window = CommandWindow::default();
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
-        starter.message = Some(message.into());
+        starter.message = Received::new(message.into()).ok();
         let mut calls = Started::default();
         let mut start = async |turn| {
             let mut outbox = Outbox::default();
@@ -426,7 +428,7 @@ mod tests {
         drop(others);
         start(usize::MAX).await;
         assert_eq!(calls.0, items);
-        assert_eq!(starter.message, None);
+        assert!(starter.message.is_none());
     }
 
     #[tokio::test]
@@ -439,7 +441,7 @@ mod tests {
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
-        starter.message = Some(message.into());
+        starter.message = Received::new(message.into()).ok();
         let mut calls = Started::default();
         for expected in [32, 100] {
             let mut outbox = Outbox::default();
@@ -464,7 +466,7 @@ mod tests {
         FieldWriter(&mut message).message(ENTRIES, |_| {});
         let mut calls = Started::default();
         while let Some(items) = turn {
-            starter.message = Some(message.clone().into());
+            starter.message = Received::new(message.clone().into()).ok();
             let mut outbox = Outbox::default();
             let started = starter.start(&mut calls, items, &mut outbox).await;
             started.expect("valid");
