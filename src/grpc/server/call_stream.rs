@@ -71,8 +71,10 @@ pub(crate) trait Calls: Send + 'static {
 
     fn in_flight(&self) -> InFlight;
 
-    /// Whether its commands have long deadlines, so that others may pass them at the leader. Such a stream leaves the
-    /// window, since the leader gives away the time of commands that it does not see.
+    /// Whether a command in flight has a long deadline, so that others may pass it at the leader. The stream is outside the
+    /// window meanwhile, since the leader gives away the time of commands that it does not see.
+    ///
+    /// The router's streams never say so. Commands pass each other only at a slow state machine, and the router's is fast.
     fn is_patient(&self) -> bool {
         false
     }
@@ -241,7 +243,7 @@ async fn serve<C: Calls>(
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
-        let room = starter.note(in_flight.count);
+        let room = starter.note(&calls);
         let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
         let may_read = may_go_on && starter.message.is_none();
         let may_start = may_go_on && starter.message.is_some() && room > 0;
@@ -314,9 +316,20 @@ impl Starter {
         }
     }
 
+    /// The stream's place in the window, if the window limits it at present.
+    fn window_for(&mut self, calls: &impl Calls) -> Option<&mut Sender> {
+        let window = self.window.as_mut()?;
+        if calls.is_patient() {
+            window.leave();
+            return None;
+        }
+        Some(window)
+    }
+
     /// Notes how many calls are in flight, and returns how many more the window allows.
-    fn note(&mut self, in_flight: usize) -> usize {
-        let window = self.window.as_mut();
+    fn note(&mut self, calls: &impl Calls) -> usize {
+        let in_flight = calls.in_flight().count;
+        let window = self.window_for(calls);
         window.map_or(MAX_STREAM_ITEMS, |window| window.note(in_flight))
     }
 
@@ -338,7 +351,7 @@ impl Starter {
     ) -> Result<(), Status> {
         let mut message = self.message.take().expect("a turn needs a message");
         let mut count = message.items.len().min(turn);
-        if let Some(window) = &mut self.window {
+        if let Some(window) = self.window_for(calls) {
             count = window.reserve(calls.in_flight().count, count);
         }
         if turn != usize::MAX {
@@ -352,7 +365,6 @@ impl Starter {
         let items: Vec<_> = items.map(|item| &message.bytes[item]).collect();
         calls.start(&items, outbox).await?;
         self.message = (!message.items.is_empty()).then_some(message);
-        self.window.take_if(|_| calls.is_patient());
         Ok(())
     }
 }
@@ -432,7 +444,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_window_does_not_hold_back_a_patient_stream() {
+    async fn a_stream_is_outside_the_window_only_while_it_is_patient() {
         let mut message = Vec::new();
         for _ in 0..100 {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(PATIENT));
@@ -449,6 +461,10 @@ mod tests {
             started.expect("valid");
             assert_eq!(calls.0.len(), expected);
         }
+        assert_eq!(window.join().note(0), 32, "it takes no part");
+        calls.0 = vec![Vec::new(); 30];
+        assert_eq!(starter.note(&calls), 2);
+        assert_eq!(window.join().note(0), 31);
     }
 
     #[tokio::test(start_paused = true)]

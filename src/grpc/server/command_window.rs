@@ -74,6 +74,11 @@ impl Sender {
         more
     }
 
+    /// Gives up its places until the next [`note`](Self::note). Its commands do not count as answered.
+    pub(crate) fn leave(&mut self) {
+        lock(&self.window).replace(std::mem::take(&mut self.in_flight), 0);
+    }
+
     fn room_at(&mut self, in_flight: usize, now: Instant) -> usize {
         let before = std::mem::replace(&mut self.in_flight, in_flight);
         let mut window = lock(&self.window);
@@ -93,7 +98,7 @@ impl Sender {
 
 impl Drop for Sender {
     fn drop(&mut self) {
-        lock(&self.window).replace(self.in_flight, 0);
+        self.leave();
     }
 }
 

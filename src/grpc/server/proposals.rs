@@ -3,6 +3,7 @@
 use rustc_hash::FxHashMap;
 
 use super::call_stream::InFlight;
+use crate::grpc::deadline;
 use crate::node::handle::intake::Encoded;
 use crate::node::handle::pipeline::{IndexedOutcome, IndexedOutcomes, UntypedPipeline};
 use crate::node::proposal::proposer::Proposer;
@@ -23,16 +24,27 @@ pub(crate) struct Proposal {
     pub(crate) bytes: usize,
 }
 
+/// A command without an outcome.
+struct Waiting<T> {
+    call: T,
+    /// The length of its item.
+    bytes: usize,
+    /// It was proposed with more time than a call has by default.
+    is_patient: bool,
+}
+
 /// Proposes commands in order, and keeps a `T` for each until its outcome is known.
 pub(crate) struct Proposals<T> {
     pipeline: UntypedPipeline,
     outcomes: IndexedOutcomes,
     /// Empty between calls. It is kept for its capacity.
     received: Vec<(u64, IndexedOutcome)>,
-    /// The commands without an outcome and the lengths of their items, by ticket.
-    waiting: FxHashMap<u64, (T, usize)>,
-    /// The sum of those lengths.
+    /// By ticket.
+    waiting: FxHashMap<u64, Waiting<T>>,
+    /// The sum of their lengths.
     bytes: usize,
+    /// How many of them are patient.
+    patient: usize,
     last_ticket: u64,
 }
 
@@ -45,6 +57,7 @@ impl<T> Proposals<T> {
             received: Vec::new(),
             waiting: FxHashMap::default(),
             bytes: 0,
+            patient: 0,
             last_ticket: 0,
         }
     }
@@ -52,8 +65,14 @@ impl<T> Proposals<T> {
     /// Proposes a command. At a follower this may wait for room to forward it.
     pub(crate) async fn submit(&mut self, call: T, proposal: Proposal) {
         self.last_ticket += 1;
-        self.bytes += proposal.bytes;
-        (self.waiting).insert(self.last_ticket, (call, proposal.bytes));
+        let waiting = Waiting {
+            call,
+            bytes: proposal.bytes,
+            is_patient: proposal.options.deadline > Some(deadline::DEFAULT),
+        };
+        self.bytes += waiting.bytes;
+        self.patient += usize::from(waiting.is_patient);
+        self.waiting.insert(self.last_ticket, waiting);
         let place = PipelineTicket {
             ticket: self.last_ticket,
             session: proposal.session,
@@ -61,7 +80,7 @@ impl<T> Proposals<T> {
         };
         let (kind, payload) = proposal.encoded;
         let waits = proposal.awaits_local_apply;
-        (self.pipeline)
+        self.pipeline
             .submit(place, kind, payload, proposal.options, waits)
             .await;
     }
@@ -75,15 +94,21 @@ impl<T> Proposals<T> {
 
     /// Waits for outcomes, and passes each to `answer`. It is cancel safe.
     pub(crate) async fn finish(&mut self, mut answer: impl FnMut(T, IndexedOutcome)) {
-        (self.outcomes)
+        self.outcomes
             .recv_many(&mut self.received, RECEIVE_BATCH)
             .await;
         for (ticket, outcome) in self.received.drain(..) {
-            if let Some((call, bytes)) = self.waiting.remove(&ticket) {
-                self.bytes -= bytes;
-                answer(call, outcome);
+            if let Some(waiting) = self.waiting.remove(&ticket) {
+                self.bytes -= waiting.bytes;
+                self.patient -= usize::from(waiting.is_patient);
+                answer(waiting.call, outcome);
             }
         }
+    }
+
+    /// Whether a command without an outcome has a long deadline.
+    pub(crate) fn has_patient(&self) -> bool {
+        self.patient > 0
     }
 
     pub(crate) fn in_flight(&self) -> InFlight {
@@ -91,5 +116,39 @@ impl<T> Proposals<T> {
             count: self.waiting.len(),
             bytes: self.bytes,
         }
+    }
+}
+
+#[cfg(feature = "testing")]
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::{RouterCommand, RouterStateMachine};
+    use crate::testing::TestCluster;
+
+    #[tokio::test]
+    async fn a_command_with_a_long_deadline_counts_until_its_outcome_whatever_follows_it() {
+        let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
+        let node = cluster.leader().await;
+        let mut proposals = Proposals::new(node.untyped(), Proposer::Call);
+        for (times, is_patient) in [(1, false), (2, true), (1, true)] {
+            let proposal = Proposal {
+                encoded: (0, node.encode(None, &RouterCommand::Noop)),
+                session: None,
+                unordered: false,
+                options: ProposeOptions {
+                    deadline: Some(times * deadline::DEFAULT),
+                    forward: false,
+                },
+                awaits_local_apply: false,
+                bytes: 1,
+            };
+            proposals.submit((), proposal).await;
+            assert_eq!(proposals.has_patient(), is_patient);
+        }
+        while proposals.in_flight().count > 0 {
+            proposals.finish(|(), _| {}).await;
+        }
+        assert!(!proposals.has_patient());
     }
 }

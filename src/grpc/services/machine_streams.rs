@@ -81,7 +81,6 @@ impl MachineStreams {
             caller,
             origin,
             proposals: Proposals::new(machine.node.clone(), proposer),
-            is_patient: false,
         };
         self.0.streams.open(commands, inbox)
     }
@@ -139,8 +138,6 @@ struct CommandStream {
     caller: Caller,
     origin: Origin,
     proposals: Proposals<(OpenCall, Deadline)>,
-    /// Its latest command has a longer deadline than the default.
-    is_patient: bool,
 }
 
 impl CommandStream {
@@ -207,9 +204,7 @@ impl Calls for CommandStream {
                 id: item.id,
                 metrics: method.begin(),
             };
-            let timeout = deadline::of_item(item.timeout_ms);
-            self.is_patient = timeout > Some(deadline::DEFAULT);
-            let deadline = Deadline::after(arrival, timeout);
+            let deadline = Deadline::after(arrival, deadline::of_item(item.timeout_ms));
             let unordered = item.unordered;
             match self.accept(item, encoded.len(), deadline, own_founding) {
                 Ok(proposal) => self.proposals.submit((call, deadline), proposal).await,
@@ -244,6 +239,6 @@ impl Calls for CommandStream {
     }
 
     fn is_patient(&self) -> bool {
-        self.is_patient
+        self.proposals.has_patient()
     }
 }
