@@ -41,7 +41,7 @@ async fn status_at_leader(client: &Client) -> Result<(), ClientError> {
 /// Answers the next call with an empty message, and returns its request. The node must learn how long the client waits.
 async fn asked<M: prost::Message + Default>(nodes: &mut Scripted, method: &str) -> M {
     let mut call = nodes.call(method).await;
-    let timeout = call.timeout.take().expect("a timeout");
+    let timeout = &call.headers["grpc-timeout"];
     let micros = timeout.to_str().expect("text").trim_end_matches('u');
     assert!(micros.parse::<u64>().expect("a number") > 4_900_000);
     let request = call.read().await;

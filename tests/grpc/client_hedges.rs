@@ -4,17 +4,24 @@ use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
 use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
-use conveyor_raft::proto::{MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome};
+use conveyor_raft::node::WatchOptions;
+use conveyor_raft::proto::propose_outcome::Outcome;
+use conveyor_raft::proto::{
+    MachineProposeResponse, MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome,
+    ProposeResponse,
+};
 use tokio::join;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use crate::client_retries::{applied, leader_is, session, settle_next};
+use crate::client_retries::{leader_is, session, settle_next};
 use crate::support::scripted::{Call, Scripted, assert_idle, with_detail};
 
 const METHODS: [&str; 4] = ["ProposeStream", "ProposeBatch", "Submit", "OpenSession"];
 /// Shortly before the deadline.
 const END: u64 = 4800;
+/// The index of every command that is answered.
+const INDEX: u64 = 77;
 
 /// Three nodes, which answer the client's question for the leader. Each has its position plus one as its ID.
 struct Cluster {
@@ -89,11 +96,19 @@ async fn make_call(method: &str, client: &Client, session: &Session) -> Result<(
 }
 
 async fn answer(mut call: Call) {
-    let outcome = Some(applied());
+    let applied = Outcome::Response(ProposeResponse {
+        index: INDEX,
+        ..Default::default()
+    });
+    let outcome = Some(applied.clone());
     let outcomes = vec![ProposeOutcome { outcome }];
     match call.method() {
-        "ProposeStream" => settle_next(&mut call, applied()).await,
+        "ProposeStream" => settle_next(&mut call, applied).await,
         "ProposeBatch" => call.send(&ProposeBatchResponse { outcomes }),
+        "Submit" => call.send(&MachineProposeResponse {
+            index: INDEX,
+            response: None,
+        }),
         _ => call.send(&()),
     }
 }
@@ -114,6 +129,26 @@ async fn no_hedged_request_is_sent_while_the_leader_has_the_command_and_answers(
         });
         outcome.expect(method);
         cluster.assert_idle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_waits_for_a_command_of_its_client_that_was_answered_late() {
+    for method in ["ProposeStream", "ProposeBatch", "Submit"] {
+        let (mut cluster, client, session) = Cluster::start(1, false).await;
+        let (outcome, ()) = join!(make_call(method, &client, &session), async {
+            let first = cluster.attempt_by(100).await.expect("sent");
+            cluster.assert_no_attempt_by(END).await;
+            answer(first).await;
+        });
+        outcome.expect(method);
+        let mut watcher = client.watch(WatchOptions::default());
+        let watch = tokio::select! {
+            call = cluster.attempt_by(2 * END) => call.expect("a watch"),
+            news = watcher.next() => panic!("{news:?}"),
+        };
+        let index = &watch.headers["conveyor-raft-at-least-index"];
+        assert_eq!(*index, INDEX.to_string(), "{method}");
     }
 }
 

@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use tracing::Instrument;
@@ -301,5 +302,35 @@ impl Drop for HeartbeatStream {
         for service in self.services.keys() {
             self.listeners.remove(service, &self.revoked);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::grpc::server::overload::Overload;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_heartbeat_without_a_pause_at_an_overloaded_edge_waits_for_a_turn() {
+        let overload = Overload::for_tests();
+        let new_stream = || Pace {
+            flow: Some(Flow::new(&overload, Class::Urgent)),
+            last: None,
+        };
+        let passes = |pace: &mut Pace| pace.admit().now_or_never().is_some();
+        let mut pace = new_stream();
+        assert!((0..100).all(|_| passes(&mut pace)));
+
+        overload.make_late();
+        assert!(passes(&mut new_stream()));
+        tokio::time::advance(Pace::PAUSE).await;
+        assert!(passes(&mut pace));
+        assert!(!passes(&mut pace));
+
+        tokio::spawn(Arc::clone(&overload).run());
+        let turn = tokio::time::timeout(Duration::from_millis(100), pace.admit());
+        turn.await.expect("it gets its turn during the overload");
     }
 }

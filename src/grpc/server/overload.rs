@@ -339,12 +339,12 @@ impl Flow {
 
 #[cfg(test)]
 impl Overload {
-    pub(super) fn for_tests() -> Arc<Self> {
+    pub(crate) fn for_tests() -> Arc<Self> {
         Self::new(NodeLabels::new(crate::types::ClusterId::NONE, 1), 1024)
     }
 
     /// Acts as if a task had just waited for too long.
-    pub(super) fn make_late(&self) {
+    pub(crate) fn make_late(&self) {
         let began = self.meter.read();
         while self.meter.since(began) <= LATE {
             self.meter.add_work(LATE);

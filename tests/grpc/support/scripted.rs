@@ -44,8 +44,7 @@ pub(crate) struct Call {
     pub(crate) node: usize,
     /// Connections that this node had accepted when the call came.
     pub(crate) connections: usize,
-    /// The header `grpc-timeout`.
-    pub(crate) timeout: Option<http::HeaderValue>,
+    pub(crate) headers: http::HeaderMap,
     pub(crate) path: String,
     requests: Streaming<Bytes>,
     /// Until the response has begun. A status with the code `Ok` begins it, and has its metadata.
@@ -209,7 +208,7 @@ async fn serve(
     let service = service_fn(move |request: http::Request<Body>| {
         let (calls, connections) = (calls.clone(), accepted.load(Ordering::Relaxed));
         let path = request.uri().path().to_owned();
-        let timeout = request.headers().get("grpc-timeout").cloned();
+        let headers = request.headers().clone();
         let relay = service_fn(move |request: Request<Streaming<Bytes>>| {
             let (refusal, refused) = oneshot::channel();
             let (answers, sent) = mpsc::unbounded_channel();
@@ -217,7 +216,7 @@ async fn serve(
             let _ = calls.send(Call {
                 node,
                 connections,
-                timeout: timeout.clone(),
+                headers: headers.clone(),
                 path: path.clone(),
                 requests: request.into_inner(),
                 refusal: Some(refusal),
