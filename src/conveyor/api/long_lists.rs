@@ -217,13 +217,13 @@ async fn encode(mut body: Body, long: LongList) -> Result<Body, Status> {
         Ok::<_, Status>(frames)
     });
     let frames = encoding.await.map_err(thread_failed)??;
-    Ok(Body::new(Encoded(frames.into_iter())))
+    Ok(Body::new(EncodedBody(frames.into_iter())))
 }
 
 /// The body of a long list.
-struct Encoded(std::vec::IntoIter<Frame<Bytes>>);
+struct EncodedBody(std::vec::IntoIter<Frame<Bytes>>);
 
-impl http_body::Body for Encoded {
+impl http_body::Body for EncodedBody {
     type Data = Bytes;
     type Error = Status;
 

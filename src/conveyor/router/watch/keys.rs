@@ -90,24 +90,24 @@ impl fmt::Display for StateKey<'_> {
             | Self::Service(id)
             | Self::Pipeline(id)
             | Self::Group(id)
-            | Self::Checkpoint(id) => write!(f, "{}", Encoded(id)),
+            | Self::Checkpoint(id) => write!(f, "{}", Escaped(id)),
             Self::Assignment(one, other) | Self::Location(one, other) => {
-                write!(f, "{}/{}", Encoded(one), Encoded(other))
+                write!(f, "{}/{}", Escaped(one), Escaped(other))
             }
             Self::SourceOffset(source, partition) | Self::Watermark(source, partition) => {
-                write!(f, "{}/{partition}", Encoded(source))
+                write!(f, "{}/{partition}", Escaped(source))
             }
             Self::GroupOffset(group, source, partition) => {
-                write!(f, "{}/{}/{partition}", Encoded(group), Encoded(source))
+                write!(f, "{}/{}/{partition}", Escaped(group), Escaped(source))
             }
         }
     }
 }
 
 /// An id with `/` and `%` percent-encoded.
-struct Encoded<'a>(&'a str);
+struct Escaped<'a>(&'a str);
 
-impl fmt::Display for Encoded<'_> {
+impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut rest = self.0;
         while let Some(at) = memchr::memchr2(b'/', b'%', rest.as_bytes()) {
@@ -122,7 +122,7 @@ impl fmt::Display for Encoded<'_> {
     }
 }
 
-/// The id of which `part` is the percent-encoded form; `None` if it is not one that [`Encoded`] writes.
+/// The id of which `part` is the percent-encoded form; `None` if it is not one that [`Escaped`] writes.
 fn decode(part: &str) -> Option<Cow<'_, str>> {
     if !part.contains('%') {
         return Some(part.into());
