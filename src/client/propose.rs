@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use super::Client;
 use super::call_stream::StreamOutcome;
@@ -20,6 +20,7 @@ use super::retry::{
 };
 use super::stream_items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
+use crate::grpc::details::never_left;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -60,7 +61,7 @@ impl Client {
     }
 
     /// Calls the leader, for methods of the generated clients. Another node is tried if the node is not the leader,
-    /// refuses calls, or is unreachable.
+    /// refuses calls, or is unreachable. `call` then runs again, so only its last request should change the state.
     ///
     /// # Errors
     /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
@@ -88,7 +89,12 @@ impl Client {
                     return Ok(answer);
                 }
                 Err(status) if leader.follow_redirect(&connection, &status).await => {}
-                Err(status) => {
+                Err(mut status) => {
+                    if status.code() == Code::Cancelled && never_left(&status) {
+                        // A GOAWAY has held back the last request, but `call` may have made others. Without its
+                        // source, the status does not claim that nothing was applied.
+                        status = Status::cancelled(status.message());
+                    }
                     if status.details().is_empty() {
                         // A status without a detail means that the connection broke.
                         leader.lost(&connection, status.message()).await;

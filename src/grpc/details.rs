@@ -81,7 +81,7 @@ pub fn certainty(status: &Status) -> Certainty {
 /// Hyper's HTTP/2 client reports an error as "canceled" only for a request whose body it has never sent
 /// (`send_request` in `client/conn/http2.rs`, and `Envelope` in `client/dispatch.rs`). The code `Cancelled`
 /// proves nothing, since timeouts and reset streams have it too.
-fn never_left(status: &Status) -> bool {
+pub(crate) fn never_left(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
         let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);

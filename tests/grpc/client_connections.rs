@@ -264,7 +264,7 @@ async fn a_goaway_does_not_make_at_leader_run_its_function_again() {
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let error = proxied.client.at_leader(ask).await.expect_err("not sent");
     assert!(matches!(error, ClientError::Refused(_)), "{error}");
-    assert_eq!(error.certainty(), Certainty::NotApplied);
+    assert_eq!(error.certainty(), Certainty::Unknown);
 }
 
 #[tokio::test(start_paused = true)]
