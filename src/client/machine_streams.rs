@@ -7,8 +7,9 @@
 //! then ends with its last outcome. So an idle link has no stream, a balancer spreads the calls anew, and a connection
 //! that was asked to go away does so.
 //!
-//! No call waits for a stream to open. Until the endpoint has accepted one, calls stay unary. From then on they are sent
-//! with the request of the next stream. If that is refused, each is made again as a unary call.
+//! No call waits for a stream to open. Calls stay unary until the endpoint has accepted one, or has lowered its limit as
+//! an overloaded node does. From then on they are sent with the request of the next stream. If that is refused, each is
+//! made again as a unary call.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -71,6 +72,16 @@ struct State {
     is_supported: bool,
     /// The unary calls in progress.
     unary: usize,
+}
+
+impl State {
+    /// Gives the current stream no more calls if its lifetime is over.
+    fn retire_if_old(&mut self) {
+        let is_old = |current: &mut Current| current.ends <= Instant::now();
+        if let Some(Current { stream, .. }) = self.current.take_if(is_old) {
+            self.is_supported = stream.is_open() && stream.is_accepted();
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -150,7 +161,7 @@ impl Lane {
         }
         let bytes = call.payload + ITEM_OVERHEAD;
         // The timer does not run while its runtime rests, and the node may have given up the stream since.
-        self.retire_if_old(state);
+        state.retire_if_old();
         match &state.current {
             None if state.unary == 0 => return None,
             // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
@@ -163,7 +174,8 @@ impl Lane {
             None => self.open_stream(state, call),
         }
         let current = state.current.as_mut()?;
-        if !state.is_supported && !current.stream.is_accepted() {
+        // Under a lowered limit, each stream would wait behind the unary calls for longer than it lives.
+        if !state.is_supported && !current.stream.is_accepted() && !self.call_limit.is_lowered() {
             return None;
         }
         current.calls += 1;
@@ -187,20 +199,9 @@ impl Lane {
         tokio::spawn(async move {
             tokio::time::sleep_until(ends).await;
             if let Some(lane) = lane.upgrade() {
-                lane.retire_if_old(&mut lock(&lane.state));
+                lock(&lane.state).retire_if_old();
             }
         });
-    }
-
-    /// Gives the current stream no more calls if its lifetime is over.
-    fn retire_if_old(&self, state: &mut State) {
-        let is_old = |current: &mut Current| current.ends <= Instant::now();
-        let Some(Current { stream, .. }) = state.current.take_if(is_old) else {
-            return;
-        };
-        // Under a lowered limit it may still wait for its turn. Unary calls in its place would lengthen that queue.
-        let may_be_queued = state.is_supported && self.call_limit.is_lowered();
-        state.is_supported = stream.is_open() && (stream.is_accepted() || may_be_queued);
     }
 }
 

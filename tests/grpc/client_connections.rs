@@ -215,6 +215,24 @@ async fn late_calls_cost_the_connection_unless_the_node_has_lowered_its_limit() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn under_a_lowered_limit_a_call_takes_the_first_stream_and_is_unary_if_that_is_refused() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(100).await;
+    proxied.limit_calls(8).await;
+    proxied.begin_query();
+    let _lone = proxied.node.call("Read").await;
+    let query = proxied.begin_query();
+    let mut stream = proxied.node.call("Read").await;
+    proxied.node.assert_quiet(MOMENT).await;
+    assert_eq!(stream.read::<ReadItems>().await.items.len(), 1);
+
+    stream.fail(tonic::Status::unimplemented(""));
+    let answer = MachineReadResponse::default();
+    proxied.node.call("Read").await.send(&answer);
+    query.await.expect("no panic").expect("answered");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_falls_silent_under_a_lowered_limit_is_left_by_the_commands_that_wait() {
     let mut proxied = Proxied::start().await;
     proxied.limit_calls(100).await;
