@@ -464,7 +464,6 @@ fn pinned_bytes_do_not_change_when_their_segment_is_recycled() {
     assert_eq!(open(dir.path()).all(), before);
 }
 
-/// A node must not acknowledge commands in a directory that has been deleted.
 #[test]
 fn a_segment_with_another_name_or_a_reader_is_not_reused() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
@@ -495,6 +494,7 @@ fn a_segment_with_another_name_or_a_reader_is_not_reused() {
     }
 }
 
+/// A node must not acknowledge commands in a directory that has been deleted.
 #[test]
 fn a_log_fails_once_its_directory_or_an_open_file_is_gone() {
     use std::fs::{remove_dir_all, remove_file, rename};

@@ -127,6 +127,16 @@ mod tests {
     }
 
     #[test]
+    fn a_sender_that_leaves_does_not_enlarge_the_window() {
+        let window = CommandWindow::default();
+        let [mut leaving, mut staying] = [(); 2].map(|()| window.join());
+        leaving.note(2 * LEAST_WINDOW);
+        leaving.leave();
+        staying.note(LEAST_WINDOW);
+        assert_eq!(window.join().note(0), LEAST_WINDOW / 2);
+    }
+
+    #[test]
     fn the_window_follows_the_rate_of_answers() {
         let window = CommandWindow::default();
         let now = Instant::now();
