@@ -1,11 +1,11 @@
 //! Basic types: ids of nodes and clusters, terms, log positions, entries.
 
 pub(crate) mod random;
-#[cfg(test)]
-mod random_tests;
 mod term_runs;
 #[cfg(test)]
 pub(crate) mod test_tier;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::str::FromStr;
@@ -216,26 +216,3 @@ pub struct Entry {
 /// before it are durable.
 #[doc(hidden)]
 pub type WriteId = u64;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ids_print_and_parse_back() {
-        let id = ClusterId::random().expect("random");
-        assert_eq!(id.to_string().parse(), Ok(id));
-        assert_eq!("AA".parse::<ClusterId>(), Err(ParseIdError));
-        assert_eq!(
-            "A".repeat(32).parse::<ClusterId>(),
-            Err(ParseIdError),
-            "upper case is not canonical"
-        );
-    }
-
-    #[test]
-    fn log_ids_order_by_term_first() {
-        assert!(LogId::new(2, 1) > LogId::new(1, 9));
-        assert!(LogId::new(2, 2) > LogId::new(2, 1));
-    }
-}

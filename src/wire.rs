@@ -7,14 +7,10 @@ mod chunks;
 mod close_code;
 mod compression;
 mod forward;
-#[cfg(test)]
-mod forward_tests;
 mod frame;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]
 pub mod fuzz;
-#[cfg(test)]
-mod fuzz_tests;
 mod header;
 mod hello;
 pub(crate) mod query;

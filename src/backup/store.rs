@@ -360,5 +360,4 @@ fn hash_file(file: &mut File) -> io::Result<(u32, [u8; 32])> {
 }
 
 #[cfg(test)]
-#[path = "store_tests.rs"]
 mod tests;

@@ -282,5 +282,4 @@ impl Known {
 }
 
 #[cfg(test)]
-#[path = "uploads_tests.rs"]
 mod tests;

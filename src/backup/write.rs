@@ -352,5 +352,4 @@ impl<W: Write> Write for Checked<'_, W> {
 }
 
 #[cfg(test)]
-#[path = "write_tests.rs"]
 mod tests;

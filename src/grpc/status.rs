@@ -374,5 +374,4 @@ pub(crate) fn wait(error: &WaitError) -> Status {
 }
 
 #[cfg(test)]
-#[path = "status_tests.rs"]
 mod tests;

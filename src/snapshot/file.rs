@@ -495,5 +495,4 @@ impl<F: Files> Read for SnapshotFile<F> {
 }
 
 #[cfg(test)]
-#[path = "file_tests.rs"]
 mod tests;

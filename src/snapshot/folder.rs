@@ -264,5 +264,4 @@ impl<F: Files> SnapshotFolder<F> {
 }
 
 #[cfg(test)]
-#[path = "folder_tests.rs"]
 mod tests;

@@ -228,5 +228,4 @@ impl<F: Files> Receiver<F> {
 }
 
 #[cfg(test)]
-#[path = "receive_tests.rs"]
 mod tests;

@@ -1,4 +1,4 @@
-//! Fuzz targets for the decoders. Hidden; `fuzz_tests` runs them on a fixed budget.
+//! Fuzz targets for the decoders. Hidden; `tests::fuzz` runs them on a fixed budget.
 
 use bytes::{Bytes, BytesMut};
 

@@ -127,5 +127,4 @@ impl Read for Input<'_> {
 }
 
 #[cfg(test)]
-#[path = "read_back_tests.rs"]
 mod tests;

@@ -5,8 +5,6 @@ pub(super) mod decoding;
 mod forwarding;
 mod labels;
 mod passing;
-#[cfg(test)]
-mod passing_tests;
 mod traces;
 
 use std::collections::VecDeque;

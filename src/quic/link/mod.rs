@@ -1,14 +1,14 @@
 //! A live connection to a peer: its handshake, its streams, and the limits on what it sends and receives.
 
 pub(super) mod credit;
-#[cfg(test)]
-mod credit_tests;
 pub(super) mod handshake;
 #[cfg(test)]
 mod interleavings;
 mod progress;
 pub(super) mod send_queue;
 pub(super) mod stream;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

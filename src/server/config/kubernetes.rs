@@ -214,5 +214,4 @@ fn is_label(text: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "kubernetes_tests.rs"]
 mod tests;

@@ -282,3 +282,6 @@ fn groups_of(proposer: Proposer, command: &PendingProposal) -> impl Iterator<Ite
     let session = session.map(|at| Group::Session(at.session));
     std::iter::once(Group::Proposer(proposer)).chain(session)
 }
+
+#[cfg(test)]
+mod tests;

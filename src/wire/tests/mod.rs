@@ -1,3 +1,6 @@
+mod forward;
+mod fuzz;
+
 use bytes::{Bytes, BytesMut};
 
 use super::hello::HELLO_MAX;

@@ -1,10 +1,10 @@
 //! The fuzzer's functions on a fixed budget: mutations of a small corpus, the same at every run.
 //! `CONVEYOR_FUZZ_RUNS` enlarges it. `fuzz/` runs them with a fuzzer that watches coverage.
 
-use super::tests::{bytes_of, hello, samples};
-use super::{forward_tests, fuzz};
+use super::{bytes_of, forward, hello, samples};
 use crate::network::LinkClass;
 use crate::types::random::Random;
+use crate::wire::{HEADER, fuzz};
 
 const LIMIT: usize = 4096;
 
@@ -20,7 +20,7 @@ fn corpus() -> Vec<Vec<u8>> {
         let which = which(message.class().into(), message.is_reply());
         [&[which, 0][..], &bytes_of(&message)].concat()
     });
-    let forwards = forward_tests::samples();
+    let forwards = forward::samples();
     let forwards = forwards.iter().map(|(replies, bytes, _)| {
         let which = which(LinkClass::Forward, *replies);
         [&[which, 0][..], bytes].concat()
@@ -32,7 +32,7 @@ fn corpus() -> Vec<Vec<u8>> {
 
 /// An item of the corpus with its body as one block, if it is a request with a body.
 fn compressed(item: &[u8]) -> Option<Vec<u8>> {
-    let (head, body) = item.split_at(2 + super::HEADER + usize::from(item[4]));
+    let (head, body) = item.split_at(2 + HEADER + usize::from(item[4]));
     let lz4 = lz4_flex::block::compress(body);
     let data = if lz4.len() < body.len() { &lz4 } else { body };
     let word = |len: usize| (len as u32).to_le_bytes();

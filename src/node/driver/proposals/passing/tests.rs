@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use tokio::sync::oneshot;
 
-use super::passing::{Forecast, Passing};
+use super::{Forecast, Passing};
 use crate::error::ProposeError;
 use crate::node::proposal::envelope::{InSession, encode_with};
 use crate::node::proposal::pending::{PendingProposal, Reply};

@@ -1,9 +1,9 @@
 use bytes::{Bytes, BytesMut};
 
-use super::*;
 use crate::core::{Class, Heartbeat, Message};
 use crate::network::{ForwardOutcome as Of, LinkClass};
 use crate::types::EntryKind;
+use crate::wire::*;
 
 fn request() -> ForwardRequest {
     ForwardRequest {

@@ -1,4 +1,23 @@
 use super::random::Random;
+use super::*;
+
+#[test]
+fn ids_print_and_parse_back() {
+    let id = ClusterId::random().expect("random");
+    assert_eq!(id.to_string().parse(), Ok(id));
+    assert_eq!("AA".parse::<ClusterId>(), Err(ParseIdError));
+    assert_eq!(
+        "A".repeat(32).parse::<ClusterId>(),
+        Err(ParseIdError),
+        "upper case is not canonical"
+    );
+}
+
+#[test]
+fn log_ids_order_by_term_first() {
+    assert!(LogId::new(2, 1) > LogId::new(1, 9));
+    assert!(LogId::new(2, 2) > LogId::new(2, 1));
+}
 
 #[test]
 fn it_is_splitmix64() {
