@@ -18,7 +18,7 @@ use crate::conveyor::told::Told;
 use crate::conveyor::watched::Watched;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::server::overload::Flow;
-use crate::grpc::server::turns::Class;
+use crate::grpc::server::overload::turns::Class;
 use crate::node::{RaftNode, ReadConsistency};
 use crate::proto::conveyor_etl::registry::router_command::Command;
 use crate::proto::conveyor_etl::registry::{

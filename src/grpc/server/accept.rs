@@ -22,7 +22,7 @@ use super::frames::{Farewell, SocketAuthority};
 use super::handshake::{Newcomer, Security, handshake};
 use super::listener::EdgeListener;
 use super::overload::Overload;
-use super::stream_limit::Announced;
+use super::overload::stream_limit::Announced;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::Authentication;
 

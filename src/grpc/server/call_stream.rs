@@ -3,7 +3,7 @@
 //! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
 //! caller's sends then wait, and its stream takes bounded memory.
 //!
-//! A message is started in parts while the [window of commands](super::command_window) is full, or the edge is
+//! A message is started in parts while the [window of commands](super::overload::command_window) is full, or the edge is
 //! [overloaded](super::overload). So the items of different streams take turns.
 
 use std::collections::VecDeque;
@@ -19,11 +19,11 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-use super::command_window::{CommandWindow, Sender};
 use super::encoded::AHEAD;
+use super::overload::command_window::{CommandWindow, Sender};
+use super::overload::turns::{CALL, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
-use super::turns::{CALL, Class};
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};

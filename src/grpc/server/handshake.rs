@@ -12,9 +12,9 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use super::connections::{Client, Connections, Registration};
 use super::listener::{Accepted, is_own_user};
+use super::overload::turns::Class;
 use super::overload::{Flow, Overload};
 use super::trust::Trust;
-use super::turns::Class;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::{Authentication, Role};
 

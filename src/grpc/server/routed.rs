@@ -18,9 +18,9 @@ use tower::ServiceExt;
 use tracing::Instrument;
 
 use super::accept::ConnectInfo;
-use super::delay::Meter;
 use super::metrics::CallMetrics;
 use super::overload::Overload;
+use super::overload::delay::Meter;
 use super::tonic_errors;
 use crate::grpc::deadline;
 use crate::grpc::refusal_size::bound_status;

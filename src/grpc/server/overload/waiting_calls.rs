@@ -1,4 +1,4 @@
-//! The calls of a connection that an [overloaded](super::overload) edge has read, but not begun.
+//! The calls of a connection that an [overloaded](super) edge has read, but not begun.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use tonic::Status;
 use tonic::codegen::http::Request;
 
 use super::delay::Reading;
-use super::overload::{Flow, Overload};
-use super::routed::RoutedCalls;
 use super::turns::{CALL, Class};
+use super::{Flow, Overload};
 use crate::grpc::deadline;
+use crate::grpc::server::routed::RoutedCalls;
 use crate::grpc::status::{deadline_passed, overloaded};
 use crate::proto::Certainty;
 
@@ -36,9 +36,9 @@ const URGENT: [&str; 7] = [
 const MOST_WAITING: usize = 65_536;
 
 /// A call whose headers were read.
-pub(super) struct NewCall {
-    pub(super) request: Request<RecvStream>,
-    pub(super) respond: SendResponse<Bytes>,
+pub(in crate::grpc::server) struct NewCall {
+    pub(in crate::grpc::server) request: Request<RecvStream>,
+    pub(in crate::grpc::server) respond: SendResponse<Bytes>,
 }
 
 impl NewCall {
@@ -54,7 +54,7 @@ struct Waiting {
     since: Reading,
 }
 
-pub(super) struct WaitingCalls<'a> {
+pub(in crate::grpc::server) struct WaitingCalls<'a> {
     urgent: Lane<'a>,
     others: Lane<'a>,
     /// All calls on the operator socket are urgent.
@@ -63,7 +63,7 @@ pub(super) struct WaitingCalls<'a> {
 
 impl<'a> WaitingCalls<'a> {
     /// `routed` counts and answers the calls that never begin.
-    pub(super) fn new(
+    pub(in crate::grpc::server) fn new(
         overload: &Arc<Overload>,
         routed: &'a RoutedCalls,
         are_all_urgent: bool,
@@ -80,12 +80,12 @@ impl<'a> WaitingCalls<'a> {
         }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::grpc::server) fn len(&self) -> usize {
         self.urgent.calls.len() + self.others.calls.len()
     }
 
     /// Returns the call if it may begin at once, and otherwise keeps it.
-    pub(super) fn admit(&mut self, call: NewCall) -> Option<NewCall> {
+    pub(in crate::grpc::server) fn admit(&mut self, call: NewCall) -> Option<NewCall> {
         // Calls that still wait after an overload keep their place.
         if !self.others.flow.overload.is_on() && self.len() == 0 {
             return Some(call);
@@ -100,7 +100,11 @@ impl<'a> WaitingCalls<'a> {
     }
 
     /// Passes the calls whose turn has come to `begin`. The task is woken for the next turn.
-    pub(super) fn poll_turns(&mut self, context: &mut Context<'_>, mut begin: impl FnMut(NewCall)) {
+    pub(in crate::grpc::server) fn poll_turns(
+        &mut self,
+        context: &mut Context<'_>,
+        mut begin: impl FnMut(NewCall),
+    ) {
         self.urgent.poll_turns(context, &mut begin);
         self.others.poll_turns(context, &mut begin);
     }

@@ -1,13 +1,19 @@
 //! What the edge does while it has more work than processor time.
 //!
-//! The edge is overloaded from the moment at which it is [late](super::delay) until its connections have their whole
+//! The edge is overloaded from the moment at which it is [late](self::delay) until its connections have their whole
 //! limit of calls again. Meanwhile it still reads every connection, so PINGs, cancellations and the renewals of leases
 //! are not held up. Two things change:
 //!
-//! * New work waits for a [turn](super::turns), which is given only once the work in progress has had its processor time.
+//! * New work waits for a [turn](self::turns), which is given only once the work in progress has had its processor time.
 //!   The runtime's queue stays short, and what was begun ends in time.
-//! * A connection may keep only a *share* of calls waiting, and [is told so](super::stream_limit). The others wait at
+//! * A connection may keep only a *share* of calls waiting, and [is told so](self::stream_limit). The others wait at
 //!   the client, where they cost the node nothing.
+
+pub(crate) mod command_window;
+pub(super) mod delay;
+pub(super) mod stream_limit;
+pub(crate) mod turns;
+pub(super) mod waiting_calls;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -24,8 +30,8 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument;
 
-use super::delay::{LATE, Meter};
-use super::turns::{CALL, CREDIT, Class, Turns, Waiter};
+use self::delay::{LATE, Meter};
+use self::turns::{CALL, CREDIT, Class, Turns, Waiter};
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
 

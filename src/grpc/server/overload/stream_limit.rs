@@ -1,4 +1,4 @@
-//! Tells a client that floods an [overloaded](super::overload) edge to keep fewer calls open.
+//! Tells a client that floods an [overloaded](super) edge to keep fewer calls open.
 //!
 //! The HTTP/2 library cannot change `SETTINGS_MAX_CONCURRENT_STREAMS` on an open connection, but it can change
 //! `SETTINGS_INITIAL_WINDOW_SIZE`. So it is asked to set the window to its present size, and that setting is replaced as
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Sleep, sleep};
 
-use super::overload::Overload;
+use super::Overload;
 use crate::grpc::frames::{Frames, Piece, SETTINGS};
 
 /// The identifier of the setting (RFC 9113, section 6.5.2).
@@ -26,11 +26,15 @@ const LONG_LIVED: Duration = Duration::from_millis(500);
 
 /// The limit that replaces the content of a connection's SETTINGS frames. It is 0 until the limit first changes.
 #[derive(Clone, Default)]
-pub(super) struct Announced(Arc<AtomicU32>);
+pub(in crate::grpc::server) struct Announced(Arc<AtomicU32>);
 
 impl Announced {
     /// Returns the bytes to write in place of `bytes`, which follow those that `written` has seen.
-    pub(super) fn rewrite<'a>(&self, written: &Frames, bytes: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(in crate::grpc::server) fn rewrite<'a>(
+        &self,
+        written: &Frames,
+        bytes: &'a [u8],
+    ) -> Cow<'a, [u8]> {
         let mut rewritten = Cow::Borrowed(bytes);
         let limit = self.0.load(Relaxed);
         if limit == 0 {
@@ -57,16 +61,16 @@ impl Announced {
 
 /// The calls of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpenCalls {
-    pub(super) waiting: usize,
+pub(in crate::grpc::server) struct OpenCalls {
+    pub(in crate::grpc::server) waiting: usize,
     /// Those that have begun, and have no response yet.
-    pub(super) in_progress: usize,
+    pub(in crate::grpc::server) in_progress: usize,
     /// Those whose response is being sent, such as watches and heartbeat streams.
-    pub(super) responding: usize,
+    pub(in crate::grpc::server) responding: usize,
 }
 
 /// The limit of one connection.
-pub(super) struct StreamLimit<'a> {
+pub(in crate::grpc::server) struct StreamLimit<'a> {
     overload: &'a Overload,
     announced: Announced,
     usual: u32,
@@ -102,7 +106,11 @@ impl Lowered {
 }
 
 impl<'a> StreamLimit<'a> {
-    pub(super) fn new(overload: &'a Overload, announced: Announced, usual: u32) -> Self {
+    pub(in crate::grpc::server) fn new(
+        overload: &'a Overload,
+        announced: Announced,
+        usual: u32,
+    ) -> Self {
         Self {
             overload,
             announced,
@@ -114,7 +122,7 @@ impl<'a> StreamLimit<'a> {
 
     /// Has `send_settings` queue a frame if the client needs another limit, and returns whether it did. It may fail while
     /// the previous frame is not acknowledged, and the acknowledgement wakes the connection.
-    pub(super) fn update(
+    pub(in crate::grpc::server) fn update(
         &mut self,
         calls: OpenCalls,
         context: &mut Context<'_>,

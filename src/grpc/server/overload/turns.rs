@@ -19,7 +19,7 @@ const HANDSHAKE: u64 = 8 * CALL;
 /// Urgent calls get so many times the work of another class, since a lease ends while its renewal waits.
 const URGENT_PARTS: u64 = 8;
 /// How far a flow that has rested may be behind those that have not. So many of its calls pass them all.
-pub(super) const CREDIT: u64 = 4 * CALL;
+pub(in crate::grpc::server) const CREDIT: u64 = 4 * CALL;
 
 /// The queue in which a flow waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,17 +31,17 @@ pub(crate) enum Class {
 
 /// A flow that waits. Dropping this gives it its turn.
 #[derive(Debug)]
-pub(super) struct Waiter {
-    pub(super) since: Reading,
+pub(in crate::grpc::server) struct Waiter {
+    pub(in crate::grpc::server) since: Reading,
     /// The work that it is expected to begin in its turn.
-    pub(super) work: u64,
+    pub(in crate::grpc::server) work: u64,
     /// It wants to begin more than [`CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
-    pub(super) is_busy: bool,
-    pub(super) turn: oneshot::Sender<()>,
+    pub(in crate::grpc::server) is_busy: bool,
+    pub(in crate::grpc::server) turn: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(in crate::grpc::server) struct Turns {
     urgent: FairQueue,
     fair: FairQueue,
     handshakes: VecDeque<Waiter>,
@@ -51,7 +51,12 @@ pub(super) struct Turns {
 
 impl Turns {
     /// Queues a flow whose last turn has ended at the virtual time `finish`. Returns the start time of this turn.
-    pub(super) fn push(&mut self, class: Class, finish: u64, waiter: Waiter) -> u64 {
+    pub(in crate::grpc::server) fn push(
+        &mut self,
+        class: Class,
+        finish: u64,
+        waiter: Waiter,
+    ) -> u64 {
         match class {
             Class::Urgent => self.urgent.push(finish, waiter),
             Class::Fair => self.fair.push(finish, waiter),
@@ -64,7 +69,7 @@ impl Turns {
     }
 
     /// The next flow that still waits.
-    pub(super) fn pop(&mut self) -> Option<Waiter> {
+    pub(in crate::grpc::server) fn pop(&mut self) -> Option<Waiter> {
         let mut classes = [Class::Urgent, Class::Fair, Class::Handshake];
         classes.sort_by_key(|class| self.served[*class as usize]);
         classes.into_iter().find_map(|class| self.pop_from(class))
@@ -88,12 +93,12 @@ impl Turns {
     }
 
     /// About how many flows wait with calls that are not urgent.
-    pub(super) fn fair_flows(&self) -> usize {
+    pub(in crate::grpc::server) fn fair_flows(&self) -> usize {
         self.fair.waiters.len()
     }
 
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
-    pub(super) fn oldest_handshake(&mut self) -> Option<Reading> {
+    pub(in crate::grpc::server) fn oldest_handshake(&mut self) -> Option<Reading> {
         while self.handshakes.front()?.turn.is_closed() {
             self.handshakes.pop_front();
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The edge is late if a task or a call waits for longer than this.
-pub(super) const LATE: Duration = Duration::from_millis(250);
+pub(in crate::grpc::server) const LATE: Duration = Duration::from_millis(250);
 /// The most that one poll counts. A process that is suspended during a poll is not late because of that.
 const LONGEST_POLL: Duration = Duration::from_millis(100);
 
@@ -24,12 +24,12 @@ const ENDED: u64 = u64::MAX - 1;
 
 /// A reading of the clock of a [`Meter`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reading(u64);
+pub(in crate::grpc::server) struct Reading(u64);
 
 /// The delay of one edge.
 #[derive(Debug)]
-pub(super) struct Meter {
-    pub(super) workers: u32,
+pub(in crate::grpc::server) struct Meter {
+    pub(in crate::grpc::server) workers: u32,
     /// The clock, in nanoseconds.
     worked: AtomicU64,
     /// The tasks that were woken and have not run since. It is briefly too low while a task is being woken.
@@ -37,11 +37,11 @@ pub(super) struct Meter {
     /// The longest wait since [`take_longest`](Self::take_longest), in nanoseconds.
     longest: AtomicU64,
     is_late: AtomicBool,
-    pub(super) became_late: Notify,
+    pub(in crate::grpc::server) became_late: Notify,
 }
 
 impl Meter {
-    pub(super) fn new(workers: u32) -> Self {
+    pub(in crate::grpc::server) fn new(workers: u32) -> Self {
         Self {
             workers: workers.max(1),
             worked: AtomicU64::new(0),
@@ -52,23 +52,23 @@ impl Meter {
         }
     }
 
-    pub(super) fn read(&self) -> Reading {
+    pub(in crate::grpc::server) fn read(&self) -> Reading {
         Reading(self.worked.load(Relaxed))
     }
 
-    pub(super) fn since(&self, earlier: Reading) -> Duration {
+    pub(in crate::grpc::server) fn since(&self, earlier: Reading) -> Duration {
         Duration::from_nanos(self.read().0.saturating_sub(earlier.0))
     }
 
     /// Advances the clock by one poll.
-    pub(super) fn add_work(&self, took: Duration) {
+    pub(in crate::grpc::server) fn add_work(&self, took: Duration) {
         let nanos = took.min(LONGEST_POLL).as_nanos() as u64;
         self.worked
             .fetch_add(nanos / u64::from(self.workers), Relaxed);
     }
 
     /// Notes that something has waited from `began` until now.
-    pub(super) fn note_wait(&self, began: Reading) {
+    pub(in crate::grpc::server) fn note_wait(&self, began: Reading) {
         let waited = self.since(began);
         let nanos = waited.as_nanos() as u64;
         // Most waits change nothing, and a write would move the cache line between the workers.
@@ -81,25 +81,25 @@ impl Meter {
         }
     }
 
-    pub(super) fn take_longest(&self) -> Duration {
+    pub(in crate::grpc::server) fn take_longest(&self) -> Duration {
         Duration::from_nanos(self.longest.swap(0, Relaxed))
     }
 
     /// Whether a wait has exceeded [`LATE`] since the last [`reset`](Self::reset).
-    pub(super) fn is_late(&self) -> bool {
+    pub(in crate::grpc::server) fn is_late(&self) -> bool {
         self.is_late.load(Relaxed)
     }
 
-    pub(super) fn reset(&self) {
+    pub(in crate::grpc::server) fn reset(&self) {
         self.is_late.store(false, Relaxed);
     }
 
-    pub(super) fn runnable_tasks(&self) -> usize {
+    pub(in crate::grpc::server) fn runnable_tasks(&self) -> usize {
         self.runnable.load(Relaxed).max(0) as usize
     }
 
     /// Wraps the whole future of a task that is about to be spawned.
-    pub(super) fn measure<F: Future>(self: &Arc<Self>, task: F) -> Measured<F> {
+    pub(in crate::grpc::server) fn measure<F: Future>(self: &Arc<Self>, task: F) -> Measured<F> {
         let relay = Arc::new(Relay {
             meter: Arc::clone(self),
             task: OnceLock::new(),
@@ -115,7 +115,7 @@ impl Meter {
 }
 
 /// A task whose polls advance the clock, and whose waits in the runtime's queue are noted.
-pub(super) struct Measured<F> {
+pub(in crate::grpc::server) struct Measured<F> {
     future: Pin<Box<F>>,
     relay: Arc<Relay>,
     waker: Waker,
