@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tonic::Status;
 
+use super::connections::leader::{Connection, Leader, is_final};
 use super::error::ClientError;
-use super::leader::{Connection, Leader, is_final};
 use super::retry::{Attempt, Attempted};
 use crate::error::unknown_text;
 use crate::grpc::{certainty, detail};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::leader::{Connection, Leader};
+use super::connections::leader::{Connection, Leader};
 use super::probe::ProbeResult;
 use super::retry::{self, Attempt, Attempted, NO_ANSWER, PendingAttempt};
 use crate::concurrency::lock;

@@ -10,13 +10,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::Client;
-use super::call_stream::StreamOutcome;
 use super::error::ClientError;
 use super::machine_attempts::{EncodedCommand, decode, machine, marked};
-use super::machine_streams::{MachineResult, NewCall, Route};
-use super::position::{Command, request_with_founding};
 use super::reads::{ReadAttempt, read_options};
-use super::stream_items::{MachineAnswer, timeout_ms, write_query};
+use super::sessions::position::{Command, request_with_founding};
+use super::streams::call_stream::StreamOutcome;
+use super::streams::items::{MachineAnswer, timeout_ms, write_query};
+use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::grpc::founding;
 use crate::node::ReadConsistency;
 use crate::proto::{MachineProposeResponse, MachineReadRequest, MachineReadResponse, ReadOptions};

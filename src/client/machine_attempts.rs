@@ -15,19 +15,19 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::Client;
-use super::call_limit::Slot;
-use super::call_stream::StreamOutcome;
+use super::connections::call_limit::Slot;
+use super::connections::leader::{Connection, OlderNodes, is_final};
+use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
-use super::leader::{Connection, OlderNodes, is_final};
-use super::link::NODE_TIMEOUT;
-use super::machine_streams::{MachineResult, NewCall, Route};
-use super::position::{Command, Position, request_with_founding};
 use super::retry::{
     Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left,
     why_unanswered,
 };
-use super::stream_items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
+use super::sessions::position::{Command, Position, request_with_founding};
+use super::streams::call_stream::StreamOutcome;
+use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
+use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;

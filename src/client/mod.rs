@@ -59,46 +59,24 @@
 //!
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
-mod batch;
-mod call_limit;
-mod call_stream;
+mod connections;
 mod error;
 mod failures;
-mod follow;
 mod foundings;
 mod hedge;
-#[cfg(test)]
-mod interleavings;
-mod leader;
-mod link;
 mod machine;
 mod machine_attempts;
-mod machine_session;
-mod machine_streams;
-mod members;
-mod nodes;
-mod numbered;
-mod numbers;
-mod once;
 mod pages;
-mod ping_limit;
-mod position;
 mod probe;
 mod propose;
-mod read_ahead;
 mod reads;
 mod records;
-mod renewal;
 mod retry;
-mod router_watch;
-mod session;
-mod session_calls;
+mod sessions;
 mod status;
-mod stream_codec;
-mod stream_items;
+mod streams;
 mod upload;
-mod watch;
-mod watch_room;
+mod watches;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -109,23 +87,22 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use error::ClientError;
-pub use numbered::{Numbered, NumberedCommand};
-pub use numbers::BATCH;
 pub use pages::{Pages, ReadCall};
 pub use reads::StateAt;
-pub use router_watch::{WatchNews, Watcher};
-pub use session::Session;
+pub use sessions::numbered::{Numbered, NumberedCommand};
+pub use sessions::numbers::BATCH;
+pub use sessions::session::Session;
 pub use status::{ClusterStatus, MemberStatus};
 pub use upload::{UploadOptions, upload_backup};
-pub use watch::{MachineNews, MachineWatcher, WatchFailure};
+pub use watches::router::{WatchNews, Watcher};
+pub use watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
 
-use crate::concurrency as sync;
 use crate::grpc::{ConnectError, EdgeFiles, EdgeIdentity, check};
 use crate::in_use::InUse;
 use crate::node::handle::session_pool::SessionPool;
+use connections::leader::Leader;
+use connections::nodes::Nodes;
 use foundings::Foundings;
-use leader::Leader;
-use nodes::Nodes;
 
 /// Longer deadlines are shortened to this, since no clock could represent their end.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -216,7 +193,7 @@ impl Client {
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
-                watched: nodes.with_own_links(Some(watch_room::WINDOWS)),
+                watched: nodes.with_own_links(Some(watches::room::WINDOWS)),
                 nodes,
                 poller: OnceLock::new(),
                 sessions: Arc::default(),

@@ -7,8 +7,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::Client;
+use super::connections::leader::is_final;
 use super::error::ClientError;
-use super::leader::is_final;
 use super::reads::read_options;
 use super::retry::{NO_ANSWER, answer_by, pause, request, time_left};
 use crate::node::ReadConsistency;

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::link::Link;
-use super::nodes::Nodes;
+use super::connections::link::Link;
+use super::connections::nodes::Nodes;
 use crate::concurrency::lock;
 
 /// The time between two probes, and for which a result holds.

@@ -8,17 +8,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::Client;
-use super::call_stream::StreamOutcome;
+use super::connections::leader::{Connection, ProposeStream};
+use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::failures::final_result;
 use super::hedge::OpenAttempts;
-use super::leader::{Connection, ProposeStream};
-use super::link::NODE_TIMEOUT;
-use super::position::{Command, Position};
 use super::retry::{
     Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, retry, why_unanswered,
 };
-use super::stream_items::{CommandFields, timeout_ms};
+use super::sessions::position::{Command, Position};
+use super::streams::call_stream::StreamOutcome;
+use super::streams::items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
 use crate::grpc::details::never_left;
 use crate::proto::propose_outcome::Outcome;

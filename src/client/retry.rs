@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::{Request, Status};
 
+use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 pub(super) use super::error::NO_ANSWER;
-use super::link::NODE_TIMEOUT;
 use crate::proto::Certainty;
 
 /// Time for the response of a node to arrive after its own timeout.

@@ -11,7 +11,7 @@ pub const BATCH: usize = 100;
 
 /// Hands out the sequence numbers of a session, and bounds how far they run ahead of the oldest open command.
 #[derive(Debug)]
-pub(super) struct SequenceNumbers {
+pub(in crate::client) struct SequenceNumbers {
     state: Mutex<SequenceState>,
     /// Wakes those who wait for a number when the floor rises: nothing else makes room.
     freed: Notify,
@@ -46,22 +46,22 @@ impl SequenceNumbers {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn floor(&self) -> u64 {
+    pub(in crate::client) fn floor(&self) -> u64 {
         self.state().floor()
     }
 
     /// How many are reserved.
-    pub(super) fn open(&self) -> usize {
+    pub(in crate::client) fn open(&self) -> usize {
         self.state().open.len()
     }
 
     /// The next free number.
-    pub(super) fn next(&self) -> u64 {
+    pub(in crate::client) fn next(&self) -> u64 {
         self.state().next
     }
 
     /// Reserves `count` consecutive numbers, as soon as they are close enough to the floor.
-    pub(super) async fn take(self: &Arc<Self>, count: u64) -> Reservation {
+    pub(in crate::client) async fn take(self: &Arc<Self>, count: u64) -> Reservation {
         loop {
             // Subscribed before the check, so that no release is missed.
             let freed = self.freed.notified();
@@ -90,9 +90,9 @@ impl SequenceNumbers {
 
 /// Reserved numbers; their commands may be sent until this is dropped.
 #[derive(Debug)]
-pub(super) struct Reservation {
+pub(in crate::client) struct Reservation {
     numbers: Arc<SequenceNumbers>,
-    pub(super) first: u64,
+    pub(in crate::client) first: u64,
     count: u64,
 }
 

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::call_limit::CallLimit;
 use super::call_stream::{CallStream, SentCall};
-use super::stream_items::{MachineAnswer, MachineOutcomes};
+use super::items::{MachineAnswer, MachineOutcomes};
+use crate::client::connections::call_limit::CallLimit;
 use crate::concurrency::lock;
 use crate::grpc::{MAX_STREAM_ITEMS, READ_STREAM, SUBMIT_STREAM};
 use crate::in_use::InUse;
@@ -36,18 +36,18 @@ const ITEM_OVERHEAD: usize = 128;
 /// A larger command or query gains nothing from a stream, and would hold up the calls behind it.
 const MAX_PAYLOAD: usize = 64 << 10;
 
-pub(super) type MachineResult = Result<MachineAnswer, Status>;
+pub(in crate::client) type MachineResult = Result<MachineAnswer, Status>;
 
 /// The streams of one link.
 #[derive(Clone, Debug)]
-pub(super) struct MachineStreams {
-    pub(super) commands: Arc<Lane>,
-    pub(super) queries: Arc<Lane>,
+pub(in crate::client) struct MachineStreams {
+    pub(in crate::client) commands: Arc<Lane>,
+    pub(in crate::client) queries: Arc<Lane>,
 }
 
 impl MachineStreams {
     /// Call it on the runtime that serves the link's connection.
-    pub(super) fn new(call_limit: &Arc<CallLimit>) -> Self {
+    pub(in crate::client) fn new(call_limit: &Arc<CallLimit>) -> Self {
         Self {
             commands: Lane::new(SUBMIT_STREAM, call_limit),
             queries: Lane::new(READ_STREAM, call_limit),
@@ -57,7 +57,7 @@ impl MachineStreams {
 
 /// The successive streams of one method.
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(in crate::client) struct Lane {
     path: &'static str,
     /// The streams run here, since the runtime of the caller that opens one may end while others still use it.
     runtime: Handle,
@@ -102,24 +102,24 @@ impl Current {
 }
 
 /// The first attempt of a call.
-pub(super) struct NewCall<'a> {
-    pub(super) channel: &'a Channel,
-    pub(super) in_use: &'a InUse,
+pub(in crate::client) struct NewCall<'a> {
+    pub(in crate::client) channel: &'a Channel,
+    pub(in crate::client) in_use: &'a InUse,
     /// The length of its command or query.
-    pub(super) payload: usize,
+    pub(in crate::client) payload: usize,
     /// As for [`CallStream::send`].
-    pub(super) overdue: Option<Instant>,
-    pub(super) until: Instant,
+    pub(in crate::client) overdue: Option<Instant>,
+    pub(in crate::client) until: Instant,
 }
 
-pub(super) enum Route {
+pub(in crate::client) enum Route {
     Stream(SentCall<MachineResult>),
     /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
     Unary(UnaryCall),
 }
 
 /// Counts a unary call as in progress.
-pub(super) struct UnaryCall(Arc<Lane>);
+pub(in crate::client) struct UnaryCall(Arc<Lane>);
 
 impl Drop for UnaryCall {
     fn drop(&mut self) {
@@ -138,7 +138,7 @@ impl Lane {
     }
 
     /// Sends a call on a stream if there should be one. `write` writes its item.
-    pub(super) fn route(
+    pub(in crate::client) fn route(
         self: &Arc<Self>,
         call: NewCall<'_>,
         write: impl FnOnce(&mut FieldWriter<'_>),
@@ -209,8 +209,8 @@ impl Lane {
 mod tests {
     use tokio::runtime::{Builder, Runtime};
 
-    use super::super::link::Link;
     use super::*;
+    use crate::client::connections::link::Link;
 
     /// It never runs, so nothing is dialled.
     fn idle_runtime() -> Runtime {

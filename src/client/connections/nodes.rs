@@ -10,11 +10,11 @@ use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::error::ClientError;
+use super::certificate_reload::Renewal;
 use super::link::{Link, NODE_TIMEOUT};
 use super::members::Members;
 use super::ping_limit::PingLimit;
-use super::renewal::Renewal;
+use crate::client::error::ClientError;
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity, Windows};
 use crate::proto::MembershipResponse;
@@ -33,10 +33,10 @@ const NO_MEMBER: &str = "it is no member of this client's cluster";
 type Dial = watch::Receiver<Option<Result<Link, String>>>;
 
 #[derive(Debug)]
-pub(super) struct Nodes {
-    pub(super) members: Arc<Members>,
+pub(in crate::client) struct Nodes {
+    pub(in crate::client) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
-    pub(super) renewal: Arc<Renewal>,
+    pub(in crate::client) renewal: Arc<Renewal>,
     /// Without these, links have the windows of the HTTP/2 library.
     windows: Option<Windows>,
     links: Mutex<FxHashMap<String, Link>>,
@@ -53,7 +53,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub(super) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
+    pub(in crate::client) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
         Self {
             members: Arc::new(Members::new(endpoints)),
             identity,
@@ -70,7 +70,7 @@ impl Nodes {
     }
 
     /// The same nodes with links of their own, for calls that must not share a connection with the others.
-    pub(super) fn with_own_links(&self, windows: Option<Windows>) -> Arc<Self> {
+    pub(in crate::client) fn with_own_links(&self, windows: Option<Windows>) -> Arc<Self> {
         Arc::new(Self {
             windows,
             renewal: Arc::clone(&self.renewal),
@@ -81,7 +81,7 @@ impl Nodes {
     }
 
     /// Links of their own that may lead to any cluster, and whose failures do not affect the client's calls.
-    pub(super) fn unchecked(&self) -> Arc<Self> {
+    pub(in crate::client) fn unchecked(&self) -> Arc<Self> {
         Arc::new(Self {
             renewal: Arc::clone(&self.renewal),
             ping_limits: Arc::clone(&self.ping_limits),
@@ -90,40 +90,44 @@ impl Nodes {
     }
 
     /// The endpoints for a call that begins now. They change if the client follows the members.
-    pub(super) fn endpoints(&self) -> Cow<'_, [String]> {
+    pub(in crate::client) fn endpoints(&self) -> Cow<'_, [String]> {
         self.members.for_calls()
     }
 
     /// Number of endpoints, at least 1.
-    pub(super) fn count(&self) -> u32 {
+    pub(in crate::client) fn count(&self) -> u32 {
         u32::try_from(self.endpoints().len())
             .unwrap_or(u32::MAX)
             .max(1)
     }
 
     /// Whether `some` includes every endpoint.
-    pub(super) fn are_among(&self, some: &BTreeSet<String>) -> bool {
+    pub(in crate::client) fn are_among(&self, some: &BTreeSet<String>) -> bool {
         (self.endpoints().iter()).all(|endpoint| some.contains(endpoint))
     }
 
     /// The next endpoint, round-robin.
-    pub(super) fn next(self: &Arc<Self>) -> String {
+    pub(in crate::client) fn next(self: &Arc<Self>) -> String {
         self.nth(self.turn())
     }
 
     /// The next number for [`nth`](Self::nth).
-    pub(super) fn turn(&self) -> usize {
+    pub(in crate::client) fn turn(&self) -> usize {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The endpoint at `nth` modulo their number. Silent ones count only if there is no other.
-    pub(super) fn nth(self: &Arc<Self>, nth: usize) -> String {
+    pub(in crate::client) fn nth(self: &Arc<Self>, nth: usize) -> String {
         let endpoint = self.nth_best(nth, |endpoint| Some(self.avoids(endpoint)));
         endpoint.unwrap_or_default()
     }
 
     /// The endpoint for the next attempt of a read, which is still open at the endpoints in `busy`.
-    pub(super) fn next_for_read(self: &Arc<Self>, is_first: bool, busy: &[&str]) -> Option<String> {
+    pub(in crate::client) fn next_for_read(
+        self: &Arc<Self>,
+        is_first: bool,
+        busy: &[&str],
+    ) -> Option<String> {
         // Nearly every read finds all endpoints equal, and need not rank them.
         if busy.is_empty() && self.avoids_none() {
             let endpoints = self.endpoints();
@@ -158,7 +162,7 @@ impl Nodes {
     }
 
     /// Whether the node is silent. If so, it is dialled in the background, so that no call has to find out when it is back.
-    pub(super) fn avoids(self: &Arc<Self>, endpoint: &str) -> bool {
+    pub(in crate::client) fn avoids(self: &Arc<Self>, endpoint: &str) -> bool {
         let mut silent = lock(&self.silent);
         let Some(next_dial) = silent.get_mut(endpoint) else {
             return false;
@@ -171,7 +175,7 @@ impl Nodes {
     }
 
     /// Drops the link to a silent node, and avoids that node.
-    pub(super) fn note_silent(&self, endpoint: &str) {
+    pub(in crate::client) fn note_silent(&self, endpoint: &str) {
         self.members.note_failure();
         lock(&self.links).remove(endpoint);
         let mut silent = lock(&self.silent);
@@ -181,25 +185,25 @@ impl Nodes {
     }
 
     /// Notes that a node which was asked later has answered a read before this one.
-    pub(super) fn note_overtaken(&self, endpoint: &str) {
+    pub(in crate::client) fn note_overtaken(&self, endpoint: &str) {
         lock(&self.overtaken).insert(endpoint.to_owned(), Instant::now());
     }
 
     /// Whether to follow a hint to this endpoint. A client with a certificate is not redirected to a listener without
     /// TLS.
-    pub(super) fn may_follow(&self, endpoint: &str) -> bool {
+    pub(in crate::client) fn may_follow(&self, endpoint: &str) -> bool {
         !endpoint.is_empty() && (self.identity.is_none() || !is_plain(endpoint))
     }
 
     /// Whether new calls may go to `endpoint` on this link.
-    pub(super) fn may_use(&self, endpoint: &str, link: &Link) -> bool {
+    pub(in crate::client) fn may_use(&self, endpoint: &str, link: &Link) -> bool {
         !link.pings_too_often()
             && !self.members.excludes(endpoint)
             && (!self.members.needs_check(endpoint) || link.is_pinned_and_open())
     }
 
     /// The link to `endpoint` for a call that begins now, if it is open and its node answers.
-    pub(super) fn usable_link(&self, endpoint: &str) -> Option<Link> {
+    pub(in crate::client) fn usable_link(&self, endpoint: &str) -> Option<Link> {
         let link = self.current_link(endpoint).filter(Link::begin_call)?;
         lock(&self.not_accepted).0 = 0;
         Some(link)
@@ -211,7 +215,7 @@ impl Nodes {
     }
 
     /// As [`usable_link`](Self::usable_link), and dials if there is no link.
-    pub(super) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
+    pub(in crate::client) async fn link(self: &Arc<Self>, endpoint: &str) -> Result<Link, String> {
         if self.members.excludes(endpoint) {
             return Err(format!("cannot use {endpoint}: {NO_MEMBER}"));
         }
@@ -258,7 +262,7 @@ impl Nodes {
     }
 
     /// Asks the node at `endpoint` for its ID, its leader and the members.
-    pub(super) async fn membership(
+    pub(in crate::client) async fn membership(
         self: &Arc<Self>,
         endpoint: &str,
         until: Instant,
@@ -323,7 +327,7 @@ impl Nodes {
     }
 
     /// The error once every endpoint has failed because of a certificate, so that retrying does not help.
-    pub(super) fn not_accepted(&self) -> Option<ClientError> {
+    pub(in crate::client) fn not_accepted(&self) -> Option<ClientError> {
         let endpoints = self.endpoints();
         // A silent endpoint is passed over, so it has no part in the count.
         let is_silent = |endpoint: &String| lock(&self.silent).contains_key(endpoint);
@@ -336,7 +340,7 @@ impl Nodes {
     }
 
     /// Drops the link to `endpoint` after a failure, unless the node only [makes calls wait](Link::is_throttled).
-    pub(super) fn forget(&self, endpoint: &str) {
+    pub(in crate::client) fn forget(&self, endpoint: &str) {
         self.members.note_failure();
         let is_kept = |link: Link| link.is_throttled() && !link.ignores_calls();
         if self.current_link(endpoint).is_some_and(is_kept) {
@@ -349,7 +353,7 @@ impl Nodes {
     }
 
     /// Gives later calls to `endpoint` another link than this one, which has not failed.
-    pub(super) fn retire(&self, endpoint: &str, link: &Link) {
+    pub(in crate::client) fn retire(&self, endpoint: &str, link: &Link) {
         let mut links = lock(&self.links);
         let is_same = |current: &Link| Arc::ptr_eq(&current.channel, &link.channel);
         if links.get(endpoint).is_some_and(is_same) {
@@ -358,12 +362,12 @@ impl Nodes {
     }
 
     /// Drops the links to all other endpoints.
-    pub(super) fn keep_links_to(&self, endpoints: &[String]) {
+    pub(in crate::client) fn keep_links_to(&self, endpoints: &[String]) {
         lock(&self.links).retain(|endpoint, _| endpoints.contains(endpoint));
     }
 }
 
-pub(super) fn no_answer(endpoint: &str) -> String {
+pub(in crate::client) fn no_answer(endpoint: &str) -> String {
     format!("{endpoint} does not answer")
 }
 

@@ -15,21 +15,21 @@ const MAX_BYTES: usize = 64 << 20;
 
 /// The first messages of a stream. By default, none are received ahead.
 #[derive(Debug, Default)]
-pub(super) struct ReadAhead {
+pub(in crate::client) struct ReadAhead {
     messages: VecDeque<MachineWatchResponse>,
     /// The bytes that may still be added, or 0 once the state is complete.
     room: usize,
 }
 
 impl ReadAhead {
-    pub(super) fn of_state() -> Self {
+    pub(in crate::client) fn of_state() -> Self {
         Self {
             messages: VecDeque::new(),
             room: MAX_BYTES,
         }
     }
 
-    pub(super) fn push(&mut self, message: MachineWatchResponse) {
+    pub(in crate::client) fn push(&mut self, message: MachineWatchResponse) {
         self.room = match &message.event {
             Some(Event::State(part)) if !part.complete && self.room > 0 => {
                 let bytes = part.encoded_len() + part.records.len() * size_of::<MachineRecord>();
@@ -41,7 +41,7 @@ impl ReadAhead {
     }
 
     /// The next message for the caller, unless more should be received first.
-    pub(super) fn pop(&mut self) -> Option<MachineWatchResponse> {
+    pub(in crate::client) fn pop(&mut self) -> Option<MachineWatchResponse> {
         if self.room > 0 {
             return None;
         }

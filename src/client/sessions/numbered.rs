@@ -2,11 +2,11 @@
 
 use std::marker::PhantomData;
 
-use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, decode};
 use super::numbers::Reservation;
 use super::position::Command;
 use super::session::Session;
+use crate::client::error::ClientError;
+use crate::client::machine_attempts::{EncodedCommand, decode};
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
@@ -14,7 +14,7 @@ use crate::types::LogIndex;
 
 /// A command of any state machine, with its number.
 #[derive(Debug)]
-pub(super) struct SequencedCommand<'a, C> {
+pub(in crate::client) struct SequencedCommand<'a, C> {
     session: &'a Session,
     command: C,
     reserved: Reservation,
@@ -23,7 +23,10 @@ pub(super) struct SequencedCommand<'a, C> {
 }
 
 impl<'a, C: Command> SequencedCommand<'a, C> {
-    pub(super) async fn new(session: &'a Session, command: C) -> Result<Self, ClientError> {
+    pub(in crate::client) async fn new(
+        session: &'a Session,
+        command: C,
+    ) -> Result<Self, ClientError> {
         Ok(Self {
             session,
             command,
@@ -32,7 +35,7 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         })
     }
 
-    pub(super) async fn send(&mut self) -> Result<C::Response, ClientError> {
+    pub(in crate::client) async fn send(&mut self) -> Result<C::Response, ClientError> {
         // Set before the first await, because a cancelled call may leave its command in flight.
         let earlier = std::mem::replace(&mut self.maybe_applied, true);
         let mut unknown =
@@ -81,8 +84,8 @@ impl Numbered<'_> {
 /// sent again.
 #[derive(Debug)]
 pub struct NumberedCommand<'a, S>(
-    pub(super) SequencedCommand<'a, EncodedCommand>,
-    pub(super) PhantomData<fn() -> S>,
+    pub(in crate::client) SequencedCommand<'a, EncodedCommand>,
+    pub(in crate::client) PhantomData<fn() -> S>,
 );
 
 impl<S: StateMachine> NumberedCommand<'_, S> {

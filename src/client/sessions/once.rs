@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 
-use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, decode};
+use super::calls::{OnOverload, call_either_service};
 use super::position::{Command, Position};
-use super::retry::pause;
-use super::session_calls::{OnOverload, call_either_service};
-use super::{Client, Inner};
+use crate::client::error::ClientError;
+use crate::client::machine_attempts::{EncodedCommand, decode};
+use crate::client::retry::pause;
+use crate::client::{Client, Inner};
 use crate::grpc::detail;
 use crate::node::handle::session_pool::PooledSession;
 use crate::proto::{
@@ -32,7 +32,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
-    /// outcome; another call would then be another command. [`Session::number`](super::Session::number) lets you go on
+    /// outcome; another call would then be another command. [`Session::number`](crate::client::Session::number) lets you go on
     /// asking.
     pub async fn propose_once(
         &self,

@@ -3,26 +3,26 @@
 use tokio::time::Instant;
 use tonic::Request;
 
-use super::Client;
-use super::error::ClientError;
 use super::numbers::SequenceNumbers;
-use super::retry::{request, time_left};
+use crate::client::Client;
+use crate::client::error::ClientError;
+use crate::client::retry::{request, time_left};
 use crate::grpc::founding;
 use crate::node::handle::session_pool::SessionId;
 use crate::proto::InSession;
 use crate::types::Incarnation;
 
 #[derive(Debug)]
-pub(super) struct Position<'a> {
-    pub(super) session: SessionId,
-    pub(super) seq: u64,
+pub(in crate::client) struct Position<'a> {
+    pub(in crate::client) session: SessionId,
+    pub(in crate::client) seq: u64,
     /// The numbers of a session that has several commands in flight.
-    pub(super) numbers: Option<&'a SequenceNumbers>,
+    pub(in crate::client) numbers: Option<&'a SequenceNumbers>,
 }
 
 impl Position<'_> {
     /// The session fields of an attempt, with the current floor.
-    pub(super) fn fields(&self) -> InSession {
+    pub(in crate::client) fn fields(&self) -> InSession {
         InSession {
             session: self.session.index,
             seq: self.seq,
@@ -32,7 +32,7 @@ impl Position<'_> {
 }
 
 /// A command with the calls that carry it.
-pub(super) trait Command {
+pub(in crate::client) trait Command {
     type Response;
 
     /// Sends the command until its outcome is known. With a `position` it is also repeated after an unknown outcome,
@@ -47,7 +47,7 @@ pub(super) trait Command {
 }
 
 /// A request that names the founding of the cluster which its session or index is from.
-pub(super) fn request_with_founding<T>(
+pub(in crate::client) fn request_with_founding<T>(
     message: T,
     founding: Option<Incarnation>,
     until: Instant,

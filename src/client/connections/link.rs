@@ -19,9 +19,9 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::call_limit::{CallLimit, SettingsReader};
-use super::machine_streams::MachineStreams;
 use super::ping_limit::{GoAwayReader, PingLimit};
-use super::watch_room::WatchRoom;
+use crate::client::streams::machine::MachineStreams;
+use crate::client::watches::room::WatchRoom;
 use crate::concurrency::lock;
 use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, Windows, connect_with};
 use crate::proto::cluster_client::ClusterClient;
@@ -29,17 +29,17 @@ use crate::proto::{MembershipRequest, MembershipResponse};
 
 /// How long the client waits for one node before it turns to another. This is longer than an election, and leaves time
 /// for another attempt within the default deadline.
-pub(super) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(in crate::client) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that answers pings is heard from within this time while a call is open.
 const MAX_GAP: Duration = Duration::from_millis(1500);
 
 #[derive(Clone, Debug)]
-pub(super) struct Link {
+pub(in crate::client) struct Link {
     /// Every call clones its link, and a clone of the channel itself costs more.
-    pub(super) channel: Arc<Channel>,
+    pub(in crate::client) channel: Arc<Channel>,
     activity: Arc<Activity>,
-    pub(super) streams: MachineStreams,
+    pub(in crate::client) streams: MachineStreams,
 }
 
 #[derive(Debug, Default)]
@@ -81,7 +81,7 @@ struct Times {
 
 impl Link {
     /// Connects, and waits for the node's first bytes, so that no command is lost on a node that was silent all along.
-    pub(super) async fn open(
+    pub(in crate::client) async fn open(
         endpoint: &str,
         identity: Option<&EdgeIdentity>,
         ping_limit: PingLimit,
@@ -109,7 +109,7 @@ impl Link {
 
     /// A link that is never made.
     #[cfg(test)]
-    pub(super) fn unused(endpoint: &str) -> Self {
+    pub(in crate::client) fn unused(endpoint: &str) -> Self {
         let lazy = tonic::transport::Endpoint::from_shared(endpoint.to_owned());
         Self {
             channel: Arc::new(lazy.expect("a URL").connect_lazy()),
@@ -118,26 +118,26 @@ impl Link {
         }
     }
 
-    pub(super) fn channel(&self) -> Channel {
+    pub(in crate::client) fn channel(&self) -> Channel {
         Channel::clone(&self.channel)
     }
 
-    pub(super) fn call_limit(&self) -> &CallLimit {
+    pub(in crate::client) fn call_limit(&self) -> &CallLimit {
         &self.activity.call_limit
     }
 
-    pub(super) fn is_connected(&self) -> bool {
+    pub(in crate::client) fn is_connected(&self) -> bool {
         lock(&self.activity.times).opened.is_some()
     }
 
     /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no fault of the link.
-    pub(super) fn is_throttled(&self) -> bool {
+    pub(in crate::client) fn is_throttled(&self) -> bool {
         self.call_limit().is_lowered() && self.is_connected() && self.was_heard_lately()
     }
 
     /// Lets the runtime read what the node has sent to an idle link. A runtime that has rested between calls of `block_on`
     /// would otherwise write a command to a connection that the node has closed since, and its outcome would be unknown.
-    pub(super) async fn catch_up(&self) {
+    pub(in crate::client) async fn catch_up(&self) {
         if !self.was_heard_lately() {
             // Tokio polls its sockets before it resumes a task that has yielded.
             tokio::task::yield_now().await;
@@ -146,26 +146,26 @@ impl Link {
         }
     }
 
-    pub(super) fn watch_room(&self) -> &WatchRoom {
+    pub(in crate::client) fn watch_room(&self) -> &WatchRoom {
         &self.activity.watch_room
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been
     /// open, if it is.
-    pub(super) fn pin_connection(&self) -> Option<Instant> {
+    pub(in crate::client) fn pin_connection(&self) -> Option<Instant> {
         let mut times = lock(&self.activity.times);
         times.is_last = true;
         times.opened
     }
 
     /// Whether the link is [pinned](Self::pin_connection) to a connection that still takes calls.
-    pub(super) fn is_pinned_and_open(&self) -> bool {
+    pub(in crate::client) fn is_pinned_and_open(&self) -> bool {
         let times = lock(&self.activity.times);
         times.is_last && times.opened.is_some() && !times.is_going_away
     }
 
     /// Asks the node for its ID, its leader and the members.
-    pub(super) async fn membership(&self) -> Result<MembershipResponse, Status> {
+    pub(in crate::client) async fn membership(&self) -> Result<MembershipResponse, Status> {
         let written = self.bytes_written();
         let mut cluster = ClusterClient::new(self.channel());
         let answer = cluster.membership(MembershipRequest {}).await?.into_inner();
@@ -184,28 +184,28 @@ impl Link {
     }
 
     /// Whether the endpoint is known to be a balancer, which gives this link's calls to several nodes.
-    pub(super) fn is_balanced(&self) -> bool {
+    pub(in crate::client) fn is_balanced(&self) -> bool {
         self.activity.is_balanced.load(Ordering::Relaxed)
     }
 
     /// The bytes after the first `offset` ones that were sent, and are not known to have arrived.
-    pub(super) fn bytes_in_transit(&self, offset: u64) -> u64 {
+    pub(in crate::client) fn bytes_in_transit(&self, offset: u64) -> u64 {
         let delivered = self.activity.delivered.load(Ordering::Relaxed);
         self.bytes_written().saturating_sub(offset.max(delivered))
     }
 
     /// The bytes that were sent so far, of which the last may still be on their way.
-    pub(super) fn bytes_written(&self) -> u64 {
+    pub(in crate::client) fn bytes_written(&self) -> u64 {
         self.activity.written.load(Ordering::Relaxed)
     }
 
     /// Whether the endpoint has complained of this link's rate of pings, so that another link has to replace it.
-    pub(super) fn pings_too_often(&self) -> bool {
+    pub(in crate::client) fn pings_too_often(&self) -> bool {
         !self.activity.pings_seldom && self.activity.ping_limit.is_known()
     }
 
     /// Notes that a call begins. Returns false if the node [ignores calls](Self::ignores_calls).
-    pub(super) fn begin_call(&self) -> bool {
+    pub(in crate::client) fn begin_call(&self) -> bool {
         let now = Instant::now();
         self.activity.pings_seldom
             || now < *lock(&self.activity.times).called.get_or_insert(now) + NODE_TIMEOUT
@@ -213,22 +213,22 @@ impl Link {
 
     /// Whether a call began at least [`NODE_TIMEOUT`] ago, and the node has sent nothing since. This also holds if the
     /// callers have given up sooner.
-    pub(super) fn ignores_calls(&self) -> bool {
+    pub(in crate::client) fn ignores_calls(&self) -> bool {
         let called = lock(&self.activity.times).called;
         called.is_some_and(|called| called.elapsed() >= NODE_TIMEOUT)
     }
 
     /// Whether the node has missed a ping. Only a caller whose call has been open for [`NODE_TIMEOUT`] can tell.
-    pub(super) fn is_silent(&self) -> bool {
+    pub(in crate::client) fn is_silent(&self) -> bool {
         !self.activity.pings_seldom && !self.was_heard_lately()
     }
 
-    pub(super) fn was_heard_lately(&self) -> bool {
+    pub(in crate::client) fn was_heard_lately(&self) -> bool {
         self.heard().is_some_and(|heard| heard.elapsed() < MAX_GAP)
     }
 
     /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`NODE_TIMEOUT`].
-    pub(super) async fn unless_silent<T>(
+    pub(in crate::client) async fn unless_silent<T>(
         &self,
         since: Instant,
         call: impl Future<Output = T>,

@@ -12,13 +12,13 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use super::Client;
-use super::error::ClientError;
-use super::leader::is_final;
-use super::link::Link;
-use super::nodes::Nodes;
 use super::read_ahead::ReadAhead;
-use super::retry::NO_ANSWER;
+use crate::client::Client;
+use crate::client::connections::leader::is_final;
+use crate::client::connections::link::Link;
+use crate::client::connections::nodes::Nodes;
+use crate::client::error::ClientError;
+use crate::client::retry::NO_ANSWER;
 use crate::grpc::{WATCH_STREAM, at_least, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::machine_watch_response::Event;
@@ -129,7 +129,7 @@ impl Client {
     /// `ServerBuilder` or `EdgeBuilder`.
     ///
     /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is lost.
-    /// The deadline of [`ClientOptions`](super::ClientOptions) does not apply. If one command changes a record several
+    /// The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a record several
     /// times, only the last change arrives.
     ///
     /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
@@ -165,7 +165,11 @@ impl Client {
 
 impl MachineWatcher {
     /// A watcher that calls `method`, whose messages must have the encoding of [`MachineWatchResponse`].
-    pub(super) fn new(client: &Client, method: &'static str, options: WatchOptions) -> Self {
+    pub(in crate::client) fn new(
+        client: &Client,
+        method: &'static str,
+        options: WatchOptions,
+    ) -> Self {
         let seen = match options.from {
             WatchFrom::State => None,
             WatchFrom::After(index) => Some(index),

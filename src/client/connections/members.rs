@@ -21,7 +21,7 @@ const FALLBACK_FOR: Duration = Duration::from_secs(10);
 const GONE_AFTER_POLLS: u32 = 5;
 
 #[derive(Debug)]
-pub(super) struct Members {
+pub(in crate::client) struct Members {
     given: Vec<String>,
     /// Set once the client follows the members. Other clients take no lock here.
     learned: OnceLock<Mutex<Learned>>,
@@ -151,14 +151,14 @@ impl Learned {
 }
 
 impl Members {
-    pub(super) fn new(given: Vec<String>) -> Self {
+    pub(in crate::client) fn new(given: Vec<String>) -> Self {
         Self {
             given,
             learned: OnceLock::new(),
         }
     }
 
-    pub(super) fn start_following(&self) {
+    pub(in crate::client) fn start_following(&self) {
         self.learned.get_or_init(Mutex::default);
     }
 
@@ -171,7 +171,7 @@ impl Members {
     }
 
     /// The endpoints for a call that begins now. The list is empty only if none was given.
-    pub(super) fn for_calls(&self) -> Cow<'_, [String]> {
+    pub(in crate::client) fn for_calls(&self) -> Cow<'_, [String]> {
         let Some(learned) = self.learned() else {
             return Cow::Borrowed(&self.given);
         };
@@ -196,7 +196,7 @@ impl Members {
     }
 
     /// The endpoints to poll: the given ones, and whatever the members advertise.
-    pub(super) fn for_polls(&self) -> Vec<String> {
+    pub(in crate::client) fn for_polls(&self) -> Vec<String> {
         match self.learned() {
             Some(learned) => learned.all_endpoints(&self.given),
             None => self.given.clone(),
@@ -204,18 +204,18 @@ impl Members {
     }
 
     /// Whether calls must stay away from the endpoint until a member answers there.
-    pub(super) fn excludes(&self, endpoint: &str) -> bool {
+    pub(in crate::client) fn excludes(&self, endpoint: &str) -> bool {
         (self.learned()).is_some_and(|learned| learned.excludes(endpoint))
     }
 
     /// Whether each connection to the endpoint has to show that it leads to the client's cluster.
-    pub(super) fn needs_check(&self, endpoint: &str) -> bool {
+    pub(in crate::client) fn needs_check(&self, endpoint: &str) -> bool {
         self.learned.get().is_some() && !self.is_given(endpoint)
     }
 
     /// Whether the answer comes from the client's cluster. Before the first poll, only a hint leads to an endpoint that
     /// was not given, and it is trusted as any client trusts it.
-    pub(super) fn recognises(&self, answer: &MembershipResponse) -> bool {
+    pub(in crate::client) fn recognises(&self, answer: &MembershipResponse) -> bool {
         self.learned().is_none_or(|learned| {
             learned.roster.is_none()
                 || Roster::of(answer).is_some_and(|reported| learned.is_own(&reported))
@@ -223,14 +223,14 @@ impl Members {
     }
 
     /// Notes that an endpoint has failed a call, so that the next calls may go to the learned ones.
-    pub(super) fn note_failure(&self) {
+    pub(in crate::client) fn note_failure(&self) {
         if let Some(mut learned) = self.learned() {
             learned.last_failure = Some(Instant::now());
         }
     }
 
     /// Takes in the answers to one poll, each with its endpoint.
-    pub(super) fn update(&self, answers: &[(String, MembershipResponse)]) {
+    pub(in crate::client) fn update(&self, answers: &[(String, MembershipResponse)]) {
         let Some(mut learned) = self.learned() else {
             return;
         };

@@ -12,25 +12,29 @@ use crate::router::RouterCommand;
 use crate::types::Incarnation;
 
 /// The largest response or answer that the client reads.
-pub(super) const MAX_ANSWER: usize = 256 << 20;
+pub(in crate::client) const MAX_ANSWER: usize = 256 << 20;
 
 /// The fields that the items of all commands have.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CommandFields {
-    pub(super) session: Option<InSession>,
-    pub(super) timeout_ms: u32,
-    pub(super) forward: bool,
+pub(in crate::client) struct CommandFields {
+    pub(in crate::client) session: Option<InSession>,
+    pub(in crate::client) timeout_ms: u32,
+    pub(in crate::client) forward: bool,
 }
 
 impl CommandFields {
     /// Writes a [`ProposeItem`](crate::proto::ProposeItem).
-    pub(super) fn write_router(self, item: &mut FieldWriter<'_>, command: &RouterCommand) {
+    pub(in crate::client) fn write_router(
+        self,
+        item: &mut FieldWriter<'_>,
+        command: &RouterCommand,
+    ) {
         item.message(2, |fields| command.write(fields.0));
         self.write(item);
     }
 
     /// Writes a [`SubmitItem`](crate::proto::SubmitItem).
-    pub(super) fn write_machine(
+    pub(in crate::client) fn write_machine(
         self,
         item: &mut FieldWriter<'_>,
         command: &[u8],
@@ -60,7 +64,7 @@ impl CommandFields {
 }
 
 /// Writes a [`ReadItem`](crate::proto::ReadItem).
-pub(super) fn write_query(
+pub(in crate::client) fn write_query(
     item: &mut FieldWriter<'_>,
     query: &[u8],
     options: ReadOptions,
@@ -76,13 +80,13 @@ pub(super) fn write_query(
 }
 
 /// The timeout of an item. It is at least 1, since 0 would ask for the node's default.
-pub(super) fn timeout_ms(now: Instant, until: Instant) -> u32 {
+pub(in crate::client) fn timeout_ms(now: Instant, until: Instant) -> u32 {
     let millis = until.saturating_duration_since(now).as_millis();
     millis.try_into().unwrap_or(u32::MAX).max(1)
 }
 
 /// Reads the outcomes of the router's commands. One of a kind that this release does not know is `None`.
-pub(super) struct RouterOutcomes;
+pub(in crate::client) struct RouterOutcomes;
 
 impl OutcomeReader for RouterOutcomes {
     type Message = ProposeStreamResponse;
@@ -102,16 +106,16 @@ impl OutcomeReader for RouterOutcomes {
 
 /// What a command or a query of any state machine returns.
 #[derive(Debug)]
-pub(super) struct MachineAnswer {
-    pub(super) data: Option<Vec<u8>>,
-    pub(super) at: ReadAt,
+pub(in crate::client) struct MachineAnswer {
+    pub(in crate::client) data: Option<Vec<u8>>,
+    pub(in crate::client) at: ReadAt,
     /// The founding of the cluster whose index `at` has, if the node has named it.
-    pub(super) founding: Option<Incarnation>,
+    pub(in crate::client) founding: Option<Incarnation>,
 }
 
 /// Reads the outcomes of `MachineStreams`.
 #[derive(Default)]
-pub(super) struct MachineOutcomes {
+pub(in crate::client) struct MachineOutcomes {
     /// The parts so far of the outcomes that come in parts, by id. `None` once they are too large.
     partial: FxHashMap<u64, Option<Vec<u8>>>,
 }
@@ -165,8 +169,8 @@ impl OutcomeReader for MachineOutcomes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::stream_codec::Items;
     use super::*;
+    use crate::client::streams::codec::Items;
     use crate::proto::{
         CallOutcome, ProposeItem, ProposeStreamRequest, ReadItem, ReadItems, SubmitItem,
         SubmitItems,

@@ -14,8 +14,8 @@ use tokio_stream::Stream;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::error::NO_ANSWER;
-use super::stream_codec::{Items, open};
+use super::codec::{Items, open};
+use crate::client::error::NO_ANSWER;
 use crate::concurrency::lock;
 use crate::grpc::{certainty, detail, founding};
 use crate::in_use::InUse;
@@ -29,7 +29,7 @@ const END_TIMEOUT: Duration = Duration::from_secs(2);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reads the messages that a node sends on a stream.
-pub(super) trait OutcomeReader: Send + 'static {
+pub(in crate::client) trait OutcomeReader: Send + 'static {
     type Message: prost::Message + Default + 'static;
     type Outcome: Send + 'static;
 
@@ -46,7 +46,7 @@ pub(super) trait OutcomeReader: Send + 'static {
 
 /// The result of sending a call once.
 #[derive(Debug)]
-pub(super) enum StreamOutcome<T> {
+pub(in crate::client) enum StreamOutcome<T> {
     /// What the node has reported.
     Answered(T),
     /// The stream broke, or the deadline passed, after the call may have been started.
@@ -59,7 +59,7 @@ pub(super) enum StreamOutcome<T> {
 
 /// A call that waits for its outcome. Dropping it cancels the call, if its stream can do that.
 #[derive(Debug)]
-pub(super) struct SentCall<T> {
+pub(in crate::client) struct SentCall<T> {
     outcome: oneshot::Receiver<StreamOutcome<T>>,
     /// Its stream and its id there, while that stream may have a waiter for it.
     waits_at: Option<(Arc<Shared<T>>, u64)>,
@@ -74,7 +74,7 @@ impl<T> Drop for SentCall<T> {
 }
 
 impl<T> SentCall<T> {
-    pub(super) async fn outcome(mut self) -> StreamOutcome<T> {
+    pub(in crate::client) async fn outcome(mut self) -> StreamOutcome<T> {
         let outcome = (&mut self.outcome).await;
         self.waits_at = None;
         outcome.unwrap_or_else(|_| StreamOutcome::Lost("the stream has ended".to_owned()))
@@ -82,7 +82,7 @@ impl<T> SentCall<T> {
 
     /// As [`outcome`](Self::outcome), with a timer of its own. The stream's timer is coarse, and runs on a runtime that
     /// may be idle.
-    pub(super) async fn outcome_by(self, until: Instant) -> StreamOutcome<T> {
+    pub(in crate::client) async fn outcome_by(self, until: Instant) -> StreamOutcome<T> {
         let outcome = tokio::time::timeout_at(until, self.outcome()).await;
         outcome.unwrap_or_else(|_| StreamOutcome::Lost(NO_ANSWER.to_owned()))
     }
@@ -90,7 +90,7 @@ impl<T> SentCall<T> {
 
 /// A handle to a stream. When the last clone is dropped, the stream takes no more calls and ends with its last outcome.
 #[derive(Debug)]
-pub(super) struct CallStream<T>(Arc<Handle<T>>);
+pub(in crate::client) struct CallStream<T>(Arc<Handle<T>>);
 
 impl<T> Clone for CallStream<T> {
     fn clone(&self) -> Self {
@@ -165,7 +165,7 @@ struct Waiter<T> {
 impl<T: Send + 'static> CallStream<T> {
     /// Begins to open a stream to the method at `path`. It takes calls at once. The receiver gets the error if the node
     /// does not accept the stream, and is closed if it does.
-    pub(super) fn open<R: OutcomeReader<Outcome = T>>(
+    pub(in crate::client) fn open<R: OutcomeReader<Outcome = T>>(
         channel: Channel,
         path: &'static str,
         reader: R,
@@ -196,22 +196,22 @@ impl<T: Send + 'static> CallStream<T> {
 
     /// Whether a node has accepted the stream. Only the founding shows that, since tonic also takes a proxy's page of
     /// error for the start of a response.
-    pub(super) fn is_accepted(&self) -> bool {
+    pub(in crate::client) fn is_accepted(&self) -> bool {
         self.founding().is_some()
     }
 
     /// The founding that the node has named, which is [`Incarnation::NONE`] if it was in no cluster yet.
-    pub(super) fn founding(&self) -> Option<Incarnation> {
+    pub(in crate::client) fn founding(&self) -> Option<Incarnation> {
         self.shared().founding.get().copied()
     }
 
-    pub(super) fn is_open(&self) -> bool {
+    pub(in crate::client) fn is_open(&self) -> bool {
         !self.shared().broken.load(Ordering::Acquire)
     }
 
     /// Sends a call, whose fields after the id `write` writes. Its wait ends at the latest [`SWEEP_INTERVAL`] after
     /// `until`, and is interrupted once at `overdue`.
-    pub(super) fn send(
+    pub(in crate::client) fn send(
         &self,
         write: impl FnOnce(&mut FieldWriter<'_>),
         overdue: Option<Instant>,
@@ -519,8 +519,8 @@ async fn read_outcomes<R: OutcomeReader>(
 mod tests {
     use std::future::poll_fn;
 
-    use super::super::stream_codec::{BYTES, ITEMS};
     use super::*;
+    use crate::client::streams::codec::{BYTES, ITEMS};
 
     type Shared = super::Shared<()>;
     type StreamOutcome = super::StreamOutcome<()>;

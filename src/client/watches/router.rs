@@ -2,8 +2,8 @@
 
 use prost::Message;
 
-use super::Client;
-use super::watch::{MachineNews, MachineWatcher, WatchFailure};
+use super::watcher::{MachineNews, MachineWatcher, WatchFailure};
+use crate::client::Client;
 use crate::node::WatchOptions;
 use crate::proto::{
     MachineChange, MachineRecord, WatchedChange, WatchedEntry, WatchedRecord, WatchedValue,
@@ -46,7 +46,7 @@ pub struct Watcher(MachineWatcher);
 
 impl Client {
     /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and continues
-    /// at another node if one is lost. The deadline of [`ClientOptions`](super::ClientOptions) does not apply.
+    /// at another node if one is lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply.
     ///
     /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
     /// within 2 s, the state comes without them, and they follow as changes.

@@ -2,10 +2,10 @@
 
 use std::marker::PhantomData;
 
-use super::error::ClientError;
-use super::machine_attempts::EncodedCommand;
 use super::numbered::{NumberedCommand, SequencedCommand};
 use super::session::Session;
+use crate::client::error::ClientError;
+use crate::client::machine_attempts::EncodedCommand;
 use crate::proto::MachineProposeResponse;
 use crate::state_machine::StateMachine;
 
@@ -22,7 +22,7 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::propose_to`](super::Client::propose_to). The outcome is `Unknown` only if no attempt could tell it
+    /// As [`Client::propose_to`](crate::client::Client::propose_to). The outcome is `Unknown` only if no attempt could tell it
     /// before the deadline. Use [`number_to`](Self::number_to) to continue beyond that.
     pub async fn propose_to<S: StateMachine>(
         &self,

@@ -10,13 +10,13 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::call_stream::{CallStream, StreamOutcome};
-use super::error::ClientError;
 use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::Nodes;
-use super::probe::Prober;
-use super::retry::{Attempt, Attempted, NO_ANSWER};
-use super::stream_items::RouterOutcomes;
+use crate::client::error::ClientError;
+use crate::client::probe::Prober;
+use crate::client::retry::{Attempt, Attempted, NO_ANSWER};
+use crate::client::streams::call_stream::{CallStream, StreamOutcome};
+use crate::client::streams::items::RouterOutcomes;
 use crate::concurrency::lock;
 use crate::grpc::PROPOSE_STREAM;
 use crate::in_use::InUse;
@@ -30,29 +30,29 @@ const DOUBLINGS: u32 = 5;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The endpoints without sessions that one call has met.
-pub(super) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
+pub(in crate::client) type OlderNodes = Arc<StdMutex<BTreeSet<String>>>;
 
 /// A stream of the router's commands.
-pub(super) type ProposeStream = CallStream<Option<Outcome>>;
+pub(in crate::client) type ProposeStream = CallStream<Option<Outcome>>;
 
 /// A connection to the presumed leader.
 #[derive(Debug)]
-pub(super) struct Connection {
-    pub(super) endpoint: String,
-    pub(super) link: Link,
-    pub(super) prober: Arc<Prober>,
+pub(in crate::client) struct Connection {
+    pub(in crate::client) endpoint: String,
+    pub(in crate::client) link: Link,
+    pub(in crate::client) prober: Arc<Prober>,
     /// Opened by the first command.
     stream: OnceCell<ProposeStream>,
     /// Set if the connection was given up while a search held the lock.
     left: AtomicBool,
     /// The node before this one had no sessions and may be the leader, so this one is asked to forward.
-    pub(super) is_detour: bool,
+    pub(in crate::client) is_detour: bool,
     /// The cluster's version according to a node that does not check versions itself, or 0.
-    pub(super) reported_version: AtomicU32,
+    pub(in crate::client) reported_version: AtomicU32,
 }
 
 impl Connection {
-    pub(super) fn channel(&self) -> Channel {
+    pub(in crate::client) fn channel(&self) -> Channel {
         self.link.channel()
     }
 
@@ -67,10 +67,10 @@ impl Connection {
 }
 
 #[derive(Debug)]
-pub(super) struct Leader {
-    pub(super) nodes: Arc<Nodes>,
+pub(in crate::client) struct Leader {
+    pub(in crate::client) nodes: Arc<Nodes>,
     /// The links for probes, which must not queue behind commands.
-    pub(super) probed: Arc<Nodes>,
+    pub(in crate::client) probed: Arc<Nodes>,
     /// Off if followers forward commands, since the leader may not be reachable.
     follow_hints: bool,
     in_use: InUse,
@@ -91,7 +91,7 @@ struct State {
 }
 
 impl Leader {
-    pub(super) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
+    pub(in crate::client) fn new(nodes: Arc<Nodes>, follow_hints: bool, in_use: InUse) -> Self {
         Self {
             probed: nodes.with_own_links(None),
             nodes,
@@ -105,7 +105,10 @@ impl Leader {
     }
 
     /// The current connection, or a new one.
-    pub(super) async fn connection(&self, until: Instant) -> Result<Arc<Connection>, ClientError> {
+    pub(in crate::client) async fn connection(
+        &self,
+        until: Instant,
+    ) -> Result<Arc<Connection>, ClientError> {
         // A timeout alone would return an open connection at any time.
         if Instant::now() >= until {
             return Err(self.deadline_error());
@@ -119,13 +122,13 @@ impl Leader {
     }
 
     /// The link of the current connection, for a client that makes no more calls.
-    pub(super) fn take_link(&mut self) -> Option<Link> {
+    pub(in crate::client) fn take_link(&mut self) -> Option<Link> {
         let connection = self.state.get_mut().current.take()?;
         Some(connection.link.clone())
     }
 
     /// The stream of the current connection, or a new one.
-    pub(super) async fn stream(
+    pub(in crate::client) async fn stream(
         &self,
         until: Instant,
     ) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
@@ -222,7 +225,12 @@ impl Leader {
     }
 
     /// Gives up a connection to a node that does not lead or refuses commands; `hint` may name the leader's endpoint.
-    pub(super) async fn leave(&self, connection: &Arc<Connection>, hint: &str, why: &str) {
+    pub(in crate::client) async fn leave(
+        &self,
+        connection: &Arc<Connection>,
+        hint: &str,
+        why: &str,
+    ) {
         let Ok(mut state) = tokio::time::timeout(LOCK_TIMEOUT, self.state.lock()).await else {
             connection.left.store(true, Ordering::Relaxed);
             return;
@@ -250,7 +258,7 @@ impl Leader {
     ///
     /// # Errors
     /// If every endpoint is such a node.
-    pub(super) async fn go_around<T>(
+    pub(in crate::client) async fn go_around<T>(
         &self,
         connection: &Arc<Connection>,
         met: &OlderNodes,
@@ -276,7 +284,7 @@ impl Leader {
     }
 
     /// Gives up a connection that seems broken, unless the node only [makes calls wait](Link::is_throttled).
-    pub(super) async fn lost(&self, connection: &Arc<Connection>, why: &str) {
+    pub(in crate::client) async fn lost(&self, connection: &Arc<Connection>, why: &str) {
         if connection.link.is_throttled() {
             return;
         }
@@ -288,7 +296,7 @@ impl Leader {
     ///
     /// # Errors
     /// How the attempt has ended without an answer. The connection is given up then.
-    pub(super) async fn streamed_answer<A, T>(
+    pub(in crate::client) async fn streamed_answer<A, T>(
         &self,
         mut outcome: StreamOutcome<A>,
         to: &Arc<Connection>,
@@ -311,14 +319,14 @@ impl Leader {
     }
 
     /// Resets the backoff after a success.
-    pub(super) fn served(&self) {
+    pub(in crate::client) fn served(&self) {
         if self.failures.load(Ordering::Relaxed) > 0 {
             self.failures.store(0, Ordering::Relaxed);
         }
     }
 
     /// The error when nothing was done before the deadline.
-    pub(super) fn deadline_error(&self) -> ClientError {
+    pub(in crate::client) fn deadline_error(&self) -> ClientError {
         let why = lock(&self.last_error);
         ClientError::Deadline { why: why.clone() }
     }
@@ -340,7 +348,7 @@ fn pause(failures: u32, hinted: bool) -> Duration {
 }
 
 /// Whether another attempt or another node would give the same result.
-pub(super) fn is_final(status: &Status) -> bool {
+pub(in crate::client) fn is_final(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unauthenticated

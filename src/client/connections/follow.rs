@@ -6,16 +6,16 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::Client;
 use super::members::Members;
 use super::nodes::Nodes;
+use crate::client::Client;
 
 /// The time between two polls, and for the answers to one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Client {
     /// Makes this client and its clones follow the members of their cluster, so that they outlive the nodes whose
-    /// [endpoints](super::ClientOptions::endpoints) they were given. That holds for all calls, sessions and watches.
+    /// [endpoints](crate::client::ClientOptions::endpoints) they were given. That holds for all calls, sessions and watches.
     ///
     /// ```no_run
     /// # use conveyor_raft::client::{Client, ClientOptions};

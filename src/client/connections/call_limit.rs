@@ -24,7 +24,7 @@ const MAX_SLOTS: usize = 1 << 20;
 const AFTERMATH: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct CallLimit {
+pub(in crate::client) struct CallLimit {
     /// Its permits and the slots in use are `slots + excess` in all.
     free: Semaphore,
     state: Mutex<State>,
@@ -43,7 +43,7 @@ struct State {
 }
 
 /// Held by a unary command while it is in progress.
-pub(super) struct Slot<'a> {
+pub(in crate::client) struct Slot<'a> {
     limit: &'a CallLimit,
     permit: Option<SemaphorePermit<'a>>,
 }
@@ -77,13 +77,13 @@ impl Default for CallLimit {
 }
 
 impl CallLimit {
-    pub(super) fn try_slot(&self) -> Option<Slot<'_>> {
+    pub(in crate::client) fn try_slot(&self) -> Option<Slot<'_>> {
         let permit = self.free.try_acquire().ok()?;
         Some(self.slot_of(permit))
     }
 
     /// Waits for a slot, in the order of arrival.
-    pub(super) async fn slot(&self) -> Slot<'_> {
+    pub(in crate::client) async fn slot(&self) -> Slot<'_> {
         let permit = self.free.acquire().await;
         self.slot_of(permit.expect("the semaphore is never closed"))
     }
@@ -96,19 +96,19 @@ impl CallLimit {
     }
 
     /// The limit while the node is not overloaded, if it has named one above 0.
-    pub(super) fn highest(&self) -> Option<u32> {
+    pub(in crate::client) fn highest(&self) -> Option<u32> {
         Some(lock(&self.state).highest).filter(|limit| *limit > 0)
     }
 
     /// Whether the limit is below an earlier one of the same connection, or was so just now.
-    pub(super) fn is_lowered(&self) -> bool {
+    pub(in crate::client) fn is_lowered(&self) -> bool {
         let state = lock(&self.state);
         let is_recent = |time: Instant| time.elapsed() < AFTERMATH;
         state.limit < state.highest || state.last_lowered.is_some_and(is_recent)
     }
 
     /// A reader for a new connection, which may lead to a node with other settings.
-    pub(super) fn reader(self: &Arc<Self>) -> SettingsReader {
+    pub(in crate::client) fn reader(self: &Arc<Self>) -> SettingsReader {
         lock(&self.state).highest = 0;
         SettingsReader {
             limit: Arc::clone(self),
@@ -141,7 +141,7 @@ fn slots_within(limit: u32) -> usize {
 }
 
 /// Follows the bytes that a server sends, since the HTTP/2 library does not tell its limit through a channel.
-pub(super) struct SettingsReader {
+pub(in crate::client) struct SettingsReader {
     limit: Arc<CallLimit>,
     frames: Frames,
     /// The beginning of the setting that is being received.
@@ -149,7 +149,7 @@ pub(super) struct SettingsReader {
 }
 
 impl SettingsReader {
-    pub(super) fn read(&mut self, bytes: &[u8]) {
+    pub(in crate::client) fn read(&mut self, bytes: &[u8]) {
         let mut offset = 0;
         while let Some(piece) = self.frames.next(bytes, &mut offset) {
             if let Piece::Payload {

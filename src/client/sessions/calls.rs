@@ -9,12 +9,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use super::error::ClientError;
-use super::hedge::OpenAttempts;
-use super::leader::{OlderNodes, is_final};
 use super::position::request_with_founding;
-use super::retry::{Attempt, Attempted, answer_by, retry};
-use super::{Client, Inner};
+use crate::client::connections::leader::{OlderNodes, is_final};
+use crate::client::error::ClientError;
+use crate::client::hedge::OpenAttempts;
+use crate::client::retry::{Attempt, Attempted, answer_by, retry};
+use crate::client::{Client, Inner};
 use crate::grpc::{detail, founding};
 use crate::node::handle::session_pool::SessionId;
 use crate::proto::{OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused};
@@ -22,7 +22,7 @@ use crate::types::Incarnation;
 
 /// What a call does if the cluster is overloaded, or has no room for another session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OnOverload {
+pub(in crate::client) enum OnOverload {
     Wait,
     /// Ends with [`ClientError::Refused`].
     Fail,
@@ -43,7 +43,7 @@ struct SessionCall<Q> {
 impl Inner {
     /// The services with calls for sessions, of which a node has one. The likely one comes first, since a second call
     /// would queue behind the commands that other callers have sent meanwhile.
-    pub(super) fn session_services(&self) -> [&'static str; 2] {
+    pub(in crate::client) fn session_services(&self) -> [&'static str; 2] {
         match self.has_own_machine.load(Ordering::Relaxed) {
             true => ["MachineCommands", "Router"],
             false => ["Router", "MachineCommands"],
@@ -52,7 +52,7 @@ impl Inner {
 }
 
 impl Client {
-    pub(super) async fn open_session_id(
+    pub(in crate::client) async fn open_session_id(
         &self,
         until: Instant,
         on_overload: OnOverload,
@@ -67,7 +67,7 @@ impl Client {
     }
 
     /// `message` is told whether to ask for forwarding.
-    pub(super) async fn session_call<Q, A>(
+    pub(in crate::client) async fn session_call<Q, A>(
         &self,
         method: &'static str,
         message: impl Fn(bool) -> Q,
@@ -134,7 +134,7 @@ fn ends_call(status: &Status, on_overload: OnOverload) -> bool {
 }
 
 /// Makes one call, at the second service if the node lacks the first.
-pub(super) async fn call_either_service<Q, A>(
+pub(in crate::client) async fn call_either_service<Q, A>(
     channel: Channel,
     [first, second]: [&'static str; 2],
     method: &'static str,

@@ -15,7 +15,7 @@ const WATCHES_PER_LINK: u32 = 1024;
 /// The bytes that are received for a watcher that does not read.
 const WATCH_WINDOW: u32 = 1 << 20;
 
-pub(super) const WINDOWS: Windows = Windows {
+pub(in crate::client) const WINDOWS: Windows = Windows {
     call: WATCH_WINDOW,
     // The HTTP/2 library announces free room only in large steps, so the sum of the calls' windows would not do. This is
     // the largest window that HTTP/2 allows.
@@ -24,7 +24,7 @@ pub(super) const WINDOWS: Windows = Windows {
 
 /// A permit for each watch that a link has room for.
 #[derive(Debug)]
-pub(super) struct WatchRoom(Arc<Semaphore>);
+pub(in crate::client) struct WatchRoom(Arc<Semaphore>);
 
 impl Default for WatchRoom {
     fn default() -> Self {
@@ -34,7 +34,7 @@ impl Default for WatchRoom {
 
 impl WatchRoom {
     /// Room for one watch, unless the link is full. `max_calls` is the node's limit, if it has named one.
-    pub(super) fn take(&self, max_calls: Option<u32>) -> Option<OwnedSemaphorePermit> {
+    pub(in crate::client) fn take(&self, max_calls: Option<u32>) -> Option<OwnedSemaphorePermit> {
         let room = Arc::clone(&self.0).try_acquire_owned().ok()?;
         let watches = WATCHES_PER_LINK as usize - self.0.available_permits();
         let fits = max_calls.is_none_or(|max_calls| watches <= max_calls as usize);

@@ -14,9 +14,9 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 use crate::proto::fields::FieldWriter;
 
 /// The most items in one message.
-pub(super) const ITEMS: u64 = 1024;
+pub(in crate::client) const ITEMS: u64 = 1024;
 /// A message takes no further item once it has so many bytes. A node starts none of them before it has all.
-pub(super) const BYTES: usize = 64 << 10;
+pub(in crate::client) const BYTES: usize = 64 << 10;
 /// The tag of the items in a message, and that of the id in an item.
 const TAG: u32 = 1;
 /// The tag of the cancelled ids in a message of `MachineStreams`.
@@ -24,7 +24,7 @@ const CANCELLED: u32 = 2;
 
 /// An encoded message, whose items have consecutive ids.
 #[derive(Debug, Default)]
-pub(super) struct Items {
+pub(in crate::client) struct Items {
     message: Vec<u8>,
     first: u64,
     count: u64,
@@ -32,7 +32,7 @@ pub(super) struct Items {
 
 impl Items {
     /// An empty message whose first item gets the id `first`, with capacity for `bytes`.
-    pub(super) fn new(first: u64, bytes: usize) -> Self {
+    pub(in crate::client) fn new(first: u64, bytes: usize) -> Self {
         Self {
             message: Vec::with_capacity(bytes),
             first,
@@ -41,7 +41,7 @@ impl Items {
     }
 
     /// Adds an item, whose fields after the id `write` writes. Returns that id.
-    pub(super) fn push(&mut self, write: impl FnOnce(&mut FieldWriter<'_>)) -> u64 {
+    pub(in crate::client) fn push(&mut self, write: impl FnOnce(&mut FieldWriter<'_>)) -> u64 {
         let id = self.next();
         self.count += 1;
         FieldWriter(&mut self.message).message(TAG, |fields| write(fields.number(TAG, id)));
@@ -49,26 +49,26 @@ impl Items {
     }
 
     /// Cancels an item of this or an earlier message.
-    pub(super) fn cancel(&mut self, id: u64) {
+    pub(in crate::client) fn cancel(&mut self, id: u64) {
         prost::encoding::fixed64::encode(CANCELLED, &id, &mut self.message);
     }
 
     /// The id of the next item.
-    pub(super) fn next(&self) -> u64 {
+    pub(in crate::client) fn next(&self) -> u64 {
         self.first + self.count
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::client) fn len(&self) -> usize {
         self.message.len()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::client) fn is_full(&self) -> bool {
         self.count >= ITEMS || self.len() >= BYTES
     }
 }
 
 /// Opens a stream to the method at `path`, as a generated client would.
-pub(super) async fn open<M: Message + Default + 'static>(
+pub(in crate::client) async fn open<M: Message + Default + 'static>(
     channel: Channel,
     path: &'static str,
     items: impl Stream<Item = Items> + Send + 'static,
@@ -115,11 +115,11 @@ impl Encoder for ItemsEncoder {
 #[cfg(test)]
 impl Items {
     /// Decodes the message as a node would.
-    pub(super) fn decode<M: Message + Default>(&self) -> M {
+    pub(in crate::client) fn decode<M: Message + Default>(&self) -> M {
         M::decode(&self.message[..]).expect("prost reads it")
     }
 
-    pub(super) fn ids(&self) -> Vec<u64> {
+    pub(in crate::client) fn ids(&self) -> Vec<u64> {
         let message: crate::proto::ReadItems = self.decode();
         message.items.iter().map(|item| item.id).collect()
     }

@@ -7,11 +7,11 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tonic::{Code, Response};
 
-use super::Client;
-use super::error::ClientError;
+use super::calls::OnOverload;
 use super::numbers::{Reservation, SequenceNumbers};
 use super::position::Position;
-use super::session_calls::OnOverload;
+use crate::client::Client;
+use crate::client::error::ClientError;
 use crate::config::limits;
 use crate::grpc::detail;
 use crate::node::handle::session_pool::SessionId;
@@ -27,16 +27,16 @@ const MAX_IDLE: Duration = Duration::from_micros(limits::SESSION_IDLE_US * 4 / 5
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 /// A session: each of its commands is applied exactly once, however often it is sent, despite lost responses, leader
-/// changes and restarts. It can be shared by any number of tasks; at most 100 ([`BATCH`](super::BATCH)) commands are in flight, and
+/// changes and restarts. It can be shared by any number of tasks; at most 100 ([`BATCH`](crate::client::BATCH)) commands are in flight, and
 /// further ones wait. Their responses share 16 KiB in the cluster, so prefer [`Client::propose_once`] if they are large.
 ///
 /// It is kept alive until it is dropped, also without commands
-/// ([`ClientOptions::keep_sessions`](super::ClientOptions::keep_sessions)). A session expires after ten minutes
+/// ([`ClientOptions::keep_sessions`](crate::client::ClientOptions::keep_sessions)). A session expires after ten minutes
 /// without a command or keep-alive, not counting time without a leader. It also ends with its cluster: one that is
 /// restored or founded anew at the same endpoints refuses it as expired.
 #[derive(Debug)]
 pub struct Session {
-    pub(super) client: Client,
+    pub(in crate::client) client: Client,
     id: SessionId,
     numbers: Arc<SequenceNumbers>,
     _keeper: Option<KeepAliveTask>,
@@ -143,7 +143,7 @@ impl Session {
         }
     }
 
-    pub(super) async fn reserve(
+    pub(in crate::client) async fn reserve(
         &self,
         count: u64,
         until: Instant,
@@ -154,7 +154,7 @@ impl Session {
         })
     }
 
-    pub(super) fn position(&self, seq: u64) -> Position<'_> {
+    pub(in crate::client) fn position(&self, seq: u64) -> Position<'_> {
         Position {
             session: self.id,
             seq,

@@ -14,15 +14,15 @@ const STREAM_ID: usize = 4;
 
 /// Whether an endpoint has complained of too many pings. All links of a client to that endpoint share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PingLimit(Arc<AtomicBool>);
+pub(in crate::client) struct PingLimit(Arc<AtomicBool>);
 
 impl PingLimit {
-    pub(super) fn is_known(&self) -> bool {
+    pub(in crate::client) fn is_known(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 
     /// A reader for one connection.
-    pub(super) fn reader(&self) -> GoAwayReader {
+    pub(in crate::client) fn reader(&self) -> GoAwayReader {
         GoAwayReader {
             limit: self.clone(),
             frames: Frames::default(),
@@ -33,17 +33,17 @@ impl PingLimit {
 }
 
 /// Follows the bytes that a server sends.
-pub(super) struct GoAwayReader {
+pub(in crate::client) struct GoAwayReader {
     limit: PingLimit,
     frames: Frames,
     /// The beginning of the GOAWAY that is being received.
     payload: Vec<u8>,
     /// A GOAWAY has come, for whatever reason, so the connection takes no new calls.
-    pub(super) has_seen_any: bool,
+    pub(in crate::client) has_seen_any: bool,
 }
 
 impl GoAwayReader {
-    pub(super) fn read(&mut self, bytes: &[u8]) {
+    pub(in crate::client) fn read(&mut self, bytes: &[u8]) {
         let mut offset = 0;
         while let Some(piece) = self.frames.next(bytes, &mut offset) {
             let Piece::Payload {

@@ -1,0 +1,14 @@
+//! Commands that are applied exactly once: sessions and their sequence numbers.
+
+pub(super) mod batch;
+pub(super) mod calls;
+#[cfg(test)]
+mod interleavings;
+pub(super) mod machine;
+pub(super) mod numbered;
+pub(super) mod numbers;
+pub(super) mod once;
+pub(super) mod position;
+pub(super) mod session;
+
+use crate::concurrency as sync;

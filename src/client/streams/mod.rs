@@ -1,0 +1,6 @@
+//! Streams that carry many commands or queries in one call.
+
+pub(super) mod call_stream;
+pub(super) mod codec;
+pub(super) mod items;
+pub(super) mod machine;
