@@ -6,14 +6,14 @@
 mod change;
 mod command;
 mod deliver;
-#[path = "../../src/core/tests/disk.rs"]
+#[path = "../../src/core/tests/support/disk.rs"]
 mod disk;
-#[path = "../../src/core/tests/driver.rs"]
+#[path = "../../src/core/tests/support/driver.rs"]
 mod driver;
 mod entries;
 mod file;
 mod harness;
-#[path = "../../src/core/tests/invariants.rs"]
+#[path = "../../src/core/tests/support/invariants.rs"]
 mod invariants;
 mod show;
 mod single_server;

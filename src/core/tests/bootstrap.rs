@@ -6,13 +6,13 @@ use super::super::{
     BootstrapMembers, Class, Configuration, EntrySummary, Event, Found, FoundReply, FoundStatus,
     Input, Message, Output, PeerHello, RaftRole, Recovered,
 };
-use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
-use super::disk::mix;
 use super::election::led;
-use super::script::{
+use super::seeds::{Named, converged, heal, leader, recovers};
+use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
+use super::support::disk::mix;
+use super::support::script::{
     Script, beat_reply, grant, heartbeat, image, replica, request, summary, voters,
 };
-use super::seeds::{Named, converged, heal, leader, recovers};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
@@ -116,7 +116,7 @@ fn a_refusal_that_arrives_after_the_founding_gives_no_advice() {
 
 #[test]
 fn a_founder_that_restarts_asks_all_again() {
-    let mut image = super::script::image(3, &[1], 1);
+    let mut image = super::support::script::image(3, &[1], 1);
     image.genesis = incarnation(1, 1);
     let list = BootstrapMembers {
         others: vec![2, 3],
@@ -361,7 +361,11 @@ fn every_order_of_starts_founds_one_cluster() {
                 cores.run_for(gap);
             }
             recovers(&mut cores);
-            assert_eq!(cores.ghost.elections(), 1, "the founder needs one campaign");
+            assert_eq!(
+                cores.observer.elections(),
+                1,
+                "the founder needs one campaign"
+            );
         }
     }
 }
@@ -519,29 +523,30 @@ fn amnesia_does_not_lose_a_committed_entry() {
         cores.crash(away);
         cores.propose(first, 3);
         cores.run_for(T_MAX);
-        let committed = cores.ghost.committed();
+        let committed = cores.observer.committed();
         assert!(committed >= 4);
         cores.wipe(wiped);
         cores.start(wiped);
         cores.crash(first);
         cores.start(away);
-        let elections = cores.ghost.elections();
+        let elections = cores.observer.elections();
         cores.run_for(10 * T_MAX);
         assert_eq!(
-            cores.ghost.elections(),
+            cores.observer.elections(),
             elections,
             "{away} and an empty disk"
         );
         cores.start(first);
         recovers(&mut cores);
-        assert!(cores.ghost.committed() > committed && converged(&cores));
+        assert!(cores.observer.committed() > committed && converged(&cores));
     }
 }
 
 #[test]
 fn amnesia_does_not_vote_twice_in_a_term() {
     for seed in 0..20 {
-        let mut cores = Cores::with_images(seed, vec![super::script::image(3, &[1], 2); 3]);
+        let mut cores =
+            Cores::with_images(seed, vec![super::support::script::image(3, &[1], 2); 3]);
         cores.crash(3);
         assert!(cores.run_while(10 * T_MAX, |cores| leader(cores).is_some()));
         let first = leader(&cores).expect("just seen");
@@ -550,10 +555,10 @@ fn amnesia_does_not_vote_twice_in_a_term() {
         cores.wipe(other);
         cores.start(other);
         cores.start(3);
-        let elections = cores.ghost.elections();
+        let elections = cores.observer.elections();
         cores.run_for(10 * T_MAX);
         assert_eq!(
-            cores.ghost.elections(),
+            cores.observer.elections(),
             elections,
             "its second vote counts nowhere"
         );

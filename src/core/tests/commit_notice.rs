@@ -1,7 +1,7 @@
 //! How followers learn of a commit between two regular heartbeats.
 
 use super::super::{Class, Input, Message};
-use super::script::{PACED, Script, matched};
+use super::support::script::{PACED, Script, matched};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 
 const LINGER: Micros = 500;

@@ -4,8 +4,8 @@ use super::super::{
     AppendEntries, AppendStatus, BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply,
     FoundStatus, Input, Message, Output, RaftRole, Recovered, ReplicaState,
 };
-use super::cores::{HEARTBEAT, T_MIN, incarnation, settings};
-use super::script::{
+use super::support::cores::{HEARTBEAT, T_MIN, incarnation, settings};
+use super::support::script::{
     PACED, Script, beat_reply, grant, heartbeat, image, matched, replica, request, summary, voters,
 };
 use crate::types::{LogId, LogIndex, ReplicaId, Term};

@@ -1,8 +1,8 @@
 //! Comparison of state digests.
 
 use super::super::{Event, Input, Message};
-use super::cores::T_MAX;
-use super::script::{Script, beat_reply, grant, heartbeat};
+use super::support::cores::T_MAX;
+use super::support::script::{Script, beat_reply, grant, heartbeat};
 use crate::types::{LogIndex, NodeId};
 
 /// Node 1 leads, and all others are connected.

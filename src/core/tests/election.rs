@@ -1,9 +1,11 @@
 //! Elections.
 
 use super::super::{BootstrapMembers, Event, Input, Message, RaftRole, Recovered, VoteReason};
-use super::cores::{Cores, HEARTBEAT, MS, T_MAX, T_MIN};
-use super::script::{Script, beat_reply, grant, heartbeat, image, reject, replica, request};
 use super::seeds::{leader, recovers};
+use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, T_MIN};
+use super::support::script::{
+    Script, beat_reply, grant, heartbeat, image, reject, replica, request,
+};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
@@ -87,7 +89,7 @@ fn one_vote_per_term_and_the_same_again_for_the_same_candidate() {
         assert_eq!(one.last_vote_reply().0.granted, granted, "node {from}");
     }
     let mut other_life = replica(2);
-    other_life.incarnation = super::cores::incarnation(2, 9);
+    other_life.incarnation = super::support::cores::incarnation(2, 9);
     one.tell_as(other_life, Message::Vote(request(2, 4, LogId::new(2, 2))));
     assert!(
         !one.last_vote_reply().0.granted,

@@ -4,8 +4,8 @@ use super::super::{
     AppendSource, Change, ChangeError, Class, Event, HeartbeatReply, Input, MemberInfo, Message,
     PeerHello, ReplicaState, Support, Unproven, Versions,
 };
-use super::cores::T_MIN;
-use super::script::{Script, beat_reply, replica, voters};
+use super::support::cores::T_MIN;
+use super::support::script::{Script, beat_reply, replica, voters};
 use crate::types::{LogIndex, NodeId};
 
 /// Node 1 of three, of a release that knows levels up to 2, leads and has applied its no-op.

@@ -1,9 +1,9 @@
 //! Learners, and their promotion to voters.
 
 use super::super::{Change, Input, Message, ReplicaState};
-use super::cores::T_MIN;
 use super::membership_changes::{info, leading, nodes, reborn};
-use super::script::{matched, replica, voters};
+use super::support::cores::T_MIN;
+use super::support::script::{matched, replica, voters};
 use crate::types::NodeId;
 
 #[test]

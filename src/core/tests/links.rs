@@ -3,9 +3,9 @@
 //! If a node with an up-to-date log reaches a quorum in both directions, such a node becomes the leader and
 //! stays it. Otherwise nothing is committed and the terms do not rise.
 
-use super::cores::{Cores, T_MAX};
 use super::election::led;
 use super::seeds::{leader, recovers};
+use super::support::cores::{Cores, T_MAX};
 use crate::types::NodeId;
 use crate::types::test_tier::by_tier;
 
@@ -27,9 +27,9 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
     }
     let centres = centres(&cores, &open);
     cores.run_for(12 * T_MAX);
-    let before = (leader(&cores), cores.ghost.elections());
+    let before = (leader(&cores), cores.observer.elections());
     cores.run_for(6 * T_MAX);
-    let after = (leader(&cores), cores.ghost.elections());
+    let after = (leader(&cores), cores.observer.elections());
     if centres.is_empty() {
         assert_eq!(after.0, None, "graph {what:b}: it leads without a quorum");
         assert_eq!(before.1, after.1, "graph {what:b}");
@@ -39,10 +39,10 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
             .unwrap_or_else(|| panic!("graph {what:b}: no leader"));
         assert!(centres.contains(&leads), "graph {what:b}");
         assert_eq!(before, after, "graph {what:b}: leadership changes for ever");
-        let committed = cores.ghost.committed();
+        let committed = cores.observer.committed();
         cores.propose(leads, 1);
         cores.run_for(T_MAX);
-        assert!(cores.ghost.committed() > committed, "graph {what:b}");
+        assert!(cores.observer.committed() > committed, "graph {what:b}");
     }
     recovers(&mut cores);
 }

@@ -3,7 +3,7 @@
 use super::super::{
     BootstrapMembers, Message, Output, Recovered, ReplicaState, VoteReason, VoteRequest,
 };
-use super::script::{Script, heartbeat, image, reject, replica, request};
+use super::support::script::{Script, heartbeat, image, reject, replica, request};
 use crate::types::{LogId, NodeId, Term, WriteId};
 
 /// Node 2 of three with entries 1.1 and 2.2, after a heartbeat of node 1 that counts it for entry 4.

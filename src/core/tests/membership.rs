@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::super::{
     AppendEntries, Configuration, EntrySummary, Event, Input, MemberInfo, Message, Output, RaftRole,
 };
-use super::cores::T_MAX;
-use super::script::{Script, beat_reply, grant, image, matched, replica, request, summary, voters};
+use super::support::cores::T_MAX;
+use super::support::script::{
+    Script, beat_reply, grant, image, matched, replica, request, summary, voters,
+};
 use crate::types::{LogId, LogIndex, NodeId, Term};
 
 fn members(nodes: &[NodeId]) -> Vec<MemberInfo> {

@@ -6,9 +6,9 @@ use super::super::{
     AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output,
     PeerHello, RaftRole, TimeoutNowReply, VoteReason,
 };
-use super::cores::{T_MAX, T_MIN, incarnation};
-use super::disk::Image;
-use super::script::{Script, beat_reply, image, matched, replica, request, voters};
+use super::support::cores::{T_MAX, T_MIN, incarnation};
+use super::support::disk::Image;
+use super::support::script::{Script, beat_reply, image, matched, replica, request, voters};
 use crate::core::ChangeError;
 use crate::types::{LogId, LogIndex, NodeId, ReplicaId};
 
@@ -438,7 +438,7 @@ fn a_removed_replica_gets_no_vote_and_gives_advice() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.time_out();
     let asked = one.last_request();
-    let mut told = super::script::reject(2, asked, 2);
+    let mut told = super::support::script::reject(2, asked, 2);
     told.reason = VoteReason::NoVoter;
     one.tell(2, Message::PreVoteReply(told));
     let advice = |event: &Event| matches!(event, Event::Advice(text) if text.contains("removed"));
@@ -463,7 +463,7 @@ fn each_advice_is_given_once() {
     };
     assert!(advice(&four)[0].contains("directory is empty"));
     for _ in 0..3 {
-        let mut told = super::script::reject(1, request(4, 1, LogId::default()), 0);
+        let mut told = super::support::script::reject(1, request(4, 1, LogId::default()), 0);
         told.reason = VoteReason::NoVoter;
         four.tell(1, Message::PreVoteReply(told));
     }

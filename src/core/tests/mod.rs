@@ -1,26 +1,17 @@
 //! Tests of the core on simulated logs, links and time. Invariants are checked on all disks after every
 //! event, and a seed replays a whole run.
 
-mod audit;
 mod bootstrap;
 mod commit_notice;
 mod contract;
-mod cores;
-mod cores_harness;
-mod cores_snapshots;
 mod digests;
-mod disk;
-mod driver;
 mod election;
 mod features;
-mod ghost;
-mod invariants;
 mod learners;
 mod links;
 mod lost_data;
 mod membership;
 mod membership_changes;
-mod net;
 mod priority;
 mod quarantine;
 mod quorums;
@@ -28,13 +19,13 @@ mod reads;
 mod repair;
 mod replication;
 mod room;
-mod script;
 mod seeds;
 mod slow;
 mod small;
 mod snapshots;
 mod stalled_leader;
 mod strays;
+mod support;
 mod timeouts;
 mod transfer;
 mod window;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use super::super::{
     Change, Class, Configuration, Event, HeartbeatReply, Input, Message, ReplicaState, TimeoutNow,
 };
-use super::cores::{Cores, HEARTBEAT, MS, T_MAX};
 use super::election::led;
-use super::script::{Script, beat_reply, image, matched, request, voters};
 use super::seeds::leader;
+use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX};
+use super::support::script::{Script, beat_reply, image, matched, request, voters};
 use crate::core::TransferError;
 use crate::types::{LogId, Micros, NodeId};
 

@@ -1,8 +1,8 @@
 //! Replicas whose state machine stopped.
 
 use super::super::{AppendSource, Change, ChangeError, Event, Input, Message, ReplicaState};
-use super::cores::{HEARTBEAT, T_MAX};
-use super::script::{Script, beat_reply, heartbeat};
+use super::support::cores::{HEARTBEAT, T_MAX};
+use super::support::script::{Script, beat_reply, heartbeat};
 use crate::types::NodeId;
 
 /// Node 1 of three leads, has committed its no-op, entry 3, and cannot apply entry 2.

@@ -7,8 +7,8 @@ use super::super::{
     AppendAck, AppendStatus, Change, Class, Configuration, Input, MemberInfo, Message, Output,
     RaftRole, ReadIndex, ReplicaState, TimeoutNowReply,
 };
-use super::cores::{T_MAX, T_MIN};
-use super::script::{Script, beat_reply, grant, image, matched, replica};
+use super::support::cores::{T_MAX, T_MIN};
+use super::support::script::{Script, beat_reply, grant, image, matched, replica};
 use crate::types::NodeId;
 
 const PEERS: [NodeId; 4] = [2, 3, 4, 5];

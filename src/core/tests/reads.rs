@@ -1,8 +1,8 @@
 //! Linearizable reads and leases.
 
 use super::super::{Event, Input, Message, Output, ReadIndex, ReadIndexReply};
-use super::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
-use super::script::{Script, beat_reply, replica};
+use super::support::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
+use super::support::script::{Script, beat_reply, replica};
 use crate::types::{LogIndex, Micros, NodeId, Term};
 
 impl Script {
@@ -131,7 +131,10 @@ fn reads_end_with_leadership() {
     let round = one.round(2);
     one.tell(2, ask(3, 9));
     one.settle();
-    one.tell(3, Message::Heartbeat(super::script::heartbeat(4, 0)));
+    one.tell(
+        3,
+        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
+    );
     assert!(!one.core.is_leader());
     let refused = ReadIndexReply {
         term: 3,
@@ -154,7 +157,10 @@ fn rounds_of_an_earlier_leadership_confirm_no_read() {
     for (nth, term) in [(1, 4), (2, 6)] {
         one.read(nth);
         let old = one.round(2);
-        one.tell(3, Message::Heartbeat(super::script::heartbeat(term, 0)));
+        one.tell(
+            3,
+            Message::Heartbeat(super::support::script::heartbeat(term, 0)),
+        );
         one.leads_again(2);
         one.out.clear();
         one.read(10 + nth);
@@ -197,7 +203,10 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
     let mut two = Script::new(2, 3, &[1, 2], 3);
     two.read(4);
     assert_eq!(two.sends().len(), 0, "no leader to ask");
-    two.tell(1, Message::Heartbeat(super::script::heartbeat(3, 0)));
+    two.tell(
+        1,
+        Message::Heartbeat(super::support::script::heartbeat(3, 0)),
+    );
     two.read(5);
     let Some((1, Message::ReadIndex(asked), _)) = two.sends().last().copied() else {
         panic!("the leader is asked");
@@ -242,7 +251,10 @@ fn a_lease_ends_with_leadership_and_with_a_transfer() {
         now: one.now,
         out: Vec::new(),
     };
-    deposed.tell(3, Message::Heartbeat(super::script::heartbeat(4, 0)));
+    deposed.tell(
+        3,
+        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
+    );
     assert_eq!(deposed.core.lease(), None);
 
     one.feed(Input::HandOver { to: Some(3) });
@@ -257,7 +269,10 @@ fn a_lease_ends_with_leadership_and_with_a_transfer() {
     assert_eq!(one.core.lease(), None, "for the rest of the term");
 
     // In another term there are leases again, until leadership is to go once more.
-    one.tell(3, Message::Heartbeat(super::script::heartbeat(4, 0)));
+    one.tell(
+        3,
+        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
+    );
     one.leads_again(2);
     assert_eq!(
         one.core.lease(),
@@ -294,9 +309,9 @@ fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     assert!(one.core.lease().is_some());
     let settings = super::super::Settings {
         lease_drift_ppm: None,
-        ..super::cores::settings(1)
+        ..super::support::cores::settings(1)
     };
-    let image = super::script::image(1, &[1, 2], 2);
+    let image = super::support::script::image(1, &[1, 2], 2);
     let mut alone = Script::with_settings(1, &image, settings);
     alone.time_out();
     alone.durable(alone.writes().last().expect("its vote").id);
@@ -313,7 +328,10 @@ fn pending_reads_are_bounded_and_end_with_leadership() {
     for mut one in [Script::leading(), settled()] {
         (0..5_000).for_each(|id| one.feed(Input::Read { id }));
         assert_eq!(one.core.reads.len(), 4_096);
-        one.tell(3, Message::Heartbeat(super::script::heartbeat(4, 0)));
+        one.tell(
+            3,
+            Message::Heartbeat(super::support::script::heartbeat(4, 0)),
+        );
         assert_eq!(one.core.reads.len(), 0);
     }
 }

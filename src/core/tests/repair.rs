@@ -4,8 +4,8 @@ use super::super::{
     AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, RaftRole,
     ReadIndexReply, Recovered, ReplicaState, TimeoutNow, TransferError, VoteReason,
 };
-use super::cores::{HEARTBEAT, T_MAX, incarnation};
-use super::script::{Script, beat_reply, heartbeat, image, matched, replica, request};
+use super::support::cores::{HEARTBEAT, T_MAX, incarnation};
+use super::support::script::{Script, beat_reply, heartbeat, image, matched, replica, request};
 use crate::types::{LogId, LogIndex, NodeId, Term, WriteId};
 
 /// Node 2 of three in term 3, whose log was repaired and ends with entry 2 of term 2.
@@ -177,13 +177,16 @@ fn acknowledgements_before_a_repair_are_void() {
     for node in [2, 3] {
         one.tell(
             node,
-            Message::PreVoteReply(super::script::grant(node, asked)),
+            Message::PreVoteReply(super::support::script::grant(node, asked)),
         );
     }
     one.durable(one.writes().last().expect("the own vote").id);
     let asked = one.last_request();
     for node in [2, 3] {
-        one.tell(node, Message::VoteReply(super::script::grant(node, asked)));
+        one.tell(
+            node,
+            Message::VoteReply(super::support::script::grant(node, asked)),
+        );
     }
     one.sync();
     one.acked_as(2, ReplicaState::Member);
@@ -240,7 +243,7 @@ fn a_refusal_by_a_replica_under_repair_is_no_removal() {
     one.connect(2, 7);
     let _ = one.campaign(3);
     one.durable(one.writes().last().expect("the own vote").id);
-    let mut reply = super::script::grant(2, one.last_request());
+    let mut reply = super::support::script::grant(2, one.last_request());
     (reply.granted, reply.reason) = (false, VoteReason::NoVoter);
     reply.state = ReplicaState::Repairing;
     one.tell(2, Message::VoteReply(reply));

@@ -3,11 +3,13 @@
 use super::super::{
     AppendEntries, AppendStatus, Class, EntrySummary, Event, Input, Message, Output,
 };
-use super::cores::{Cores, HEARTBEAT, T_MAX, T_MIN, incarnation, settings};
 use super::election::led;
-use super::net::Faults;
-use super::script::{PACED, Script, beat_reply, heartbeat, image, matched, replica, summary};
 use super::seeds::{converged, leader, recovers};
+use super::support::cores::{Cores, HEARTBEAT, T_MAX, T_MIN, incarnation, settings};
+use super::support::net::Faults;
+use super::support::script::{
+    PACED, Script, beat_reply, heartbeat, image, matched, replica, summary,
+};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, LogIndex, Micros, ReplicaId, Term};
 
@@ -246,9 +248,9 @@ fn any_order_and_duplication_is_safe() {
             cores.ids().for_each(|node| cores.propose(node, 5));
         }
         assert!(
-            cores.ghost.committed() > 30,
+            cores.observer.committed() > 30,
             "seed {seed}: {} only",
-            cores.ghost.committed()
+            cores.observer.committed()
         );
         recovers(&mut cores);
     }
@@ -661,7 +663,7 @@ fn a_disk_slower_than_every_timeout_makes_progress() {
         cores.crash(1 + leads % 3);
         let slow = 1 + (leads + 1) % 3;
         cores.node_mut(slow).disk_lag = 2 * T_MAX;
-        let before = cores.ghost.committed();
+        let before = cores.observer.committed();
         for _ in 0..100 {
             cores.run_for(T_MAX / 10);
             cores.propose(leads, 1);
@@ -671,7 +673,7 @@ fn a_disk_slower_than_every_timeout_makes_progress() {
             Some(leads),
             "seed {seed}: a slow disk is no dead node"
         );
-        let done = cores.ghost.committed() - before;
+        let done = cores.observer.committed() - before;
         assert!(
             done >= 10,
             "seed {seed}: {done} of 100 in 100 tenths of a timeout"

@@ -1,6 +1,6 @@
 //! A log without room for the core's own entries: the replica does not fail, but it does not lead.
 
-use super::script::{Script, grant};
+use super::support::script::{Script, grant};
 use crate::core::{Input, Message, RaftRole};
 
 /// A leader must be able to write the entry that opens its term.

@@ -4,8 +4,8 @@
 //! `CONVEYOR_SIM_TRACE=1` prints every event.
 
 use super::super::{Change, Class, Input};
-use super::cores::{Cores, MS, T_MAX};
-use super::net::Faults;
+use super::support::cores::{Cores, MS, T_MAX};
+use super::support::net::Faults;
 use crate::types::test_tier::by_tier;
 use crate::types::{Micros, NodeId};
 
@@ -106,7 +106,7 @@ impl Nemesis {
     }
 
     fn wipe(&mut self, cores: &mut Cores, node: NodeId) {
-        if self.wipes_left > 0 && cores.ghost.committed() > 0 {
+        if self.wipes_left > 0 && cores.observer.committed() > 0 {
             self.wipes_left -= 1;
             cores.wipe(node);
             cores.start(node);
@@ -210,10 +210,10 @@ pub(super) fn recovers(cores: &mut Cores) {
     assert!(elected, "no leader within 10 election timeouts");
     assert!(cores.run_while(10 * T_MAX, converged), "logs stay unequal");
     let leads = leader(cores).expect("just seen");
-    let before = cores.ghost.committed();
+    let before = cores.observer.committed();
     cores.propose(leads, 1);
     let done = cores.run_while(10 * T_MAX, |cores| {
-        cores.ghost.committed() > before && converged(cores)
+        cores.observer.committed() > before && converged(cores)
     });
     assert!(done, "a fresh proposal does not commit");
     let term = cores.core(leads).term();
@@ -240,8 +240,8 @@ fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
     for_seeds(0, by_tier(30, 300), |seed| {
         let cores = run(seed);
         events += cores.events;
-        committed += cores.ghost.committed();
-        elections += cores.ghost.elections();
+        committed += cores.observer.committed();
+        elections += cores.observer.elections();
     });
     eprintln!("{events} events, {committed} committed, {elections} elections");
 }
@@ -322,7 +322,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         assert!(cores.run_while(60 * T_MAX, at_rest), "it never rests");
         recovers(&mut cores);
         for node in cores.ids() {
-            let (id, index) = (cores.now, cores.ghost.committed());
+            let (id, index) = (cores.now, cores.observer.committed());
             cores.feed(node, Input::Read { id }, None);
             let served = |cores: &Cores| cores.node(node).reads.contains(&(id, index));
             assert!(cores.run_while(T_MAX, served), "node {node} serves no read");

@@ -2,10 +2,10 @@
 
 use super::super::stretch::{MAX_STRETCH, StretchCause};
 use super::super::{AppendAck, AppendStatus, Input, Message, RaftRole, VoteReason};
-use super::cores::{Cores, MS, T_MAX, T_MIN};
 use super::election::led;
-use super::script::{Script, grant, heartbeat, matched, request};
 use super::seeds::leader;
+use super::support::cores::{Cores, MS, T_MAX, T_MIN};
+use super::support::script::{Script, grant, heartbeat, matched, request};
 use crate::types::{LogId, Micros, NodeId};
 
 const SECOND: Micros = 1_000 * MS;

@@ -5,8 +5,8 @@ use super::super::{
     Recovered, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotInput, SnapshotMark,
     SnapshotOffer, SnapshotStatus,
 };
-use super::cores::{T_MAX, incarnation};
-use super::script::{Script, image, matched, replica, voters};
+use super::support::cores::{T_MAX, incarnation};
+use super::support::script::{Script, image, matched, replica, voters};
 use crate::types::{LogId, LogIndex, NodeId, ReplicaId, WriteId};
 
 const ID: u128 = 77;
@@ -291,14 +291,17 @@ fn leader() -> Script {
     one.time_out();
     let asked = one.last_request();
     for peer in [2, 3] {
-        let reply = super::script::grant(peer, asked);
+        let reply = super::support::script::grant(peer, asked);
         one.tell(peer, Message::PreVoteReply(reply));
     }
     let write = one.writes().last().expect("the own vote").id;
     one.durable(write);
     let asked = one.last_request();
     for peer in [2, 3] {
-        one.tell(peer, Message::VoteReply(super::script::grant(peer, asked)));
+        one.tell(
+            peer,
+            Message::VoteReply(super::support::script::grant(peer, asked)),
+        );
     }
     assert!(one.core.is_leader());
     (2..=4).for_each(|peer| one.connect(peer, 7));
@@ -386,7 +389,7 @@ fn unanswered_offers(one: &mut Script) -> usize {
     while one.now < until {
         one.time_out();
         for peer in [3, 4] {
-            let reply = super::script::beat_reply(peer, 3, 7);
+            let reply = super::support::script::beat_reply(peer, 3, 7);
             one.tell(peer, Message::HeartbeatReply(reply));
         }
         one.settle();
@@ -495,7 +498,7 @@ fn a_slow_chunk_does_not_repeat_the_offer() {
         while one.now < until {
             one.time_out();
             for peer in 2..=4 {
-                let reply = super::script::beat_reply(peer, 3, 7);
+                let reply = super::support::script::beat_reply(peer, 3, 7);
                 one.tell(peer, Message::HeartbeatReply(reply));
             }
             one.settle();
@@ -520,7 +523,7 @@ fn at_most_two_snapshots_are_sent_at_a_time() {
     while offers(&one).len() < 3 && one.now < until {
         one.time_out();
         for peer in [2, 3] {
-            let reply = super::script::beat_reply(peer, 3, 7);
+            let reply = super::support::script::beat_reply(peer, 3, 7);
             one.tell(peer, Message::HeartbeatReply(reply));
         }
         one.settle();
@@ -538,7 +541,7 @@ fn a_peer_that_accepts_no_snapshot_does_not_block_others() {
     while !offers(&one).contains(&4) && one.now < until {
         one.time_out();
         for peer in 2..=4 {
-            let reply = super::script::beat_reply(peer, 3, 7);
+            let reply = super::support::script::beat_reply(peer, 3, 7);
             one.tell(peer, Message::HeartbeatReply(reply));
         }
         one.settle();
@@ -637,7 +640,7 @@ fn a_peer_under_repair_gets_an_append_after_a_snapshot_of_the_whole_log() {
     let mut one = leader();
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(3, 9)))));
     lacks(&mut one, 2, 1);
-    let mut reply = super::script::beat_reply(2, 3, 7);
+    let mut reply = super::support::script::beat_reply(2, 3, 7);
     reply.state = ReplicaState::Repairing;
     one.tell(2, Message::HeartbeatReply(reply));
     one.settle();

@@ -1,8 +1,8 @@
 //! A leader whose heartbeats arrive and whose entries do not.
 
 use super::super::{AppendAck, AppendStatus, Event, Input, Message, RaftRole};
-use super::cores::T_MAX;
-use super::script::{Script, beat_reply, matched};
+use super::support::cores::T_MAX;
+use super::support::script::{Script, beat_reply, matched};
 use crate::types::{LogId, Micros, NodeId};
 
 /// Node 1 of three leads term 3; its log and both others' are equal.

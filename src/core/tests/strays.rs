@@ -4,9 +4,11 @@ use super::super::{
     AppendEntries, Heartbeat, Input, Message, Output, RaftRole, ReadIndex, ReadIndexReply,
     SnapshotAck, SnapshotChunk, SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteRequest,
 };
-use super::cores::incarnation;
-use super::script::{Script, beat_reply, grant, heartbeat, matched, reject, replica, request};
 use super::snapshots::offer;
+use super::support::cores::incarnation;
+use super::support::script::{
+    Script, beat_reply, grant, heartbeat, matched, reject, replica, request,
+};
 use crate::types::{Incarnation, LogId, ReplicaId, Term};
 
 /// Node 1 of three in term 3, in each role, with work pending that node 2 could finish.

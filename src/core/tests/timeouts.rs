@@ -2,10 +2,10 @@
 
 use super::super::peer::Progress;
 use super::super::{AppendAck, AppendStatus, Input, Message, VoteReason};
-use super::cores::{HEARTBEAT, T_MAX, T_MIN};
 use super::quorums::promoting;
-use super::script::{PACED, Script, beat_reply, heartbeat, matched, request};
 use super::snapshots::offer;
+use super::support::cores::{HEARTBEAT, T_MAX, T_MIN};
+use super::support::script::{PACED, Script, beat_reply, heartbeat, matched, request};
 use crate::types::{LogId, Micros, NodeId};
 
 /// Asserts that something `holds` after a wait just below `limit`, and not after one just above.

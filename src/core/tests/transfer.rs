@@ -4,9 +4,9 @@ use super::super::{
     Event, HeartbeatReply, Input, Message, RaftRole, ReplicaState, TimeoutNow, TimeoutNowReply,
     VoteReason,
 };
-use super::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
-use super::script::{Script, beat_reply, heartbeat, replica, request};
 use super::seeds::leader;
+use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
+use super::support::script::{Script, beat_reply, heartbeat, replica, request};
 use crate::core::TransferError;
 use crate::types::{LogId, NodeId};
 

@@ -1,7 +1,7 @@
 //! The window of unacknowledged appends.
 
-use super::cores;
-use super::script::Script;
+use super::support::cores;
+use super::support::script::Script;
 use crate::core::interface::Settings;
 use crate::core::window::{Inflight, Window};
 use crate::types::Micros;

@@ -7,8 +7,8 @@
 
 use super::super::super::peer::{Peer, Progress};
 use super::super::super::{AppendStatus, Message, RaftRole};
-use super::super::disk::{Envelope, Image, Item, mix};
 use super::world::{Letter, NODES, Node, World, slot};
+use crate::core::tests::support::disk::{Envelope, Image, Item, mix};
 use crate::types::{HardState, NodeId, WriteId};
 
 /// One value under each renaming; the first one is under the nodes' own names.

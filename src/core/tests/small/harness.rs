@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use super::super::disk::{Deferred, Disk, Envelope, Write};
-use super::super::driver::{Checked, Harness, drive, send_deferred};
 use super::fingerprint;
 use super::world::{Letter, Note, World, replica, slot};
+use crate::core::tests::support::disk::{Deferred, Disk, Envelope, Write};
+use crate::core::tests::support::driver::{Checked, Harness, drive, send_deferred};
 use crate::core::{AppendStatus, Event, Input, Message, Output, VoteReason};
 use crate::types::{NodeId, ReplicaId, WriteId};
 

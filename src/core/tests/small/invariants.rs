@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use super::super::super::RaftRole;
-use super::super::disk::Image;
-use super::super::invariants::{LastStep, Property, became_durable};
 use super::FOUNDED;
 use super::world::{NODES, Node, Note, Start, World};
+use crate::core::tests::support::disk::Image;
+use crate::core::tests::support::invariants::{LastStep, Property, became_durable};
 use crate::types::{HardState, LogIndex, Term};
 
 impl World {

@@ -6,9 +6,9 @@ use std::rc::Rc;
 use super::super::super::{
     HeartbeatReply, Input, Message, RaftRole, ReplicaState, VoteReason, VoteReply,
 };
-use super::super::cores::{HEARTBEAT, T_MIN};
-use super::super::disk::Envelope;
 use super::world::{LONG, NODES, Note, World, open, replica, slot, third};
+use crate::core::tests::support::cores::{HEARTBEAT, T_MIN};
+use crate::core::tests::support::disk::Envelope;
 use crate::types::{NodeId, Term};
 
 /// One step, small enough to keep millions. Nodes are slots.

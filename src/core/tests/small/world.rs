@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use super::super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
-use super::super::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
-use super::super::disk::{Disk, Envelope, Image};
-use super::super::invariants::History;
-use super::super::script::image;
 use super::fingerprint::Prints;
+use crate::core::tests::support::cores::{HEARTBEAT, T_MAX, T_MIN, incarnation};
+use crate::core::tests::support::disk::{Disk, Envelope, Image};
+use crate::core::tests::support::invariants::History;
+use crate::core::tests::support::script::image;
 use crate::types::{Micros, NodeId, ReplicaId, Term};
 
 /// How many nodes there are; a slot is a node's number less one.

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::super::RaftCore;
 use super::disk::{Disk, Image, Item};
 use super::driver::Checked;
 use super::invariants::{History, LastStep, Property, became_durable, require};
+use crate::core::RaftCore;
 use crate::types::{HardState, Incarnation, LogIndex, ReplicaId, Term};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -17,7 +17,7 @@ struct Seen {
 
 /// Facts that outlive crashes and wipes.
 #[derive(Debug, Default)]
-pub(super) struct Ghost {
+pub(crate) struct Observer {
     history: History,
     /// The only cluster's genesis.
     genesis: Option<Incarnation>,
@@ -27,21 +27,21 @@ pub(super) struct Ghost {
     graves: BTreeMap<ReplicaId, Image>,
 }
 
-impl Ghost {
-    pub(super) fn committed(&self) -> LogIndex {
+impl Observer {
+    pub(crate) fn committed(&self) -> LogIndex {
         self.history.committed.len() as LogIndex
     }
 
-    pub(super) fn elections(&self) -> usize {
+    pub(crate) fn elections(&self) -> usize {
         self.history.leaders.len()
     }
 
-    pub(super) fn bury(&mut self, who: ReplicaId, image: &Image) {
+    pub(crate) fn bury(&mut self, who: ReplicaId, image: &Image) {
         self.graves.insert(who, image.clone());
     }
 
     /// `log_matching`, at every append: equal index and term mean equal logs up to there.
-    pub(super) fn appended(&mut self, who: ReplicaId, index: LogIndex, item: Item) {
+    pub(crate) fn appended(&mut self, who: ReplicaId, index: LogIndex, item: Item) {
         if index == 1 {
             // A founder that is wiped in time may found anew. The hashes of all later entries cover this one.
             return;
@@ -54,12 +54,12 @@ impl Ghost {
         );
     }
 
-    pub(super) fn became_durable(&mut self, who: ReplicaId, image: &Image) -> Checked {
+    pub(crate) fn became_durable(&mut self, who: ReplicaId, image: &Image) -> Checked {
         let durable = &mut self.seen.entry(who).or_default().durable;
         became_durable(who.node, std::mem::replace(durable, image.hard), image.hard)
     }
 
-    pub(super) fn elected(
+    pub(crate) fn elected(
         &mut self,
         core: &RaftCore,
         disk: &Disk,
@@ -76,7 +76,7 @@ impl Ghost {
         (self.history).elected(core, disk, |it| quorum_has(core, living, &self.graves, it))
     }
 
-    pub(super) fn commits(
+    pub(crate) fn commits(
         &mut self,
         core: &RaftCore,
         log: &Image,
@@ -88,7 +88,7 @@ impl Ghost {
         })
     }
 
-    pub(super) fn observe(&mut self, core: &RaftCore, life: u64, disk: &Disk) -> Checked {
+    pub(crate) fn observe(&mut self, core: &RaftCore, life: u64, disk: &Disk) -> Checked {
         let seen = self.seen.entry(core.me()).or_default();
         if std::mem::replace(&mut seen.life, life) != life {
             seen.step.restart();

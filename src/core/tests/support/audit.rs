@@ -1,12 +1,12 @@
 //! Rules that every step of one core must keep, in scripts and in the simulated cluster.
 
-use super::super::TransferError::{NoTarget, NotLeader, UnderWay};
-use super::super::peer::{Peer, Progress};
-use super::super::{AppendStatus, Event, Input, Message, Output, RaftCore, RaftRole, ReplicaState};
+use crate::core::TransferError::{NoTarget, NotLeader, UnderWay};
+use crate::core::peer::{Peer, Progress};
+use crate::core::{AppendStatus, Event, Input, Message, Output, RaftCore, RaftRole, ReplicaState};
 use crate::types::{Micros, ReplicaId};
 
 /// Steps a core and checks the rules.
-pub(super) fn step(core: &mut RaftCore, now: Micros, input: Input, out: &mut Vec<Output>) {
+pub(crate) fn step(core: &mut RaftCore, now: Micros, input: Input, out: &mut Vec<Output>) {
     let (before, first) = (core.clone(), out.len());
     core.step(now, input.clone(), out);
     let out = &out[first..];

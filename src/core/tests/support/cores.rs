@@ -2,46 +2,46 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
 use super::cores_harness::ENTRY_BYTES;
 use super::disk::{Disk, Envelope, Image, mix};
 use super::driver::send_deferred;
-use super::ghost::Ghost;
 use super::net::{Faults, Net};
+use super::observer::Observer;
+use crate::core::{BootstrapMembers, Class, Input, PeerHello, RaftCore, Settings};
 use crate::core::{ChangeError, TransferError};
 use crate::types::random::Random;
 use crate::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, WriteId};
 
-pub(super) const MS: Micros = 1_000;
-pub(super) const T_MIN: Micros = 150 * MS;
-pub(super) const T_MAX: Micros = 300 * MS;
-pub(super) const HEARTBEAT: Micros = 50 * MS;
+pub(crate) const MS: Micros = 1_000;
+pub(crate) const T_MIN: Micros = 150 * MS;
+pub(crate) const T_MAX: Micros = 300 * MS;
+pub(crate) const HEARTBEAT: Micros = 50 * MS;
 /// All clocks here run at the same rate.
-pub(super) const LEASE_DRIFT_PPM: u32 = 1_000;
+pub(crate) const LEASE_DRIFT_PPM: u32 = 1_000;
 
 /// One node: a core, its log and what its driver keeps.
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) id: ReplicaId,
+pub(crate) struct Node {
+    pub(crate) id: ReplicaId,
     /// `None` while it is down.
-    pub(super) core: Option<RaftCore>,
-    pub(super) disk: Disk,
-    pub(super) life: u64,
-    pub(super) frozen_until: Micros,
+    pub(crate) core: Option<RaftCore>,
+    pub(crate) disk: Disk,
+    pub(crate) life: u64,
+    pub(crate) frozen_until: Micros,
     /// Added to every write.
-    pub(super) disk_lag: Micros,
-    pub(super) advice: Vec<String>,
+    pub(crate) disk_lag: Micros,
+    pub(crate) advice: Vec<String>,
     /// Reads that were answered: attempt and index.
-    pub(super) reads: Vec<(u64, LogIndex)>,
+    pub(crate) reads: Vec<(u64, LogIndex)>,
     /// Why members were not changed.
-    pub(super) changes_refused: Vec<ChangeError>,
+    pub(crate) changes_refused: Vec<ChangeError>,
     /// Why leadership transfers failed.
-    pub(super) transfers_failed: Vec<TransferError>,
+    pub(crate) transfers_failed: Vec<TransferError>,
 }
 
 /// An event. With a `life` it only happens in that life of the process.
 #[derive(Clone, Debug)]
-pub(super) enum What {
+pub(crate) enum What {
     Deliver(Envelope),
     Durable(NodeId, u64, WriteId),
     Connect(NodeId, NodeId, Class),
@@ -53,36 +53,36 @@ pub(super) enum What {
 }
 
 /// N cores, their logs, links and time.
-pub(super) struct Cores {
-    pub(super) now: Micros,
-    pub(super) rng: Random,
-    pub(super) seed: u64,
-    pub(super) nodes: Vec<Node>,
-    pub(super) net: Net,
-    pub(super) ghost: Ghost,
-    pub(super) faults: Faults,
+pub(crate) struct Cores {
+    pub(crate) now: Micros,
+    pub(crate) rng: Random,
+    pub(crate) seed: u64,
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) net: Net,
+    pub(crate) observer: Observer,
+    pub(crate) faults: Faults,
     /// Folds what happened, to compare runs.
-    pub(super) trace: u64,
-    pub(super) events: u64,
-    pub(super) installs: u64,
+    pub(crate) trace: u64,
+    pub(crate) events: u64,
+    pub(crate) installs: u64,
     /// Messages that were sent, the newest ones, for replays.
-    pub(super) archive: VecDeque<Envelope>,
+    pub(crate) archive: VecDeque<Envelope>,
     queue: BTreeMap<(Micros, u64), What>,
     next_event: u64,
-    pub(super) next_payload: u64,
-    pub(super) verbose: bool,
+    pub(crate) next_payload: u64,
+    pub(crate) verbose: bool,
     /// Whether every step is audited, which doubles the time of a run.
-    pub(super) audited: bool,
+    pub(crate) audited: bool,
 }
 
-pub(super) fn incarnation(node: NodeId, number: u64) -> Incarnation {
+pub(crate) fn incarnation(node: NodeId, number: u64) -> Incarnation {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&node.to_le_bytes());
     bytes[8..].copy_from_slice(&number.to_le_bytes());
     Incarnation(bytes)
 }
 
-pub(super) fn settings(seed: u64) -> Settings {
+pub(crate) fn settings(seed: u64) -> Settings {
     Settings {
         election_timeout_min: T_MIN,
         election_timeout_max: T_MAX,
@@ -98,7 +98,7 @@ pub(super) fn settings(seed: u64) -> Settings {
 // ---- set-up and faults ----
 impl Cores {
     /// Nodes 1..=images.len() with these logs, started and about to connect.
-    pub(super) fn with_images(seed: u64, images: Vec<Image>) -> Self {
+    pub(crate) fn with_images(seed: u64, images: Vec<Image>) -> Self {
         let mut cores = Self::holding(seed, images);
         for node in cores.ids() {
             cores.register(node);
@@ -126,7 +126,7 @@ impl Cores {
             seed,
             nodes: nodes.collect(),
             net: Net::default(),
-            ghost: Ghost::default(),
+            observer: Observer::default(),
             faults: Faults::NONE,
             trace: 0,
             events: 0,
@@ -141,12 +141,12 @@ impl Cores {
     }
 
     /// As many blank nodes, which will found a cluster.
-    pub(super) fn blank(seed: u64, count: usize) -> Self {
+    pub(crate) fn blank(seed: u64, count: usize) -> Self {
         Self::with_images(seed, vec![Image::default(); count])
     }
 
     /// The same, none of them started.
-    pub(super) fn dormant(seed: u64, count: usize) -> Self {
+    pub(crate) fn dormant(seed: u64, count: usize) -> Self {
         Self::holding(seed, vec![Image::default(); count])
     }
 
@@ -154,35 +154,35 @@ impl Cores {
     fn register(&mut self, node: NodeId) {
         let state = &self.nodes[node as usize - 1];
         for (item, index) in state.disk.live.items.iter().zip(1..) {
-            self.ghost.appended(state.id, index, *item);
+            self.observer.appended(state.id, index, *item);
         }
     }
 
-    pub(super) fn node(&self, node: NodeId) -> &Node {
+    pub(crate) fn node(&self, node: NodeId) -> &Node {
         &self.nodes[node as usize - 1]
     }
 
-    pub(super) fn node_mut(&mut self, node: NodeId) -> &mut Node {
+    pub(crate) fn node_mut(&mut self, node: NodeId) -> &mut Node {
         &mut self.nodes[node as usize - 1]
     }
 
-    pub(super) fn core(&self, node: NodeId) -> &RaftCore {
+    pub(crate) fn core(&self, node: NodeId) -> &RaftCore {
         self.node(node).core.as_ref().expect("the node is up")
     }
 
-    pub(super) fn ids(&self) -> std::ops::RangeInclusive<NodeId> {
+    pub(crate) fn ids(&self) -> std::ops::RangeInclusive<NodeId> {
         1..=self.nodes.len() as NodeId
     }
 
-    pub(super) fn is_up(&self, node: NodeId) -> bool {
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
         self.node(node).core.is_some()
     }
 
-    pub(super) fn chance(&mut self, of_1000: u64) -> bool {
+    pub(crate) fn chance(&mut self, of_1000: u64) -> bool {
         of_1000 > 0 && self.rng.between(0, 1000) < of_1000
     }
 
-    pub(super) fn start(&mut self, node: NodeId) {
+    pub(crate) fn start(&mut self, node: NodeId) {
         let (now, seed) = (self.now, self.seed);
         let others: Vec<_> = self.ids().filter(|other| *other != node).collect();
         let state = self.node_mut(node);
@@ -204,7 +204,7 @@ impl Cores {
         }
     }
 
-    pub(super) fn connect_soon(&mut self, a: NodeId, b: NodeId) {
+    pub(crate) fn connect_soon(&mut self, a: NodeId, b: NodeId) {
         for class in [Class::Control, Class::Data] {
             let at = self.now + self.rng.between(0, 5 * MS);
             self.schedule(at, What::Connect(a, b, class));
@@ -212,14 +212,14 @@ impl Cores {
     }
 
     /// Power cut: of the writes under way a random number had made it.
-    pub(super) fn crash(&mut self, node: NodeId) {
+    pub(crate) fn crash(&mut self, node: NodeId) {
         let pending = self.node(node).disk.pending() as u64;
         let kept = self.rng.between(0, pending + 1);
         let state = self.node_mut(node);
         state.core = None;
         state.disk.crash(kept as usize);
         let (id, image) = (state.id, state.disk.durable.clone());
-        let checked = self.ghost.became_durable(id, &image);
+        let checked = self.observer.became_durable(id, &image);
         self.insist(checked);
         for other in self.ids() {
             self.hang_up(node, other);
@@ -227,19 +227,19 @@ impl Cores {
     }
 
     /// Deletes the data directory: the node starts as another replica.
-    pub(super) fn wipe(&mut self, node: NodeId) {
+    pub(crate) fn wipe(&mut self, node: NodeId) {
         if self.is_up(node) {
             self.crash(node);
         }
         let (id, image) = (self.node(node).id, self.node(node).disk.durable.clone());
-        self.ghost.bury(id, &image);
+        self.observer.bury(id, &image);
         let state = self.node_mut(node);
         state.id.incarnation = incarnation(node, state.life + 2);
         state.disk = Disk::default();
     }
 
     /// Both connections of a pair end; each side learns it in its own time.
-    pub(super) fn hang_up(&mut self, a: NodeId, b: NodeId) {
+    pub(crate) fn hang_up(&mut self, a: NodeId, b: NodeId) {
         for class in [Class::Control, Class::Data] {
             let Some(epoch) = self.net.disconnect(a, b, class) else {
                 continue;
@@ -255,7 +255,7 @@ impl Cores {
     }
 
     /// Cuts both directions between the nodes of `side` and the rest.
-    pub(super) fn partition(&mut self, side: &[NodeId]) {
+    pub(crate) fn partition(&mut self, side: &[NodeId]) {
         for a in self.ids() {
             for b in self.ids() {
                 if side.contains(&a) != side.contains(&b) {
@@ -265,7 +265,7 @@ impl Cores {
         }
     }
 
-    pub(super) fn schedule(&mut self, at: Micros, what: What) {
+    pub(crate) fn schedule(&mut self, at: Micros, what: What) {
         self.next_event += 1;
         self.queue.insert((at, self.next_event), what);
     }
@@ -274,7 +274,7 @@ impl Cores {
 // ---- time ----
 impl Cores {
     /// The next thing that happens: queued, or a node's timer.
-    pub(super) fn next_at(&self) -> Micros {
+    pub(crate) fn next_at(&self) -> Micros {
         let queued = self.queue.first_key_value().map(|((at, _), _)| *at);
         let timer = self.next_timer().map(|(at, _)| at);
         let next = [queued, timer].into_iter().flatten().min();
@@ -289,19 +289,19 @@ impl Cores {
         self.nodes.iter().filter_map(due).min()
     }
 
-    pub(super) fn run_until(&mut self, end: Micros) {
+    pub(crate) fn run_until(&mut self, end: Micros) {
         while self.next_at() <= end {
             self.happen();
         }
         self.now = self.now.max(end);
     }
 
-    pub(super) fn run_for(&mut self, time: Micros) {
+    pub(crate) fn run_for(&mut self, time: Micros) {
         self.run_until(self.now + time);
     }
 
     /// Runs until `done`, at most for `time`. Whether it was.
-    pub(super) fn run_while(&mut self, time: Micros, done: impl Fn(&Self) -> bool) -> bool {
+    pub(crate) fn run_while(&mut self, time: Micros, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + time;
         while !done(self) {
             if self.next_at() > end {
@@ -410,7 +410,7 @@ impl Cores {
     }
 
     /// Sometimes more inputs come before the burst ends.
-    pub(super) fn settle_or_burst(&mut self, node: NodeId) {
+    pub(crate) fn settle_or_burst(&mut self, node: NodeId) {
         if self.chance(250) {
             let (at, life) = (self.now + self.rng.between(0, MS), self.node(node).life);
             self.schedule(at, What::Settle(node, life));
@@ -427,7 +427,7 @@ impl Cores {
         state.disk.complete(id);
         let who = state.id;
         let image = &self.nodes[node as usize - 1].disk.durable;
-        let checked = self.ghost.became_durable(who, image);
+        let checked = self.observer.became_durable(who, image);
         self.insist(checked);
         self.feed(node, Input::Durable { id }, None);
         let sent = send_deferred(self, node, id);
@@ -466,7 +466,7 @@ fn hello(core: &RaftCore) -> (ReplicaId, PeerHello) {
 
 impl RaftCore {
     /// How far the leader counts a peer's log as equal to its own.
-    pub(super) fn match_of(&self, node: NodeId) -> LogIndex {
+    pub(crate) fn match_of(&self, node: NodeId) -> LogIndex {
         self.peers.get(&node).map_or(0, |peer| peer.match_index)
     }
 }

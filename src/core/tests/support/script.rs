@@ -2,26 +2,26 @@
 
 use std::sync::Arc;
 
-use super::super::{
+use super::audit;
+use super::cores::{T_MAX, incarnation, settings};
+use super::disk::Image;
+use crate::core::{
     AppendAck, AppendEntries, AppendStatus, BootstrapMembers, Class, Configuration, EntrySummary,
     Event, Heartbeat, HeartbeatReply, Input, MemberInfo, Message, Output, PeerHello, Persist,
     RaftCore, Recovered, ReplicaState, Settings, VoteReason, VoteReply, VoteRequest,
 };
-use super::audit;
-use super::cores::{T_MAX, incarnation, settings};
-use super::disk::Image;
 use crate::types::{HardState, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
 /// After this time the next append is sent even if others are pending.
-pub(super) const PACED: Micros = 2_000;
+pub(crate) const PACED: Micros = 2_000;
 
 /// Node `node` with its first data directory.
-pub(super) fn replica(node: NodeId) -> ReplicaId {
+pub(crate) fn replica(node: NodeId) -> ReplicaId {
     ReplicaId::new(node, incarnation(node, 1))
 }
 
 /// The first `count` nodes as voters.
-pub(super) fn voters(count: usize) -> Arc<Configuration> {
+pub(crate) fn voters(count: usize) -> Arc<Configuration> {
     let member = |node| MemberInfo {
         replica: replica(node),
         ..MemberInfo::default()
@@ -34,7 +34,7 @@ pub(super) fn voters(count: usize) -> Arc<Configuration> {
 }
 
 /// A log with these terms, the first entry a configuration of `count` voters, in term `term`.
-pub(super) fn image(count: usize, terms: &[Term], term: Term) -> Image {
+pub(crate) fn image(count: usize, terms: &[Term], term: Term) -> Image {
     let mut image = Image {
         hard: HardState {
             term,
@@ -51,30 +51,30 @@ pub(super) fn image(count: usize, terms: &[Term], term: Term) -> Image {
 }
 
 /// A core and its outputs.
-pub(super) struct Script {
-    pub(super) core: RaftCore,
-    pub(super) now: Micros,
-    pub(super) out: Vec<Output>,
+pub(crate) struct Script {
+    pub(crate) core: RaftCore,
+    pub(crate) now: Micros,
+    pub(crate) out: Vec<Output>,
 }
 
 impl Script {
     /// Node `node` of `count`, with this log, long after its start.
-    pub(super) fn new(node: NodeId, count: usize, terms: &[Term], term: Term) -> Self {
+    pub(crate) fn new(node: NodeId, count: usize, terms: &[Term], term: Term) -> Self {
         Self::open(node, &image(count, terms, term))
     }
 
-    pub(super) fn open(node: NodeId, image: &Image) -> Self {
+    pub(crate) fn open(node: NodeId, image: &Image) -> Self {
         Self::with_settings(node, image, settings(node))
     }
 
-    pub(super) fn with_settings(node: NodeId, image: &Image, settings: Settings) -> Self {
+    pub(crate) fn with_settings(node: NodeId, image: &Image, settings: Settings) -> Self {
         let members = BootstrapMembers::default();
         let core = RaftCore::new(replica(node), settings, image.recovered(), members, 0);
         Self::of(core)
     }
 
     /// Node `node` with this log, and these first members if the log is blank.
-    pub(super) fn start(node: NodeId, recovered: Recovered, members: BootstrapMembers) -> Self {
+    pub(crate) fn start(node: NodeId, recovered: Recovered, members: BootstrapMembers) -> Self {
         let settings = settings(node);
         Self::of(RaftCore::new(
             replica(node),
@@ -92,7 +92,7 @@ impl Script {
 
     /// Node 1 of three, the leader of term 3, connected to both others in epoch 7. Its no-op, entry 3, is
     /// durable on no other node.
-    pub(super) fn leading() -> Self {
+    pub(crate) fn leading() -> Self {
         let mut one = Self::new(1, 3, &[1, 2], 2);
         one.connect(2, 7);
         one.connect(3, 7);
@@ -102,7 +102,7 @@ impl Script {
     }
 
     /// Everything written becomes durable.
-    pub(super) fn sync(&mut self) {
+    pub(crate) fn sync(&mut self) {
         let last = self.out.iter().rev().find_map(|output| match output {
             Output::Persist(write) => Some(write.id),
             _ => None,
@@ -114,7 +114,7 @@ impl Script {
     }
 
     /// `node` acknowledges the whole log.
-    pub(super) fn acked(&mut self, node: NodeId) {
+    pub(crate) fn acked(&mut self, node: NodeId) {
         let append = self.last_append_to(node);
         let last = self.core.last().index;
         self.tell(node, Message::AppendAck(matched(node, append, last)));
@@ -122,7 +122,7 @@ impl Script {
     }
 
     /// Feeds one input. Every append that follows is sent whole.
-    pub(super) fn feed(&mut self, input: Input) {
+    pub(crate) fn feed(&mut self, input: Input) {
         let mut at = self.out.len();
         audit::step(&mut self.core, self.now, input, &mut self.out);
         while at < self.out.len() {
@@ -140,15 +140,15 @@ impl Script {
         }
     }
 
-    pub(super) fn tell(&mut self, from: NodeId, message: Message) {
+    pub(crate) fn tell(&mut self, from: NodeId, message: Message) {
         self.tell_as(replica(from), message);
     }
 
-    pub(super) fn tell_as(&mut self, from: ReplicaId, message: Message) {
+    pub(crate) fn tell_as(&mut self, from: ReplicaId, message: Message) {
         self.tell_with(from, message, EntrySummary::default());
     }
 
-    pub(super) fn tell_with(&mut self, from: ReplicaId, message: Message, entries: EntrySummary) {
+    pub(crate) fn tell_with(&mut self, from: ReplicaId, message: Message, entries: EntrySummary) {
         self.feed(Input::Message {
             from,
             message,
@@ -157,7 +157,7 @@ impl Script {
     }
 
     /// An append from `from` of entries with these terms after `prev`, in epoch 1.
-    pub(super) fn append(
+    pub(crate) fn append(
         &mut self,
         from: NodeId,
         term: Term,
@@ -178,15 +178,15 @@ impl Script {
         self.tell_with(replica(from), Message::Append(append), entries);
     }
 
-    pub(super) fn durable(&mut self, id: WriteId) {
+    pub(crate) fn durable(&mut self, id: WriteId) {
         self.feed(Input::Durable { id });
     }
 
-    pub(super) fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.feed(Input::Settle);
     }
 
-    pub(super) fn connect(&mut self, peer: NodeId, epoch: u64) {
+    pub(crate) fn connect(&mut self, peer: NodeId, epoch: u64) {
         for class in [Class::Control, Class::Data] {
             self.feed(Input::PeerUp {
                 peer: replica(peer),
@@ -198,7 +198,7 @@ impl Script {
     }
 
     /// Lets the timer fire.
-    pub(super) fn time_out(&mut self) {
+    pub(crate) fn time_out(&mut self) {
         self.now = self.now.max(self.core.deadline());
         self.feed(Input::Tick);
         let next = self.core.deadline();
@@ -206,7 +206,7 @@ impl Script {
     }
 
     /// Through pre-vote to a candidate whose own vote is under way; returns that write.
-    pub(super) fn campaign(&mut self, helper: NodeId) -> WriteId {
+    pub(crate) fn campaign(&mut self, helper: NodeId) -> WriteId {
         self.time_out();
         let asked = self.last_request();
         self.tell(helper, Message::PreVoteReply(grant(helper, asked)));
@@ -215,7 +215,7 @@ impl Script {
     }
 
     /// Wins with the help of one voter.
-    pub(super) fn lead(&mut self, helper: NodeId) {
+    pub(crate) fn lead(&mut self, helper: NodeId) {
         let write = self.campaign(helper);
         self.durable(write);
         let asked = self.last_request();
@@ -223,7 +223,7 @@ impl Script {
         assert!(self.core.is_leader(), "two of three are a quorum");
     }
 
-    pub(super) fn writes(&self) -> Vec<Persist> {
+    pub(crate) fn writes(&self) -> Vec<Persist> {
         let write = |output: &Output| match output {
             Output::Persist(persist) => Some(persist.clone()),
             _ => None,
@@ -231,7 +231,7 @@ impl Script {
         self.out.iter().filter_map(write).collect()
     }
 
-    pub(super) fn sends(&self) -> Vec<(NodeId, Message, Option<WriteId>)> {
+    pub(crate) fn sends(&self) -> Vec<(NodeId, Message, Option<WriteId>)> {
         let send = |output: &Output| match output {
             Output::Send { to, message, after } => Some((*to, *message, *after)),
             _ => None,
@@ -239,7 +239,7 @@ impl Script {
         self.out.iter().filter_map(send).collect()
     }
 
-    pub(super) fn appends_to(&self, node: NodeId) -> Vec<AppendEntries> {
+    pub(crate) fn appends_to(&self, node: NodeId) -> Vec<AppendEntries> {
         let append = |output: &Output| match output {
             Output::Replicate { to, append, .. } if *to == node => Some(*append),
             _ => None,
@@ -247,7 +247,7 @@ impl Script {
         self.out.iter().filter_map(append).collect()
     }
 
-    pub(super) fn last_append_to(&self, node: NodeId) -> AppendEntries {
+    pub(crate) fn last_append_to(&self, node: NodeId) -> AppendEntries {
         let last = self.out.iter().rev().find_map(|output| match output {
             Output::Replicate { to, append, .. } if *to == node => Some(*append),
             _ => None,
@@ -255,7 +255,7 @@ impl Script {
         last.expect("an append")
     }
 
-    pub(super) fn events(&self) -> Vec<Event> {
+    pub(crate) fn events(&self) -> Vec<Event> {
         let event = |output: &Output| match output {
             Output::Event(event) => Some(event.clone()),
             _ => None,
@@ -264,7 +264,7 @@ impl Script {
     }
 
     /// The request of the round going on.
-    pub(super) fn last_request(&self) -> VoteRequest {
+    pub(crate) fn last_request(&self) -> VoteRequest {
         let request = |(_, message, _): &(NodeId, Message, Option<WriteId>)| match message {
             Message::PreVote(request) | Message::Vote(request) => Some(*request),
             _ => None,
@@ -274,7 +274,7 @@ impl Script {
         last.expect("a vote was requested")
     }
 
-    pub(super) fn last_vote_reply(&self) -> (VoteReply, Option<WriteId>) {
+    pub(crate) fn last_vote_reply(&self) -> (VoteReply, Option<WriteId>) {
         match self.sends().last() {
             Some((_, Message::VoteReply(reply) | Message::PreVoteReply(reply), after)) => {
                 (*reply, *after)
@@ -283,7 +283,7 @@ impl Script {
         }
     }
 
-    pub(super) fn last_ack(&self) -> (AppendAck, Option<WriteId>) {
+    pub(crate) fn last_ack(&self) -> (AppendAck, Option<WriteId>) {
         match self.sends().last() {
             Some((_, Message::AppendAck(ack), after)) => (*ack, *after),
             other => panic!("expected an ack, not {other:?}"),
@@ -291,13 +291,13 @@ impl Script {
     }
 
     /// The log as terms.
-    pub(super) fn terms(&self) -> Vec<Term> {
+    pub(crate) fn terms(&self) -> Vec<Term> {
         let indexes = 1..=self.core.last().index;
         indexes.filter_map(|at| self.core.term_at(at)).collect()
     }
 }
 
-pub(super) fn summary(first: LogIndex, terms: &[Term]) -> EntrySummary {
+pub(crate) fn summary(first: LogIndex, terms: &[Term]) -> EntrySummary {
     let mut runs: Vec<LogId> = Vec::new();
     for (term, index) in terms.iter().zip(first..) {
         if runs.last().is_none_or(|run| run.term != *term) {
@@ -313,7 +313,7 @@ pub(super) fn summary(first: LogIndex, terms: &[Term]) -> EntrySummary {
     }
 }
 
-pub(super) fn grant(from: NodeId, asked: VoteRequest) -> VoteReply {
+pub(crate) fn grant(from: NodeId, asked: VoteRequest) -> VoteReply {
     VoteReply {
         term: asked.term,
         incarnation: incarnation(from, 1),
@@ -324,7 +324,7 @@ pub(super) fn grant(from: NodeId, asked: VoteRequest) -> VoteReply {
     }
 }
 
-pub(super) fn reject(from: NodeId, asked: VoteRequest, term: Term) -> VoteReply {
+pub(crate) fn reject(from: NodeId, asked: VoteRequest, term: Term) -> VoteReply {
     VoteReply {
         term,
         granted: false,
@@ -333,7 +333,7 @@ pub(super) fn reject(from: NodeId, asked: VoteRequest, term: Term) -> VoteReply 
     }
 }
 
-pub(super) fn request(from: NodeId, term: Term, last: LogId) -> VoteRequest {
+pub(crate) fn request(from: NodeId, term: Term, last: LogId) -> VoteRequest {
     VoteRequest {
         term,
         incarnation: incarnation(from, 1),
@@ -344,7 +344,7 @@ pub(super) fn request(from: NodeId, term: Term, last: LogId) -> VoteRequest {
 }
 
 /// What a follower answers to this append.
-pub(super) fn matched(from: NodeId, append: AppendEntries, index: LogIndex) -> AppendAck {
+pub(crate) fn matched(from: NodeId, append: AppendEntries, index: LogIndex) -> AppendAck {
     AppendAck {
         term: append.term,
         incarnation: incarnation(from, 1),
@@ -358,7 +358,7 @@ pub(super) fn matched(from: NodeId, append: AppendEntries, index: LogIndex) -> A
     }
 }
 
-pub(super) fn heartbeat(term: Term, commit: LogIndex) -> Heartbeat {
+pub(crate) fn heartbeat(term: Term, commit: LogIndex) -> Heartbeat {
     Heartbeat {
         term,
         epoch: 1,
@@ -371,7 +371,7 @@ pub(super) fn heartbeat(term: Term, commit: LogIndex) -> Heartbeat {
     }
 }
 
-pub(super) fn beat_reply(from: NodeId, term: Term, epoch: u64) -> HeartbeatReply {
+pub(crate) fn beat_reply(from: NodeId, term: Term, epoch: u64) -> HeartbeatReply {
     HeartbeatReply {
         term,
         incarnation: incarnation(from, 1),

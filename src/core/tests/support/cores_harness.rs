@@ -8,15 +8,15 @@ use crate::core::{Class, Event, Input, Message, Output};
 use crate::types::{LogIndex, NodeId, ReplicaId, WriteId};
 
 /// Bytes that every entry counts for in windows.
-pub(super) const ENTRY_BYTES: usize = 40;
+pub(crate) const ENTRY_BYTES: usize = 40;
 
 impl Cores {
-    pub(super) fn settle(&mut self, node: NodeId) {
+    pub(crate) fn settle(&mut self, node: NodeId) {
         self.feed(node, Input::Settle, None);
     }
 
     /// Gives a leader `count` commands.
-    pub(super) fn propose(&mut self, node: NodeId, count: u32) {
+    pub(crate) fn propose(&mut self, node: NodeId, count: u32) {
         if self.is_up(node) && self.core(node).is_leader() {
             self.feed(node, Input::Propose { count }, None);
             self.settle_or_burst(node);
@@ -24,20 +24,20 @@ impl Cores {
     }
 
     /// One step of one core, its outputs carried out in order, and the invariants.
-    pub(super) fn feed(&mut self, node: NodeId, input: Input, beside: Option<&Envelope>) {
+    pub(crate) fn feed(&mut self, node: NodeId, input: Input, beside: Option<&Envelope>) {
         let now = self.now;
         let driven = drive(self, node, input, beside);
         self.insist(driven);
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it was just stepped");
         let term = core.term();
-        let checked = self.ghost.observe(core, state.life, &state.disk);
+        let checked = self.observer.observe(core, state.life, &state.disk);
         self.insist(checked);
         let seen = [now, node, term, core.commit(), core.last().index];
         self.trace = seen.into_iter().fold(self.trace, mix);
     }
 
-    pub(super) fn insist(&self, checked: Checked) {
+    pub(crate) fn insist(&self, checked: Checked) {
         checked.unwrap_or_else(|why| panic!("seed {}: {why}", self.seed));
     }
 
@@ -45,7 +45,8 @@ impl Cores {
         let everyone: Vec<_> = self.nodes.iter().map(|one| (one.id, &one.disk)).collect();
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it just spoke");
-        self.ghost.commits(core, &state.disk.live, index, &everyone)
+        self.observer
+            .commits(core, &state.disk.live, index, &everyone)
     }
 
     fn event(&mut self, node: NodeId, event: Event) {
@@ -54,7 +55,7 @@ impl Cores {
                 let everyone: Vec<_> = self.nodes.iter().map(|one| (one.id, &one.disk)).collect();
                 let state = &self.nodes[node as usize - 1];
                 let core = state.core.as_ref().expect("it just spoke");
-                let checked = self.ghost.elected(core, &state.disk, &everyone);
+                let checked = self.observer.elected(core, &state.disk, &everyone);
                 self.insist(checked);
             }
             Event::Fatal(reason) => panic!("seed {}: node {node} failed: {reason}", self.seed),
@@ -117,7 +118,7 @@ impl Harness for Cores {
         );
         let first = write.truncate_from.unwrap_or(last + 1);
         for (item, index) in write.items.iter().zip(first..) {
-            self.ghost.appended(who, index, *item);
+            self.observer.appended(who, index, *item);
         }
         let (min, max) = self.faults.disk;
         let at = self.now + self.node(node).disk_lag + self.rng.between(min, max);

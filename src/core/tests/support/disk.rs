@@ -6,10 +6,10 @@ use std::sync::Arc;
 use crate::core::{Configuration, EntrySummary, Message, Recovered, SnapshotMark};
 use crate::types::{HardState, Incarnation, LogId, LogIndex, NodeId, ReplicaId, Term, WriteId};
 
-pub(super) const NOOP: u64 = 0;
+pub(crate) const NOOP: u64 = 0;
 
 /// The payload of a configuration's entry.
-pub(super) fn payload_of(configuration: &Configuration) -> u64 {
+pub(crate) fn payload_of(configuration: &Configuration) -> u64 {
     configuration
         .encode()
         .into_iter()
@@ -19,16 +19,16 @@ pub(super) fn payload_of(configuration: &Configuration) -> u64 {
 
 /// One entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Item {
-    pub(super) term: Term,
+pub(crate) struct Item {
+    pub(crate) term: Term,
     /// Tells entries of the same term apart.
-    pub(super) payload: u64,
+    pub(crate) payload: u64,
     /// Over this entry and all before it, so that equal hashes mean equal logs.
-    pub(super) hash: u64,
+    pub(crate) hash: u64,
 }
 
 /// Folds `value` into a running hash.
-pub(super) fn mix(hash: u64, value: u64) -> u64 {
+pub(crate) fn mix(hash: u64, value: u64) -> u64 {
     let mut z = (hash ^ value).wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -36,7 +36,7 @@ pub(super) fn mix(hash: u64, value: u64) -> u64 {
 }
 
 impl Item {
-    pub(super) fn after(previous: u64, term: Term, payload: u64) -> Self {
+    pub(crate) fn after(previous: u64, term: Term, payload: u64) -> Self {
         let hash = mix(mix(previous, term), payload);
         Self {
             term,
@@ -48,27 +48,27 @@ impl Item {
 
 /// The contents of a log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Image {
-    pub(super) hard: HardState,
-    pub(super) genesis: Incarnation,
-    pub(super) items: Vec<Item>,
-    pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+pub(crate) struct Image {
+    pub(crate) hard: HardState,
+    pub(crate) genesis: Incarnation,
+    pub(crate) items: Vec<Item>,
+    pub(crate) configurations: Vec<(LogIndex, Arc<Configuration>)>,
     /// For the core, the log begins after this entry. The observer still sees all.
-    pub(super) start: LogId,
-    pub(super) stored: Option<SnapshotMark>,
+    pub(crate) start: LogId,
+    pub(crate) stored: Option<SnapshotMark>,
 }
 
 impl Image {
-    pub(super) fn last(&self) -> LogIndex {
+    pub(crate) fn last(&self) -> LogIndex {
         self.items.len() as LogIndex
     }
 
-    pub(super) fn item(&self, index: LogIndex) -> Option<&Item> {
+    pub(crate) fn item(&self, index: LogIndex) -> Option<&Item> {
         self.items.get(index.checked_sub(1)? as usize)
     }
 
     /// The running hash at `index`; `None` beyond the end.
-    pub(super) fn hash_at(&self, index: LogIndex) -> Option<u64> {
+    pub(crate) fn hash_at(&self, index: LogIndex) -> Option<u64> {
         if index == 0 {
             return Some(0);
         }
@@ -76,7 +76,7 @@ impl Image {
     }
 
     /// Appends an entry and returns its item.
-    pub(super) fn push(&mut self, term: Term, payload: u64) -> Item {
+    pub(crate) fn push(&mut self, term: Term, payload: u64) -> Item {
         let previous = self.items.last().map_or(0, |item| item.hash);
         let item = Item::after(previous, term, payload);
         self.items.push(item);
@@ -102,7 +102,7 @@ impl Image {
     }
 
     /// What a node that opens this log tells its core.
-    pub(super) fn recovered(&self) -> Recovered {
+    pub(crate) fn recovered(&self) -> Recovered {
         let mut terms: Vec<LogId> = Vec::new();
         for (item, index) in self.items.iter().zip(1..).skip(self.start.index as usize) {
             if terms.last().is_none_or(|run| run.term != item.term) {
@@ -130,28 +130,28 @@ impl Image {
 
 /// One write on its way to the disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Write {
-    pub(super) hard: Option<HardState>,
-    pub(super) genesis: Option<Incarnation>,
-    pub(super) truncate_from: Option<LogIndex>,
-    pub(super) items: Vec<Item>,
-    pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
-    pub(super) snapshot: Option<SnapshotMark>,
+pub(crate) struct Write {
+    pub(crate) hard: Option<HardState>,
+    pub(crate) genesis: Option<Incarnation>,
+    pub(crate) truncate_from: Option<LogIndex>,
+    pub(crate) items: Vec<Item>,
+    pub(crate) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+    pub(crate) snapshot: Option<SnapshotMark>,
 }
 
 /// A message on its way, with the entries beside it.
 #[derive(Clone, Debug)]
-pub(super) struct Envelope {
-    pub(super) from: ReplicaId,
-    pub(super) to: NodeId,
-    pub(super) message: Message,
-    pub(super) first: LogIndex,
-    pub(super) items: Vec<Item>,
-    pub(super) configurations: Vec<(LogIndex, Arc<Configuration>)>,
+pub(crate) struct Envelope {
+    pub(crate) from: ReplicaId,
+    pub(crate) to: NodeId,
+    pub(crate) message: Message,
+    pub(crate) first: LogIndex,
+    pub(crate) items: Vec<Item>,
+    pub(crate) configurations: Vec<(LogIndex, Arc<Configuration>)>,
 }
 
 impl Envelope {
-    pub(super) fn bare(from: ReplicaId, to: NodeId, message: Message) -> Self {
+    pub(crate) fn bare(from: ReplicaId, to: NodeId, message: Message) -> Self {
         Self {
             from,
             to,
@@ -162,7 +162,7 @@ impl Envelope {
         }
     }
 
-    pub(super) fn summary(&self) -> EntrySummary {
+    pub(crate) fn summary(&self) -> EntrySummary {
         let mut terms: Vec<LogId> = Vec::new();
         for (item, index) in self.items.iter().zip(self.first..) {
             if terms.last().is_none_or(|run| run.term != item.term) {
@@ -181,26 +181,26 @@ impl Envelope {
 
 /// A message that waits for a write.
 #[derive(Clone, Debug)]
-pub(super) struct Deferred {
-    pub(super) after: WriteId,
-    pub(super) envelope: Envelope,
+pub(crate) struct Deferred {
+    pub(crate) after: WriteId,
+    pub(crate) envelope: Envelope,
     /// Hash of what the message vouches for.
-    pub(super) vouches: Option<u64>,
+    pub(crate) vouches: Option<u64>,
 }
 
 /// A log over a disk that loses what was not synced.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Disk {
+pub(crate) struct Disk {
     /// With every write handed over.
-    pub(super) live: Image,
+    pub(crate) live: Image,
     /// With every write proven durable.
-    pub(super) durable: Image,
-    pub(super) pending: VecDeque<(WriteId, Write)>,
-    pub(super) deferred: Vec<Deferred>,
+    pub(crate) durable: Image,
+    pub(crate) pending: VecDeque<(WriteId, Write)>,
+    pub(crate) deferred: Vec<Deferred>,
 }
 
 impl Disk {
-    pub(super) fn holding(image: Image) -> Self {
+    pub(crate) fn holding(image: Image) -> Self {
         Self {
             live: image.clone(),
             durable: image,
@@ -208,7 +208,7 @@ impl Disk {
         }
     }
 
-    pub(super) fn write(&mut self, id: WriteId, write: Write) {
+    pub(crate) fn write(&mut self, id: WriteId, write: Write) {
         if let Some(hard) = write.hard.filter(|hard| hard.term > self.live.hard.term) {
             // Promises of an older term are void.
             (self.deferred).retain(|it| it.envelope.message.term() >= hard.term);
@@ -218,7 +218,7 @@ impl Disk {
     }
 
     /// This write and all before it are durable.
-    pub(super) fn complete(&mut self, id: WriteId) {
+    pub(crate) fn complete(&mut self, id: WriteId) {
         while self.pending.front().is_some_and(|(write, _)| *write <= id) {
             if let Some((_, write)) = self.pending.pop_front() {
                 self.durable.apply(write);
@@ -226,12 +226,12 @@ impl Disk {
         }
     }
 
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.pending.len()
     }
 
     /// The power goes: of the writes not proven durable the first `kept` had made it all the same.
-    pub(super) fn crash(&mut self, kept: usize) {
+    pub(crate) fn crash(&mut self, kept: usize) {
         let kept = self.pending.drain(..).take(kept);
         for (_, write) in kept {
             self.durable.apply(write);

@@ -11,10 +11,10 @@ use crate::core::{
 use crate::types::{LogIndex, NodeId, ReplicaId, WriteId};
 
 /// The error names the rule that a core broke.
-pub(super) type Checked<T = ()> = Result<T, String>;
+pub(crate) type Checked<T = ()> = Result<T, String>;
 
 /// The nodes and the network that the driver works on.
-pub(super) trait Harness {
+pub(crate) trait Harness {
     /// Bytes that every entry counts for in a leader's window.
     const ENTRY_BYTES: usize;
 
@@ -46,7 +46,7 @@ pub(super) trait Harness {
 }
 
 /// Passes one input to a core, and carries out its outputs. `cause` is the message that the input stands for.
-pub(super) fn drive(
+pub(crate) fn drive(
     harness: &mut impl Harness,
     node: NodeId,
     input: Input,
@@ -85,7 +85,7 @@ pub(super) fn drive(
 }
 
 /// Sends the messages that waited for the writes up to `durable`.
-pub(super) fn send_deferred(harness: &mut impl Harness, node: NodeId, durable: WriteId) -> Checked {
+pub(crate) fn send_deferred(harness: &mut impl Harness, node: NodeId, durable: WriteId) -> Checked {
     let deferred = &mut harness.disk(node).deferred;
     let ready: Vec<_> = deferred.extract_if(.., |it| it.after <= durable).collect();
     (ready.into_iter()).try_for_each(|it| transmit(harness, it.envelope, it.vouches))
@@ -189,7 +189,7 @@ fn replicate<H: Harness>(
 }
 
 /// Sends a message with the entries after `prev`, up to `last`.
-pub(super) fn send_entries(
+pub(crate) fn send_entries(
     harness: &mut impl Harness,
     node: NodeId,
     to: NodeId,

@@ -2,26 +2,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::Class;
+use crate::core::Class;
 use crate::types::{Micros, NodeId};
 
 /// Rates of faults, per mille.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Faults {
-    pub(super) drop: u64,
-    pub(super) duplicate: u64,
+pub(crate) struct Faults {
+    pub(crate) drop: u64,
+    pub(crate) duplicate: u64,
     /// Messages that take up to ten times as long, so that others overtake them.
-    pub(super) reorder: u64,
+    pub(crate) reorder: u64,
     /// Messages after which an old one of any process and stream arrives again.
-    pub(super) replay: u64,
+    pub(crate) replay: u64,
     /// Appends that the transport refuses for want of room.
-    pub(super) refuse: u64,
-    pub(super) delay: (Micros, Micros),
-    pub(super) disk: (Micros, Micros),
+    pub(crate) refuse: u64,
+    pub(crate) delay: (Micros, Micros),
+    pub(crate) disk: (Micros, Micros),
 }
 
 impl Faults {
-    pub(super) const NONE: Self = Self {
+    pub(crate) const NONE: Self = Self {
         drop: 0,
         duplicate: 0,
         reorder: 0,
@@ -34,7 +34,7 @@ impl Faults {
 
 /// Which connections are up and which directions are cut.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Net {
+pub(crate) struct Net {
     up: BTreeMap<(NodeId, NodeId, Class), u64>,
     cut: BTreeSet<(NodeId, NodeId, Class)>,
     epochs: u64,
@@ -46,7 +46,7 @@ fn pair(a: NodeId, b: NodeId, class: Class) -> (NodeId, NodeId, Class) {
 
 impl Net {
     /// The new connection's epoch, unless there is one already.
-    pub(super) fn connect(&mut self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
+    pub(crate) fn connect(&mut self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
         let key = pair(a, b, class);
         if self.up.contains_key(&key) {
             return None;
@@ -56,32 +56,32 @@ impl Net {
         Some(self.epochs)
     }
 
-    pub(super) fn disconnect(&mut self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
+    pub(crate) fn disconnect(&mut self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
         self.up.remove(&pair(a, b, class))
     }
 
-    pub(super) fn epoch(&self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
+    pub(crate) fn epoch(&self, a: NodeId, b: NodeId, class: Class) -> Option<u64> {
         self.up.get(&pair(a, b, class)).copied()
     }
 
     /// Whether what `from` sends now reaches `to`.
-    pub(super) fn carries(&self, from: NodeId, to: NodeId, class: Class) -> bool {
+    pub(crate) fn carries(&self, from: NodeId, to: NodeId, class: Class) -> bool {
         self.epoch(from, to, class).is_some() && !self.cut.contains(&(from, to, class))
     }
 
     /// From now on nothing that `from` sends in this class reaches `to`.
-    pub(super) fn cut_class(&mut self, from: NodeId, to: NodeId, class: Class) {
+    pub(crate) fn cut_class(&mut self, from: NodeId, to: NodeId, class: Class) {
         self.cut.insert((from, to, class));
     }
 
     /// The same for both classes.
-    pub(super) fn cut(&mut self, from: NodeId, to: NodeId) {
+    pub(crate) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cut_class(from, to, Class::Control);
         self.cut_class(from, to, Class::Data);
     }
 
     /// Ends all cuts.
-    pub(super) fn mend(&mut self) {
+    pub(crate) fn mend(&mut self) {
         self.cut.clear();
     }
 }

@@ -1,11 +1,11 @@
 //! Snapshots in the simulated cluster. An offer carries the whole snapshot, as the entries that it covers.
 
-use super::super::{
-    BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer,
-};
 use super::cores::{Cores, T_MIN, What, settings};
 use super::disk::{Envelope, Write};
 use super::driver::{Checked, Harness, send_entries};
+use crate::core::{
+    BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer,
+};
 use crate::types::{LogId, NodeId, WriteId};
 
 fn mark_of(envelope: &Envelope) -> SnapshotMark {
@@ -17,7 +17,7 @@ fn mark_of(envelope: &Envelope) -> SnapshotMark {
 
 impl Cores {
     /// Stores a snapshot of what is committed and durable, and compacts the log up to shortly before it.
-    pub(super) fn take_snapshot(&mut self, node: NodeId) {
+    pub(crate) fn take_snapshot(&mut self, node: NodeId) {
         let core = self.core(node);
         let index = core.commit().min(core.durable());
         if index <= core.log_start().index + 2 {
@@ -36,7 +36,7 @@ impl Cores {
         self.check_against_restart(node);
     }
 
-    pub(super) fn offer_snapshot(
+    pub(crate) fn offer_snapshot(
         &mut self,
         node: NodeId,
         to: NodeId,
@@ -57,7 +57,7 @@ impl Cores {
         send_entries(self, node, to, offer, 0, last.index)
     }
 
-    pub(super) fn received(offer: &Envelope) -> Input {
+    pub(crate) fn received(offer: &Envelope) -> Input {
         let configurations = &offer.configurations;
         Input::Snapshot(SnapshotInput::Received {
             from: offer.from,
@@ -67,12 +67,12 @@ impl Cores {
         })
     }
 
-    pub(super) fn restore(&mut self, node: NodeId, offer: &Envelope) {
+    pub(crate) fn restore(&mut self, node: NodeId, offer: &Envelope) {
         let at = self.now + self.rng.between(0, T_MIN);
         self.schedule(at, What::Restored(self.node(node).life, offer.clone()));
     }
 
-    pub(super) fn restored(&mut self, offer: &Envelope) {
+    pub(crate) fn restored(&mut self, offer: &Envelope) {
         let (mark, done) = (mark_of(offer), true);
         let restored = Input::Snapshot(SnapshotInput::Restored { mark, done });
         self.feed(offer.to, restored, Some(offer));
@@ -80,7 +80,7 @@ impl Cores {
         self.settle_or_burst(offer.to);
     }
 
-    pub(super) fn install(&mut self, id: WriteId, offer: &Envelope) {
+    pub(crate) fn install(&mut self, id: WriteId, offer: &Envelope) {
         let write = Write {
             truncate_from: Some(1),
             items: offer.items.clone(),
@@ -93,7 +93,7 @@ impl Cores {
     }
 
     /// A running core knows of its disk exactly what a core that starts from that disk knows.
-    pub(super) fn check_against_restart(&self, node: NodeId) {
+    pub(crate) fn check_against_restart(&self, node: NodeId) {
         let known = |core: &RaftCore| {
             let indexes = core.log_start().index..=core.last().index;
             let terms: Vec<_> = indexes.map(|index| core.term_at(index)).collect();

@@ -8,24 +8,24 @@ use crate::core::RaftCore;
 use crate::types::{HardState, LogIndex, NodeId, ReplicaId, Term};
 
 /// A property of a replica's durable log. The observer says whether a quorum has it.
-pub(super) type Property<'a> = &'a dyn Fn(&Image) -> bool;
+pub(crate) type Property<'a> = &'a dyn Fn(&Image) -> bool;
 
-pub(super) fn require(holds: bool, otherwise: impl FnOnce() -> String) -> Checked {
+pub(crate) fn require(holds: bool, otherwise: impl FnOnce() -> String) -> Checked {
     if holds { Ok(()) } else { Err(otherwise()) }
 }
 
 /// What a cluster has decided, which outlives crashes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History {
+pub(crate) struct History {
     /// The leader of each term, sorted by term.
-    pub(super) leaders: Vec<(Term, ReplicaId)>,
+    pub(crate) leaders: Vec<(Term, ReplicaId)>,
     /// By index: the entry's hash and the term in which it was first committed.
-    pub(super) committed: Vec<(u64, Term)>,
+    pub(crate) committed: Vec<(u64, Term)>,
 }
 
 impl History {
     /// `election_safety`, `single_vote` and `leader_completeness`, at every election.
-    pub(super) fn elected(
+    pub(crate) fn elected(
         &mut self,
         core: &RaftCore,
         disk: &Disk,
@@ -61,7 +61,7 @@ impl History {
     }
 
     /// `index_order` and `committed_immutable` for every node, and `commit_rule` for a leader, at every commit.
-    pub(super) fn commits(
+    pub(crate) fn commits(
         &mut self,
         core: &RaftCore,
         log: &Image,
@@ -94,7 +94,7 @@ impl History {
 }
 
 /// `monotonic_state` and `single_vote`, whenever something has become durable.
-pub(super) fn became_durable(node: NodeId, before: HardState, after: HardState) -> Checked {
+pub(crate) fn became_durable(node: NodeId, before: HardState, after: HardState) -> Checked {
     let term = before.term;
     require(after.term >= term, || {
         format!("monotonic_state: {node} forgot term {term}")
@@ -107,7 +107,7 @@ pub(super) fn became_durable(node: NodeId, before: HardState, after: HardState) 
 
 /// A node as it was after its last step.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct LastStep {
+pub(crate) struct LastStep {
     term: Term,
     commit: LogIndex,
     /// The last term in which it led, with the length and hash of its log then.
@@ -115,19 +115,19 @@ pub(super) struct LastStep {
 }
 
 impl LastStep {
-    pub(super) fn of(core: &RaftCore, log: &Image) -> Self {
+    pub(crate) fn of(core: &RaftCore, log: &Image) -> Self {
         let (term, commit) = (core.term(), core.commit());
         let led = (core.is_leader()).then(|| (term, log.last(), log.hash_at(log.last())));
         Self { term, commit, led }
     }
 
     /// A restart may lose the commit index, and a term that was not durable.
-    pub(super) fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         (self.term, self.commit) = (0, 0);
     }
 
     /// `monotonic_state`, `index_order` and `leader_append_only`, after every step.
-    pub(super) fn advance(&mut self, core: &RaftCore, disk: &Disk) -> Checked {
+    pub(crate) fn advance(&mut self, core: &RaftCore, disk: &Disk) -> Checked {
         let (node, log) = (core.me().node, &disk.live);
         let now = Self::of(core, log);
         require(now.commit >= self.commit, || {
