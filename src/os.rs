@@ -4,7 +4,7 @@
 //! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
 
 pub(crate) mod heap;
-pub(crate) mod lease;
+pub(crate) mod open_elsewhere;
 pub(crate) mod removal;
 pub(crate) mod steps;
 

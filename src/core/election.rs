@@ -249,7 +249,7 @@ impl RaftCore {
 
     /// Adopts a newer term from a reply. Returns whether the reply is a vote of the current round, from a
     /// voter of the configuration.
-    fn is_valid_vote(
+    fn accept_vote_reply(
         &mut self,
         now: Micros,
         from: ReplicaId,
@@ -283,8 +283,9 @@ impl RaftCore {
             return;
         }
         self.note_late_pre_vote(from, &reply);
-        let is_valid_vote = self.is_valid_vote(now, from, &reply, RaftRole::PreCandidate, out);
-        if is_valid_vote && reply.term == self.hard.term + 1 {
+        let accept_vote_reply =
+            self.accept_vote_reply(now, from, &reply, RaftRole::PreCandidate, out);
+        if accept_vote_reply && reply.term == self.hard.term + 1 {
             self.campaign.granted.insert(from);
             if self.has_won() && !self.yields_to_rival(now) {
                 self.campaign(now, false, out);
@@ -299,8 +300,8 @@ impl RaftCore {
         reply: VoteReply,
         out: &mut Vec<Output>,
     ) {
-        let is_valid_vote = self.is_valid_vote(now, from, &reply, RaftRole::Candidate, out);
-        if is_valid_vote && reply.term == self.hard.term {
+        let accept_vote_reply = self.accept_vote_reply(now, from, &reply, RaftRole::Candidate, out);
+        if accept_vote_reply && reply.term == self.hard.term {
             self.campaign.granted.insert(from);
             self.lead_if_elected(now, out);
         }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::OFlags;
 
-use super::lease::is_open_elsewhere;
+use super::open_elsewhere::is_open_elsewhere;
 use super::{EXT4, XFS, file_system};
 
 /// The bytes that are freed at once, unless that would take more than `MAX_STEPS`.

@@ -183,7 +183,7 @@ impl Files for DirFiles {
     fn is_used_elsewhere(&self, name: &str) -> bool {
         self.file(name, false).is_ok_and(|file| {
             let is_linked = file.metadata().is_ok_and(|metadata| metadata.nlink() > 1);
-            is_linked || os::lease::is_open_elsewhere(&file) == Some(true)
+            is_linked || os::open_elsewhere::is_open_elsewhere(&file) == Some(true)
         })
     }
 

@@ -4,7 +4,11 @@
 use super::source::{Source, is_word, words};
 
 /// The only files that may say `unsafe`: one owns the mapping, and the others declare `malloc_trim` and `fcntl`.
-const UNSAFE_FILES: [&str; 3] = ["src/wal/mapping.rs", "src/os/heap.rs", "src/os/lease.rs"];
+const UNSAFE_FILES: [&str; 3] = [
+    "src/wal/mapping.rs",
+    "src/os/heap.rs",
+    "src/os/open_elsewhere.rs",
+];
 
 /// Every `unsafe` outside its files, and every part that no longer forbids it.
 pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {

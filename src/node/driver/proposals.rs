@@ -3,7 +3,7 @@
 mod admission;
 pub(super) mod decoding;
 mod forwarding;
-mod labels;
+mod ordering_labels;
 mod passing;
 mod traces;
 
@@ -22,7 +22,7 @@ use crate::types::{LogId, LogIndex, Micros};
 use crate::wal::{Medium, NewEntry};
 use admission::Admission;
 use decoding::Decoding;
-use labels::Labels;
+use ordering_labels::Labels;
 use traces::Traces;
 
 /// The proposals that the driver holds, from the inbox until they are committed.

@@ -1,8 +1,8 @@
 //! Changes of the members beside voters that answer heartbeats and store nothing.
 
 use super::drivers::{Drivers, led};
+use super::fault_isolation::{led_with_small_logs, others};
 use super::members::{change, request};
-use super::trouble::{led_with_small_logs, others};
 use crate::core::Change;
 use crate::error::ChangeError;
 use crate::types::{Micros, NodeId};

@@ -1,23 +1,25 @@
 //! The driver, three at a time in virtual time.
 
 mod admission;
+mod alert_metrics;
 mod answers;
 mod applying;
 mod auto_join;
 mod drivers;
 mod durability;
 mod encoding;
-mod ends;
 mod exports;
 mod failed_disks;
 mod failures;
-mod figures;
+mod fault_isolation;
 mod followers;
 mod forwarding;
 mod handle;
 mod installs;
 mod interleavings;
+mod leaks;
 mod long_work;
+mod lost_leaders;
 mod members;
 mod ordering;
 mod pending;
@@ -34,7 +36,5 @@ mod snapshot_rules;
 mod snapshots;
 mod starting;
 mod transfer;
-mod trouble;
 mod versions;
 mod watching;
-mod ways_out;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::labels::Labels;
+use super::ordering_labels::Labels;
 use crate::error::ProposeError;
 use crate::network::{
     Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
