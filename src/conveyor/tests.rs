@@ -1,4 +1,4 @@
-//! Records for the tests of this module. Whole conversations are in `tests/grpc/conveyor.rs`.
+//! Records for the tests of this module. Whole conversations are in `tests/grpc/conveyor/services.rs`.
 
 use std::sync::Arc;
 

@@ -6,37 +6,10 @@ mod automatic_backups;
 mod backup;
 mod backup_limits;
 mod client;
-mod client_calls;
-mod client_connections;
-mod client_hedges;
-#[cfg(feature = "testing")]
-mod client_histories;
-mod client_load;
-mod client_members;
-mod client_retries;
-mod client_silence;
-mod client_watches;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
-#[cfg(feature = "conveyor")]
 mod conveyor;
-#[cfg(feature = "conveyor")]
-mod conveyor_answers;
-#[cfg(feature = "cli")]
-mod conveyor_failover;
-#[cfg(feature = "conveyor")]
-mod conveyor_operator;
-#[cfg(feature = "conveyor")]
-mod conveyor_tables;
-#[cfg(feature = "conveyor")]
-mod conveyor_trouble;
-#[cfg(feature = "conveyor")]
-mod conveyor_views;
-#[cfg(feature = "conveyor")]
-mod conveyor_waits;
-#[cfg(feature = "conveyor")]
-mod conveyor_watches;
 mod foundings;
 #[path = "../common/heap.rs"]
 mod heap;
@@ -51,13 +24,7 @@ mod linear;
 #[cfg(all(feature = "server", feature = "testing"))]
 mod long_refusals;
 mod lost_quorum;
-#[cfg(feature = "cli")]
 mod machine;
-#[cfg(feature = "testing")]
-mod machine_commands;
-#[cfg(feature = "testing")]
-mod machine_streams;
-mod machine_watches;
 mod names;
 mod ordinary_clients;
 #[cfg(feature = "testing")]

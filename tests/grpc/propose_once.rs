@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{advance, sleep, timeout};
 use tokio::{join, select};
 
-use crate::client_retries::{applied, settle_next};
+use crate::client::retries::{applied, settle_next};
 use crate::common::clusters::until;
 use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;

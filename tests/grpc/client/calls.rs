@@ -14,7 +14,7 @@ use tokio::join;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use crate::client_retries::{applied, commands, leader_is, session, settle, settle_next};
+use super::retries::{applied, commands, leader_is, session, settle, settle_next};
 use crate::support::scripted::{Call, Scripted, assert_idle, in_time, with_detail};
 
 const fn ms(millis: u64) -> Duration {

@@ -13,7 +13,7 @@ use conveyor_raft::quic::ClientRole;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::conveyor::{join, pipeline, register};
+use super::services::{join, pipeline, register};
 use crate::support::One;
 
 /// Whether a call mostly holds a view while it waits. The scheduler holds one now and then.

@@ -18,11 +18,11 @@ use conveyor_raft::{NodeId, RouterCommand, RouterStateMachine};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Request};
 
+use super::services::{join, pipeline, register, sidecar};
 use crate::common::clusters::{self, Places, patient, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster};
 use crate::common::waiting_guard;
-use crate::conveyor::{join, pipeline, register, sidecar};
 
 /// Keeps the events that a node is not to see, while its connections stay up.
 struct Fault {

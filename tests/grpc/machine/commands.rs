@@ -17,7 +17,7 @@ use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
 use tokio::join;
 
-use crate::client_retries::session;
+use crate::client::retries::session;
 use crate::support::scripted::{Scripted, assert_idle};
 
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -140,7 +140,7 @@ async fn follow(channel: &Channel, script: &str) {
 #[tokio::test]
 async fn every_call_is_answered_as_in_the_script() {
     let one = One::start().await;
-    let script = include_str!("conveyor_answers.txt");
+    let script = include_str!("answers.txt");
     follow(&one.channel(ClientRole::Operator).await, script).await;
     one.stop().await;
 }

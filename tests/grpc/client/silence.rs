@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio::{join, select};
 use tonic::Status;
 
-use crate::client_retries::{applied, commands, leader_is, session, settle, settle_next};
+use super::retries::{applied, commands, leader_is, session, settle, settle_next};
 use crate::support::scripted::{Scripted, assert_idle, in_time};
 
 const fn ms(millis: u64) -> Duration {

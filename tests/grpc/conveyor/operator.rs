@@ -22,11 +22,11 @@ use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{ProposeError, RaftNode, RouterStateMachine};
 use tonic::Code;
 
+use super::services::{heartbeat, pipeline, register, sidecar};
 use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::three::cluster;
 use crate::common::waiting_guard;
-use crate::conveyor::{heartbeat, pipeline, register, sidecar};
 use crate::support::One;
 
 #[tokio::test]

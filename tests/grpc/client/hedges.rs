@@ -14,7 +14,7 @@ use tokio::join;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use crate::client_retries::{leader_is, session, settle_next};
+use super::retries::{leader_is, session, settle_next};
 use crate::support::scripted::{Call, Scripted, assert_idle, with_detail};
 
 const METHODS: [&str; 4] = ["ProposeStream", "ProposeBatch", "Submit", "OpenSession"];

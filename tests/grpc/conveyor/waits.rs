@@ -10,11 +10,11 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::services::{pipeline, sidecar};
 use crate::common::clusters::{Places, config};
 use crate::common::rest::watched;
 use crate::common::three::{cluster, edge_of};
 use crate::common::waiting_guard;
-use crate::conveyor::{pipeline, sidecar};
 use crate::support::One;
 
 /// The node's refusal of a registration, which comes well within a minute.

@@ -12,8 +12,8 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Request;
 use tonic::transport::{Endpoint, Server};
 
+use super::services::{heartbeat, sidecar};
 use crate::common::clusters::until;
-use crate::conveyor::{heartbeat, sidecar};
 use crate::support::{One, certificates, single_node};
 
 #[tokio::test]

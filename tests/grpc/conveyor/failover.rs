@@ -15,8 +15,8 @@ use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::Sid
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
+use super::services::{local, pipeline, sidecar};
 use crate::common::processes::{Running, Site};
-use crate::conveyor::{local, pipeline, sidecar};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,0 +1,13 @@
+//! The Rust client.
+
+pub(super) mod basics;
+pub(super) mod calls;
+pub(super) mod connections;
+pub(super) mod hedges;
+#[cfg(feature = "testing")]
+pub(super) mod histories;
+pub(super) mod load;
+pub(super) mod members;
+pub(super) mod retries;
+pub(super) mod silence;
+pub(super) mod watches;

@@ -1,0 +1,9 @@
+//! The services for any state machine.
+
+#[cfg(feature = "testing")]
+pub(super) mod commands;
+#[cfg(feature = "cli")]
+pub(super) mod service;
+#[cfg(feature = "testing")]
+pub(super) mod streams;
+pub(super) mod watches;
