@@ -89,6 +89,10 @@ impl<S: StateMachine> RaftNode<S> {
     /// Opens a pipeline into this node. Its commands enter the log in the order in which they are submitted; after
     /// one that did not, the rest are refused ([`ProposeError::Overtaking`]).
     ///
+    /// That order holds only within the pipeline. At an overloaded leader, a later `propose` or `submit` may pass commands
+    /// of the pipeline that have longer deadlines. To keep a command behind them, submit it to the same pipeline, or
+    /// receive their outcomes first.
+    ///
     /// The caller bounds how many are in flight: each takes memory until its outcome is received.
     ///
     /// ```

@@ -6,6 +6,7 @@
 //! appended.
 
 use std::collections::VecDeque;
+use std::num::NonZero;
 
 use bytes::Bytes;
 use smallbox::space::S2;
@@ -36,8 +37,8 @@ pub(crate) struct PendingProposal {
     pub(crate) payload: Bytes,
     /// When the caller stops waiting, on the driver's clock.
     pub(crate) deadline: Micros,
-    /// The time that was left when an overloaded leader first checked it; zero before.
-    pub(crate) patience: Micros,
+    /// The time that was left when an overloaded leader first checked it.
+    pub(crate) patience: Option<NonZero<Micros>>,
     pub(crate) proposer: Proposer,
     /// Whether a node that does not lead forwards it to the leader, once.
     pub(crate) forward: bool,
@@ -99,7 +100,7 @@ impl PendingProposal {
             kind,
             payload,
             deadline,
-            patience: 0,
+            patience: None,
             proposer: Proposer::Submit,
             forward: false,
             awaits_local_apply: true,
@@ -108,6 +109,16 @@ impl PendingProposal {
             trace: None,
             reply: reply.into(),
         }
+    }
+
+    pub(crate) fn time_left(&self, now: Micros) -> Micros {
+        self.deadline.saturating_sub(now)
+    }
+
+    /// How long it may wait for the state machine. A quarter of its time is left for the commit and for an estimate that
+    /// is too low.
+    pub(crate) fn time_to_apply(&self, now: Micros) -> Micros {
+        self.time_left(now) / 4 * 3
     }
 
     /// Bytes that it takes in the log.

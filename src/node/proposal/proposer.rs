@@ -2,7 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::types::NodeId;
+use crate::types::{Micros, NodeId};
+
+/// A deadline counts as longer than `time` only if it exceeds it by this much, since equal deadlines differ a little by
+/// the time that they are compared. A command passes only commands with longer deadlines.
+pub(crate) fn deadline_tolerance(time: Micros) -> Micros {
+    time / 8
+}
 
 /// The caller whose commands enter the log in the order of their arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -88,8 +88,7 @@ impl Admission {
         };
         let window = FIRST_WINDOW + GROWTH * (self.recent[0] + self.recent[1]);
         let passes = |(before, proposal): &(u64, &PendingProposal)| {
-            // A quarter of the time is left for the commit and for an estimate that is too low.
-            let time = HORIZON.min(proposal.deadline.saturating_sub(now) / 4 * 3);
+            let time = HORIZON.min(proposal.time_to_apply(now));
             let in_time = (before + 1) as f64 * cost <= time as f64;
             (*before < window && in_time) || *before == 0 || proposal.is_internal()
         };

@@ -9,11 +9,11 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::proposal::proposer::{Label, Proposer};
+use crate::node::proposal::proposer::{Label, Proposer, deadline_tolerance};
 use crate::types::{EntryKind, Micros};
 
-/// A leader that has not answered for so long may be holding commands back.
-const SLOW: Micros = 250_000;
+/// A leader that has not answered for this long may be holding commands back.
+const SLOW_ANSWER: Micros = 250_000;
 /// The commands that are sent within this time are counted together.
 const PERIOD: Micros = 50_000;
 
@@ -54,8 +54,9 @@ impl Labels {
         if let Some(open) = self.proposers.get(&proposal.proposer.stays_behind()) {
             return open.label;
         }
-        let is_slow = now > self.periods.front()?.start + SLOW;
-        let is_urgent = proposal.deadline.saturating_add(SLOW) < self.latest_deadline;
+        let is_slow = now > self.periods.front()?.start + SLOW_ANSWER;
+        let tolerance = deadline_tolerance(proposal.time_left(now));
+        let is_urgent = proposal.deadline.saturating_add(tolerance) < self.latest_deadline;
         (is_slow && is_urgent).then(|| {
             self.last_label = self.last_label.next();
             self.last_label
@@ -123,7 +124,7 @@ mod tests {
         let mut labels = Labels::default();
         let (import, renewal) = (command(1, 30 * SECOND), command(2, 5 * SECOND));
         labels.sent(0, &import, None);
-        assert_eq!(labels.choose(SLOW, &renewal), None);
+        assert_eq!(labels.choose(SLOW_ANSWER, &renewal), None);
         assert_eq!(labels.choose(SECOND, &command(3, 30 * SECOND)), None);
         assert_eq!(labels.choose(SECOND, &command(1, 5 * SECOND)), None);
         let label = labels.choose(SECOND, &renewal);

@@ -8,32 +8,35 @@
 //! * Other commands never change their order. The command of `due` is never late, so it passes nothing.
 
 use std::collections::VecDeque;
+use std::num::NonZero;
 
 use hashbrown::HashMap;
 
 use crate::error::ProposeError;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::proposal::proposer::Proposer;
+use crate::node::proposal::proposer::{Proposer, deadline_tolerance};
 use crate::types::{EntryKind, LogIndex, Micros};
 
-/// Each applied entry earns one credit, and a command that passes costs this many.
-const PRICE: u64 = 2;
-/// A queued command keeps one part in so many of its time as a margin for the commit. The margin shrinks while it waits,
-/// which frees the time for one entry in as many.
-const MARGIN: u64 = 16;
+/// The tokens that a command pays for passing. With two, at most half of the applied entries have passed others.
+const TOKENS_PER_PASS: u64 = 2;
+/// A queued command keeps a sixteenth of its time as a margin for the commit. The margin shrinks while it waits, so
+/// sixteen applied entries free the time for one more.
+const MARGIN_DIVISOR: u64 = 16;
 /// A proposer with more queued commands than this is busy. It gets only what others leave, since its repeated commands
 /// have little time left and would take everything.
-const FEW: usize = 16;
-/// The work for which credit and spare time are kept for proposers that are not busy.
-const RESERVE: Micros = 500_000;
+const BUSY_QUEUE_LENGTH: usize = 16;
+/// The work for which tokens and spare time are kept for proposers that are not busy.
+const RESERVED_WORK: Micros = 500_000;
 
-/// What is kept between the checks of one overload.
+/// Two token buckets, which limit passing during one overload. Each applied entry adds a token to both.
 #[derive(Debug, Default)]
 pub(super) struct Passing {
-    credit: u64,
-    /// The credit for passing commands that have no time to spare, at the price of [`MARGIN`].
-    margin_credit: u64,
+    /// Every command that passes pays from here. A check starts with at most the price of twice the reserved work.
+    tokens: u64,
+    /// A command that passes others without spare time also pays [`MARGIN_DIVISOR`] from here. A check starts with at
+    /// most the price of the reserved work.
+    margin_tokens: u64,
     /// A command was refused only because those before it had no time to spare. New commands must then bring some.
     needs_spare_time: bool,
 }
@@ -49,7 +52,7 @@ pub(super) struct Forecast {
 }
 
 impl Forecast {
-    /// The time until a command is applied that has so many queued ones before it.
+    /// The time until a command is applied that is queued behind `before` others.
     fn wait(&self, before: usize) -> Micros {
         ((self.unapplied + before as u64 + 1) as f64 * self.cost) as Micros
     }
@@ -61,7 +64,7 @@ impl Forecast {
 
     /// How long a queued command may still wait. The rest is left for the commit.
     fn limit(&self, command: &PendingProposal) -> Micros {
-        command.deadline.saturating_sub(self.now) / MARGIN * (MARGIN - 1)
+        command.time_left(self.now) / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1)
     }
 }
 
@@ -92,8 +95,8 @@ struct Queued {
 
 impl Passing {
     pub(super) fn earn(&mut self, applied_entries: u64) {
-        self.credit += applied_entries;
-        self.margin_credit += applied_entries;
+        self.tokens += applied_entries;
+        self.margin_tokens += applied_entries;
     }
 
     /// Moves forward or refuses the commands that would be late, and moves the entries of sessions to the front.
@@ -106,10 +109,10 @@ impl Passing {
                 continue;
             }
             let mut limit = forecast.limit(&command);
-            if command.patience == 0 {
-                command.patience = command.deadline.saturating_sub(forecast.now);
+            if command.patience.is_none() {
+                command.patience = NonZero::new(command.time_left(forecast.now));
                 if self.needs_spare_time {
-                    limit = command.patience / 4 * 3;
+                    limit = command.time_to_apply(forecast.now);
                 }
             }
             if forecast.wait(in_time.len()) <= limit || command.is_internal() {
@@ -154,9 +157,11 @@ impl Passing {
         in_time: &[PendingProposal],
         late: &mut [Late],
     ) {
-        let reserve = forecast.entries(RESERVE).max(1);
-        self.credit = self.credit.min(reserve.saturating_mul(2 * PRICE));
-        self.margin_credit = self.margin_credit.min(reserve.saturating_mul(MARGIN));
+        let reserve = forecast.entries(RESERVED_WORK).max(1);
+        self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
+        self.margin_tokens = self
+            .margin_tokens
+            .min(reserve.saturating_mul(MARGIN_DIVISOR));
         let spare = spare_entries(forecast, in_time);
         let mut urgent = UrgentCommands::default();
         let mut groups = Groups::default();
@@ -173,13 +178,13 @@ impl Passing {
             noted = late.position;
             let is_busy = groups.is_busy(&late.command);
             let reserved = if is_busy { reserve } else { 0 };
-            if self.credit / PRICE <= reserved {
+            if self.tokens / TOKENS_PER_PASS <= reserved {
                 continue;
             }
             let allowed = urgent.first_position(&late.command);
             let allowed = allowed.max(groups.first_position(&late.command));
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
-            let limit = late.limit - if is_busy { late.limit / 8 } else { 0 };
+            let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
             // Those that have passed in this check count as if they were all at the front.
             let is_in_time = |position| forecast.wait(position + passed) <= limit;
             if !is_in_time(allowed) {
@@ -188,17 +193,17 @@ impl Passing {
             let needed = reserve.saturating_add(passed as u64);
             let mut position = allowed.max(spare.partition_point(|spare| *spare <= needed));
             if !is_in_time(position) {
-                if is_busy || self.margin_credit < MARGIN {
+                if is_busy || self.margin_tokens < MARGIN_DIVISOR {
                     self.needs_spare_time = true;
                     continue;
                 }
-                self.margin_credit -= MARGIN;
+                self.margin_tokens -= MARGIN_DIVISOR;
                 position = allowed;
             }
             debug_assert!(position < late.position);
             groups.close_before(&late.command, position);
             late.new_position = Some(position);
-            self.credit -= PRICE;
+            self.tokens -= TOKENS_PER_PASS;
             passed += 1;
         }
     }
@@ -223,8 +228,9 @@ struct UrgentCommands(Vec<(Micros, usize)>);
 
 impl UrgentCommands {
     fn note(&mut self, command: &PendingProposal, position: usize) {
-        self.0.truncate(self.count_below(command.patience));
-        self.0.push((command.patience, position));
+        let patience = command.patience.map_or(0, NonZero::get);
+        self.0.truncate(self.count_below(patience));
+        self.0.push((patience, position));
     }
 
     fn count_below(&self, limit: Micros) -> usize {
@@ -233,8 +239,8 @@ impl UrgentCommands {
 
     /// The position behind the last command that is not more patient than `command`.
     fn first_position(&self, command: &PendingProposal) -> usize {
-        // Equal deadlines differ a little by the time that they get here.
-        let similar = command.patience.saturating_add(command.patience / 8);
+        let patience = command.patience.map_or(0, NonZero::get);
+        let similar = patience.saturating_add(deadline_tolerance(patience));
         let last = self.0[..self.count_below(similar)].last();
         last.map_or(0, |(_, position)| position + 1)
     }
@@ -260,7 +266,7 @@ impl Groups {
 
     fn is_busy(&self, command: &PendingProposal) -> bool {
         let queued = self.0.get(&Group::Proposer(command.proposer));
-        queued.is_some_and(|queued| queued.count > FEW)
+        queued.is_some_and(|queued| queued.count > BUSY_QUEUE_LENGTH)
     }
 
     /// Later commands of the groups of `command` may take no position before `end`.
