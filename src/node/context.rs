@@ -58,7 +58,7 @@ pub(crate) struct NodeContext {
     pub(super) forwarded: ForwardedProposals,
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
-    pub(super) apply_time: ApplyTime,
+    pub(crate) apply_time: ApplyTime,
     pub(crate) in_use: InUse,
     pub(crate) digests: StateDigests,
     pub(super) serde_checks: SerdeChecks,

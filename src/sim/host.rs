@@ -64,6 +64,8 @@ pub(crate) struct Process<S: StateMachine> {
     /// Its state was corrupted on purpose.
     pub(crate) diverged: bool,
     jobs: Jobs,
+    /// The jobs whose cost was reported to the driver.
+    pub(super) reported_jobs: u64,
     snapshots: Queue<SnapshotJob>,
     /// One writes states, one transfers them.
     snapshotters: [Snapshotter<<Memory as Medium>::Files>; 2],
@@ -263,6 +265,7 @@ impl<S: StateMachine> Host<S> {
             driver,
             shared,
             diverged: false,
+            reported_jobs: 0,
             jobs,
             snapshots,
             snapshotters: [(); 2].map(|()| Snapshotter::new(folder.clone(), Box::new(|_| Ok(())))),
@@ -546,6 +549,16 @@ impl<S: StateMachine> Process<S> {
             Task::Disk(lane) => self.stepper.pending(lane) > 0,
             Task::Apply => !lock(&self.jobs).is_empty(),
             Task::Snapshot(nth) => !self.snapshotters[nth].is_idle(),
+        }
+    }
+
+    /// The number of entries in the applier's oldest job.
+    pub(super) fn next_entries(&self) -> u64 {
+        match lock(&self.jobs).front() {
+            Some(ApplyJob::Entries { last, .. }) => {
+                last.saturating_sub(self.shared.applied_index())
+            }
+            _ => 0,
         }
     }
 

@@ -30,6 +30,7 @@
 //! * `clients`: propose and read. `checker`: whether their histories are linearizable.
 //! * `invariants`: what must hold after every step.
 
+mod apply_cost;
 mod checker;
 mod clients;
 mod disk_ledger;

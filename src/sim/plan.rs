@@ -36,6 +36,8 @@ pub(crate) struct Rates {
     pub(crate) sync: Range<Micros>,
     pub(crate) prepare: Range<Micros>,
     pub(crate) apply: Range<Micros>,
+    /// What the state machine takes for each entry, and reports to admission. With 0 it reports nothing.
+    pub(crate) apply_cost: Micros,
     pub(crate) proposals: Range<Micros>,
     /// The largest error of a clock's rate, parts per million.
     pub(crate) clock_ppm: u64,
@@ -170,6 +172,7 @@ impl Plan {
         let mut rates = Rates::draw(&mut random, chaos);
         rates.draw_snapshots(&mut Random::named(seed, "snapshots", 0));
         rates.draw_work(&mut Random::named(seed, "work", 0));
+        rates.draw_apply_cost(&mut Random::named(seed, "apply cost", 0));
         rates.draw_slowness(&mut Random::named(seed, "slowness", 0));
         let mut strikes = strikes(&mut random, all, chaos);
         let mut random = Random::named(seed, "diverge", 0);
@@ -238,6 +241,7 @@ impl Rates {
             sync: slow(random, 6_000),
             prepare: slow(random, 40_000),
             apply: slow(random, 3_000),
+            apply_cost: 0,
             proposals: proposals.start.max(rarest)..proposals.end.max(rarest * 2),
             clock_ppm: if random.chance(500) { 20_000 } else { 0 },
             snapshot_every: 0,
@@ -281,6 +285,13 @@ impl Rates {
         }
     }
 
+    /// Most of these costs are more than the clients' pace allows, so that the leader is overloaded.
+    fn draw_apply_cost(&mut self, random: &mut Random) {
+        if random.chance(250) {
+            self.apply_cost = random.within(&(3_000..25_000));
+        }
+    }
+
     fn draw_work(&mut self, random: &mut Random) {
         if random.chance(300) {
             self.work = 0..50_000 << random.below(6);
@@ -296,6 +307,7 @@ impl Rates {
         self.sync = 50..2_000;
         self.prepare = 50..5_000;
         self.apply = 10..200;
+        self.apply_cost = 0;
         self.snapshots = 50..1_000;
         self.proposals = 10_000..30_000;
     }
@@ -517,7 +529,7 @@ impl fmt::Display for Strike {
 }
 
 /// All rates that are single numbers, by name.
-pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 11] {
+pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 12] {
     let links = &mut rates.links;
     [
         (FaultKind::Drop.name(), &mut links.drop),
@@ -528,6 +540,7 @@ pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 11] {
         (FaultKind::Replay.name(), &mut links.replay),
         (FaultKind::Full.name(), &mut links.full),
         (FaultKind::ClockRate.name(), &mut rates.clock_ppm),
+        ("apply-cost", &mut rates.apply_cost),
         ("snapshot-every", &mut rates.snapshot_every),
         ("slow-sync", &mut rates.slow_sync),
         ("slow-round-trip", &mut rates.slow_round_trip),

@@ -17,7 +17,7 @@ use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Crash;
 
 /// How long the last faults may go on: pauses, stalls, full disks, restarts.
-const AFTERMATH: Micros = 3_000_000;
+const LAST_FAULTS_DURATION: Micros = 3_000_000;
 /// A healthy cluster has a leader that commits within this time.
 const LIVENESS_TIMEOUT: Micros = 30 * ELECTION_MAX;
 /// One seed in so many ends with a stalled leader.
@@ -86,6 +86,7 @@ impl<W: Workload> World<W> {
         if self.plan.seed.is_multiple_of(LOSE_VOTERS_EVERY) {
             self.check_changes_keep_quorum()?;
         }
+        self.clients.check_order(&self.invariants)?;
         self.clients.check_history(&self.invariants)
     }
 
@@ -125,7 +126,7 @@ impl<W: Workload> World<W> {
 
     /// Fails unless something holds soon after the last fault.
     fn check_soon(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
-        if holds(self) || self.run(self.now + AFTERMATH + LIVENESS_TIMEOUT, holds)? {
+        if holds(self) || self.run(self.now + LAST_FAULTS_DURATION + LIVENESS_TIMEOUT, holds)? {
             return Ok(());
         }
         Err(format!("{what}: {}", self.roles()))
@@ -252,7 +253,7 @@ impl<W: Workload> World<W> {
     /// `liveness`: the cluster answers a new command.
     fn check_serves(&mut self, who: &str) -> Result<(), String> {
         // Commands that are pending now do not count.
-        self.run(self.now + AFTERMATH, |_| false)?;
+        self.run(self.now + LAST_FAULTS_DURATION, |_| false)?;
         self.check_answers_within(LIVENESS_TIMEOUT, who)
     }
 

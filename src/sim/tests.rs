@@ -370,6 +370,19 @@ fn a_cluster_rolls_from_one_release_to_the_next() {
     assert_eq!(report.faults.of(FaultKind::Upgrade), 4);
 }
 
+#[test]
+fn commands_pass_others_at_overloaded_leaders_and_keep_the_promised_orders() {
+    let mut plan = quiet(9, &[(FaultKind::Kill, Target::Leader)]);
+    plan.rates.apply_cost = 15_000;
+    plan.rates.proposals = 8_000..12_000;
+    plan.strikes[0].at = 5_000_000;
+    let mut world = World::new(LedgerWorkload, plan);
+    assert_eq!(world.run(10_000_000, |_| false), Ok(false));
+    assert!(world.report().elections > 1);
+    let passed = world.clients.check_order(&world.invariants);
+    assert!(matches!(passed, Ok(5..)), "{passed:?}");
+}
+
 /// Each step of writing a snapshot takes two seconds.
 #[test]
 fn commands_are_answered_while_a_snapshot_takes_seconds() {

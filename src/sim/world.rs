@@ -80,7 +80,7 @@ impl<W: Workload> World<W> {
             hosts: (1..=all).map(|node| Host::new(seed, node)).collect(),
             schedule: Schedule::default(),
             invariants: Invariants::new(workload.proposes_by_itself()),
-            clients: Clients::new(seed),
+            clients: Clients::new(seed, plan.rates.apply_cost > 0),
             chooser: Random::named(seed, "chooser", 0),
             counted: Report {
                 trace: seed,
@@ -373,6 +373,7 @@ impl<W: Workload> World<W> {
             return Ok(());
         }
         process.wake_at = Micros::MAX;
+        let previous = process.driver.core().last();
         process.burst(now, skew);
         let deadline = process.global(process.deadline);
         // The real event loop wakes up at least once a second.
@@ -380,6 +381,13 @@ impl<W: Workload> World<W> {
         self.schedule_driver(at, wait - 1);
         self.schedule_deliveries();
         self.check_step(at)?;
+        let cost = self.rates.apply_cost;
+        // The state machine's own commands are always admitted.
+        if !self.workload.proposes_by_itself()
+            && let Some(process) = self.process(at)
+        {
+            process.check_admission(previous, cost)?;
+        }
         self.schedule_tasks(at);
         Ok(())
     }
@@ -413,7 +421,15 @@ impl<W: Workload> World<W> {
                     let large = lane == Lane::Prepare && random.chance(LARGE);
                     (&rates.prepare, stalled, 1, large)
                 }
-                Task::Apply => (&rates.apply, 0, slowness, process.has_large_work()),
+                Task::Apply => {
+                    let entries_take = process.job_time(rates.apply_cost);
+                    (
+                        &rates.apply,
+                        entries_take,
+                        slowness,
+                        process.has_large_work(),
+                    )
+                }
                 // The first writes whole states, the other mostly single chunks.
                 Task::Snapshot(nth) => {
                     let large = nth == 0 || random.chance(LARGE);
@@ -431,6 +447,8 @@ impl<W: Workload> World<W> {
 
     fn run_task(&mut self, at: At, task: Task) -> Result<(), String> {
         let now = self.now;
+        // The reports go on after the faults, so that a leader learns that entries have become cheap.
+        let cost = (self.plan.rates.apply_cost > 0).then_some(self.rates.apply_cost);
         let Some(process) = self.process(at) else {
             return Ok(());
         };
@@ -438,6 +456,9 @@ impl<W: Workload> World<W> {
             let until = process.paused_until;
             self.schedule.add(until, Event::Task(at, task));
             return Ok(());
+        }
+        if let (Task::Apply, Some(cost)) = (task, cost) {
+            process.report_job(cost);
         }
         process.run(task);
         if matches!(task, Task::Apply) {

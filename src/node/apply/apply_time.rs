@@ -34,7 +34,7 @@ impl Work {
     }
 }
 
-/// The work since the driver last asked. `None` on a node in virtual time, whose applier measures nothing.
+/// The work since the driver last asked. `None` until the first report. In virtual time, only the simulator reports.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyTime(Mutex<Option<Work>>);
 

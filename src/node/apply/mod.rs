@@ -3,7 +3,7 @@
 pub(crate) mod applied;
 pub(super) mod applied_index;
 pub(crate) mod applier;
-pub(super) mod apply_time;
+pub(crate) mod apply_time;
 pub(super) mod copy_policy;
 pub(super) mod digests;
 mod hidden_copies;

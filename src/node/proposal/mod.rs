@@ -3,7 +3,7 @@
 pub(crate) mod envelope;
 pub(super) mod forwarded;
 pub(super) mod forwarded_change;
-pub(super) mod ordering;
+pub(crate) mod ordering;
 pub(crate) mod pending;
 pub(crate) mod pipeline_reply;
 pub(crate) mod proposer;

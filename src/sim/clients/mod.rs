@@ -1,5 +1,6 @@
 //! Simulated clients: they propose commands and check the answers.
 
+mod order;
 mod reads;
 mod sessions;
 
@@ -19,6 +20,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::state_machine::StateMachine;
 use crate::types::random::Random;
 use crate::types::{EntryKind, Micros, NodeId};
+use order::Order;
 use reads::{Readers, ReadyRead};
 use sessions::SessionClients;
 
@@ -107,6 +109,7 @@ pub(crate) struct Clients<W: Workload> {
     retries: Vec<(u64, Command<W>)>,
     connections: BTreeMap<NodeId, Connection>,
     history: History,
+    order: Order,
     reads: LocalReads,
     pub(crate) readers: Readers,
     pub(crate) sessions: SessionClients<W>,
@@ -120,12 +123,13 @@ pub(crate) struct Clients<W: Workload> {
 }
 
 impl<W: Workload> Clients<W> {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, mixes_interfaces: bool) -> Self {
         Self {
             pending: Vec::new(),
             retries: Vec::new(),
             connections: BTreeMap::new(),
             history: History::default(),
+            order: Order::new(seed, mixes_interfaces),
             reads: LocalReads::default(),
             readers: Readers::new(seed),
             sessions: SessionClients::new(seed),
@@ -162,9 +166,16 @@ impl<W: Workload> Clients<W> {
         let observed = workload.observes(&command);
         let operation = observed.map(|observed| self.history.invoke(client, id, observed));
         let short = operation.is_some() && self.habits.chance(500);
-        let deadline = local + if short { SHORT_TIMEOUT } else { TIMEOUT };
+        let deadline = local
+            + if short {
+                SHORT_TIMEOUT
+            } else {
+                self.order.timeout(TIMEOUT)
+            };
         let (reply, answer) = oneshot::channel();
-        let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+        let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+        self.order
+            .propose(id, (shared.me.node, life), &mut proposal);
         shared.inbox.propose(proposal);
         self.pending.push(Pending {
             id,
@@ -349,6 +360,11 @@ impl<W: Workload> Clients<W> {
             self.unknown += 1;
             self.may_retry(pending);
         }
+    }
+
+    /// `command_order`. Returns how many commands have passed another.
+    pub(crate) fn check_order(&self, invariants: &Invariants) -> Result<u64, String> {
+        self.order.check(|id| invariants.position(id))
     }
 
     /// `linearizability`: the history of all clients is linearizable.

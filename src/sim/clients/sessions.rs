@@ -11,6 +11,7 @@ use crate::error::{ProposeError, SessionRefusal};
 use crate::node::context::NodeContext;
 use crate::node::proposal::envelope::{InSession, encode};
 use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::proposal::proposer::Proposer;
 use crate::node::proposal::system_entry::SystemEntry;
 use crate::sim::checker::Answer;
 use crate::sim::invariants::Invariants;
@@ -111,7 +112,8 @@ impl<W: Workload> SessionClients<W> {
         payload: Bytes,
     ) {
         let (reply, answer) = oneshot::channel();
-        let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+        let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
+        proposal.proposer = Proposer::Call;
         shared.inbox.propose(proposal);
         self.attempts.push(Attempt {
             request: Request {
@@ -149,7 +151,7 @@ impl<W: Workload> Clients<W> {
         } else {
             TIMEOUT
         };
-        let deadline = local + timeout;
+        let deadline = local + self.order.timeout(timeout);
         let client = &mut sessions.clients[nth];
         if client.quiet_until > now {
             return Ok(());
@@ -190,7 +192,12 @@ impl<W: Workload> Clients<W> {
             sessions.put(shared, (life, deadline), (session, seq), payload);
             return Ok(());
         }
+        let newest = sessions.next_id;
         let sent = self.choose(nth, workload, invariants)?;
+        match self.sessions.clients[nth].sent[sent].id {
+            id if id > newest => self.order.propose_in(session, id, (shared.me.node, life)),
+            id => self.order.repeat(id),
+        }
         self.send(nth, sent, shared, (life, deadline))
     }
 
@@ -209,6 +216,9 @@ impl<W: Workload> Clients<W> {
             && random.chance(if front.answered.is_some() { 500 } else { 20 })
         {
             let floor = front.seq;
+            if front.answered.is_none() {
+                self.order.repeat(front.id);
+            }
             client.late = client.payload::<W>(front, floor)?;
             client.sent.remove(0);
         }

@@ -26,6 +26,10 @@
 //!   and lease reads, with drifting clocks).
 //! * `client_answers`: A command is in the log at most once, at the index that its answer names, and never if it was
 //!   refused (for every client).
+//! * `command_order`: Commands of one pipeline, connection or session, and a node's `submit`s, take effect in order. A
+//!   `propose` stays behind earlier `submit`s, and a pipeline has no gaps (at the end of each seed).
+//! * `admission`: A leader appends no command behind more than 500 ms of work (in a quarter of the seeds, whose state
+//!   machine is slow).
 //! * `linearizability`: Histories of operations on registers are linearizable (by the two checkers).
 //! * `client_answers`: A session's command takes effect once, and all its answers are equal (against a reference
 //!   table).

@@ -294,7 +294,7 @@ impl Rig {
         let cluster = ClusterId([7; 16]);
         let state = ReplicaState::new(Registers::default());
         Self {
-            clients: Clients::new(1),
+            clients: Clients::new(1, false),
             invariants: Invariants::new(false),
             shared: Arc::new(NodeContext::new(
                 me,
