@@ -2,6 +2,15 @@
 //!
 //! A turn passes everything that has arrived to the core and executes what the core decides. Nothing here waits, and
 //! time is an argument: the event loop around it has the clock, and a simulation runs the same code.
+//!
+//! # Where things are
+//! * A command: `proposals` admits or forwards it, `writes` stores it, `network` replicates it, and `apply` hands it to the
+//!   applier.
+//! * Reads: `reads` waits for a confirmed index, and `readiness` says when the state has caught up.
+//! * Changes of the cluster: `membership`, `transfer` and `upgrades`.
+//! * The log's ends: `snapshots` and `repair`.
+//! * Reports: `events` publishes the status, and `health` finds lasting trouble.
+//! * For tests: `invariants` and `resources`.
 
 mod apply;
 mod events;

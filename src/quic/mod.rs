@@ -5,6 +5,15 @@
 //! guaranteed: a full queue refuses messages, and the core repeats lost ones. The certificate of a
 //! connection identifies the sender; frames carry no sender field. Every constructor takes
 //! [`Credentials`], so every connection is verified on both sides.
+//!
+//! # Where things are
+//! * The handle: `transport`, with its `options`, `limits`, shared `state`, `threads` and `tasks`.
+//! * Connecting: `dial` with `backoff` and `names`, and `accept`. `registration` lists live connections, and `refusals`
+//!   says why others ended.
+//! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and `congestion`
+//!   adapt quinn.
+//! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them.
+//! * Reports: `stats` and `metrics`.
 
 mod accept;
 mod backoff;

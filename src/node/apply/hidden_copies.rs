@@ -13,11 +13,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 /// A freeing that takes less is no sign of a large copy.
 const LEAST_FREEING: Duration = Duration::from_millis(1);
-/// What a small command explains, since it copies a few nodes of a persistent collection.
+/// The time for freeing that a small command can cause, since it copies a few nodes of a persistent collection.
 const PER_ENTRY: Duration = Duration::from_micros(200);
 /// The size of the largest small entry, with its header.
 const SMALL_ENTRY: u64 = 512;
-/// What each further byte explains. An import may name another key every few bytes.
+/// The time for freeing that each further byte can cause. An import may name another key every few bytes.
 const PER_BYTE: Duration = Duration::from_micros(5);
 /// A collection takes about as long to free as to copy. Commands that work so many times as long have mostly done something
 /// else, or have copied a few large values of a persistent map.
@@ -27,9 +27,9 @@ const REPEATS: u32 = 3;
 /// So many fast freeings in a row refute the slow ones. Fewer do not, since only some commands may touch the large part.
 const REFUTING: u32 = 16;
 /// The first verdict expires after so many views were withdrawn.
-const FIRST_TERM: u32 = 32;
+const FIRST_VERDICT_LENGTH: u32 = 32;
 /// Each verdict lasts so many times as long as the one before, which makes the copies between them ever rarer.
-const TERM_GROWTH: u32 = 4;
+const VERDICT_GROWTH: u32 = 4;
 
 /// The evidence of hidden copies, and the verdict on it.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ pub(super) struct HiddenCopies {
     /// The time of the last slow freeing.
     freeing: Duration,
     /// The length of the last verdict, in withdrawn views.
-    term: u32,
+    verdict_length: u32,
     /// What is left of that.
     left: u32,
 }
@@ -112,8 +112,11 @@ impl HiddenCopies {
         self.fast = 0;
         self.freeing = freeing;
         if self.slow >= REPEATS && self.left == 0 {
-            self.term = self.term.saturating_mul(TERM_GROWTH).max(FIRST_TERM);
-            self.left = self.term;
+            self.verdict_length = self
+                .verdict_length
+                .saturating_mul(VERDICT_GROWTH)
+                .max(FIRST_VERDICT_LENGTH);
+            self.left = self.verdict_length;
         }
     }
 

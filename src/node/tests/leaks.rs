@@ -1,5 +1,5 @@
-//! Whatever is waited for, however the wait ends: nothing stays in use. That is what the end of each [`Drivers`] looks
-//! at; here something is held on purpose, and then comes to every end that there is.
+//! No budget stays in use after a wait, however it ends. Each [`Drivers`] checks that when it is dropped. These tests
+//! make calls wait on purpose, and end the waits in every possible way.
 
 use std::collections::BTreeMap;
 

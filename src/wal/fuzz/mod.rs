@@ -36,7 +36,7 @@ pub fn model_without_syncs(bytes: &[u8]) -> Result<(), String> {
 /// `limit` bytes of payload.
 ///
 /// # Errors
-/// What was accepted and is not what was given.
+/// If a parser accepts the bytes, but its result differs from them.
 pub fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
     damage::parse(bytes, limit)
 }
