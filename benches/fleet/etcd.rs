@@ -3,6 +3,7 @@
 use prost::Message;
 
 use crate::calls::{Call, LEASE_SECONDS, unary};
+use crate::etcd_messages::{PutRequest, StatusResponse};
 use crate::http2::Request;
 
 pub(crate) const GRANT_LEASE: &str = "/etcdserverpb.Lease/LeaseGrant";
@@ -60,14 +61,6 @@ pub(crate) fn term(status: &[u8]) -> u64 {
 }
 
 #[derive(Message)]
-struct PutRequest {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
-}
-
-#[derive(Message)]
 struct LeaseGrantRequest {
     #[prost(int64, tag = "1")]
     ttl: i64,
@@ -92,10 +85,4 @@ struct LeaseKeepAliveResponse {
 struct LeaseLeasesResponse {
     #[prost(message, repeated, tag = "2")]
     leases: Vec<Lease>,
-}
-
-#[derive(Message)]
-struct StatusResponse {
-    #[prost(uint64, tag = "6")]
-    raft_term: u64,
 }

@@ -30,6 +30,8 @@
 
 mod calls;
 mod etcd;
+#[path = "../common/etcd_messages.rs"]
+mod etcd_messages;
 mod generator;
 mod hpack;
 mod http2;

@@ -9,6 +9,7 @@ use prost::Message;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 
+use crate::etcd_messages::{PutRequest, StatusResponse};
 use crate::load::{Error, Store, TIMEOUT, key_text, value_text};
 
 #[derive(Clone)]
@@ -58,7 +59,7 @@ impl Store for Etcd {
     async fn put(&self, keys: Range<u64>) -> Result<(), Error> {
         let request = |key| PutRequest {
             key: key_text(key),
-            value: value_text(key),
+            value: value_text(key).into(),
         };
         if keys.end == keys.start + 1 {
             return call(&self.leader, "/etcdserverpb.KV/Put", request(keys.start)).await;
@@ -89,28 +90,6 @@ async fn call<Response: Message + Default + 'static>(
     let codec = tonic_prost::ProstCodec::default();
     let response = grpc.unary(tonic::Request::new(request), path, codec);
     Ok(tokio::time::timeout(TIMEOUT, response).await??.into_inner())
-}
-
-#[derive(Message)]
-struct StatusResponse {
-    #[prost(message, optional, tag = "1")]
-    header: Option<ResponseHeader>,
-    #[prost(uint64, tag = "4")]
-    leader: u64,
-}
-
-#[derive(Message)]
-struct ResponseHeader {
-    #[prost(uint64, tag = "2")]
-    member_id: u64,
-}
-
-#[derive(Message)]
-struct PutRequest {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(string, tag = "2")]
-    value: String,
 }
 
 #[derive(Message)]

@@ -16,6 +16,8 @@
 //! | `ETCD` | the program of etcd | `etcd`, if installed |
 
 mod etcd;
+#[path = "../common/etcd_messages.rs"]
+mod etcd_messages;
 mod load;
 mod map;
 #[path = "../common/servers.rs"]

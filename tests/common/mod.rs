@@ -21,6 +21,7 @@ pub(crate) mod test_recorder;
 pub(crate) mod test_tier;
 #[cfg(feature = "grpc")]
 pub(crate) mod three;
+pub(crate) mod wait;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -8,7 +8,7 @@ mod v2;
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conveyor_raft::backup::verify_file;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 
 use crate::common::processes::{BINARY, Running, Site, TIMEOUT, stderr, stdout};
+use crate::common::wait::retry;
 use crate::common::{self, rest::watched};
 use crate::support::client::Caller;
 use crate::support::history::History;
@@ -45,21 +46,10 @@ fn run(site: &Site, program: &str, args: &str) -> Output {
     command.output().expect("the program runs")
 }
 
-fn until<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
-    let begun = Instant::now();
-    loop {
-        match attempt() {
-            Ok(done) => return done,
-            Err(why) => assert!(begun.elapsed() < 2 * TIMEOUT, "{why}"),
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-}
-
 impl Rollout<'_> {
     fn ask(&self, node: u64, args: &str) -> Value {
         let args = format!("{args} -o json {}", (self.reach)(node));
-        until(|| {
+        retry::<_, String>(2 * TIMEOUT, || {
             let output = run(self.site, BINARY, &args);
             if output.status.success() {
                 Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default())
@@ -105,7 +95,7 @@ impl Rollout<'_> {
             self.ask(1, "upgrade finalize"),
         ];
         let index = &self.ask(3, "status")["commit_index"];
-        until(|| {
+        retry::<_, String>(2 * TIMEOUT, || {
             if self.ask(3, "status")["applied_index"].as_u64() > index.as_u64() {
                 Ok(())
             } else {
@@ -118,7 +108,7 @@ impl Rollout<'_> {
 
     /// Checks that the digests agree, and returns what the old program says at its start.
     fn finish(mut self, too_old: bool) -> String {
-        until(|| {
+        retry::<_, String>(2 * TIMEOUT, || {
             let all = [1, 2, 3].map(|node| self.ask(node, "status"));
             let agrees = |it: &Value| {
                 it["failure"].is_null() && it["digest"] != "" && it["digest"] == all[0]["digest"]
@@ -134,7 +124,9 @@ impl Rollout<'_> {
         let before = self.site.log(1).len();
         if too_old {
             let mut old = (self.start)(1, false);
-            until(|| old.has_ended().then_some(()).ok_or("it runs".to_owned()));
+            retry::<_, String>(2 * TIMEOUT, || {
+                old.has_ended().then_some(()).ok_or("it runs".to_owned())
+            });
         }
         self.site.log(1).split_off(before)
     }

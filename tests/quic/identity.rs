@@ -1,7 +1,7 @@
 //! Peer authentication with every kind of certificate, in both directions.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conveyor_raft::network::{PeerAddress, RaftNetwork};
 use conveyor_raft::quic::Credentials;
@@ -9,6 +9,7 @@ use conveyor_raft::quic::certs::{GeneratedCerts, PemPair, generate};
 use quinn::crypto::rustls::QuicClientConfig;
 
 use crate::common::certs::{Ca, ClientAuth, Leaf, ServerAuth, ca_of, crl, peer_name, peer_uri};
+use crate::common::wait::retry;
 use crate::support::logs::logs;
 use crate::support::raw::{
     RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint,
@@ -136,15 +137,10 @@ type Case = (&'static str, PemPair, &'static str);
 
 /// How long one gets for a word to reach the counters or the log.
 fn eventually(what: &str, mut found: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
-    while !found() {
-        assert!(
-            Instant::now() < end,
-            "{what}: not in time\n{}",
-            logs().text()
-        );
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    let why = || format!("{what}\n{}", logs().text());
+    retry(Duration::from_secs(10), || {
+        found().then_some(()).ok_or_else(why)
+    });
 }
 
 fn count(node: &Node, reason: &str) -> u64 {

@@ -11,6 +11,7 @@ use conveyor_raft::{NodeId, RaftConfig, RaftNode, RouterCommand};
 use crate::common;
 use crate::common::clusters::{agree, leader};
 use crate::common::test_tier::by_tier;
+use crate::common::wait::eventually;
 use crate::support::cluster::{place, start};
 use crate::support::memnet::{Link, MemNet};
 
@@ -56,14 +57,6 @@ fn config(node_id: NodeId) -> RaftConfig {
         election_timeout_min_ms: 800,
         election_timeout_max_ms: 850,
         ..RaftConfig::default()
-    }
-}
-
-async fn until(what: &str, done: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !done() {
-        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
@@ -138,12 +131,12 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
     };
     for nth in 1..=cuts() {
         let due = chunks * nth / (cuts() + 4);
-        until("the transfer goes on", || {
+        eventually(TIMEOUT, "the transfer goes on", async || {
             leads.status().snapshots.chunks_sent >= due && bulk()
         })
         .await;
         cut(net, leads.id(), behind.id(), true);
-        until("the connection is given up", || !bulk()).await;
+        eventually(TIMEOUT, "the connection is given up", async || !bulk()).await;
         assert_eq!(
             behind.status().snapshots.installed,
             0,
@@ -174,7 +167,10 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     tokio::time::sleep(QUIET).await;
     let without = load.end().await;
     let taken = leads.take_snapshot(TIMEOUT).await.expect("taken");
-    until("the log is compacted", || leads.status().log_start >= taken).await;
+    eventually(TIMEOUT, "the log is compacted", async || {
+        leads.status().log_start >= taken
+    })
+    .await;
 
     let chunk = options().chunk_bytes as usize;
     let chunks = (state_bytes() / chunk) as u64;
@@ -182,7 +178,7 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     let begun = Instant::now();
     (1..=3).for_each(|other| cut(&net, behind.id(), other, false));
     cut_again_and_again(&net, &leads, behind, chunks).await;
-    until("it is installed", || {
+    eventually(TIMEOUT, "it is installed", async || {
         behind.status().snapshots.installed == 1
     })
     .await;

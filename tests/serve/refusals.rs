@@ -10,15 +10,8 @@ use conveyor_raft::RouterCommand;
 
 use crate::common;
 use crate::common::processes::{BINARY, Site, TIMEOUT, certs_init, run, stderr};
+use crate::common::wait::eventually;
 use crate::support::client::{Caller, Fate};
-
-async fn wait_for(what: &str, mut is_so: impl AsyncFnMut() -> bool) {
-    let give_up = Instant::now() + TIMEOUT;
-    while !is_so().await {
-        assert!(Instant::now() < give_up, "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 /// Proposes until a command is applied, also across elections; returns its index.
 async fn noop(caller: &mut Caller) -> u64 {
@@ -45,7 +38,7 @@ async fn errors_name_ports_and_directories_in_use() {
     drop(held);
     let node = site.start(1);
     let caller = Caller::new(&site);
-    wait_for("node 1 answers", async || {
+    eventually(TIMEOUT, "node 1 answers", async || {
         caller.status(&site.endpoint(1)).await.is_some()
     })
     .await;
@@ -222,7 +215,7 @@ async fn a_wiped_directory_does_not_vote_or_count() {
     nodes.swap_remove(at).kill();
     fs::remove_dir_all(site.path(&format!("data-{wiped}"))).expect("wipe");
     let again = site.start(wiped);
-    wait_for("the wiped node says what to do", async || {
+    eventually(TIMEOUT, "the wiped node says what to do", async || {
         let status = caller.status(&site.endpoint(wiped)).await;
         status.is_some_and(|status| status.advice.is_some())
     })
@@ -244,7 +237,7 @@ async fn a_wiped_directory_does_not_vote_or_count() {
         false
     };
     // On a busy machine the other one may have become the leader meanwhile: it notices.
-    wait_for("no node leads", async || !leads().await).await;
+    eventually(TIMEOUT, "no node leads", async || !leads().await).await;
     let quiet = Instant::now() + Duration::from_secs(3);
     while Instant::now() < quiet {
         assert!(!leads().await, "a node leads without a quorum");
@@ -271,7 +264,7 @@ async fn a_node_of_another_ca_is_refused_with_a_log_line() {
     fs::remove_dir_all(site.path("data-3")).expect("wipe");
     site.write_config(3, "other");
     let mut stranger = site.start(3);
-    wait_for("both sides log the refusal", async || {
+    eventually(TIMEOUT, "both sides log the refusal", async || {
         let told = |node| site.log(node).contains("refused");
         (told(1) || told(2)) && told(3)
     })
@@ -334,7 +327,7 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
         all.extend(["--endpoint", &endpoint]);
         run(&all)
     };
-    wait_for("the node leads", async || {
+    eventually(TIMEOUT, "the node leads", async || {
         let status = asked(&["status", "--json"]);
         String::from_utf8_lossy(&status.stdout).contains("\"leader\"")
     })
@@ -349,7 +342,10 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
     node.kill();
     assert!(path.exists());
     let node = site.start(1);
-    wait_for("it is back", async || asked(&["status"]).status.success()).await;
+    eventually(TIMEOUT, "it is back", async || {
+        asked(&["status"]).status.success()
+    })
+    .await;
     assert!(node.terminate().success());
     assert!(!path.exists());
 }

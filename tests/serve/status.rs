@@ -13,6 +13,7 @@ use tonic::Request;
 
 use crate::common;
 use crate::common::processes::{Site, TIMEOUT, certs_init, run, stderr, stdout};
+use crate::common::wait::eventually;
 use crate::support::client::{Caller, Fate, operator};
 use crate::support::network::Wires;
 
@@ -116,14 +117,6 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
 }
 
 /// Repeats an attempt that a busy machine can spoil, by a delay or by an election.
-async fn eventually(what: &str, mut attempt: impl AsyncFnMut() -> bool) {
-    let give_up = Instant::now() + 2 * TIMEOUT;
-    while !attempt().await {
-        assert!(Instant::now() < give_up, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
 /// The members that do not report their status to `node`, which does not wait for them as long as its caller would.
 async fn silent_to(site: &Site, node: u64) -> Vec<u64> {
     let channel = connect(&site.endpoint(node), Some(&operator(site))).await;
@@ -154,7 +147,7 @@ async fn status_of_all_keeps_its_deadline(site: &Site, silent: u64) {
         let all = client.status_of_all().await;
         all.is_ok_and(|all| all.nodes.len() == 3) && begun.elapsed() < Duration::from_millis(6500)
     };
-    eventually("an answer by the deadline", once).await;
+    eventually(2 * TIMEOUT, "an answer by the deadline", once).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,7 +168,7 @@ async fn one_response_has_the_status_of_every_member() {
         answers.map(|it| it.node_id).eq([1, 2, 3])
             && leading.map(|it| it.node_id).eq([all.membership.leader_id])
     };
-    eventually("three members, of which one leads", complete).await;
+    eventually(2 * TIMEOUT, "three members, of which one leads", complete).await;
 
     let (one, certs) = (site.endpoint(1), site.path("certs"));
     let certs = certs.to_str().expect("UTF-8");
@@ -195,9 +188,12 @@ async fn one_response_has_the_status_of_every_member() {
 
     // Nor does one that stands still hold the node up that asks in the client's place, again and again.
     for _ in 0..2 {
-        eventually("all answer", async || silent_to(&site, 1).await.is_empty()).await;
+        eventually(2 * TIMEOUT, "all answer", async || {
+            silent_to(&site, 1).await.is_empty()
+        })
+        .await;
         nodes[gone as usize - 1].freeze();
-        eventually("one is silent", async || {
+        eventually(2 * TIMEOUT, "one is silent", async || {
             silent_to(&site, 1).await == [gone]
         })
         .await;
@@ -234,7 +230,7 @@ async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
     // The default timeouts stretch until there is a leader.
     let leads = Caller::new(&site).leader().await;
     let logged = async || site.log(leads).contains("election timeouts are stretched");
-    eventually("a line about the stretch", logged).await;
+    eventually(2 * TIMEOUT, "a line about the stretch", logged).await;
     drop(nodes);
 
     for node in 1..=3 {
@@ -261,5 +257,5 @@ async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
         );
         (caller.leader().await, figure(leads, "term")) == (leads, before)
     };
-    eventually("six commands under one leader", steady).await;
+    eventually(2 * TIMEOUT, "six commands under one leader", steady).await;
 }

@@ -16,6 +16,7 @@ use conveyor_raft::{RouterCommand, WatchOptions};
 use crate::common;
 use crate::common::processes;
 use crate::common::processes::{Running, Site, TIMEOUT};
+use crate::common::wait::eventually;
 use crate::support::client::{Caller, operator};
 use crate::support::watchers::{Load, Seen, Watching};
 
@@ -57,14 +58,6 @@ async fn send(session: &Session, load: &mut Load, count: usize) {
         for result in results.expect("room") {
             load.last = load.last.max(result.expect("applied").index);
         }
-    }
-}
-
-async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let begun = Instant::now();
-    while !done().await {
-        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -114,7 +107,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     let away = (1..=3).find(|node| *node != leader).expect("another");
     // It may be the node that was killed before, whose watcher may have had a reset then.
     let its_watcher = &pinned[away as usize - 1];
-    until("its watcher has caught up", async || {
+    eventually(TIMEOUT, "its watcher has caught up", async || {
         its_watcher.seen(|seen| seen.index >= load.last)
     })
     .await;
@@ -122,7 +115,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     take(&mut nodes, away).kill();
     send(&session, &mut load, 1000).await;
     nodes.push(site.start(away));
-    until("a reset where the snapshot came", async || {
+    eventually(TIMEOUT, "a reset where the snapshot came", async || {
         its_watcher.seen(|seen| seen.resets > earlier)
     })
     .await;
@@ -143,7 +136,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     let fresh = Watching::begin(&all, &[]);
     let watching = parts.iter().chain(&pinned).chain([&everything, &fresh]);
     for watching in watching {
-        until("everything is told", async || {
+        eventually(TIMEOUT, "everything is told", async || {
             watching.seen(|seen| seen.index >= last)
         })
         .await;
@@ -211,7 +204,7 @@ async fn the_watch_command_continues_at_another_node() {
             .map(|line| serde_json::from_str(line).expect("JSON"));
         lines.collect::<Vec<serde_json::Value>>()
     };
-    until("it watches", async || !lines().is_empty()).await;
+    eventually(TIMEOUT, "it watches", async || !lines().is_empty()).await;
     let before = load.offsets();
     for _ in 0..3 {
         send(&session, &mut load, 50).await;
@@ -227,7 +220,7 @@ async fn the_watch_command_continues_at_another_node() {
         let puts = puts.map(|line| line["value"]["offset"].as_u64().expect("an offset"));
         puts.collect::<Vec<_>>()
     };
-    until("the last is shown", async || {
+    eventually(TIMEOUT, "the last is shown", async || {
         offsets().last() == Some(&wanted)
     })
     .await;
@@ -366,7 +359,7 @@ async fn the_watch_command_reads_renewed_certificates() {
         let created = client(&site, [1]).propose_once(create_pipeline(id)).await;
         created.expect("applied");
         let text = || std::fs::read_to_string(&printed).expect("output");
-        until(id, async || text().contains(id)).await;
+        eventually(TIMEOUT, id, async || text().contains(id)).await;
         text()
     };
     create_and_see("before").await;

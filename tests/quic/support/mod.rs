@@ -33,11 +33,7 @@ pub(crate) const WAIT: Duration = Duration::from_secs(10);
 
 #[track_caller]
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + WAIT;
-    while !holds() {
-        assert!(Instant::now() < end, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    crate::common::wait::retry(WAIT, || holds().then_some(()).ok_or(what));
 }
 
 pub(crate) fn certs(nodes: &[NodeId]) -> GeneratedCerts {

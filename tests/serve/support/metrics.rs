@@ -2,10 +2,11 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::common::ports;
 use crate::common::processes::{Site, TIMEOUT};
+use crate::common::wait::retry;
 
 /// Status and body.
 pub(crate) fn get(port: u16, request: &str) -> Option<(u16, String)> {
@@ -21,14 +22,7 @@ pub(crate) fn get(port: u16, request: &str) -> Option<(u16, String)> {
 }
 
 pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    retry(TIMEOUT, || look().ok_or(what))
 }
 
 /// With a listener for figures; returns its port.

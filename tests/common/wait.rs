@@ -1,0 +1,37 @@
+//! Waits for a condition, and fails the test if it does not come about in time.
+
+use std::fmt::Display;
+use std::time::{Duration, Instant};
+
+/// A wait pauses for a tenth of its length so far. Short waits thus end promptly, and costly attempts become rare.
+fn pause(begun: Instant, timeout: Duration, why: impl Display) -> Duration {
+    let waited = begun.elapsed();
+    assert!(waited < timeout, "not within {timeout:?}: {why}");
+    (waited / 10).clamp(Duration::from_millis(2), Duration::from_millis(20))
+}
+
+/// Blocks until an attempt succeeds. A failure of the test names the last error.
+pub(crate) fn retry<T, E: Display>(
+    timeout: Duration,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let begun = Instant::now();
+    loop {
+        match attempt() {
+            Ok(found) => return found,
+            Err(why) => std::thread::sleep(pause(begun, timeout, why)),
+        }
+    }
+}
+
+/// Waits until a condition holds.
+pub(crate) async fn eventually(
+    timeout: Duration,
+    what: &str,
+    mut holds: impl AsyncFnMut() -> bool,
+) {
+    let begun = Instant::now();
+    while !holds().await {
+        tokio::time::sleep(pause(begun, timeout, what)).await;
+    }
+}
