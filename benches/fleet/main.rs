@@ -7,7 +7,7 @@
 //! * `load` assumes services that commit offsets.
 //!   It offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
 //!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
-//! * `overload` limits the processor time of the nodes, measures their capacity, and offers up to three times as much.
+//! * `overload` limits the processor time of the nodes, measures their closed-loop rate, and offers up to three times as much.
 //! * `placement` creates pipelines for a fleet of five sidecars for each pipeline. It then restarts a sink that half
 //!   as many pipelines on 100 sources share, and times unrelated commits meanwhile.
 //!

@@ -7,6 +7,8 @@ use tonic::Code;
 
 use crate::calls::Call;
 
+use crate::table::thousands;
+
 /// A rate is sustained if 99 % of its calls succeed within this time after they were due.
 pub(crate) const LATENCY_LIMIT: f64 = 0.05;
 /// A call is in time if it succeeds within this time after it was due. It is the default deadline of the nodes.
@@ -68,11 +70,11 @@ impl Summary {
         self.failed.values().sum()
     }
 
-    /// The statuses of the refused calls, as in "12 Unavailable".
+    /// The statuses of the refused calls, as in "12 as `Unavailable`".
     pub(crate) fn reasons(&self) -> String {
         let each = self.failed.iter().map(|(code, count)| match code {
-            Some(code) => format!("{count} {:?}", Code::from(*code)),
-            None => format!("{count} without an answer"),
+            Some(code) => format!("{} as `{:?}`", thousands(*count as f64), Code::from(*code)),
+            None => format!("{} without an answer", thousands(*count as f64)),
         });
         each.collect::<Vec<_>>().join(", ")
     }

@@ -11,16 +11,16 @@ use crate::outcomes::{DEADLINE, LATENCY_LIMIT, Outcome, Summary};
 use crate::table::{Table, thousands};
 use crate::throttle::Throttle;
 
-/// Each rate as a multiple of the capacity, and the seconds for which it is offered. Its second half is measured.
+/// Each rate as a multiple of the closed-loop rate, and the seconds for which it is offered. Its second half is measured.
 const STEPS: [(f64, f64); 5] = [(0.5, 4.0), (1.0, 4.0), (1.5, 8.0), (2.0, 8.0), (3.0, 32.0)];
 /// The seconds for which the first rate is offered again afterwards, and the parts in which they are judged.
 const RECOVERY: f64 = 12.0;
 const RECOVERY_PARTS: u32 = 12;
-/// The capacity is the most that a cluster answers with one of these numbers of calls in flight. With the larger one,
+/// The closed-loop rate is the most that a cluster answers with one of these numbers of calls in flight. With the larger one,
 /// the calls of a connection share system calls.
-const CAPACITY_DEPTHS: [usize; 2] = [2048, 8192];
+const CLOSED_LOOP_DEPTHS: [usize; 2] = [2048, 8192];
 /// The seconds for each of them, of which the last two thirds are measured.
-const CAPACITY_SECONDS: f64 = 6.0;
+const CLOSED_LOOP_SECONDS: f64 = 6.0;
 /// The fleet does not grow with the rate, so that every side has the same leases.
 const SIDECARS: u32 = 900;
 /// Those of etcd and of Conveyor's operator. The defaults are too short for a node that is stopped most of the time.
@@ -83,7 +83,7 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let (sidecars, depths, time_scale) = if options.is_test {
         (12, [4, 8], 0.01)
     } else {
-        (SIDECARS, CAPACITY_DEPTHS, 1.0)
+        (SIDECARS, CLOSED_LOOP_DEPTHS, 1.0)
     };
     let mut fleet = Fleet::start_with(side, options, options.overload_connections, &TIMEOUTS);
     fleet.add_sidecars_with_leases(sidecars);
@@ -91,13 +91,17 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let term = fleet.term();
 
     let throttle = Throttle::start(fleet.servers.process_ids(), options.cores);
-    let capacity = capacity(&mut fleet, depths, CAPACITY_SECONDS * time_scale);
+    let closed_loop_rate = closed_loop_rate(&mut fleet, depths, CLOSED_LOOP_SECONDS * time_scale);
     println!(
-        "\n{}: a capacity of {capacity:.0} calls a second",
+        "\n{}: a closed-loop rate of {closed_loop_rate:.0} calls a second",
         side.name
     );
     let mut offer = |multiple: f64, seconds: f64| {
-        Step::run(&mut fleet, multiple * capacity, seconds * time_scale)
+        Step::run(
+            &mut fleet,
+            multiple * closed_loop_rate,
+            seconds * time_scale,
+        )
     };
     let steps = STEPS.map(|(multiple, seconds)| offer(multiple, seconds));
     let after = offer(STEPS[0].0, RECOVERY);
@@ -107,11 +111,17 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let terms = fleet.term() - term;
 
     let summaries = steps.each_ref().map(|step| step.summary(&outcomes));
-    let mut rows = vec![("capacity, calls a second".to_owned(), thousands(capacity))];
+    let mut rows = vec![(
+        "closed-loop rate, calls a second".to_owned(),
+        thousands(closed_loop_rate),
+    )];
     for ((multiple, _), summary) in STEPS.iter().zip(&summaries) {
-        let share = summary.in_time / capacity * 100.0;
+        let share = summary.in_time / closed_loop_rate * 100.0;
         rows.push((
-            format!("answered within 5 s at {multiple} times the capacity, calls a second"),
+            format!(
+                "answered within 5 s at {} % of that rate, calls a second",
+                multiple * 100.0
+            ),
             format!("{} ({share:.0} %)", thousands(summary.in_time)),
         ));
     }
@@ -128,11 +138,8 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
         .map(|outcome| outcome.lag)
         .fold(0.0, f64::max);
     let more = [
-        ("p50 and p99 at half of the capacity", latency(usual)),
-        (
-            "p50 and p99 at three times the capacity",
-            latency(overloaded),
-        ),
+        ("p50 and p99 at half of that rate", latency(usual)),
+        ("p50 and p99 at three times that rate", latency(overloaded)),
         (
             "calls that failed there",
             failed.unwrap_or_else(|| "none".to_owned()),
@@ -186,7 +193,7 @@ pub(crate) fn table(runs: &[Run]) -> Table {
     Table::new(&heading, rows)
 }
 
-fn capacity(fleet: &mut Fleet, [shallow, deep]: [usize; 2], seconds: f64) -> f64 {
+fn closed_loop_rate(fleet: &mut Fleet, [shallow, deep]: [usize; 2], seconds: f64) -> f64 {
     // On busy cores, the short run of a test may see no answer at all.
     let rate = rate_at(fleet, shallow, seconds).max(1.0);
     // A slow side would answer none of so many calls in time, and begin the first step with their backlog.
