@@ -40,3 +40,21 @@ jobs:
       # Some tests mount small file systems, which needs root.
       - name: Run the checks
         run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run ${{ (inputs.all || github.event_name == 'schedule') && '--all' || '' }}
+
+  # Users do not get our lock file, and some of our code rests on the internals of h2, hyper and Tokio.
+  newest-dependencies:
+    if: github.event_name == 'schedule' || inputs.all
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - name: Update the toolchain and the dependencies
+        run: |
+          rustup update stable
+          rustup default stable
+          cargo update
+      # Without the variable CI, the tests that need Python's packages or an earlier release are skipped.
+      - name: Run the tests
+        run: sudo env -u CI "PATH=$PATH" "HOME=$HOME" cargo test --no-fail-fast
