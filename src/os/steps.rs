@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 pub(crate) const MIN_STEP: u64 = 2 << 20;
 /// The bytes between two syncs, however slow those are.
 const MAX_STEP: u64 = 64 << 20;
-/// So many syncs are timed before steps grow, since a single one may have met a busy disk.
-const SAMPLES: u32 = 2;
+/// The number of latest syncs from which the disk's latency is estimated. It outlasts a burst of other writes.
+const WINDOW: usize = 16;
+/// The steps of each window that have the least size. A larger step takes longer to sync, so without them steps would
+/// keep growing on a disk that is slower than the writer.
+const PROBES: usize = 2;
 /// Writing goes on for this many times the duration of a sync, so that slow syncs add at most half to its time.
 const WRITING_FACTOR: u32 = 2;
 
@@ -21,10 +24,9 @@ pub(crate) struct SyncSteps {
     /// `None` keeps every step at [`MIN_STEP`].
     clock: Option<fn() -> Instant>,
     unsynced: u64,
-    syncs: u32,
-    /// The fastest sync shows the disk's latency. The latest one would not do: a larger step takes longer to sync, and
-    /// so steps would grow without end on a disk that is slower than the writer.
-    fastest: Duration,
+    syncs: usize,
+    /// A ring of the durations of the latest syncs. An unused place has `Duration::MAX`.
+    latest: [Duration; WINDOW],
     /// When writing has gone on for long enough.
     next_sync_at: Option<Instant>,
     failure: Option<io::Error>,
@@ -45,7 +47,7 @@ impl SyncSteps {
             clock: None,
             unsynced: 0,
             syncs: 0,
-            fastest: Duration::MAX,
+            latest: [Duration::MAX; WINDOW],
             next_sync_at: None,
             failure: None,
         }
@@ -90,9 +92,14 @@ impl SyncSteps {
         self.syncs += 1;
         if let Some((clock, began)) = self.clock.zip(began) {
             let now = clock();
-            self.fastest = self.fastest.min(now - began);
-            if self.syncs >= SAMPLES {
-                self.next_sync_at = Some(now + self.fastest * WRITING_FACTOR);
+            self.latest[self.syncs % WINDOW] = now - began;
+            self.next_sync_at = None;
+            if self.syncs % WINDOW >= PROBES {
+                let mut sorted = self.latest;
+                sorted.sort_unstable();
+                // Among three or more syncs, the second fastest depends on no single one, fast or slow.
+                let latency = sorted[usize::from(self.syncs > PROBES)];
+                self.next_sync_at = Some(now + latency * WRITING_FACTOR);
             }
         }
     }
@@ -138,6 +145,22 @@ mod tests {
             let sync_ms = |number, _| if number == slow { 1000 } else { 1 };
             assert_eq!(steps_of(40, sync_ms), [2; 20]);
         }
+    }
+
+    #[test]
+    fn fast_syncs_do_not_keep_the_steps_small_on_a_slow_disk() {
+        let count = |fast: std::ops::Range<usize>| {
+            steps_of(
+                500,
+                |number, _| if fast.contains(&number) { 0 } else { 100 },
+            )
+            .len()
+        };
+        let usual = count(0..0);
+        for fast in 0..usual {
+            assert!(count(fast..fast + 1) <= usual + 1, "{fast}");
+        }
+        assert!(count(0..10) <= usual + 10 + WINDOW + PROBES);
     }
 
     #[test]
