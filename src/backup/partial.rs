@@ -1,13 +1,12 @@
 //! Files that are still being written. A lock tells them from those that a crashed process left behind.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::os::removal::{Unlinked, unlink};
 use crate::os::steps::SyncSteps;
 use crate::wal::leads_to;
 
@@ -25,11 +24,7 @@ pub(super) fn remove_unlocked(path: &Path) -> io::Result<()> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         // Another node may have removed it before it was locked, and now write a new one of this name.
         Ok(()) if !leads_to(path, &file)? => Ok(()),
-        Ok(()) => {
-            let unlinked = unlink(path);
-            drop(file);
-            unlinked.map(drop)
-        }
+        Ok(()) => fs::remove_file(path),
         Err(error) => {
             tracing::info!(path = %path.display(), %error, "left an incomplete backup that is in use");
             Ok(())
@@ -68,24 +63,12 @@ pub(super) fn create_locked(path: &Path) -> io::Result<File> {
 pub(super) struct Partial {
     pub(super) file: File,
     pub(super) path: PathBuf,
-    /// The name must go while `file` holds the lock, and the blocks only after `file` is closed. So this comes last.
-    unlinked: Option<Unlinked>,
-}
-
-impl Partial {
-    pub(super) fn new(file: File, path: PathBuf) -> Self {
-        Self {
-            file,
-            path,
-            unlinked: None,
-        }
-    }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
         // If this fails, the next open of the directory removes the file.
-        self.unlinked = unlink(&self.path).ok();
+        let _ = fs::remove_file(&self.path);
     }
 }
 

@@ -19,7 +19,6 @@ use super::partial::{PACKING, PARTIAL, remove_unlocked};
 use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::node::untyped::machine::DynMachine;
-use crate::os::removal::unlink;
 use crate::state_machine::StateMachine;
 
 pub(super) const SUFFIX: &str = ".snapshot";
@@ -183,7 +182,8 @@ impl BackupStore {
     pub fn delete(&self, id: &BackupId) -> Result<(), BackupError> {
         let path = self.path(id, SUFFIX);
         let kept = self.uploads.forget(id);
-        match unlink(&path).map(drop) {
+        // It is not freed in steps, which would empty a bind mount of the file.
+        match fs::remove_file(&path) {
             Ok(()) => {
                 // If a power failure undoes this, the backup can be deleted again.
                 let _ = self.sync_dir();

@@ -22,6 +22,7 @@ use crate::node::apply::memory::Memory;
 use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine;
 use crate::os::heap;
+use crate::os::removal::LargeFile;
 use crate::state_machine::{Frozen, StateMachine, with_second_pass};
 
 impl BackupStore {
@@ -73,10 +74,15 @@ impl BackupStore {
         let packed = self.begin_file(id, PACKING)?;
         let smaller = pack(&plain.file, &packed.file, (&info, &body), how, job)
             .map_err(|error| self.explain(id, &packed.path, error))?;
-        match limits.allow(smaller.state_len, smaller.len) {
-            Ok(()) => self.seal_and_publish(id, packed, (info, smaller), job),
-            Err(_) => self.seal_and_publish(id, plain, (info, body), job),
+        if limits.allow(smaller.state_len, smaller.len).is_err() {
+            return self.seal_and_publish(id, plain, (info, body), job);
         }
+        let listed = self.seal_and_publish(id, packed, (info, smaller), job)?;
+        if let Some(uncompressed) = LargeFile::open(&plain.path) {
+            drop(plain);
+            let _ = uncompressed.free(|| job.go_on().is_err());
+        }
+        Ok(listed)
     }
 
     /// Receives the file of a backup, which may be compressed as a whole, and restores it into `machine`, which is new,
@@ -183,7 +189,7 @@ impl BackupStore {
         }
         let path = self.path(id, suffix);
         match create_locked(&path) {
-            Ok(file) => Ok(Partial::new(file, path)),
+            Ok(file) => Ok(Partial { file, path }),
             Err(error) => Err(self.explain(id, &path, error)),
         }
     }

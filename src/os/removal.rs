@@ -2,6 +2,9 @@
 //!
 //! The last close of a removed file frees all its blocks at once. On a file system that is mounted with `discard`, the
 //! log's syncs wait until the disk has dropped them.
+//!
+//! The steps truncate the file, and the kernel does not tell whether it is bind-mounted. So they are only for a node's
+//! working files, and never for one that users take elsewhere, such as a backup.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,70 +22,61 @@ const STEP: u64 = 4 << 20;
 const MAX_STEPS: u64 = 128;
 /// The average time that a step may spend on its sync. On a slower disk, several steps share one.
 const SYNC_TIME: Duration = Duration::from_millis(10);
-/// A file up to this size is freed at once.
-const SMALL: u64 = 4 * STEP;
+/// The largest file that is freed at once.
+const SMALL_FILE: u64 = 4 * STEP;
 /// The time for an `open` that has found the name just before its removal. The kernel counts it only when it ends.
-const GRACE: Duration = Duration::from_millis(10);
+const OPEN_TIME: Duration = Duration::from_millis(10);
 
-/// A file without its name, whose blocks are freed when this is dropped. Close its other descriptors before that.
+/// Keeps the blocks of a large file while its name is removed. Dropping it frees them at once.
 #[derive(Debug)]
-pub(crate) struct Unlinked(Option<File>);
+pub(crate) struct LargeFile {
+    /// A descriptor of its own, so that the other descriptors and mappings of this process count as open elsewhere.
+    file: File,
+    pub(crate) len: u64,
+}
 
-impl Drop for Unlinked {
-    fn drop(&mut self) {
-        if let Some(file) = &self.0 {
-            // After an error, the close frees the rest.
-            let _ = shrink(file);
+impl LargeFile {
+    /// Returns `None` for a file that is not to be freed in steps.
+    pub(crate) fn open(path: &Path) -> Option<Self> {
+        let len = fs::symlink_metadata(path).ok()?.len();
+        if len <= SMALL_FILE {
+            return None;
         }
+        // The open must not wait for the lease of another process.
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
+        let opened = File::options().write(true).custom_flags(flags).open(path);
+        let file = opened.ok()?;
+        // On a network file system, the kernel knows nothing of readers on other machines.
+        matches!(file_system(&file), Ok(Some(EXT4 | XFS))).then_some(Self { file, len })
     }
-}
 
-/// Removes a name, as [`fs::remove_file`] does. A file that is open or mapped anywhere, or has another name, stays whole.
-pub(crate) fn unlink(path: &Path) -> io::Result<Unlinked> {
-    // With a descriptor of its own, the other descriptors and mappings of this process count as open elsewhere.
-    let file = open_if_large(path);
-    fs::remove_file(path)?;
-    Ok(Unlinked(file))
-}
-
-fn open_if_large(path: &Path) -> Option<File> {
-    let metadata = fs::symlink_metadata(path).ok()?;
-    if !metadata.is_file() || metadata.len() <= SMALL {
-        return None;
-    }
-    // The open must not wait for the lease of another process.
-    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-    let opened = File::options().write(true).custom_flags(flags).open(path);
-    // On a network file system, the kernel knows nothing of readers on other machines.
-    let is_local = |file: &File| matches!(file_system(file), Ok(Some(EXT4 | XFS)));
-    opened.ok().filter(is_local)
-}
-
-fn shrink(file: &File) -> io::Result<()> {
-    let metadata = file.metadata()?;
-    if metadata.nlink() > 0 {
-        return Ok(());
-    }
-    std::thread::sleep(GRACE);
-    if is_open_elsewhere(file) != Some(false) {
-        return Ok(());
-    }
-    let mut len = metadata.len();
-    let step = STEP.max(len / MAX_STEPS);
-    let mut allowed = Duration::ZERO;
-    let mut spent = Duration::ZERO;
-    while len > 0 {
-        len = len.saturating_sub(step);
-        file.set_len(len)?;
-        allowed += SYNC_TIME;
-        if spent < allowed {
-            // A journal would otherwise collect the steps, and discard all their blocks at its next commit.
-            let began = Instant::now();
-            file.sync_data()?;
-            spent += began.elapsed();
+    /// Frees the blocks in steps, and the rest at once after an error or when `is_stopping`. A file that still has a name,
+    /// or is open or mapped anywhere, stays whole.
+    pub(crate) fn free(self, is_stopping: impl Fn() -> bool) -> io::Result<()> {
+        let Self { file, mut len } = self;
+        if file.metadata()?.nlink() > 0 {
+            return Ok(());
         }
+        std::thread::sleep(OPEN_TIME);
+        if is_open_elsewhere(&file) != Some(false) {
+            return Ok(());
+        }
+        let step = STEP.max(len / MAX_STEPS);
+        let mut allowed = Duration::ZERO;
+        let mut spent = Duration::ZERO;
+        while len > 0 && !is_stopping() {
+            len = len.saturating_sub(step);
+            file.set_len(len)?;
+            allowed += SYNC_TIME;
+            if spent < allowed {
+                // A journal would otherwise collect the steps, and discard all their blocks at its next commit.
+                let began = Instant::now();
+                file.sync_data()?;
+                spent += began.elapsed();
+            }
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -92,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    const LEN: u64 = SMALL + STEP + 1;
+    const LEN: u64 = SMALL_FILE + STEP + 1;
 
     fn large_file(dir: &Path) -> PathBuf {
         let path = dir.join("large");
@@ -103,11 +97,11 @@ mod tests {
 
     /// Removes the file, and returns the length that it is left with. `None` if this system frees files at once.
     fn len_after_removal(path: &Path) -> Option<u64> {
-        let unlinked = unlink(path).expect("removed");
-        assert!(!path.exists());
-        let same = unlinked.0.as_ref()?.try_clone().expect("a duplicate");
+        let large = LargeFile::open(path)?;
+        fs::remove_file(path).expect("removed");
+        let same = large.file.try_clone().expect("a duplicate");
         is_open_elsewhere(&same)?;
-        drop(unlinked);
+        large.free(|| false).expect("freed");
         Some(same.metadata().expect("its length").len())
     }
 
@@ -149,14 +143,25 @@ mod tests {
     }
 
     #[test]
-    fn the_target_of_a_symbolic_link_stays_whole() {
+    fn a_symbolic_link_is_not_followed() {
         let dir = tempfile::tempdir().expect("a directory");
         let target = large_file(dir.path());
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&target, &link).expect("linked");
-        drop(unlink(&link).expect("removed"));
-        assert_eq!(target.metadata().expect("it exists").len(), LEN);
-        let again = unlink(&link).expect_err("it is gone");
-        assert_eq!(again.kind(), io::ErrorKind::NotFound);
+        assert!(LargeFile::open(&link).is_none());
+    }
+
+    #[test]
+    fn a_stop_ends_the_steps() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = large_file(dir.path());
+        let Some(large) = LargeFile::open(&path) else {
+            return;
+        };
+        fs::remove_file(path).expect("removed");
+        let same = large.file.try_clone().expect("a duplicate");
+        let len = || same.metadata().expect("its length").len();
+        large.free(|| len() < LEN).expect("freed");
+        assert!(len() >= LEN - STEP);
     }
 }

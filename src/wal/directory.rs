@@ -21,7 +21,7 @@ use super::mapping::Mapping;
 use super::worker::{Worker, lock};
 use super::write_back::write_back;
 use super::{LogOptions, OpenError};
-use crate::os;
+use crate::os::{self, removal::LargeFile};
 
 /// A new segment is filled with zeros in pieces of this size, and synced after every few of them, so that a
 /// sync of the log never waits for a whole segment.
@@ -38,7 +38,9 @@ pub struct DirFiles {
     dir: File,
     unit: u32,
     open: Mutex<HashMap<String, Arc<File>>>,
-    stopping: AtomicBool,
+    stopping: Arc<AtomicBool>,
+    /// Frees the blocks of removed files. It is `None` once the medium has stopped.
+    freeing: Mutex<Option<Worker<LargeFile>>>,
     /// A RAM file system, on which a sync does nothing.
     ram: bool,
     /// Mappings are private copies, which the sync lane writes to the files.
@@ -173,11 +175,19 @@ impl Files for DirFiles {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
+        let large = LargeFile::open(&self.path(name));
         // The name goes first, or a read could open the file again and keep its space.
-        let unlinked = os::removal::unlink(&self.path(name));
+        let removed = fs::remove_file(self.path(name));
         let closed_without_the_lock = lock(&self.open).remove(name);
         drop(closed_without_the_lock);
-        unlinked.map(drop)
+        let Some(large) = large else { return removed };
+        if self.disk_room().is_some_and(|room| room.free < large.len) {
+            // The caller may need this room for its next file.
+            let _ = large.free(|| self.stopping.load(Ordering::Relaxed));
+        } else if let Some(freeing) = &*lock(&self.freeing) {
+            freeing.submit(Duration::ZERO, large);
+        }
+        removed
     }
 
     fn is_used_elsewhere(&self, name: &str) -> bool {
@@ -319,12 +329,18 @@ impl MappedDir {
             );
         }
         let lock = take_lock(path, &place)?;
+        let stopping = Arc::new(AtomicBool::new(false));
+        let is_stopping = Arc::clone(&stopping);
+        let free = move |file: LargeFile| drop(file.free(|| is_stopping.load(Ordering::Relaxed)));
+        let freeing =
+            Worker::spawn("wal-free", false, free).map_err(io("starting a thread for"))?;
         let files = Arc::new(DirFiles {
             path: path.to_owned(),
             unit: unit_of(&dir),
             dir,
             open: Mutex::default(),
-            stopping: AtomicBool::new(false),
+            stopping,
+            freeing: Mutex::new(Some(freeing)),
             ram,
             through: options.write_mode.is_through(ram, options.sync),
             _lock: lock,
@@ -410,6 +426,9 @@ impl Medium for MappedDir {
         self.prepare.stop();
         self.warm.stop();
         self.read.stop();
+        if let Some(mut freeing) = lock(&self.files.freeing).take() {
+            freeing.stop();
+        }
     }
 }
 
@@ -423,6 +442,29 @@ impl Drop for MappedDir {
 mod tests {
     use super::*;
     use crate::wal::prepare::is_shortage;
+
+    #[test]
+    fn a_removal_leaves_the_freeing_to_another_thread() {
+        const LEN: u64 = 17 << 20;
+        let dir = tempfile::tempdir().expect("a directory");
+        let options = LogOptions {
+            allow_unsupported_fs: true,
+            ..LogOptions::default()
+        };
+        let mut medium = MappedDir::open(dir.path(), Arc::new(drop), &options).expect("opened");
+        let files = Arc::clone(medium.files());
+        let (pass_on, passed) = std::sync::mpsc::channel();
+        let recorder = Worker::spawn("recorder", true, move |file| drop(pass_on.send(file)));
+        let replaced = lock(&files.freeing).replace(recorder.expect("a thread"));
+        replaced.expect("it runs").stop();
+
+        files.write("large", LEN - 1, &[1]).expect("written");
+        let has_steps = LargeFile::open(&files.path("large")).is_some();
+        files.remove("large").expect("removed");
+        assert!(!files.path("large").exists());
+        medium.stop();
+        assert_eq!(passed.iter().count(), usize::from(has_steps));
+    }
 
     #[test]
     fn a_failed_sync_is_no_shortage() {

@@ -12,12 +12,14 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+#[derive(Debug)]
 struct Queue<T> {
     tasks: VecDeque<(Instant, T)>,
     stop: bool,
 }
 
 /// A queue of tasks and the thread that runs them.
+#[derive(Debug)]
 pub(crate) struct Worker<T> {
     shared: Arc<(Mutex<Queue<T>>, Condvar)>,
     thread: Option<thread::JoinHandle<()>>,

@@ -225,3 +225,26 @@ fn a_new_file_of_the_same_name_is_told_from_the_open_one() {
     assert!(!leads_to(&path, &old).expect("found"));
     assert!(leads_to(&path, &new).expect("found"));
 }
+
+/// Like a bind mount, a descriptor with `O_PATH` keeps a file without opening it.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_removed_backup_stays_whole_where_it_is_mounted() {
+    use rustix::fs::{Mode, OFlags, fstat, open};
+
+    const LEN: u64 = 64 << 20;
+    let (_dir, store) = store();
+    // After a crash, a complete backup may also have the name of an incomplete one.
+    for suffix in [SUFFIX, PARTIAL] {
+        let path = store.path(&id("a"), suffix);
+        let file = fs::File::create(&path);
+        file.and_then(|file| file.set_len(LEN)).expect("created");
+        let mounted = open(&path, OFlags::PATH, Mode::empty()).expect("found");
+        match suffix {
+            SUFFIX => store.delete(&id("a")).expect("deleted"),
+            _ => remove_unlocked(&path).expect("removed"),
+        }
+        assert!(!path.exists());
+        assert_eq!(fstat(mounted).expect("its length").st_size as u64, LEN);
+    }
+}
