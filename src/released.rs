@@ -9,7 +9,7 @@ pub(crate) use default_machine::DefaultStateMachine;
 
 /// Programs of the release, compiled as documentation tests.
 #[cfg(doctest)]
-#[doc = include_str!("../tests/released/a817cce/embedding.md")]
+#[doc = include_str!("../tests/released/v0_1_0/embedding.md")]
 struct Embedding;
 
 pub(crate) mod core {

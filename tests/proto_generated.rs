@@ -93,7 +93,7 @@ fn compare(dir: &str, files: BTreeMap<String, Vec<u8>>) {
 
 /// Marks types as `non_exhaustive`, so that they can grow, except for those that were released without the mark.
 fn open_new_types(mut builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
-    let closed = include_str!("released/007c756/exhaustive.txt");
+    let closed = include_str!("released/v0_1_3/exhaustive.txt");
     for file in &descriptors.file {
         let messages = file.message_type.iter().map(|it| it.name());
         let names = messages.chain(file.enum_type.iter().map(|it| it.name()));

@@ -4,10 +4,7 @@
 #![cfg(feature = "cli")]
 #![allow(deprecated, reason = "the names are those of the release")]
 
-mod a817cce;
-mod ae951b5;
 mod apply;
-mod c6da588;
 #[path = "../common/mod.rs"]
 mod common;
 mod data;
@@ -18,19 +15,17 @@ mod flags;
 mod program;
 mod promised;
 mod proto;
-#[path = "007c756/mod.rs"]
-mod r007c756;
-#[path = "6d8aa05/mod.rs"]
-mod r6d8aa05;
-#[path = "706efe1/mod.rs"]
-mod r706efe1;
-#[path = "981c330/mod.rs"]
-mod r981c330;
-#[path = "9a610d3/mod.rs"]
-mod r9a610d3;
 mod service;
 mod store;
 mod told;
+mod v0_1_0;
+mod v0_1_1;
+mod v0_1_2;
+mod v0_1_3;
+mod v0_1_4;
+mod v0_1_5;
+mod v0_1_6;
+mod v0_1_7;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
@@ -38,4 +33,4 @@ mod write_serde;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write_store;
 
-use c6da588::disk;
+use v0_1_1::disk;

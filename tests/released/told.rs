@@ -32,7 +32,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 
 /// The oldest first.
 const RELEASES: &[&str] = &[
-    "a817cce", "c6da588", "9a610d3", "007c756", "6d8aa05", "706efe1", "ae951b5", "981c330",
+    "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7",
 ];
 
 /// The directory of a release.
