@@ -1979,6 +1979,7 @@ const _: () = { fn f(it: &c::proto::ReadItem) { let _: &Vec<u8> = &it.query; } }
 const _: () = { fn f(it: &c::proto::ReadItem) { let _: &u32 = &it.timeout_ms; } };
 const _: () = { fn f(it: &c::proto::ReadItem) { let _: &u64 = &it.id; } };
 const _: () = { fn f(it: &c::proto::ReadItems) { let _: &Vec<c::proto::ReadItem> = &it.items; } };
+const _: () = { fn f(it: &c::proto::ReadItems) { let _: &Vec<u64> = &it.cancelled; } };
 const _: () = { fn f(it: &c::proto::Role) { match it { c::proto::Role::Unspecified => {}, c::proto::Role::Follower => {}, c::proto::Role::PreCandidate => {}, c::proto::Role::Candidate => {}, c::proto::Role::Leader => {} } } };
 const _: () = { fn f(it: &c::proto::Standing) { match it { c::proto::Standing::Unspecified => {}, c::proto::Standing::Voter => {}, c::proto::Standing::Learner => {}, c::proto::Standing::Joining => {}, c::proto::Standing::Waiting => {} } } };
 const _: () = { fn f(it: &c::proto::SubmitItem) { let _: &Option<c::proto::InSession> = &it.session; } };
@@ -1990,6 +1991,7 @@ const _: () = { fn f(it: &c::proto::SubmitItem) { let _: &u32 = &it.timeout_ms; 
 const _: () = { fn f(it: &c::proto::SubmitItem) { let _: &u32 = &it.version; } };
 const _: () = { fn f(it: &c::proto::SubmitItem) { let _: &u64 = &it.id; } };
 const _: () = { fn f(it: &c::proto::SubmitItems) { let _: &Vec<c::proto::SubmitItem> = &it.items; } };
+const _: () = { fn f(it: &c::proto::SubmitItems) { let _: &Vec<u64> = &it.cancelled; } };
 const _: () = { fn f(it: &c::proto::WatchCause) { match it { c::proto::WatchCause::Unspecified => {}, c::proto::WatchCause::Command => {}, c::proto::WatchCause::Cascade => {}, c::proto::WatchCause::Expired => {}, c::proto::WatchCause::Renewal => {} } } };
 const _: () = { fn f(it: &c::proto::WatchEndReason) { match it { c::proto::WatchEndReason::Unspecified => {}, c::proto::WatchEndReason::Behind => {}, c::proto::WatchEndReason::Closing => {} } } };
 const _: () = { fn f(it: &c::proto::conveyor_etl::backup::CompressionType) { match it { c::proto::conveyor_etl::backup::CompressionType::CompressionNone => {}, c::proto::conveyor_etl::backup::CompressionType::CompressionGzip => {}, c::proto::conveyor_etl::backup::CompressionType::CompressionZstd => {} } } };
