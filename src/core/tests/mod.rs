@@ -3,6 +3,7 @@
 
 mod bootstrap;
 mod commit_notice;
+mod conflicts;
 mod contract;
 mod digests;
 mod election;
