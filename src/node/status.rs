@@ -59,7 +59,7 @@ pub struct NodeStatus {
     pub log_time_us: Micros,
     /// The other members; while the node has no configuration, the other nodes of its settings.
     pub peers: Vec<PeerStatus>,
-    /// What an operator has to do, if anything.
+    /// What an operator has to do, if anything. It also has the progress of a store's export or import.
     pub advice: Option<String>,
     /// Why the replica has failed, if it has.
     pub failure: Option<String>,
@@ -201,6 +201,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) advice: Option<String>,
     /// Sentences about members that make no progress, which the status adds to the advice.
     pub(crate) stalls: Vec<String>,
+    /// Sentences about exports and imports, which the status adds too.
+    pub(crate) copies: Vec<String>,
     /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
     pub(crate) retried: BTreeMap<Retried, String>,
     /// What the checks of a serde state have found, which is advice too.
@@ -233,7 +235,7 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let all = self.advice.iter().chain(&self.stalls);
+        let all = self.advice.iter().chain(&self.copies).chain(&self.stalls);
         let all: Vec<_> = all
             .chain(self.retried.values())
             .chain(self.findings.values())

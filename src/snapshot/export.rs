@@ -11,7 +11,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
-use super::file::{self, CHUNK, Pace, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
+use super::file::{
+    self, BorrowingPace, CHUNK, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished,
+};
 use super::folder::{EXPORTED, StoredSnapshot};
 use crate::concurrency::lock;
 use crate::state_machine::{ExportParts, Frozen, StoreError};
@@ -74,7 +76,7 @@ impl Export {
         head: &SnapshotHead,
         sessions: &[u8],
         parts: ExportParts,
-        pace: &mut Pace,
+        pace: &mut BorrowingPace<'_>,
     ) -> Result<Self, StoreError> {
         let (mut pieces, mut len, mut whole) = (Vec::new(), 0, Context::new(&SHA256));
         let mut add = |bytes: Bytes, part: Option<Piece>| {
@@ -121,7 +123,7 @@ impl Export {
         head: &SnapshotHead,
         state: Box<dyn Frozen>,
         (files, number): (&Arc<F>, u64),
-        pace: &mut Pace,
+        pace: &mut BorrowingPace<'_>,
     ) -> Result<Self, StoreError> {
         let file = StreamFile {
             files: Arc::clone(files),

@@ -23,6 +23,8 @@
 //! half of the SHA-256 of its file, so the same state written twice is the same snapshot.
 
 use std::io::{self, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::digest::{Context, SHA256};
 use zerocopy::byteorder::little_endian::{U32, U64, U128};
@@ -209,7 +211,8 @@ impl SnapshotSum {
 }
 
 /// Called with the length of each piece written. It may block to limit the rate, or stop the writer by an error.
-pub(crate) type Pace = dyn FnMut(usize) -> io::Result<()> + Send;
+pub(crate) type Pace = BorrowingPace<'static>;
+pub(super) type BorrowingPace<'a> = dyn FnMut(usize) -> io::Result<()> + Send + 'a;
 
 /// Writes head and state to the new file `name`. A large file is synced in steps, but its end is not synced.
 ///
@@ -220,7 +223,7 @@ pub(crate) fn write<F: Files>(
     name: &str,
     head: &SnapshotHead,
     state: Box<dyn Frozen>,
-    pace: &mut Pace,
+    pace: &mut BorrowingPace<'_>,
 ) -> io::Result<SnapshotSum> {
     let mut out = ChunkWriter {
         files,
@@ -246,7 +249,7 @@ pub(crate) fn write<F: Files>(
 struct ChunkWriter<'a, F> {
     files: &'a F,
     name: &'a str,
-    pace: &'a mut Pace,
+    pace: &'a mut BorrowingPace<'a>,
     steps: SyncSteps,
     at: u64,
     whole: Context,
@@ -360,7 +363,7 @@ pub(super) fn paced_sum<F: Files>(
 
 /// A snapshot that is open for reading. [`Read`] returns the state, each chunk after its checksum was verified.
 pub(crate) struct SnapshotFile<F> {
-    files: std::sync::Arc<F>,
+    files: Arc<F>,
     name: String,
     pub(crate) head: SnapshotHead,
     len: u64,
@@ -371,6 +374,8 @@ pub(crate) struct SnapshotFile<F> {
     ended: bool,
     failed: bool,
     cancelled: Box<dyn Fn() -> bool + Send>,
+    /// Shows `at` to another thread.
+    progress: Arc<AtomicU64>,
 }
 
 impl<F: Files> SnapshotFile<F> {
@@ -378,7 +383,7 @@ impl<F: Files> SnapshotFile<F> {
     ///
     /// # Errors
     /// What is wrong with it.
-    pub(crate) fn open(files: &std::sync::Arc<F>, name: &str) -> Result<Self, FileError> {
+    pub(crate) fn open(files: &Arc<F>, name: &str) -> Result<Self, FileError> {
         let len = files.size(name)?;
         if len < (FIXED + CHUNK_HEAD) as u64 {
             return Err(FileError::CutShort);
@@ -399,7 +404,7 @@ impl<F: Files> SnapshotFile<F> {
         let mut head = vec![0; head_len];
         files.read(name, 0, &mut head)?;
         Ok(Self {
-            files: std::sync::Arc::clone(files),
+            files: Arc::clone(files),
             name: name.to_owned(),
             head: SnapshotHead::decode(&head)?,
             len,
@@ -410,12 +415,19 @@ impl<F: Files> SnapshotFile<F> {
             ended: false,
             failed: false,
             cancelled: Box::new(|| false),
+            progress: Arc::default(),
         })
     }
 
     /// Makes reads fail once `cancelled` returns true.
     pub(crate) fn until(mut self, cancelled: impl Fn() -> bool + Send + 'static) -> Self {
         self.cancelled = Box::new(cancelled);
+        self
+    }
+
+    /// Keeps the number of bytes that have been read in `progress`.
+    pub(crate) fn reporting_to(mut self, progress: Arc<AtomicU64>) -> Self {
+        self.progress = progress;
         self
     }
 
@@ -429,6 +441,7 @@ impl<F: Files> SnapshotFile<F> {
         let reopened = Self::open(&self.files, &self.name).map_err(io::Error::other)?;
         let before = std::mem::replace(self, reopened);
         self.cancelled = before.cancelled;
+        self.progress = before.progress;
         let session_bytes = self.head.session_bytes;
         io::copy(&mut self.take(session_bytes), &mut io::sink()).map(drop)
     }
@@ -482,6 +495,7 @@ impl<F: Files> Read for SnapshotFile<F> {
         }
         if self.given == self.body.len() && !self.ended {
             self.fill().inspect_err(|_| self.failed = true)?;
+            self.progress.store(self.at, Ordering::Relaxed);
         }
         let rest = self.body.get(self.given..).unwrap_or_default();
         let now = rest.len().min(out.len());

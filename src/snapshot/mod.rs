@@ -3,18 +3,22 @@
 //! They are kept in the log's directory and written through its [`Files`](crate::wal::Files), so that a simulation can
 //! crash them too.
 
+mod backoff;
 mod export;
 mod file;
 mod folder;
 mod options;
 mod receive;
+mod reserve;
 mod verify;
 mod window;
 
+pub(crate) use backoff::Backoff;
 pub(crate) use export::Export;
 pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
-pub(crate) use receive::{Offered, Receiver, Taken};
+pub(crate) use receive::{NoRoom, Offered, Receiver, Taken};
+pub(crate) use reserve::{Size, check_reserve, no_room, reserve, takes_reserve};
 pub use verify::{VerifyError, verify};
 pub(crate) use window::ChunkWindow;

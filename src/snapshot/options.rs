@@ -15,17 +15,21 @@ const STAGGER_DIVISOR: u64 = 5;
 /// The limits in bytes count the log as it is stored, with each sync padded to a whole page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOptions {
-    /// Takes a snapshot after so many applied entries. 0: not by entries. Default 100,000.
+    /// Takes a snapshot after this many applied entries. 0: not by entries. Default 100,000.
     pub every_entries: u64,
-    /// Takes a snapshot after so many bytes of applied entries. 0: not by bytes. Default 64 MiB.
+    /// Takes a snapshot after this many bytes of applied entries. 0: not by bytes. Default 64 MiB.
     pub every_bytes: u64,
-    /// Delays a snapshot until the entries since the last one take so many times the bytes of its file, so that a large
+    /// Delays a snapshot until the entries since the last one take this many times the bytes of its file, so that a large
     /// state is not written too often. The log grows accordingly. 0: no delay. Default 4.
     ///
     /// After a snapshot of 8 MiB or more, each node shortens this delay by up to a fifth, so that the nodes do not write
     /// their snapshots at the same time.
     pub times_last: u32,
     /// Entries that the log keeps before the newest snapshot, for peers that are a little behind. Default 10,000.
+    ///
+    /// At this default, a node with a store on disk keeps more for a member that is absent or behind: its whole log may
+    /// then take `every_bytes` plus `keep_tail_bytes`, unless the disk is nearly full. If you change `keep_tail_bytes` or
+    /// `keep_for_peers_entries`, they limit that tail too.
     pub keep_tail_entries: u64,
     /// Limit of their bytes. Default 16 MiB.
     pub keep_tail_bytes: u64,

@@ -5,6 +5,7 @@ use std::io;
 
 use super::file::{self, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
 use super::folder::{SnapshotFolder, StoredSnapshot, name_of, partial_of};
+use super::reserve::{Size, check_reserve};
 use crate::types::LogId;
 use crate::wal::Files;
 
@@ -27,6 +28,15 @@ pub(crate) enum Taken {
     Next(u64),
     /// All bytes are here; [`Receiver::check`] is next.
     Whole,
+}
+
+/// An export did not fit, and its part was removed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{why}")]
+pub(crate) struct NoRoom {
+    pub(crate) why: String,
+    /// The free bytes of the disk without that part.
+    pub(crate) free: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -143,6 +153,46 @@ impl<F: Files> Receiver<F> {
             }
         }
         Ok(Some(self.state()))
+    }
+
+    /// As [`chunk`](Self::chunk), for the export of a store, which must leave the disk's reserve. The snapshot of a
+    /// state in memory need not, since it frees the log.
+    ///
+    /// # Errors
+    /// Those of the files. If the disk is too full, the error holds a [`NoRoom`].
+    pub(crate) fn chunk_of_export(
+        &mut self,
+        id: u128,
+        offset: u64,
+        crc: u32,
+        bytes: &[u8],
+    ) -> io::Result<Option<Taken>> {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        let Some(current) = self.current.filter(|part| part.offered.sum.id() == id) else {
+            return Ok(None);
+        };
+        let taken = current.len + self.other.map_or(0, |other| other.len);
+        let why = match check_reserve(self.files(), taken) {
+            Err(error) => error.to_string(),
+            Ok(()) => match self.chunk(id, offset, crc, bytes) {
+                Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
+                    format!("the disk of {} is full: {error}", self.files().place())
+                }
+                result => return result,
+            },
+        };
+        if self.other.take().is_some() {
+            // The part from an earlier leader gives way first.
+            self.forget_others()?;
+            return self.chunk_of_export(id, offset, crc, bytes);
+        }
+        let removed = self.current.take().map_or(0, |part| part.len);
+        let no_room = NoRoom {
+            why: format!("it has {}, and {why}", Size(current.offered.sum.len)),
+            free: self.files().disk_room().map(|room| room.free + removed),
+        };
+        self.forget_others()?;
+        Err(io::Error::new(StorageFull, no_room))
     }
 
     /// Whether all bytes of snapshot `id` before `end` were received.

@@ -29,6 +29,11 @@ impl<M: Medium> LogStorage<M> {
         low
     }
 
+    /// The bytes by which the log grows on the disk at a time.
+    pub(crate) fn segment_bytes(&self) -> u64 {
+        self.options.segment_bytes
+    }
+
     fn stored_after(&self, index: LogIndex) -> u64 {
         let mut append_at = self.tails.back().map(|tail| tail.at);
         let mut bytes = 0;

@@ -16,3 +16,5 @@ pub(crate) const FINALIZE_QUERY: &[u8] = &[0, 5];
 pub(crate) const UNPROVEN_QUERY: &[u8] = &[0, 6];
 /// Asks a member for a fingerprint. The index follows.
 pub(crate) const FINGERPRINT_QUERY: &[u8] = &[0, 7];
+/// Asks a member why it has no room for the export of a store.
+pub(crate) const EXPORT_QUERY: &[u8] = &[0, 8];

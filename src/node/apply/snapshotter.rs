@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -18,8 +18,8 @@ use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::node::findings::Finding;
 use crate::snapshot::{
-    Export, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead, SnapshotSum,
-    StoredSnapshot, Taken,
+    Export, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead,
+    SnapshotSum, StoredSnapshot, Taken, check_reserve,
 };
 use crate::state_machine::{Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
@@ -46,8 +46,8 @@ pub(crate) enum SnapshotJob {
     Write(Box<(FrozenState, SnapshotHead)>),
     /// Take a fingerprint.
     Fingerprint(RestingState),
-    /// Prepare the state of a store for peers.
-    Export(Box<StoreCut>),
+    /// Prepare the state of a store for peers, and count the bytes that have been read of it.
+    Export(Box<StoreCut>, Arc<AtomicU64>),
     /// Drop an export, and so remove its file.
     Discard(Arc<Export>),
     /// Remove a snapshot.
@@ -82,7 +82,7 @@ impl SnapshotJob {
     pub(crate) fn is_transfer(&self) -> bool {
         !matches!(
             self,
-            Self::Write(_) | Self::Fingerprint(_) | Self::Export(_) | Self::Discard(_)
+            Self::Write(_) | Self::Fingerprint(_) | Self::Export(..) | Self::Discard(_)
         )
     }
 }
@@ -130,6 +130,8 @@ pub(crate) enum SnapshotEvent {
         next_offset: u64,
         status: SnapshotStatus,
     },
+    /// The export of a peer was dropped for lack of room.
+    NoRoom(NoRoom),
     /// A complete snapshot was received and is durable.
     Received {
         from: ReplicaId,
@@ -170,6 +172,8 @@ pub(crate) struct Snapshotter<F> {
     /// The number of streams that were exported.
     streams: u64,
     read_back: Option<ReadBack>,
+    /// Whether received snapshots are exports of a store.
+    on_disk: bool,
 }
 
 impl<F: Files> Snapshotter<F> {
@@ -181,6 +185,7 @@ impl<F: Files> Snapshotter<F> {
             pace,
             streams: 0,
             read_back: Some(ReadBack::new(Memory::now)),
+            on_disk: false,
         }
     }
 
@@ -188,6 +193,11 @@ impl<F: Files> Snapshotter<F> {
     pub(crate) fn reading_back(mut self, wanted: bool) -> Self {
         self.read_back = self.read_back.filter(|_| wanted);
         self
+    }
+
+    /// Sets whether the state is a store on disk, which it is not by default.
+    pub(crate) fn on_disk(self, on_disk: bool) -> Self {
+        Self { on_disk, ..self }
     }
 
     pub(crate) fn push(&mut self, job: SnapshotJob) {
@@ -245,7 +255,7 @@ impl<F: Files> Snapshotter<F> {
                 self.write(frozen, head)
             }
             SnapshotJob::Fingerprint(resting) => Some(self.fingerprint(resting)),
-            SnapshotJob::Export(cut) => Some(self.export(*cut)),
+            SnapshotJob::Export(cut, read) => Some(self.export(*cut, &read)),
             SnapshotJob::Discard(export) => {
                 drop(export);
                 None
@@ -301,25 +311,43 @@ impl<F: Files> Snapshotter<F> {
                     // It was answered before. A second answer would make the peer send every further chunk twice.
                     return None;
                 }
-                let taken = self
-                    .receiver
-                    .chunk(chunk.id, chunk.offset, chunk.crc, &bytes);
+                let taken = if self.on_disk {
+                    self.receiver
+                        .chunk_of_export(chunk.id, chunk.offset, chunk.crc, &bytes)
+                } else {
+                    self.receiver
+                        .chunk(chunk.id, chunk.offset, chunk.crc, &bytes)
+                };
                 self.took(from, chunk.id, taken)
             }
         }
     }
 
-    fn export(&mut self, cut: StoreCut) -> SnapshotEvent {
+    fn export(&mut self, cut: StoreCut, read: &AtomicU64) -> SnapshotEvent {
         let head = &cut.head;
         let sessions = cut.sessions;
-        let pace = &mut self.pace;
+        let mut count = |bytes: usize| {
+            read.fetch_add(bytes as u64, Ordering::Relaxed);
+            (self.pace)(bytes)
+        };
         let export = match cut.state {
-            Exported::Parts(parts) => Export::new(head, &sessions.encode(), parts, pace),
+            Exported::Parts(parts) => Export::new(head, &sessions.encode(), parts, &mut count),
             Exported::Stream(machine) => {
                 self.streams += 1;
                 let state = Box::new(FrozenReplica { sessions, machine });
-                match Export::of_stream(head, state, (self.folder.files(), self.streams), pace) {
-                    Err(error) => return SnapshotEvent::StreamFailed(error.to_string()),
+                let files = self.folder.files();
+                // The store may hide why its write has failed.
+                let mut shortage = None;
+                let mut pace = |bytes| {
+                    count(bytes)?;
+                    check_reserve(&**files, read.load(Ordering::Relaxed))
+                        .inspect_err(|error| shortage = Some(error.to_string()))
+                };
+                match Export::of_stream(head, state, (files, self.streams), &mut pace) {
+                    Err(error) => {
+                        let why = shortage.unwrap_or_else(|| error.to_string());
+                        return SnapshotEvent::StreamFailed(why);
+                    }
                     written => written,
                 }
             }
@@ -406,7 +434,10 @@ impl<F: Files> Snapshotter<F> {
             }
             // The chunk belongs to an offer to an earlier process. The peer repeats the offer.
             Ok(None) => None,
-            Err(error) => Some(trouble(from, id, &error)),
+            Err(error) => Some(match error.downcast() {
+                Ok(no_room) => SnapshotEvent::NoRoom(no_room),
+                Err(error) => trouble(from, id, &error),
+            }),
         }
     }
 

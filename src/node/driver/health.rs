@@ -4,7 +4,7 @@ mod disk;
 pub(super) mod fingerprints;
 mod idle_digest;
 mod lag;
-mod leader_query;
+pub(super) mod leader_query;
 mod pause;
 mod progress;
 pub(super) mod room;

@@ -5,9 +5,12 @@ use std::io;
 use std::sync::Arc;
 
 mod compaction;
+mod incoming;
 #[cfg(any(test, feature = "sim"))]
 mod invariants;
 mod receiving;
+mod recipients;
+mod report;
 mod sending;
 mod store;
 mod unreadable;
@@ -16,7 +19,7 @@ use super::apply::Skips;
 use super::{Driver, Now};
 use crate::core::{Input, RaftCore, SnapshotInput, SnapshotStatus};
 use crate::labels::NodeLabels;
-use crate::network::RaftNetwork;
+use crate::network::{ForwardOutcome, RaftNetwork};
 use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::rebuild::History;
 use crate::node::apply::replica_state::{FrozenState, replica_digest};
@@ -31,6 +34,7 @@ use crate::snapshot::{SnapshotHead, SnapshotOptions, StoredSnapshot};
 use crate::state_machine::Unreadable;
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::{LogStorage, Medium};
+use incoming::Incoming;
 #[cfg(any(test, feature = "sim"))]
 pub(super) use invariants::SnapshotObserver;
 use receiving::Receiving;
@@ -81,6 +85,8 @@ pub(super) struct Snapshots {
     wanted: bool,
     sending: Sending,
     receiving: Receiving,
+    /// Only a node with a store on disk reads this.
+    incoming: Incoming,
     counters: SnapshotCounters,
 }
 
@@ -121,6 +127,7 @@ impl Snapshots {
             wanted: false,
             sending: Sending::default(),
             receiving: Receiving::default(),
+            incoming: Incoming::default(),
             counters: SnapshotCounters::default(),
         };
         unused.for_each(|last| snapshots.drop_unless_needed(last));
@@ -158,6 +165,11 @@ impl Snapshots {
 
     pub(super) fn counters(&self) -> SnapshotCounters {
         self.counters
+    }
+
+    /// Tells the leader why this node has no room for an export. The text is empty if it would take one.
+    pub(super) fn export_refusal(&self) -> ForwardOutcome {
+        self.incoming.answer()
     }
 
     pub(super) fn is_taking(&self) -> bool {
@@ -250,11 +262,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if now.mono >= self.next_status {
             self.end_transfers();
             let applied = self.shared.applied_index();
-            if let Some(passed) = self.snapshots.unused.take_if(|it| it.index <= applied) {
+            if let Some(passed) = self.snapshots.unused.take_if(|last| last.index <= applied) {
                 self.snapshots.drop_unless_needed(passed);
             }
             if self.shared.machine.on_disk {
                 self.drive_export(now);
+                let free = self.free_bytes();
+                self.snapshots
+                    .incoming
+                    .update(now.mono, self.log.last().index, free);
+                self.shared.published().copies = self.snapshots.report(now.mono);
             }
             self.compact(now);
         }
@@ -287,11 +304,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             SnapshotEvent::Cut(cut) => self.snapshots.export(&self.core, self.shared.me.node, cut),
             SnapshotEvent::Exported(export) => self.exported(now, export),
             SnapshotEvent::ExportFailed(why) => self.fail_store(now, &why),
-            SnapshotEvent::StreamFailed(why) => {
-                self.snapshots
-                    .store
-                    .postpone_export(&self.shared, now, &why)
-            }
+            SnapshotEvent::StreamFailed(why) => self.postpone_export(now, &why),
+            SnapshotEvent::NoRoom(no_room) => self.refuse_exports(now, no_room),
             SnapshotEvent::Written(written) => self.written(now, written),
             SnapshotEvent::Removed(last) => self.snapshots.removing.retain(|one| *one != last),
             SnapshotEvent::Read {
@@ -310,6 +324,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 if status == SnapshotStatus::Damaged {
                     self.metrics.transfers.ended(Transfer::Damaged);
                 }
+                self.snapshots.incoming.note_received(now.mono, next_offset);
                 let took = SnapshotInput::Took {
                     from,
                     id,
@@ -385,7 +400,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Err(error) => {
                 let cause = error
                     .get_ref()
-                    .and_then(|it| it.downcast_ref::<Unreadable>());
+                    .and_then(|cause| cause.downcast_ref::<Unreadable>());
                 let (why, pause) = match cause {
                     Some(cause) => (
                         format!("the state cannot be read back, so correct its type: {cause}"),

@@ -87,8 +87,9 @@ pub(super) fn start_snapshotters<F: Files>(
         let (jobs, queue) = mpsc::channel();
         let shared = Arc::clone(shared);
         let state_bytes = Arc::clone(&state_bytes);
-        let mut snapshotter =
-            Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
+        let mut snapshotter = Snapshotter::new(folder.clone(), pace)
+            .reading_back(shared.serde_checks.read_back)
+            .on_disk(shared.machine.on_disk);
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
             let _cluster = shared.labels().span().entered();

@@ -4,11 +4,12 @@ use tokio::sync::oneshot;
 
 use super::drivers::Drivers;
 use crate::core::{Change, MemberInfo};
+use crate::node::apply::snapshotter::SnapshotEvent;
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
 use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
-use crate::snapshot::SnapshotOptions;
+use crate::snapshot::{NoRoom, SnapshotOptions};
 use crate::state_machine::OnDisk;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
@@ -101,6 +102,19 @@ impl Transfer {
         self.drivers.run(seconds * SECOND, |_| false);
         let exports = self.drivers.node(self.leader).exports.iter();
         exports.map(|export| export.strong_count() > 0).collect()
+    }
+
+    #[track_caller]
+    fn assert_advice(&self, node: NodeId, start: &str) {
+        let advice = self
+            .drivers
+            .node(node)
+            .shared
+            .status()
+            .advice
+            .unwrap_or_default();
+        assert!(advice.starts_with(start), "{advice}");
+        assert!(!advice.contains("has acknowledged"), "{advice}");
     }
 
     /// Takes all nodes down, since they would not come to rest in time.
@@ -212,4 +226,68 @@ fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
     assert_eq!(transfer.exports_after(2), [false]);
     let counters = transfer.drivers.node(first).driver.snapshot_counters();
     assert_eq!(counters.installed, 1);
+}
+
+#[test]
+fn a_transfer_that_stands_still_gives_up_its_export_and_is_tried_ever_more_rarely() {
+    let mut transfer = Transfer::begin(1, 0);
+    transfer.assert_advice(
+        transfer.leader,
+        "node 2 is receiving an export: 64 bytes of",
+    );
+    transfer.assert_advice(
+        transfer.learner,
+        "this node is receiving an export: 64 bytes of",
+    );
+    transfer.drivers.node_mut(transfer.learner).disk_stalls = true;
+    assert_eq!(transfer.exports_after(55), [true]);
+    assert_eq!(transfer.exports_after(8), [false]);
+    transfer.assert_advice(transfer.leader, "node 2 makes no progress with its export");
+    assert_eq!(transfer.exports_after(10), [false, true]);
+    assert_eq!(transfer.exports_after(70), [false, false]);
+    transfer.drivers.node_mut(transfer.learner).disk_stalls = false;
+    assert_eq!(transfer.exports_after(10), [false, false, true]);
+    transfer.abandon();
+}
+
+#[test]
+fn a_receiver_without_room_holds_neither_an_export_nor_the_log() {
+    let mut transfer = Transfer::begin(1, 1000);
+    for pause in [10, 20, 40] {
+        let why = "its disk is full".to_owned();
+        let event = SnapshotEvent::NoRoom(NoRoom { why, free: None });
+        let inbox = &transfer.drivers.node(transfer.learner).shared.inbox;
+        inbox.enqueue(|queues| queues.snapshots.push(event));
+        let given_up = transfer.exports_after(2);
+        assert!(!given_up.contains(&true));
+        transfer.commit(1, SMALL);
+        transfer.compact();
+        let status = transfer.drivers.node(transfer.leader).shared.status();
+        assert_eq!(status.log_start.index, status.applied_index);
+        assert_eq!(transfer.exports_after(pause - 4), given_up);
+        transfer.assert_advice(
+            transfer.leader,
+            "node 2 has no room for an export: its disk",
+        );
+        transfer.assert_advice(
+            transfer.learner,
+            "this node has no room for an export: its disk",
+        );
+        assert_eq!(transfer.exports_after(3).last(), Some(&true));
+    }
+    transfer.abandon();
+}
+
+#[test]
+fn an_export_that_keeps_failing_is_tried_ever_more_rarely() {
+    let mut transfer = Transfer::begin(1, 0);
+    for pause in [10, 20, 40] {
+        let event = SnapshotEvent::StreamFailed("told to".into());
+        let inbox = &transfer.drivers.node(transfer.leader).shared.inbox;
+        inbox.enqueue(|queues| queues.snapshots.push(event));
+        assert!(!transfer.exports_after(pause - 1).contains(&true));
+        transfer.assert_advice(transfer.leader, "node 2 waits for an export");
+        assert_eq!(transfer.exports_after(2).last(), Some(&true));
+    }
+    transfer.abandon();
 }

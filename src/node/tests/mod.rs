@@ -1,5 +1,6 @@
 //! The driver, three at a time in virtual time.
 
+mod absences;
 mod admission;
 mod alert_metrics;
 mod answers;

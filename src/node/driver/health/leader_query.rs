@@ -1,4 +1,4 @@
-//! A follower in trouble asks its leader again and again whether it fares better.
+//! A query that is repeated between a leader and a follower while one of them is in trouble.
 
 use std::time::Duration;
 
@@ -13,14 +13,18 @@ const TIMEOUT: Micros = 2_000_000;
 
 /// A repeated query, of which one is under way at a time.
 #[derive(Debug, Default)]
-pub(super) struct LeaderQuery {
+pub(in crate::node::driver) struct LeaderQuery {
     sent_at: Micros,
     answer: Option<oneshot::Receiver<Forwarded>>,
 }
 
 impl LeaderQuery {
     /// The query to send, if one is due.
-    pub(super) fn due(&mut self, now: Micros, payload: &'static [u8]) -> Option<Forward> {
+    pub(in crate::node::driver) fn due(
+        &mut self,
+        now: Micros,
+        payload: &'static [u8],
+    ) -> Option<Forward> {
         let wait = if self.answer.is_some() {
             TIMEOUT
         } else {
@@ -35,7 +39,7 @@ impl LeaderQuery {
     }
 
     /// The response that has arrived since the last call, if any.
-    pub(super) fn take_response(&mut self) -> Option<Bytes> {
+    pub(in crate::node::driver) fn take_response(&mut self) -> Option<Bytes> {
         let response = match self.answer.as_mut()?.try_recv() {
             Err(TryRecvError::Empty) => return None,
             Ok(Ok(ForwardOutcome::Applied { response, .. })) => Some(response),

@@ -82,11 +82,12 @@ impl Progress {
     }
 
     /// Logs each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
-    /// the status shows the others as unreachable.
+    /// the status shows the others as unreachable. It has other sentences for the `recipients` of an export.
     fn stalled_followers(
         &mut self,
         core: &RaftCore,
         chunks: u64,
+        recipients: &[NodeId],
         now: Now,
         elapsed: Micros,
     ) -> Vec<String> {
@@ -115,6 +116,9 @@ impl Progress {
                 stalled_for,
             };
             self.followers.insert(follower, seen);
+            if answers && recipients.contains(&follower) {
+                continue;
+            }
             if stalled_for >= limit {
                 let text = if answers {
                     format!(
@@ -146,7 +150,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let is_behind = self.check_lag(now, elapsed);
         let (progress, node) = (&mut self.health.progress, self.shared.me.node);
         let chunks = self.snapshots.counters().chunks_sent;
-        let mut stalls = progress.stalled_followers(&self.core, chunks, now, elapsed);
+        let recipients = self.snapshots.export_recipients();
+        let mut stalls = progress.stalled_followers(&self.core, chunks, &recipients, now, elapsed);
         let failed = self.failure.as_ref().map(|_| Stale::Failed);
         let stale = failed.or(progress.staleness(&self.core, is_behind));
         let (lag, commit) = (&progress.lag, progress.known_commit);

@@ -20,7 +20,7 @@ use crate::node::proposal::trace::Trace;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
 use crate::wire::query::{
-    ADDRESS_QUERY, CHANGE_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY,
+    ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY,
 };
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -107,6 +107,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => self.reported_room(),
+                EXPORT_QUERY => self.snapshots.export_refusal(),
                 query
                     if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() =>
                 {

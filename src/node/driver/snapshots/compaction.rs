@@ -3,6 +3,7 @@
 use crate::core::{Input, PeerProgress, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
+use crate::snapshot::{SnapshotOptions, reserve};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -30,9 +31,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let wanted = newest
             .saturating_sub(options.keep_tail_entries)
             .max(by_bytes);
+        let wanted = wanted.min(self.start_for_absent_members(newest));
         let upgrade = self.last_upgrade(newest);
         let wanted = wanted.max(upgrade);
-        let (needed, store) = (needed_by_peers(&self.core, now.mono), &self.snapshots.store);
+        let store = &self.snapshots.store;
+        let has_snapshot = !self.shared.machine.on_disk || store.exporting.is_some();
+        let needed = needed_by_peers(&self.core, now.mono, has_snapshot);
         let mut least = newest.saturating_sub(options.keep_for_peers_entries);
         if needed < least && store.export_bytes > 0 {
             // Many entries come while a large store is sent. They are kept until they outgrow it.
@@ -43,7 +47,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let most = options.max_log_bytes(snapshot_bytes.max(store.export_bytes));
             least = least.max(self.log.start_within(self.log.last().index, most));
         }
-        let exported = store.exporting.as_ref().map_or(newest, |it| it.after);
+        let exported = store
+            .exporting
+            .as_ref()
+            .map_or(newest, |export| export.after);
         let wanted = wanted.min(needed.max(least)).min(exported);
         let start = self.core.log_start().index;
         // Each step updates META.
@@ -61,14 +68,57 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let compacted = SnapshotInput::Compacted(start);
         self.step(now, Input::Snapshot(compacted), Cause::Other);
     }
+
+    /// The index after which a node with a store keeps entries for members that are absent or behind. A store is synced
+    /// often and is costly to copy, so the log may use its whole share of the disk for them.
+    fn start_for_absent_members(&self, newest: LogIndex) -> LogIndex {
+        let options = &self.snapshots.options;
+        let defaults = SnapshotOptions::default();
+        if !self.shared.machine.on_disk
+            || options.keep_tail_entries != defaults.keep_tail_entries
+            || self.is_nearly_full()
+        {
+            return newest;
+        }
+        let needs = peers(&self.core).filter_map(|(node, peer)| {
+            if self.core.is_leader() {
+                (!self.core.needs_snapshot(node)).then_some(peer.match_index)
+            } else {
+                // A follower may lead when the member returns, and does not know what that member has.
+                (!peer.connected).then_some(0)
+            }
+        });
+        let Some(mut start) = needs.min() else {
+            return newest;
+        };
+        if options.keep_tail_bytes != defaults.keep_tail_bytes {
+            start = start.max(self.log.start_within(newest, options.keep_tail_bytes));
+        }
+        if options.keep_for_peers_entries != defaults.keep_for_peers_entries {
+            start = start.max(newest.saturating_sub(options.keep_for_peers_entries));
+        }
+        start.max(
+            self.log
+                .start_within(self.log.last().index, options.max_log_bytes(0)),
+        )
+    }
+
+    /// Whether one more segment would reach into the disk's reserve.
+    fn is_nearly_full(&self) -> bool {
+        let segment = self.log.segment_bytes();
+        let room = self.log.disk_room();
+        self.log.disk_full() || room.is_some_and(|room| room.free < reserve(room) + segment)
+    }
 }
 
-/// On the leader, the index after which a live peer still needs entries.
-fn needed_by_peers(core: &RaftCore, now: Micros) -> LogIndex {
+/// On the leader, the index after which a live peer still needs entries. A peer that waits for a snapshot needs none
+/// until the leader has one.
+fn needed_by_peers(core: &RaftCore, now: Micros, has_snapshot: bool) -> LogIndex {
     if !core.is_leader() {
         return LogIndex::MAX;
     }
-    let alive = live_peers(core, now);
+    let alive =
+        live_peers(core, now).filter(|(node, _)| has_snapshot || !core.needs_snapshot(*node));
     let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
     needs.min().unwrap_or(LogIndex::MAX)
 }

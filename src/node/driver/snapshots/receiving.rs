@@ -7,6 +7,7 @@
 //! crash the start does that.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
@@ -25,7 +26,7 @@ use crate::node::events::NodeEvent;
 use crate::node::metrics::transfers::Transfer;
 use crate::node::status::Retried;
 use crate::node::versions::versions_in;
-use crate::snapshot::{REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
+use crate::snapshot::{NoRoom, REPLICA_FORMAT, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::types::{LogId, ReplicaId, WriteId};
 use crate::wal::Medium;
 
@@ -42,6 +43,8 @@ pub(super) struct Receiving {
     old: Vec<(WriteId, StoredSnapshot)>,
     /// Snapshots that a store has yet to import, each with the write of the log that it still waits for.
     imports: Vec<(Option<WriteId>, StoredSnapshot)>,
+    /// The bytes that the store has read of the first of `imports`.
+    imported_bytes: Arc<AtomicU64>,
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
@@ -55,9 +58,29 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.refuse_transfer(now, from, offer.id);
         } else if self.core.may_have_lost_data() {
             self.snapshots.receiving.early_offer = Some((from, offer));
+        } else if self.snapshots.incoming.refusal.is_some() {
+            let busy = SnapshotInput::Took {
+                from,
+                id: offer.id,
+                next_offset: 0,
+                status: SnapshotStatus::Busy,
+            };
+            self.feed(now, Input::Snapshot(busy));
         } else {
+            self.snapshots.incoming.note_offer(now.mono, offer.len);
             (self.snapshots.jobs)(SnapshotJob::Offer { from, offer });
         }
+    }
+
+    /// Takes no export for a while. The leader learns of that by a query, or when it repeats its offer.
+    pub(super) fn refuse_exports(&mut self, now: Now, NoRoom { why, free }: NoRoom) {
+        let pause = self.snapshots.incoming.refuse(now.mono, why.clone(), free);
+        tracing::error!(
+            node = self.shared.me.node,
+            why,
+            again_in_s = pause / 1_000_000,
+            "this node has no room for an export"
+        );
     }
 
     /// A heartbeat has arrived: handles the offer that came before it, as if the network had delayed it.
@@ -86,6 +109,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         chunk: SnapshotChunk,
         bytes: &[Bytes],
     ) {
+        if self.snapshots.incoming.refusal.is_some() {
+            return;
+        }
         let bytes = bytes.to_vec();
         (self.snapshots.jobs)(SnapshotJob::Chunk { from, chunk, bytes });
     }
@@ -147,7 +173,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         cancels: impl Fn() -> bool + Send + 'static,
     ) -> Put {
         let folder = SnapshotFolder::new(self.log.files());
-        let open = move || Ok::<_, LoadError>(folder.open(last)?.until(cancels));
+        let progress = Arc::clone(&self.snapshots.receiving.imported_bytes);
+        let open =
+            move || Ok::<_, LoadError>(folder.open(last)?.until(cancels).reporting_to(progress));
         Box::new(move |state| match open() {
             file if state.machine.info().on_disk => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
@@ -258,6 +286,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let imports = &mut self.snapshots.receiving.imports;
         if let Some(nth) = imports.iter().position(|(_, stored)| stored.last == last) {
             let (_, stored) = imports.remove(nth);
+            self.snapshots
+                .receiving
+                .imported_bytes
+                .store(0, Ordering::Relaxed);
             self.snapshots.drop_unless_needed(stored.last);
             self.shared.emit(NodeEvent::SnapshotInstalled { last });
         }
@@ -279,9 +311,15 @@ impl Receiving {
         usize::from(self.whole.is_some()) + self.old.len() + self.imports.len()
     }
 
+    /// The bytes that the store has read of the export that it imports, and the size of that export.
+    pub(super) fn import_progress(&self) -> Option<(u64, u64)> {
+        let (_, export) = self.imports.first()?;
+        Some((self.imported_bytes.load(Ordering::Relaxed), export.sum.len))
+    }
+
     pub(super) fn needs(&self, last: LogId) -> bool {
         let whole = self.whole.is_some_and(|whole| whole.last == last);
-        let imported = self.imports.iter().any(|(_, it)| it.last == last);
+        let imported = self.imports.iter().any(|(_, export)| export.last == last);
         whole || imported || self.old.iter().any(|(_, old)| old.last == last)
     }
 }

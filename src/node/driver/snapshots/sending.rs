@@ -57,7 +57,10 @@ impl Snapshots {
             let Some(&mut (stored, ref mut window)) = sending.to.get_mut(&to) else {
                 continue;
             };
-            let export = self.store.export().filter(|it| it.snapshot == stored);
+            let export = self
+                .store
+                .export()
+                .filter(|export| export.snapshot == stored);
             if on_disk && export.is_none() {
                 continue;
             }
@@ -136,13 +139,21 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         offset: u64,
     ) {
         let sending = &mut self.snapshots.sending;
-        let Some((_, window)) = sending.to.get_mut(&to).filter(|it| it.0.sum.id() == id) else {
+        let Some((_, window)) = sending
+            .to
+            .get_mut(&to)
+            .filter(|(sent, _)| sent.sum.id() == id)
+        else {
             return;
         };
         if !window.has_begun() {
             sending.next_at = sending.next_at.max(now.mono);
         }
         window.answered(now.mono, offset);
+        self.snapshots
+            .store
+            .recipients
+            .note_received(now.mono, to, offset);
         if window.is_open() && !sending.waiting.contains(&to) {
             sending.waiting.push_back(to);
         }

@@ -2,8 +2,10 @@
 //! snapshot gets an [`Export`] of a view.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use super::compaction::{live_peers, peers};
+use super::recipients::Recipients;
 use super::{Snapshots, Taking};
 use crate::core::{Input, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
@@ -11,19 +13,15 @@ use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::replica_error::StoreFailure;
 use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::apply::store::StoreCut;
-use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::status::Retried;
-use crate::snapshot::Export;
+use crate::snapshot::{Backoff, Export, no_room, takes_reserve};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
 const LINGER: Micros = 60_000_000;
-
-/// How long after a failed export of a stream the next one may begin.
-const RETRY: Micros = 10_000_000;
 
 /// Tracks the syncs and exports of a store on disk.
 #[derive(Default)]
@@ -33,8 +31,11 @@ pub(super) struct StoreSnapshots {
     pub(super) exporting: Option<Exporting>,
     /// The size of the latest export.
     pub(super) export_bytes: u64,
-    /// No export begins before this time.
-    retry_at: Micros,
+    pub(super) recipients: Recipients,
+    /// Counts the exports that have failed at this node since no peer needed one.
+    failures: Backoff,
+    /// Since when there has been an export or import to report.
+    pub(super) copying_since: Option<Micros>,
 }
 
 /// An export, from its request on.
@@ -45,6 +46,10 @@ pub(super) struct Exporting {
     pub(super) bytes_since: u64,
     /// When a peer last needed it.
     needed: Micros,
+    /// The bytes that the store has exported so far.
+    pub(super) read: Arc<AtomicU64>,
+    /// The free bytes of the disk when it began.
+    free_before: Option<u64>,
     ready: Option<Arc<Export>>,
 }
 
@@ -52,26 +57,17 @@ impl StoreSnapshots {
     pub(super) fn export(&self) -> Option<&Arc<Export>> {
         self.exporting.as_ref()?.ready.as_ref()
     }
-
-    /// The store itself still works. To fail here would let one joining node stop each leader in turn.
-    pub(super) fn postpone_export(&mut self, shared: &NodeContext, now: Now, why: &str) {
-        shared.show_failure(Retried::Export, why);
-        let node = shared.me.node;
-        tracing::error!(
-            node,
-            why,
-            "the store cannot be exported for a peer; trying again in 10 s"
-        );
-        (self.exporting, self.retry_at) = (None, now.mono + RETRY);
-    }
 }
 
 impl Snapshots {
     pub(super) fn export(&mut self, core: &RaftCore, node: NodeId, mut cut: Box<StoreCut>) {
+        let Some(exporting) = &self.store.exporting else {
+            return;
+        };
         cut.head.genesis = core.genesis();
         let last = cut.head.last;
         tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
-        (self.jobs)(SnapshotJob::Export(cut));
+        (self.jobs)(SnapshotJob::Export(cut, Arc::clone(&exporting.read)));
     }
 }
 
@@ -90,7 +86,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         snapshots.taking = Taking::Not(now.mono);
         // A received snapshot may have been installed meanwhile.
         if last.index > snapshots.cut_at {
-            (snapshots.cut_at, snapshots.bytes_since) = (last.index, 0);
+            snapshots.cut_at = last.index;
+            snapshots.bytes_since = 0;
             snapshots.store.durable = Some((last, time_us));
             snapshots.counters.taken += 1;
             self.shared.emit(NodeEvent::SnapshotTaken { last });
@@ -98,36 +95,29 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    /// Begins an export when a peer needs one, and ends it when none does.
+    /// The free bytes of the log's disk, as of about a second ago.
+    pub(super) fn free_bytes(&self) -> Option<u64> {
+        self.log.disk_room().map(|room| room.free)
+    }
+
+    /// Begins an export when a peer can take one, and ends it when none can.
     pub(super) fn drive_export(&mut self, now: Now) {
-        let (applied, start) = (self.shared.applied_index(), self.core.log_start().index);
+        for (node, query) in self.snapshots.store.recipients.update(&self.core, now.mono) {
+            self.query(node, query);
+        }
+        let store = &mut self.snapshots.store;
+        #[cfg(feature = "grpc")]
+        (self.shared.footprint).set_exporting(store.exporting.is_some());
+        if !peers(&self.core).any(|(node, _)| self.core.needs_snapshot(node)) {
+            store.failures = Backoff::default();
+        }
         let needed =
             live_peers(&self.core, now.mono).any(|(node, _)| self.core.needs_snapshot(node));
-        let all_served =
-            self.core.is_leader() && peers(&self.core).all(|it| it.1.match_index >= start);
-        #[cfg(feature = "grpc")]
-        (self.shared.footprint).set_exporting(self.snapshots.store.exporting.is_some());
-        let Some(exporting) = &mut self.snapshots.store.exporting else {
-            if !needed {
-                self.shared.clear_failure(Retried::Export);
-            }
-            let may_begin = now.mono >= self.snapshots.store.retry_at;
-            if needed
-                && may_begin
-                && applied >= start
-                && self.applying.skips.are_listed_at(&self.core, applied)
-            {
-                self.snapshots.store.exporting = Some(Exporting {
-                    after: applied,
-                    bytes_since: 0,
-                    needed: now.mono,
-                    ready: None,
-                });
-                (self.apply)(ApplyJob::Cut);
-                // While a view of an unsynced transaction is held, redb reuses no page at all.
-                self.snapshots.wanted = true;
-            }
-            return;
+        if !needed {
+            self.shared.clear_failure(Retried::Export);
+        }
+        let Some(exporting) = &mut store.exporting else {
+            return self.begin_export_if_due(now);
         };
         if needed {
             exporting.needed = now.mono;
@@ -135,19 +125,84 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(export) = &exporting.ready else {
             return;
         };
-        let (options, size) = (&self.snapshots.options, export.snapshot.sum.len);
+        let size = export.snapshot.sum.len;
+        if let Some((room, before)) = self.log.disk_room().zip(exporting.free_before) {
+            // Beside any file, an export costs what the log and the store grow by while it is held.
+            let taken = before.saturating_sub(room.free);
+            if takes_reserve(room, taken) {
+                let why = no_room(&**self.log.files(), room, taken);
+                return self.postpone_export(now, &why.to_string());
+            }
+        }
+        let options = &self.snapshots.options;
+        let applied = self.shared.applied_index();
         let are_many = applied - exporting.after > options.keep_for_peers_entries;
         let outgrown = are_many && exporting.bytes_since > size
             || self.log.stored_bytes(exporting.after, applied) > options.max_log_bytes(size);
+        let start = self.core.log_start().index;
+        let all_served =
+            self.core.is_leader() && peers(&self.core).all(|(_, peer)| peer.match_index >= start);
         let unneeded = !needed && all_served || now.mono > exporting.needed + LINGER;
-        if outgrown || unneeded || exporting.after < start {
-            let ended = self.snapshots.store.exporting.take();
-            if let Some(export) = ended.and_then(|it| it.ready).filter(|it| it.is_file()) {
-                (self.snapshots.jobs)(SnapshotJob::Discard(export));
-            }
-            let none = SnapshotInput::Stored(None);
-            self.step(now, Input::Snapshot(none), Cause::Other);
+        let recipients = &mut store.recipients;
+        recipients.postpone_if_still(&self.core, now.mono, size, options.chunk_bytes);
+        let all_wait = !recipients.is_empty() && !recipients.any_ready(now.mono);
+        if outgrown || unneeded || all_wait || exporting.after < start {
+            self.end_export(now);
         }
+    }
+
+    fn begin_export_if_due(&mut self, now: Now) {
+        let applied = self.shared.applied_index();
+        let free = self.free_bytes();
+        let store = &mut self.snapshots.store;
+        if store.recipients.any_ready(now.mono)
+            && store.failures.is_due(now.mono, free)
+            && applied >= self.core.log_start().index
+            && self.applying.skips.are_listed_at(&self.core, applied)
+        {
+            store.exporting = Some(Exporting {
+                after: applied,
+                bytes_since: 0,
+                needed: now.mono,
+                read: Arc::default(),
+                free_before: free,
+                ready: None,
+            });
+            (self.apply)(ApplyJob::Cut);
+            // While a view of an unsynced transaction is held, redb reuses no page at all.
+            self.snapshots.wanted = true;
+        }
+    }
+
+    fn end_export(&mut self, now: Now) {
+        let ended = self.snapshots.store.exporting.take();
+        let Some(export) = ended.and_then(|exporting| exporting.ready) else {
+            return;
+        };
+        if export.is_file() {
+            (self.snapshots.jobs)(SnapshotJob::Discard(export));
+        }
+        let none = SnapshotInput::Stored(None);
+        self.step(now, Input::Snapshot(none), Cause::Other);
+    }
+
+    /// The store itself still works. To fail here would let one joining node stop each leader in turn.
+    pub(super) fn postpone_export(&mut self, now: Now, why: &str) {
+        let store = &mut self.snapshots.store;
+        let free = store
+            .exporting
+            .as_ref()
+            .and_then(|failed| failed.free_before);
+        let again_in_s = store.failures.fail(now.mono, free) / 1_000_000;
+        let node = self.shared.me.node;
+        tracing::error!(
+            node,
+            why,
+            again_in_s,
+            "the store cannot be exported for a peer"
+        );
+        self.shared.show_failure(Retried::Export, why);
+        self.end_export(now);
     }
 
     pub(super) fn exported(&mut self, now: Now, export: Arc<Export>) {
@@ -157,6 +212,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             store.export_bytes = export.snapshot.sum.len;
             let mark = SnapshotInput::Stored(Some(export.snapshot.mark()));
             exporting.ready = Some(export);
+            store.recipients.start_over(now.mono);
             self.step(now, Input::Snapshot(mark), Cause::Other);
         }
     }
