@@ -99,7 +99,16 @@ impl Job {
     /// The bytes that a job [`within`](Self::within) a limit has tried to write.
     #[cfg(feature = "grpc")]
     pub(crate) fn written(&self) -> u64 {
-        (self.space.as_ref()).map_or(0, |it| it.written.load(Ordering::Relaxed))
+        (self.space.as_ref()).map_or(0, |space| space.written.load(Ordering::Relaxed))
+    }
+
+    /// Counts `bytes` that were written outside the rate limit.
+    #[cfg(feature = "grpc")]
+    #[cfg_attr(not(feature = "conveyor"), allow(dead_code))]
+    pub(crate) fn note_written(&self, bytes: usize) {
+        if let Some(space) = &self.space {
+            space.note(bytes, 0);
+        }
     }
 
     /// This job, for steps that take no disk space.
@@ -136,7 +145,7 @@ impl Job {
         Watched { input, job: self }
     }
 
-    /// Waits until the rate allows so many more bytes.
+    /// Waits until the rate allows this many more bytes.
     ///
     /// # Errors
     /// If the job was cancelled.

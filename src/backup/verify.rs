@@ -61,7 +61,7 @@ pub(crate) fn verify_file_into(
 ) -> io::Result<Verified<()>> {
     with_second_pass(|_| {
         let (_, mut plain) = unwrap(File::open(path)?, limits)?;
-        verify_into(&mut plain, machine, limits)
+        verify_into(&mut plain, machine, limits, None)
     })
 }
 
@@ -79,7 +79,7 @@ pub(super) fn verify_for(
             heap::trim();
         }
         let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
-        verify_into(&mut input, machine, limits)
+        verify_into(&mut input, machine, limits, Some(job))
     });
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified)
@@ -104,13 +104,14 @@ pub fn verify<S: StateMachine>(
     mut machine: S,
     limits: BackupLimits,
 ) -> io::Result<Verified<S>> {
-    Ok(verify_into(input, &mut machine, limits)?.with(machine))
+    Ok(verify_into(input, &mut machine, limits, None)?.with(machine))
 }
 
 fn verify_into(
     input: &mut dyn Read,
     machine: &mut dyn DynMachine,
     limits: BackupLimits,
+    job: Option<&Job>,
 ) -> io::Result<Verified<()>> {
     let mut head = [0; HEAD_LEN];
     input.read_exact(&mut head).map_err(cut_short)?;
@@ -123,7 +124,11 @@ fn verify_into(
     let mut packed = Hashed::new((&mut *input).take(body.len));
     let mut state = Hashed::new(decompress(body.compression, &mut packed, limits)?);
     let mut watched = WithinMemory::new(&mut state, Memory::now);
-    let restored = machine.restore(&mut watched);
+    let restored = match job {
+        // A temporary store grows with the decompressed bytes, which may be hundreds of times those of the file.
+        Some(job) => machine.restore(&mut job.watched(&mut watched)),
+        None => machine.restore(&mut watched),
+    };
     watched.had_enough()?;
     let rest = match &restored {
         Ok(()) => io::copy(&mut state, &mut io::sink()),

@@ -166,7 +166,9 @@ impl BackupStore {
             let partial = unpacked.insert(self.begin_file(id, PACKING)?);
             copy(plain, &partial.file, job).map_err(explain)?;
         }
-        let unpacked = unpacked.as_ref().map(|it| (&it.file, &it.path));
+        let unpacked = unpacked
+            .as_ref()
+            .map(|partial| (&partial.file, &partial.path));
         let (file, path) = unpacked.unwrap_or((arrived, &path));
         let verified = verify_for(file, job, machine, limits).map_err(explain)?;
         self.publish(id, path, job)?;
@@ -253,10 +255,12 @@ fn write_state(
 ) -> io::Result<(BackupInfo, Body)> {
     file.write_all(&[0; HEAD_LEN])?;
     let mut out = Checked::new(buffered(file), job);
+    out.max_len = limits.max_bytes;
     let written = state.write(&mut out).and_then(|()| out.flush());
     // A serializer may hide why the job has ended.
-    job.go_on().and(written)?;
+    job.go_on()?;
     limits.allow(out.len, out.len)?;
+    written?;
     let body = Body {
         compression: Compression::None,
         len: out.len,
@@ -328,6 +332,8 @@ struct Checked<'a, W> {
     job: &'a Job,
     crc: crc32fast::Hasher,
     len: u64,
+    /// Writes fail once `len` has passed this.
+    max_len: u64,
 }
 
 impl<'a, W> Checked<'a, W> {
@@ -337,12 +343,16 @@ impl<'a, W> Checked<'a, W> {
             job,
             crc: crc32fast::Hasher::new(),
             len: 0,
+            max_len: u64::MAX,
         }
     }
 }
 
 impl<W: Write> Write for Checked<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.len > self.max_len {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
         // In pieces, so that the job can stop a state that writes itself in one call.
         let piece = bytes.get(..BUFFER).unwrap_or(bytes);
         self.job.step(piece.len())?;

@@ -8,6 +8,9 @@ use crate::config::Cluster;
 use crate::snapshot::SnapshotOptions;
 use crate::wal::LogOptions;
 
+/// The directory of a server's store, within its data directory.
+pub(crate) const STORE: &str = "store";
+
 /// A data directory, and what decides its size.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Footprint {

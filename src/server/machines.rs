@@ -7,12 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::node::footprint::STORE;
 use crate::node::untyped::replica::{AnyReplica, any_replica};
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
 use crate::wal::{DirReader, LOCK_FILE, OpenError};
-
-/// The directory of a store. It lies within the data directory, because a store is of no use without its log.
-const STORE: &str = "store";
 
 pub(super) trait Machines: Send + Sync {
     /// The state machine of the node that has this data directory.

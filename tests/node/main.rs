@@ -4,6 +4,8 @@
 mod common;
 #[cfg(feature = "testing")]
 mod conformance;
+#[cfg(all(feature = "grpc", feature = "testing"))]
+mod copies;
 mod dependencies;
 mod disk;
 mod driver;

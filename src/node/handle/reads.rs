@@ -125,6 +125,7 @@ impl<S> RaftNode<S> {
     }
 
     /// As [`RaftNode::applied_within`].
+    #[cfg(feature = "server")]
     pub(crate) async fn untyped_within(&self, timeout: Duration) -> Option<Arc<Applied<AnyView>>> {
         within(timeout, self.shared().applied_untyped()).await?.ok()
     }

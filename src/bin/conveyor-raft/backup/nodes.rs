@@ -52,6 +52,11 @@ pub(super) async fn create(
                     warn_of_directory(client, endpoint);
                     continue;
                 }
+                Err(status) if has_reason(&status, "Internal") => {
+                    last = failure_of(&status);
+                    warn_of_failure(client, endpoint, &status);
+                    continue;
+                }
                 Err(status) => return Err(failure_of(&status)),
             }
         }
@@ -72,6 +77,10 @@ pub(super) async fn create(
             Err(status) if has_reason(&status, "Directory") => {
                 last = failure_of(&status);
                 warn_of_directory(client, endpoint);
+            }
+            Err(status) if has_reason(&status, "Internal") => {
+                last = failure_of(&status);
+                warn_of_failure(client, endpoint, &status);
             }
             made => {
                 return answer(made).inspect(|it| warn_if_unconfirmed(&it.snapshot_id, endpoint));
@@ -106,6 +115,13 @@ pub(super) async fn first_usable(client: &Client) -> Result<Channel, Failure> {
 fn warn_of_directory(client: &Client, endpoint: &str) {
     if client.endpoints().len() > 1 {
         note!("warning: {endpoint} cannot use its directory of backups");
+    }
+}
+
+/// The result at a later endpoint would hide this cause.
+fn warn_of_failure(client: &Client, endpoint: &str, status: &Status) {
+    if client.endpoints().len() > 1 {
+        note!("warning: {endpoint} made no backup: {}", failure_of(status));
     }
 }
 

@@ -96,6 +96,13 @@ pub(super) fn damaged(id: &BackupId, text: impl Into<String>) -> Status {
         .status(text)
 }
 
+/// The state machine gave no state to back up, although that of another node may.
+pub(super) fn state_failed(code: Code, why: &str) -> Status {
+    tracing::error!(error = why, "backup failed");
+    let failed = ErrorBuilder::new(code, "Internal").for_now();
+    failed.status(format!("the state of this node cannot be exported ({why}); correct that, or make the backup at another node"))
+}
+
 pub(super) fn no_state() -> Status {
     let failed = ErrorBuilder::new(Code::FailedPrecondition, "Refused").for_now();
     failed.status("this node has no state yet; make the backup at a member")

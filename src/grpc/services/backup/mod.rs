@@ -4,6 +4,7 @@
 //! The work runs on blocking threads that share one rate limit, and is cancelled when the caller is gone or its
 //! deadline passes.
 
+mod attempt;
 mod errors;
 mod job;
 mod names;
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::{
     Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
@@ -47,11 +48,12 @@ use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::status::{invalid, overloaded, unread, wait};
 
+use attempt::Attempt;
 use errors::explain;
 use job::{JobCall, blocking};
 use names::{default_name, parse_id};
 use preparation::Preparation;
-use space::Disk;
+use space::{Disk, Trigger};
 
 /// Backups created, received or restored at a time; each holds a state in memory.
 const JOBS: usize = 2;
@@ -61,14 +63,6 @@ const RETRY_MS: u64 = 1000;
 
 /// Makes an empty state, in which a backup is checked.
 pub(crate) type MakeReplica = dyn Fn() -> io::Result<AnyReplica> + Send + Sync;
-
-/// Why a backup is made.
-#[derive(Clone, Copy)]
-enum Trigger {
-    Call,
-    /// It is automatic, so it has to leave the log its space.
-    Schedule,
-}
 
 /// Settings of the service `Backup`.
 #[derive(Clone, Debug)]
@@ -230,7 +224,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             Some(id) => id,
             None => default_name(cut.id.index, cut.time_us)?,
         };
-        self.write(id, cut, compression, call, Trigger::Call).await
+        self.write(id, cut, compression, call, Trigger::Call, Arc::default())
+            .await
     }
 
     /// Waits until this node has applied everything that was acknowledged before.
@@ -255,7 +250,11 @@ impl<S: 'static> BackupServiceImpl<S> {
 
     /// The state at the applied index.
     async fn freeze(&self) -> Result<FrozenState, Status> {
-        let cut = self.node.freeze().await.map_err(|error| wait(&error))?;
+        let cut = self.node.freeze().await;
+        let cut = cut.map_err(|error| match self.node.status().failure {
+            Some(why) => errors::state_failed(Code::Unavailable, &why),
+            None => wait(&error),
+        })?;
         if cut.id.index == 0 {
             return Err(errors::no_state());
         }
@@ -270,6 +269,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         compression: Compression,
         call: JobCall,
         trigger: Trigger,
+        attempt: Arc<Attempt>,
     ) -> Result<Listed, Status> {
         // The feature level never falls, so the current one covers the frozen state.
         let (level, machine) = (self.node.status().feature_level, cut.version);
@@ -291,17 +291,21 @@ impl<S: 'static> BackupServiceImpl<S> {
         };
         let create = move |job: &Job| {
             let job = match trigger {
-                Trigger::Call => job.within(|_| true),
+                Trigger::Call => disk.sparing_the_reserve(job, 0),
                 Trigger::Schedule => disk.sparing_the_log(job, &id),
             };
-            let failed = |why| disk.explain(errors::internal(&why), &job, false);
+            let failed = |why| disk.explain(errors::internal(&why), &job, trigger, false);
             let mut scratch = empty().map_err(failed)?;
             let check = move |written: &mut dyn io::Read| check(&mut scratch, written);
             let store = &disk.store;
-            let made = store.create_rereading(&id, cut.frozen, compression, &job, check);
+            let state = attempt.observe(cut.frozen);
+            let made = store.create_rereading(&id, state, compression, &job, check);
             let made = made.map_err(|error| {
+                if let Some(why) = attempt.state_error() {
+                    return errors::state_failed(Code::Internal, why);
+                }
                 let lacks_space = matches!(error, BackupError::Full { .. });
-                disk.explain(explain(&error), &job, lacks_space)
+                disk.explain(explain(&error), &job, trigger, lacks_space)
             })?;
             remove_replaced(&disk.store, &made);
             Ok(made)
@@ -423,8 +427,11 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         self.roles.require_operator(&request, "GetStateMetadata")?;
         // One view has all fields, so that they belong to the same index.
         let left = Deadline::of(&request).left();
-        let now = self.node.untyped_within(left).await;
-        let now = now.ok_or_else(|| unread(&ReadError::Deadline, &self.node))?;
+        let now = self.node.open_view(left).await;
+        let now = now.map_err(|error| match error {
+            ReadError::Failed(why) => errors::state_failed(Code::Unavailable, &why),
+            error => unread(&error, &self.node),
+        })?;
         let counts = Counts::of(|section| self.node.count_section(&now.view, section));
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,

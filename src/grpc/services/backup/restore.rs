@@ -32,10 +32,16 @@ impl<S: 'static> BackupServiceImpl<S> {
         } else {
             Some(self.target(&request.target_cluster_id)?)
         };
-        let (store, mut replica) = (self.store.clone(), self.scratch().await?);
+        let disk = self.disk();
+        let mut replica = self.scratch().await?;
         let restore = move |job: &Job| {
             let state = replica.state();
-            let verified = store.verify_into(&id, job, &mut state.machine);
+            let check = match target {
+                // A blank node serves no clients, so its restore may use the whole disk.
+                Some(_) => job.clone(),
+                None => disk.sparing_the_reserve(job, 0),
+            };
+            let verified = disk.store.verify_into(&id, &check, &mut state.machine);
             let verified = verified.map_err(|error| explain(&error))?;
             let mut answer = response_with_counts(&id, &verified, &state.machine);
             if let Some(target) = target {

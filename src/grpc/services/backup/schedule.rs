@@ -1,12 +1,16 @@
 //! Automatic backups.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use metrics::{counter, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupId, Compression};
+use crate::snapshot::Backoff;
+use crate::types::Micros;
 
+use super::attempt::Attempt;
 use super::errors::internal;
 use super::names::parse_id;
 use super::{BackupServiceImpl, Trigger, blocking};
@@ -27,6 +31,53 @@ struct Remembered {
     since: Option<SystemTime>,
     /// When this node last made a confirmed one.
     made: Option<Instant>,
+}
+
+/// Spaces out attempts that fail after the state has begun to write itself, since each costs up to a whole copy.
+struct Retries {
+    /// The origin of the times of `backoff`.
+    epoch: Instant,
+    first_pause: Micros,
+    backoff: Backoff,
+    /// The free bytes of the disk at the last look, before any attempt.
+    free: Option<u64>,
+    /// The attempt since the last look.
+    attempt: Arc<Attempt>,
+}
+
+impl Retries {
+    fn new(first_pause: Duration) -> Self {
+        let first_pause = first_pause.as_micros() as Micros;
+        Self {
+            epoch: Instant::now(),
+            first_pause,
+            backoff: Backoff::starting_at(first_pause),
+            free: None,
+            attempt: Arc::default(),
+        }
+    }
+
+    fn now(&self) -> Micros {
+        self.epoch.elapsed().as_micros() as Micros
+    }
+
+    fn is_due(&self) -> bool {
+        self.backoff.is_due(self.now(), self.free)
+    }
+
+    /// Ends a look. Returns the pause before the next attempt, if a costly one has failed.
+    fn finish(&mut self, failed: bool) -> Option<Duration> {
+        if !std::mem::take(&mut self.attempt).has_begun() {
+            return None;
+        }
+        if !failed {
+            self.backoff = Backoff::starting_at(self.first_pause);
+            return None;
+        }
+        Some(Duration::from_micros(
+            self.backoff.fail(self.now(), self.free),
+        ))
+    }
 }
 
 impl<S: 'static> BackupServiceImpl<S> {
@@ -58,17 +109,21 @@ impl<S: 'static> BackupServiceImpl<S> {
         let failures = counter!(FAILURES, &self.node.labels().with(&[]));
         failures.increment(0);
         let look = automatic.every.clamp(REST, LOOK);
-        let (mut rest, mut memory) = (REST, Remembered::default());
+        let mut rest = REST;
+        let mut memory = Remembered::default();
+        let mut retries = Retries::new(look);
         loop {
             tokio::time::sleep(rest).await;
-            rest = match self.make_if_due(automatic, &mut memory).await {
+            let looked = self.make_if_due(automatic, &mut memory, &mut retries).await;
+            let pause = retries.finish(looked.is_err());
+            rest = match looked {
                 Ok(wait) => wait.unwrap_or(look).clamp(REST, LOOK),
                 Err(status) => {
                     failures.increment(1);
                     tracing::error!(
                         why = status.message(),
                         dir = %self.store.dir().display(),
-                        again_in_s = look.as_secs_f64(),
+                        again_in_s = pause.unwrap_or(look).as_secs_f64(),
                         "no backup was made by itself; see that the directory of [backup] is there, can be \
                          written and has room beside what the log needs"
                     );
@@ -83,20 +138,23 @@ impl<S: 'static> BackupServiceImpl<S> {
         &self,
         automatic: Automatic,
         Remembered { since, made }: &mut Remembered,
+        retries: &mut Retries,
     ) -> Result<Option<Duration>, Status> {
         let (index, now) = (self.node.applied_index(), SystemTime::now());
         let disk = self.disk();
         let looked = blocking(move || {
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
             disk.relieve_log();
-            automatic.due_in(&disk.store, disk.cluster, index, now)
+            let due = automatic.due_in(&disk.store, disk.cluster, index, now)?;
+            Ok((due, disk.free()))
         });
         let looked = match self.preparation.finished().await {
             Ok(()) => looked.await,
             Err(status) => Err(status),
         };
         let mut mark_due = || self.set_timestamp(DUE, *since.get_or_insert(now));
-        let mut due = looked.inspect_err(|_| mark_due())?;
+        let (mut due, free) = looked.inspect_err(|_| mark_due())?;
+        retries.free = free;
         // A file server whose clock is far ahead would make each backup due as soon as the last one is written.
         if let Some(made) = made.filter(|_| due.newest > Some(now)) {
             let earliest = now + automatic.every.saturating_sub(made.elapsed());
@@ -124,8 +182,10 @@ impl<S: 'static> BackupServiceImpl<S> {
             .next
             .map(|next| next.duration_since(now).unwrap_or_default())
         {
+            Some(wait) if wait.is_zero() && !retries.is_due() => Ok(None),
             Some(wait) if wait.is_zero() => {
-                let is_confirmed = self.make_due_backup(automatic).await?;
+                let attempt = Arc::clone(&retries.attempt);
+                let is_confirmed = self.make_due_backup(automatic, attempt).await?;
                 if is_confirmed {
                     *made = Some(Instant::now());
                 }
@@ -136,7 +196,11 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it made the former.
-    async fn make_due_backup(&self, automatic: Automatic) -> Result<bool, Status> {
+    async fn make_due_backup(
+        &self,
+        automatic: Automatic,
+        attempt: Arc<Attempt>,
+    ) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
         let (cluster, index) = (status.cluster, status.applied_index);
@@ -153,7 +217,14 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !confirmed {
             id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
         }
-        let written = self.write(id.clone(), cut, Compression::Zstd, call, Trigger::Schedule);
+        let written = self.write(
+            id.clone(),
+            cut,
+            Compression::Zstd,
+            call,
+            Trigger::Schedule,
+            attempt,
+        );
         match written.await {
             // Another member that shares the directory is making the same one.
             Err(status) if status.code() == Code::AlreadyExists && !self.store.is_damaged(&id) => {

@@ -1,6 +1,7 @@
-//! Keeps automatic backups from taking the disk space that the log needs, and says what a backup lacks.
+//! Keeps backups from taking the disk space that the log and the store need, and says what a backup lacks.
 //!
-//! The log takes space a segment at a time. So no backup is deleted or refused for less than a segment.
+//! Every backup stops at the small reserve of the disk. An automatic one also leaves all that the log may come to need.
+//! The log takes space a segment at a time, so that rule deletes or refuses no backup for less than a segment.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,15 +11,25 @@ use std::{fs, io};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupError, BackupId, BackupStore, Job, Listed};
-use crate::node::footprint::Footprint;
+use crate::node::footprint::{Footprint, STORE};
+use crate::snapshot::{reserve, takes_reserve};
 use crate::types::ClusterId;
+use crate::wal::DiskRoom;
 
 use super::errors::full;
 
 /// No file takes less.
 const BLOCK: u64 = 4096;
-/// An error names so many backups of other clusters.
+/// An error names this many backups of other clusters.
 const NAMED: usize = 3;
+
+/// Why a backup is made.
+#[derive(Clone, Copy)]
+pub(super) enum Trigger {
+    Call,
+    /// It is automatic, so it has to leave the log its space.
+    Schedule,
+}
 
 /// The file system of a node's backups, which its log may share. All calls block.
 #[derive(Clone)]
@@ -55,47 +66,94 @@ impl Disk {
         }
     }
 
+    /// The job of a requested backup, check or upload, of which `present` bytes are on the disk already.
+    pub(super) fn sparing_the_reserve(&self, job: &Job, present: u64) -> Job {
+        job.within(self.leaves_reserve(present))
+    }
+
+    /// Tells from the written bytes whether a job that begins now still leaves the reserve of the disk.
+    fn leaves_reserve(&self, present: u64) -> impl Fn(u64) -> bool + use<> {
+        let disk = self.clone();
+        let is_needed = self.holds(&self.log.dir) || self.holds(&self.log.dir.join(STORE));
+        // Only the free space shows what a temporary store takes.
+        let before = self.free().filter(|_| self.log.on_disk).unwrap_or(0);
+        move |written| {
+            !is_needed
+                || disk.room().is_none_or(|room| {
+                    let taken = written.max(before.saturating_sub(room.free));
+                    !takes_reserve(room, present.saturating_add(taken))
+                })
+        }
+    }
+
     /// The job of an automatic backup, which fails before it takes a segment from the log's reserve.
     pub(super) fn sparing_the_log(&self, job: &Job, id: &BackupId) -> Job {
         let (disk, segment) = (self.clone(), self.log.segment_bytes);
         let room = self.free().unwrap_or(0) + total(&self.dispensable()) + segment;
         // Older backups give way neither to an unconfirmed one, nor to one that would fail even without them.
         let may_delete = !id.is_unconfirmed() && self.reserve() + self.expected_bytes() < room;
+        let leaves_reserve = self.leaves_reserve(0);
         job.within(move |written| {
             if may_delete {
                 disk.relieve_log();
             }
-            written < segment || disk.lacking() < segment
+            (written < segment || disk.lacking() < segment) && leaves_reserve(written)
         })
     }
 
     /// Adds the needed and the free bytes to the failure of a backup's `job`, if it lacked space.
-    pub(super) fn explain(&self, failure: Status, job: &Job, lacks_space: bool) -> Status {
+    pub(super) fn explain(
+        &self,
+        failure: Status,
+        job: &Job,
+        trigger: Trigger,
+        lacks_space: bool,
+    ) -> Status {
         let needed = self.expected_bytes().max(job.written());
-        // A temporary store reports a full disk in its own words.
+        if lacks_space {
+            return self.too_full(needed, job, trigger);
+        }
+        // A temporary store reports a full disk in its own words. This is a guess, so those words are passed on.
         let store_lacks_space = self.log.on_disk
             && matches!(failure.code(), Code::Internal | Code::DataLoss)
             && self.free().is_some_and(|free| free < needed);
-        if !lacks_space && !store_lacks_space {
+        if !store_lacks_space {
             return failure;
         }
-        let was_refused = (job.go_on()).is_err_and(|it| it.kind() == io::ErrorKind::StorageFull);
-        self.too_full(needed, was_refused.then(|| self.reserve()))
+        let guess = self.too_full(needed, job, trigger);
+        full(format!(
+            "{}. The check failed with: {}",
+            guess.message(),
+            failure.message()
+        ))
     }
 
-    /// The status of a backup of `needed` bytes that does not fit, perhaps beside the `reserve` of the log.
-    pub(super) fn too_full(&self, needed: u64, reserve: Option<u64>) -> Status {
+    /// The status of a backup of `needed` bytes that does not fit, or whose `job` was stopped at a reserve.
+    pub(super) fn too_full(&self, needed: u64, job: &Job, trigger: Trigger) -> Status {
+        let room = self.room().unwrap_or_default();
+        let needed = needed.max(BLOCK);
+        let was_stopped =
+            (job.go_on()).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        let needs = match trigger {
+            _ if !was_stopped => format!("needs about {needed} bytes"),
+            Trigger::Schedule => {
+                format!("needs about {needed} bytes and the log {}", self.reserve())
+            }
+            Trigger::Call => format!(
+                "was stopped, since it must leave up to {} bytes to the running node",
+                reserve(room)
+            ),
+        };
         let dir = self.store.dir().to_owned();
-        let (needed, free) = (needed.max(BLOCK), self.free().unwrap_or(0));
-        let log = reserve.map_or(String::new(), |it| format!(" and the log {it}"));
         let mut text = format!(
-            "{}. The backup needs about {needed} bytes{log}, and {free} are free",
-            BackupError::Full { dir }
+            "{}. The backup {needs}, and {} are free",
+            BackupError::Full { dir },
+            room.free
         );
         let mut others = self.backups();
-        others.retain(|it| it.info.cluster != self.cluster);
+        others.retain(|backup| backup.info.cluster != self.cluster);
         if !others.is_empty() {
-            let names = Vec::from_iter(others.iter().take(NAMED).map(|it| it.id.as_str()));
+            let names = Vec::from_iter(others.iter().take(NAMED).map(|backup| backup.id.as_str()));
             let (bytes, names) = (total(&others), names.join(", "));
             text += &format!(". Backups of other clusters take {bytes} bytes: {names}");
             if others.len() > NAMED {
@@ -113,12 +171,17 @@ impl Disk {
 
     /// The free bytes that the log needs; 0 if it is on another file system.
     fn reserve(&self) -> u64 {
-        let device = |dir: &Path| fs::metadata(dir).map(|it| it.dev()).ok();
-        if device(&self.log.dir).is_none_or(|it| device(self.store.dir()) != Some(it)) {
+        if !self.holds(&self.log.dir) {
             return 0;
         }
         let used = self.log_files(|name| is_snapshot(name) || name.ends_with(".wal"));
         self.log.reserve(used.sum(), self.state_bytes())
+    }
+
+    /// Whether `dir` is on this file system.
+    fn holds(&self, dir: &Path) -> bool {
+        let device = |dir: &Path| fs::metadata(dir).map(|metadata| metadata.dev()).ok();
+        device(dir).is_some_and(|other| device(self.store.dir()) == Some(other))
     }
 
     /// What a backup takes while it is made: the plain state, beside the compressed one or a temporary store.
@@ -127,7 +190,7 @@ impl Disk {
         if self.log.on_disk {
             return 2 * state;
         }
-        state + self.newest().map_or(0, |it| it.size.min(state))
+        state + self.newest().map_or(0, |backup| backup.size.min(state))
     }
 
     /// The size of a snapshot. Before the first one, and for a store, only a backup shows it.
@@ -140,8 +203,8 @@ impl Disk {
 
     fn newest(&self) -> Option<Listed> {
         let all = self.backups().into_iter();
-        let own = all.filter(|it| it.info.cluster == self.cluster);
-        own.max_by_key(|it| it.info.applied.index)
+        let own = all.filter(|backup| backup.info.cluster == self.cluster);
+        own.max_by_key(|backup| backup.info.applied.index)
     }
 
     /// A directory that cannot be read seems empty here. Writing a backup reports it.
@@ -153,17 +216,24 @@ impl Disk {
         Automatic::dispensable(&self.store, self.cluster).unwrap_or_default()
     }
 
-    fn free(&self) -> Option<u64> {
+    pub(super) fn free(&self) -> Option<u64> {
+        self.room().map(|room| room.free)
+    }
+
+    fn room(&self) -> Option<DiskRoom> {
         let disk = rustix::fs::statvfs(self.store.dir()).ok()?;
-        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+        Some(DiskRoom {
+            free: disk.f_bavail.saturating_mul(disk.f_frsize),
+            size: disk.f_blocks.saturating_mul(disk.f_frsize),
+        })
     }
 
     /// The disk space of each file in the data directory whose name is `wanted`.
     fn log_files(&self, wanted: fn(&str) -> bool) -> impl Iterator<Item = u64> {
         let entries = fs::read_dir(&self.log.dir).into_iter().flatten().flatten();
-        let named = entries.filter(move |it| it.file_name().to_str().is_some_and(wanted));
+        let named = entries.filter(move |entry| entry.file_name().to_str().is_some_and(wanted));
         // A file may have been removed since the directory was read.
-        named.filter_map(|it| Some(it.metadata().ok()?.blocks() * 512))
+        named.filter_map(|entry| Some(entry.metadata().ok()?.blocks() * 512))
     }
 }
 
@@ -172,5 +242,5 @@ fn is_snapshot(name: &str) -> bool {
 }
 
 fn total(backups: &[Listed]) -> u64 {
-    backups.iter().map(|it| it.size).sum()
+    backups.iter().map(|backup| backup.size).sum()
 }

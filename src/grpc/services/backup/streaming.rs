@@ -16,6 +16,7 @@ use crate::proto::{SnapshotChunk, StreamSnapshotRequest};
 
 use super::errors::{ErrorBuilder, damaged};
 use super::job::silent;
+use super::space::Trigger;
 use super::{BackupServiceImpl, acquire, blocking, invalid, parse_id};
 
 /// Largest chunk of a file in one message, bytes.
@@ -165,6 +166,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let (disk, job) = (self.disk(), self.job.another());
         let _waits = job.cancel_on_drop();
         let mut work = std::pin::pin!(blocking(move || {
+            let job = disk.sparing_the_reserve(&job, from);
             let mut arriving = Arriving::new(&id, from, chunks);
             let machine = &mut replica.state().machine;
             let taken =
@@ -177,7 +179,9 @@ impl<S: 'static> BackupServiceImpl<S> {
             Ok(match (arriving.wrong, taken) {
                 (Some(wrong), _) => Err(wrong),
                 (None, Ok((listed, _))) => Ok(listed),
-                (None, Err(BackupError::Full { .. })) => Err(disk.too_full(expected.len, None)),
+                (None, Err(BackupError::Full { .. })) => {
+                    Err(disk.too_full(expected.len, &job, Trigger::Call))
+                }
                 (None, Err(error)) => Err(no_backup(&error)),
             })
         }));

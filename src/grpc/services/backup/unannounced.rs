@@ -10,10 +10,11 @@ use tokio::time::timeout;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Code, Status};
 
-use crate::backup::{Listed, Sum};
+use crate::backup::{BackupError, Listed, Sum};
 use crate::state_machine::StateMachine;
 
 use super::errors::ErrorBuilder;
+use super::space::Trigger;
 use super::streaming::{AHEAD, no_backup};
 use super::{BackupServiceImpl, errors, explain, invalid, parse_id};
 
@@ -37,7 +38,9 @@ impl<S: 'static> BackupServiceImpl<S> {
         let (store, most) = (self.store.clone(), self.store.limits().max_bytes);
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
         let mut replica = self.scratch().await?;
+        let disk = self.disk();
         let taken = self.reserve_job(None)?.run(move |job| {
+            let job = &disk.sparing_the_reserve(job, 0);
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
             let (mut hash, mut len) = (Context::new(&SHA256), 0);
@@ -50,7 +53,14 @@ impl<S: 'static> BackupServiceImpl<S> {
                     ));
                 }
                 hash.update(&piece);
-                file.write_all(&piece).map_err(broken)?;
+                job.note_written(piece.len());
+                match job.go_on().and_then(|()| file.write_all(&piece)) {
+                    Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                        drop(file);
+                        return Err(disk.too_full(len, job, Trigger::Call));
+                    }
+                    written => written.map_err(broken)?,
+                }
             }
             file.rewind().map_err(broken)?;
             let mut sha256 = [0; 32];
@@ -64,9 +74,12 @@ impl<S: 'static> BackupServiceImpl<S> {
             let sum = Sum { len, sha256 };
             let taken =
                 store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
-            taken
-                .map(|(listed, _)| listed)
-                .map_err(|error| no_backup(&error))
+            drop(file);
+            match taken {
+                Ok((listed, _)) => Ok(listed),
+                Err(BackupError::Full { .. }) => Err(disk.too_full(2 * len, job, Trigger::Call)),
+                Err(error) => Err(no_backup(&error)),
+            }
         });
         let idle_timeout = self.idle_timeout;
         let late = |_: Elapsed| {
