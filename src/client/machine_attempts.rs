@@ -3,9 +3,9 @@
 //! Sessions and versions travel in the service `MachineCommands`, which nodes before 0.1.4 refuse as a whole. A command
 //! of a session never takes another way. For any other command, the client checks the version in place of such a node.
 //!
-//! A command without a session is always a unary call, since it could not be repeated after a stream has broken.
+//! A command without a session is a unary call, since it could not be repeated after a stream has broken. It takes that
+//! risk only after it has waited for a slot for half of its deadline, as in a burst behind a proxy that allows few calls.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,7 +15,6 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::Client;
-use super::connections::call_limit::Slot;
 use super::connections::leader::{Connection, OlderNodes, is_final};
 use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
@@ -38,8 +37,8 @@ use crate::proto::{
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
 
-/// How often a command that waits for a slot checks whether the client has left its node.
-const RECHECK: Duration = Duration::from_millis(250);
+/// How often a command that waits for a slot looks for another way, at least.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A command, and the version of the state machine that it needs.
 #[derive(Clone, Debug)]
@@ -132,7 +131,7 @@ impl Command for EncodedCommand {
             command: self,
             position,
             until,
-            is_first: AtomicBool::new(true),
+            may_stream: AtomicBool::new(!self.is_from_json),
             open: OpenAttempts::default(),
             older: OlderNodes::default(),
         };
@@ -147,8 +146,8 @@ struct CommandAttempts<'a> {
     command: &'a EncodedCommand,
     position: Option<&'a Position<'a>>,
     until: Instant,
-    /// Only the first attempt may share a stream. A balancer gives each later one to another node, as a unary call.
-    is_first: AtomicBool,
+    /// In a session, only the first attempt may share a stream. A balancer gives each later one to another node.
+    may_stream: AtomicBool,
     open: OpenAttempts,
     older: OlderNodes,
 }
@@ -158,14 +157,14 @@ impl CommandAttempts<'_> {
     async fn attempt(&self) -> Attempted<MachineProposeResponse> {
         let connection = self.client.inner.leader.connection(self.until).await?;
         connection.link.catch_up().await;
-        let Some(position) = self.position else {
+        if self.position.is_none() {
             return Box::pin(self.attempt_without_session(connection)).await;
-        };
-        if !self.is_first.swap(false, Ordering::Relaxed) || self.command.is_from_json {
+        }
+        if !self.may_stream.swap(false, Ordering::Relaxed) {
             return Box::pin(self.unary_attempt(connection)).await;
         }
         let written = connection.link.bytes_written();
-        let sent = match self.route(&connection, position) {
+        let sent = match self.route(&connection) {
             Route::Stream(sent) => sent,
             Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
         };
@@ -180,54 +179,62 @@ impl CommandAttempts<'_> {
         &self,
         connection: Arc<Connection>,
     ) -> Attempted<MachineProposeResponse> {
-        let slot = match connection.link.call_limit().try_slot() {
-            Some(slot) => Some(slot),
-            None => self.wait_for_slot(&connection).await?,
-        };
-        let Some(_slot) = slot else {
-            return Ok(Attempt::elsewhere("the client has left the node"));
-        };
-        self.unary_attempt(Arc::clone(&connection)).await
-    }
-
-    /// Returns `None` once the client has left the connection. The command is unsent, so another node may still get it.
-    async fn wait_for_slot<'c>(
-        &self,
-        connection: &'c Arc<Connection>,
-    ) -> Result<Option<Slot<'c>>, ClientError> {
-        let mut waiting = pin!(connection.link.call_limit().slot());
-        loop {
-            let slot = timeout_at(self.until.min(Instant::now() + RECHECK), &mut waiting).await;
-            if Instant::now() >= self.until {
+        let Self { client, until, .. } = *self;
+        let limit = connection.link.call_limit();
+        if let Some(_slot) = limit.try_slot() {
+            return self.unary_attempt(Arc::clone(&connection)).await;
+        }
+        let patience = client.inner.deadline / 2;
+        // One round opens a stream and the next uses it, so a short deadline needs short rounds.
+        let round = RECHECK_INTERVAL.min(patience / 8);
+        let mut waiting = Box::pin(limit.slot());
+        let mut _in_progress = None;
+        let sent = loop {
+            let slot = timeout_at(until.min(Instant::now() + round), &mut waiting).await;
+            if Instant::now() >= until {
                 let why = "the node takes no more commands at a time".to_owned();
-                let why = why_unanswered(why, self.until);
+                let why = why_unanswered(why, until);
                 return Err(ClientError::Deadline { why });
             }
-            let current = self.client.inner.leader.connection(self.until).await?;
-            if !Arc::ptr_eq(&current, connection) {
-                return Ok(None);
+            if !Arc::ptr_eq(&client.inner.leader.connection(until).await?, &connection) {
+                return Ok(Attempt::elsewhere("the client has left the node"));
             }
-            if let Ok(slot) = slot {
-                return Ok(Some(slot));
+            if let Ok(_slot) = slot {
+                return self.unary_attempt(Arc::clone(&connection)).await;
             }
-        }
+            // An overloaded node has lowered its limit in order to get fewer commands.
+            let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
+            if may_stream && time_left(until) <= patience {
+                match self.route(&connection) {
+                    Route::Stream(sent) => break sent,
+                    Route::Unary(call) => _in_progress = Some(call),
+                }
+            }
+        };
+        drop(waiting);
+        // If the node refuses such fields, only a unary call can name the program.
+        let is_newer = self.command.may_have_newer_fields();
+        self.may_stream.store(!is_newer, Ordering::Relaxed);
+        let outcome = sent.outcome_by(until).await;
+        let client = client.clone();
+        Box::pin(client.evaluate_streamed(outcome, connection, is_newer, until)).await
     }
 
-    fn route(&self, connection: &Connection, position: &Position<'_>) -> Route {
+    fn route(&self, connection: &Connection) -> Route {
         let now = Instant::now();
         let call = NewCall {
             channel: &connection.link.channel,
             in_use: &self.client.inner.in_use,
             payload: self.command.bytes.len(),
-            overdue: Some(now + NODE_TIMEOUT),
+            overdue: self.position.map(|_| now + NODE_TIMEOUT),
             until: self.until,
         };
         let fields = CommandFields {
-            session: Some(position.fields()),
+            session: self.position.map(Position::fields),
             timeout_ms: timeout_ms(now, self.until),
             forward: self.client.inner.forward || connection.is_detour,
         };
-        let founding = position.session.founding;
+        let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
         let lane = &connection.link.streams.commands;
         lane.route(call, |item| {

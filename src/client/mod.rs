@@ -33,7 +33,7 @@
 //! # Retries
 //! | call | retried |
 //! |---|---|
-//! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable |
+//! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable, or HTTP/2 has refused the call |
 //! | command of [`Client::propose_once`] or of a [`Session`] | also when its outcome is unknown |
 //! | read | always |
 //! | [watch](Client::watch) | continues at another node |

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::Client;
 use super::connections::leader::{Connection, ProposeStream};
@@ -20,7 +20,7 @@ use super::sessions::position::{Command, Position};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
-use crate::grpc::details::never_left;
+use crate::grpc::details::is_unprocessed;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -63,6 +63,10 @@ impl Client {
     /// Calls the leader, for methods of the generated clients. Another node is tried if the node is not the leader,
     /// refuses calls, or is unreachable. `call` then runs again, so only its last request should change the state.
     ///
+    /// If the connection fails a request, as after a GOAWAY, `call` does not run again. The outcome is then unknown even
+    /// if that request was not processed, since an earlier one may have been. A node's refusal describes only the request
+    /// that it has refused.
+    ///
     /// # Errors
     /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
     /// that no node accepted the call before the deadline.
@@ -90,10 +94,10 @@ impl Client {
                 }
                 Err(status) if leader.follow_redirect(&connection, &status).await => {}
                 Err(mut status) => {
-                    if status.code() == Code::Cancelled && never_left(&status) {
-                        // A GOAWAY has held back the last request, but `call` may have made others. Without its
+                    if is_unprocessed(&status) {
+                        // That is true only of the last request, and `call` may have made others. Without its
                         // source, the status does not claim that nothing was applied.
-                        status = Status::cancelled(status.message());
+                        status = Status::new(status.code(), status.message());
                     }
                     if status.details().is_empty() {
                         // A status without a detail means that the connection broke.

@@ -82,14 +82,7 @@ pub async fn connect(
     endpoint: &str,
     identity: Option<&EdgeIdentity>,
 ) -> Result<Channel, ConnectError> {
-    connect_with(
-        endpoint,
-        identity,
-        KEEPALIVE_INTERVAL,
-        None,
-        Arc::new(|stream| stream),
-    )
-    .await
+    connect_with(endpoint, identity, KEEPALIVE_INTERVAL, None, Arc::new(Ok)).await
 }
 
 /// The bytes that a node may send before they are read.
@@ -99,8 +92,8 @@ pub(crate) struct Windows {
     pub(crate) connection: u32,
 }
 
-/// Wraps the byte stream of a new connection.
-type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> Box<dyn Stream> + Send + Sync>;
+/// Wraps the byte stream of a new connection, or refuses it.
+type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> io::Result<Box<dyn Stream>> + Send + Sync>;
 
 /// As [`connect`]. While calls are open, the node gets a ping after each `ping_interval` in which it has sent nothing.
 pub(crate) async fn connect_with(
@@ -295,7 +288,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, uri: Uri) -> Self::Future {
         let Self { transport, wrap } = self.clone();
-        Box::pin(async move { dial(&uri, transport).await.map(|it| TokioIo::new(wrap(it))) })
+        Box::pin(async move { wrap(dial(&uri, transport).await?).map(TokioIo::new) })
     }
 }
 

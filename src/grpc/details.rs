@@ -5,6 +5,7 @@
 
 use std::error::Error as _;
 
+use h2::Reason;
 use prost::{Message, Name};
 use tonic::{Code, Status};
 
@@ -54,7 +55,8 @@ impl Any {
 /// Whether the request of a failed call may have taken effect.
 ///
 /// Taken from the node's detail. A status without one comes from the connection: the request had no effect if it
-/// was never sent or the code says that it was refused; otherwise the response may have been lost after the effect.
+/// was never sent, or if HTTP/2 or the code says that it was refused. Otherwise the response may have been lost after the
+/// effect.
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
     let mut stated = details.details.iter().filter_map(stated_certainty);
@@ -69,28 +71,31 @@ pub fn certainty(status: &Status) -> Certainty {
             | Code::Unimplemented
             | Code::InvalidArgument
     );
-    if refused || never_left(status) {
+    if refused || is_unprocessed(status) {
         Certainty::NotApplied
     } else {
         Certainty::Unknown
     }
 }
 
-/// Whether no connection was made, or the connection took no more requests, as after a GOAWAY.
+/// Whether the request was never sent, or the server has promised not to process it (RFC 9113, section 8.7).
 ///
 /// Hyper's HTTP/2 client reports an error as "canceled" only for a request whose body it has never sent
 /// (`send_request` in `client/conn/http2.rs`, and `Envelope` in `client/dispatch.rs`). The code `Cancelled`
 /// proves nothing, since timeouts and reset streams have it too.
-pub(crate) fn never_left(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        let is_unsent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
-        if is_unsent || error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+pub(crate) fn is_unprocessed(status: &Status) -> bool {
+    // h2 passes a received GOAWAY only to the streams above its last ID, but one of its own to all streams.
+    let is_refusal = |error: &h2::Error| {
+        error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM))
+    };
+    let mut precedes_response = false;
+    std::iter::successors(status.source(), |&error| error.source()).any(|error| {
+        // A channel wraps only the errors that come before the head of the response.
+        precedes_response |= error.is::<tonic::transport::Error>();
+        error.is::<tonic::ConnectError>()
+            || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || (precedes_response && error.downcast_ref().is_some_and(is_refusal))
+    })
 }
 
 macro_rules! details {

@@ -9,7 +9,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
@@ -20,8 +20,9 @@ const SETTING_LEN: usize = 6;
 const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 /// The slots of an endpoint that names no limit, or a higher one.
 const MAX_SLOTS: usize = 1 << 20;
-/// Calls that have waited under a lowered limit may still miss the default deadline for so long after it was raised.
-const AFTERMATH: Duration = Duration::from_secs(5);
+/// How long a limit still counts as lowered after it was raised. Calls that have waited under it may be late until their
+/// default deadline.
+const BACKLOG_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(in crate::client) struct CallLimit {
@@ -30,7 +31,7 @@ pub(in crate::client) struct CallLimit {
     state: Mutex<State>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     slots: usize,
     /// The slots in use that are not given out again, since the limit has fallen.
@@ -43,19 +44,14 @@ struct State {
 }
 
 /// Held by a unary command while it is in progress.
-pub(in crate::client) struct Slot<'a> {
-    limit: &'a CallLimit,
-    permit: Option<SemaphorePermit<'a>>,
-}
+pub(in crate::client) struct Slot<'a>(&'a CallLimit);
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.limit.state);
-        if let Some(permit) = self.permit.take()
-            && state.excess > 0
-        {
-            state.excess -= 1;
-            permit.forget();
+        let mut state = lock(&self.0.state);
+        match state.excess {
+            0 => self.0.free.add_permits(1),
+            _ => state.excess -= 1,
         }
     }
 }
@@ -64,10 +60,7 @@ impl Default for CallLimit {
     fn default() -> Self {
         let state = State {
             slots: MAX_SLOTS,
-            excess: 0,
-            limit: 0,
-            highest: 0,
-            last_lowered: None,
+            ..State::default()
         };
         Self {
             free: Semaphore::new(MAX_SLOTS),
@@ -78,21 +71,15 @@ impl Default for CallLimit {
 
 impl CallLimit {
     pub(in crate::client) fn try_slot(&self) -> Option<Slot<'_>> {
-        let permit = self.free.try_acquire().ok()?;
-        Some(self.slot_of(permit))
+        self.free.try_acquire().ok()?.forget();
+        Some(Slot(self))
     }
 
     /// Waits for a slot, in the order of arrival.
     pub(in crate::client) async fn slot(&self) -> Slot<'_> {
         let permit = self.free.acquire().await;
-        self.slot_of(permit.expect("the semaphore is never closed"))
-    }
-
-    fn slot_of<'a>(&'a self, permit: SemaphorePermit<'a>) -> Slot<'a> {
-        Slot {
-            limit: self,
-            permit: Some(permit),
-        }
+        permit.expect("the semaphore is never closed").forget();
+        Slot(self)
     }
 
     /// The limit while the node is not overloaded, if it has named one above 0.
@@ -103,7 +90,7 @@ impl CallLimit {
     /// Whether the limit is below an earlier one of the same connection, or was so just now.
     pub(in crate::client) fn is_lowered(&self) -> bool {
         let state = lock(&self.state);
-        let is_recent = |time: Instant| time.elapsed() < AFTERMATH;
+        let is_recent = |time: Instant| time.elapsed() < BACKLOG_TIME;
         state.limit < state.highest || state.last_lowered.is_some_and(is_recent)
     }
 
@@ -232,7 +219,7 @@ mod tests {
         assert!(limit.is_lowered());
         limit.set(100);
         assert!(limit.is_lowered(), "calls that have waited are still open");
-        tokio::time::advance(AFTERMATH).await;
+        tokio::time::advance(BACKLOG_TIME).await;
         assert!(!limit.is_lowered());
         drop(limit.reader());
         limit.set(8);

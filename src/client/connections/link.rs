@@ -255,23 +255,23 @@ impl Link {
 }
 
 /// Wraps a new connection of a link.
-fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> Box<dyn Stream> {
+fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> io::Result<Box<dyn Stream>> {
     let mut times = lock(&activity.times);
     if times.is_last {
-        // This looks like a connection that the node has closed at once.
-        return Box::new(tokio::io::empty());
+        // A failure to connect shows that the call was not sent.
+        return Err(io::Error::other("the connection has ended"));
     }
     times.opened = Some(Instant::now());
     times.connections += 1;
     times.is_going_away = false;
     activity.last_node.store(0, Ordering::Relaxed);
-    Box::new(ObservedStream {
+    Ok(Box::new(ObservedStream {
         stream,
         activity: Arc::clone(activity),
         number: times.connections,
         go_aways: activity.ping_limit.reader(),
         settings: activity.call_limit.reader(),
-    })
+    }))
 }
 
 /// A byte stream that notes when it receives something, and how much it sends.

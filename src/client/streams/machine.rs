@@ -1,7 +1,7 @@
 //! Decides whether a command or query of any state machine shares a stream with others, or is a unary call.
 //!
-//! Only a call that is safe to repeat comes here: a query, or a command in a session. A stream can break although its
-//! node is healthy, as at a proxy's limit for the size of a request, and the outcomes of all its calls are then lost.
+//! A stream can break although its node is healthy, as at a proxy's limit for the size of a request, and the outcomes of
+//! all its calls are then lost. So a command without a session, which cannot be repeated, comes here only as a last resort.
 //!
 //! A lone call is unary. One that finds another in progress opens a stream, which takes all calls for a short while and
 //! then ends with its last outcome. So an idle link has no stream, a balancer spreads the calls anew, and a connection
@@ -101,7 +101,7 @@ impl Current {
     }
 }
 
-/// The first attempt of a call.
+/// An attempt that may share a stream.
 pub(in crate::client) struct NewCall<'a> {
     pub(in crate::client) channel: &'a Channel,
     pub(in crate::client) in_use: &'a InUse,

@@ -10,9 +10,10 @@ use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    Certainty, MachineProposeRequest, MachineProposeResponse, MachineReadResponse, ReadItems,
-    StatusRequest,
+    CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse,
+    MachineReadResponse, ReadItems, StatusRequest, SubmitItems,
 };
+use h2::Reason;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::join;
 use tokio::net::{UnixListener, UnixStream};
@@ -23,9 +24,12 @@ use tonic::Status;
 
 use crate::support::scripted::{Call, Scripted};
 
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 const MOMENT: Duration = Duration::from_millis(100);
+
+type Commands = JoinSet<Result<MachineProposeResponse, ClientError>>;
 
 /// One node, behind a proxy that adds frames to those of the node.
 struct Proxied {
@@ -68,21 +72,53 @@ impl Proxied {
         proxied
     }
 
-    async fn add_frame(&self, kind: u8, payload: &[u8]) {
-        let head = [0, 0, payload.len() as u8, kind, 0, 0, 0, 0, 0];
+    async fn add_frame(&self, kind: u8, stream: u8, payload: &[u8]) {
+        let head = [0, 0, payload.len() as u8, kind, 0, 0, 0, 0, stream];
         let sent = self.added.send([&head, payload].concat());
         sent.expect("a connection");
         sleep(MOMENT).await;
     }
 
     async fn limit_calls(&self, limit: u8) {
-        self.add_frame(SETTINGS, &[0, 3, 0, 0, 0, limit]).await;
+        self.add_frame(SETTINGS, 0, &[0, 3, 0, 0, 0, limit]).await;
     }
 
     /// The open calls go on.
     async fn go_away(&self) {
-        let any_stream_and_no_error = [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0];
-        self.add_frame(GOAWAY, &any_stream_and_no_error).await;
+        self.go_away_after(u32::MAX >> 1, Reason::NO_ERROR).await;
+    }
+
+    /// The command of [`Self::start`] was stream 1, and the next calls are 3 and 5.
+    async fn go_away_after(&self, last_stream: u32, reason: Reason) {
+        let payload = [last_stream, reason.into()].map(u32::to_be_bytes);
+        self.add_frame(GOAWAY, 0, &payload.concat()).await;
+    }
+
+    async fn reset(&self, stream: u8, reason: Reason) {
+        let payload = u32::from(reason).to_be_bytes();
+        self.add_frame(RST_STREAM, stream, &payload).await;
+    }
+
+    fn close_connection(&self) {
+        let socket = self.sockets.try_recv().expect("a connection");
+        let socket = std::os::unix::net::UnixStream::from(socket);
+        socket.shutdown(Shutdown::Both).expect("closed");
+    }
+
+    async fn assert_sent_again(&mut self, command: Commands) {
+        let applied = MachineProposeResponse::default();
+        self.node.call("Propose").await.send(&applied);
+        command.join_all().await.remove(0).expect("applied");
+    }
+
+    async fn assert_unknown(&mut self, commands: Commands) {
+        self.node.assert_quiet(10 * MOMENT).await;
+        for ended in commands.join_all().await {
+            assert!(
+                matches!(ended, Err(ClientError::Unknown { .. })),
+                "{ended:?}"
+            );
+        }
     }
 
     /// Has a command without a session applied. Returns the number of connections so far.
@@ -97,7 +133,7 @@ impl Proxied {
         connections
     }
 
-    fn begin_commands(&self, count: usize) -> JoinSet<Result<MachineProposeResponse, ClientError>> {
+    fn begin_commands(&self, count: usize) -> Commands {
         let clients = (0..count).map(|_| self.client.clone());
         let commands = clients.map(|client| async move { client.propose_bytes([1]).await });
         commands.collect()
@@ -290,9 +326,7 @@ async fn a_command_is_not_sent_on_a_connection_that_was_closed_while_the_runtime
     let mut proxied = Proxied::start().await;
     sleep(30 * MOMENT).await;
     // No task runs between this and the command.
-    let socket = proxied.sockets.try_recv().expect("a connection");
-    let socket = std::os::unix::net::UnixStream::from(socket);
-    socket.shutdown(Shutdown::Both).expect("closed");
+    proxied.close_connection();
     let answering = async {
         let applied = MachineProposeResponse::default();
         proxied.node.call("Propose").await.send(&applied);
@@ -308,9 +342,7 @@ async fn a_command_that_was_cancelled_after_it_was_sent_is_not_repeated() {
     let call = proxied.node.call("Propose").await;
     proxied.go_away().await;
     call.fail(Status::cancelled("operation was canceled"));
-    proxied.node.assert_quiet(10 * MOMENT).await;
-    let ended = command.join_all().await;
-    assert!(matches!(ended[0], Err(ClientError::Unknown { .. })));
+    proxied.assert_unknown(command).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -339,4 +371,131 @@ async fn a_query_whose_stream_is_cut_is_asked_again_on_the_same_connection() {
     again.send(&MachineReadResponse::default());
     drop(again);
     query.await.expect("no panic").expect("read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_command_above_the_last_stream_of_a_goaway_is_sent_again() {
+    for reason in [
+        Reason::NO_ERROR,
+        Reason::INTERNAL_ERROR,
+        Reason::REFUSED_STREAM,
+    ] {
+        let mut proxied = Proxied::start().await;
+        let lower = proxied.begin_commands(1);
+        let _processed = proxied.node.call("Propose").await;
+        let higher = proxied.begin_commands(1);
+        let _ignored = proxied.node.call("Propose").await;
+        proxied.go_away_after(3, reason).await;
+        proxied.assert_sent_again(higher).await;
+        proxied.close_connection();
+        proxied.assert_unknown(lower).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reset_command_is_sent_again_only_if_its_stream_was_refused() {
+    for reason in [Reason::REFUSED_STREAM, Reason::NO_ERROR, Reason::CANCEL] {
+        let mut proxied = Proxied::start().await;
+        let command = proxied.begin_commands(1);
+        let _call = proxied.node.call("Propose").await;
+        proxied.reset(3, reason).await;
+        match reason {
+            Reason::REFUSED_STREAM => proxied.assert_sent_again(command).await,
+            _ => proxied.assert_unknown(command).await,
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_does_not_count_once_the_response_has_begun() {
+    for kind in [GOAWAY, RST_STREAM] {
+        let mut proxied = Proxied::start().await;
+        let command = proxied.begin_commands(1);
+        let mut call = proxied.node.call("Propose").await;
+        call.accept();
+        sleep(MOMENT).await;
+        match kind {
+            GOAWAY => proxied.go_away_after(1, Reason::INTERNAL_ERROR).await,
+            _ => proxied.reset(3, Reason::REFUSED_STREAM).await,
+        }
+        proxied.assert_unknown(command).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_goaway_of_the_client_itself_leaves_its_commands_unknown() {
+    let mut proxied = Proxied::start().await;
+    let command = proxied.begin_commands(1);
+    let _call = proxied.node.call("Propose").await;
+    // Stream 0 cannot be reset, so the client ends the connection.
+    proxied.reset(0, Reason::REFUSED_STREAM).await;
+    proxied.assert_unknown(command).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_leader_ends_as_unknown_if_only_its_last_request_was_not_processed() {
+    for can_connect in [true, false] {
+        let mut proxied = Proxied::start().await;
+        let client = proxied.client.clone();
+        let ask_twice = async |channel| {
+            let mut cluster = ClusterClient::new(channel);
+            cluster.status(StatusRequest {}).await?;
+            sleep(2 * MOMENT).await;
+            cluster.status(StatusRequest {}).await
+        };
+        let (ended, ()) = join!(client.at_leader(ask_twice), async {
+            proxied.node.call("Status").await.send(&());
+            sleep(MOMENT).await;
+            if can_connect {
+                let _second = proxied.node.call("Status").await;
+                proxied.reset(5, Reason::REFUSED_STREAM).await;
+            } else {
+                std::fs::remove_file(proxied.node.dir.path().join("proxy")).expect("removed");
+                proxied.close_connection();
+            }
+            proxied.node.assert_quiet(10 * MOMENT).await;
+        });
+        assert_eq!(ended.expect_err("failed").certainty(), Certainty::Unknown);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_without_a_slot_take_a_stream_after_half_of_their_deadline() {
+    for is_cut in [false, true] {
+        let mut proxied = Proxied::start().await;
+        proxied.limit_calls(6).await;
+        let _with_slots = proxied.begin_commands(5);
+        let mut open = Vec::new();
+        for _ in 0..5 {
+            open.push(proxied.node.call("Propose").await);
+        }
+        let command = proxied.begin_commands(1);
+        proxied.node.assert_quiet(24 * MOMENT).await;
+        let mut stream = proxied.node.call("Submit").await;
+        stream.accept_with_founding();
+        let mut outcome = CallOutcome::default();
+        outcome.id = stream.read::<SubmitItems>().await.items[0].id;
+        if is_cut {
+            stream.cut();
+            proxied.assert_unknown(command).await;
+        } else {
+            let mut answer = CallOutcomes::default();
+            answer.outcomes.push(outcome);
+            stream.send(&answer);
+            command.join_all().await.remove(0).expect("applied");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_without_a_slot_keep_waiting_under_a_lowered_limit() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(100).await;
+    proxied.limit_calls(6).await;
+    let _commands = proxied.begin_commands(10);
+    let mut open = Vec::new();
+    for _ in 0..5 {
+        open.push(proxied.node.call("Propose").await);
+    }
+    proxied.node.assert_quiet(45 * MOMENT).await;
 }
