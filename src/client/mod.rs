@@ -157,7 +157,10 @@ struct Inner {
     forward: bool,
     nodes: Arc<Nodes>,
     /// Connections for watches, so that a slow watcher does not block commands.
-    watched: Arc<Nodes>,
+    wide_watches: Arc<Nodes>,
+    narrow_watches: Arc<Nodes>,
+    /// A permit for each watcher that may use `wide_watches`.
+    wide_watchers: Arc<Semaphore>,
     leader: Leader,
     /// The task of [`Client::follow_members`], which ends when this is dropped.
     poller: OnceLock<JoinSet<()>>,
@@ -193,7 +196,9 @@ impl Client {
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
-                watched: nodes.with_own_links(Some(watches::room::WINDOWS)),
+                wide_watches: nodes.with_own_links(Some(watches::room::WIDE_WINDOW)),
+                narrow_watches: nodes.with_own_links(Some(watches::room::NARROW_WINDOW)),
+                wide_watchers: Arc::new(Semaphore::new(watches::room::WIDE_WATCHERS)),
                 nodes,
                 poller: OnceLock::new(),
                 sessions: Arc::default(),

@@ -85,29 +85,25 @@ pub async fn connect(
     connect_with(endpoint, identity, KEEPALIVE_INTERVAL, None, Arc::new(Ok)).await
 }
 
-/// The bytes that a node may send before they are read.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Windows {
-    pub(crate) call: u32,
-    pub(crate) connection: u32,
-}
-
 /// Wraps the byte stream of a new connection, or refuses it.
 type Wrap = Arc<dyn Fn(Box<dyn Stream>) -> io::Result<Box<dyn Stream>> + Send + Sync>;
 
 /// As [`connect`]. While calls are open, the node gets a ping after each `ping_interval` in which it has sent nothing.
+///
+/// `call_window` is the bytes that the node may send on a call before they are read. With it, the connection gets the
+/// largest window that HTTP/2 allows, so that unread calls hold up no other.
 pub(crate) async fn connect_with(
     endpoint: &str,
     identity: Option<&EdgeIdentity>,
     ping_interval: Duration,
-    windows: Option<Windows>,
+    call_window: Option<u32>,
     wrap: Wrap,
 ) -> Result<Channel, ConnectError> {
     let (uri, transport) = prepare(endpoint, identity)?;
     let settings = Endpoint::from(uri)
         .connect_timeout(CONNECT_TIMEOUT)
-        .initial_stream_window_size(windows.map(|windows| windows.call))
-        .initial_connection_window_size(windows.map(|windows| windows.connection))
+        .initial_stream_window_size(call_window)
+        .initial_connection_window_size(call_window.map(|_| i32::MAX as u32))
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
     let connected = settings

@@ -53,7 +53,7 @@ mod tls;
 #[cfg(feature = "grpc")]
 pub use crate::released::grpc::*;
 pub use connect::{ConnectError, connect};
-pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, Windows, check, connect_with};
+pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, check, connect_with};
 pub use details::{certainty, detail};
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]

@@ -319,7 +319,13 @@ async fn the_watch_command_ends_with_its_reader_and_obeys_a_timeout_with_once() 
     let mut limited = watch_command(&site);
     let ended = limited.args(["--once", "--timeout", "1"]).output();
     let output = tokio::time::timeout(TIMEOUT, ended).await.expect("it ends");
-    assert_eq!(output.expect("it runs").status.code(), Some(3));
+    let output = output.expect("it runs");
+    assert_eq!(output.status.code(), Some(3));
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        said.contains(&site.endpoint(1)) && said.contains("refused"),
+        "{said}"
+    );
 
     let _node = site.start(1);
     let created = client(&site, [1]).propose_once(create_pipeline("p")).await;

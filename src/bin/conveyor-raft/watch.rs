@@ -1,5 +1,6 @@
 //! `conveyor-raft watch`.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -118,18 +119,19 @@ async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
     loop {
         let due = first_due.filter(|_| !has_shown);
         let shown = match &mut source {
-            Source::Router(watcher) => match wait_for(watcher.next(), due).await? {
+            Source::Router(watcher) => match wait_for(watcher.next(), due).await {
                 // The nodes of other state machines do not have the router's service.
-                Err(failed) if !has_shown && is_unimplemented(&failed) => {
+                Some(Err(failed)) if !has_shown && is_unimplemented(&failed) => {
                     source = Source::Machine(client.cluster.watch_machine(options.clone()));
                     continue;
                 }
-                news => router_events(news.map_err(over)?)?,
+                Some(news) => router_events(news.map_err(over)?)?,
+                None => return Err(timed_out(&client, watcher.errors().clone())),
             },
-            Source::Machine(watcher) => {
-                let news = wait_for(watcher.next(), due).await?;
-                machine_events(news.map_err(over)?, args.raw)?
-            }
+            Source::Machine(watcher) => match wait_for(watcher.next(), due).await {
+                Some(news) => machine_events(news.map_err(over)?, args.raw)?,
+                None => return Err(timed_out(&client, watcher.errors().clone())),
+            },
         };
         has_shown = true;
         let mut out = io::stdout().lock();
@@ -149,8 +151,22 @@ async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
     }
 }
 
-/// Awaits the next event, and reports an outage meanwhile. It fails only if the event is not there when it is `due`.
-async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Result<T, Failure> {
+/// Names each endpoint with its last error.
+fn timed_out(client: &Client, mut errors: BTreeMap<String, String>) -> Failure {
+    for endpoint in client.endpoints() {
+        errors
+            .entry(endpoint.clone())
+            .or_insert("no answer yet".into());
+    }
+    let mut why = "no node has served the watch within the timeout".to_owned();
+    for (endpoint, error) in errors {
+        why = format!("{why}; {endpoint}: {error}");
+    }
+    Failure::new(why).with(Exit::Unavailable)
+}
+
+/// Awaits the next event, and reports an outage meanwhile. Returns `None` if the event is not there when it is `due`.
+async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Option<T> {
     let begun = Instant::now();
     let mut event = std::pin::pin!(event);
     let mut report_at = begun + SILENCE;
@@ -158,12 +174,10 @@ async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Re
     loop {
         let until = due.map_or(report_at, |due| due.min(report_at));
         if let Ok(event) = tokio::time::timeout_at(until, &mut event).await {
-            return Ok(event);
+            return Some(event);
         }
         if due == Some(until) {
-            let why =
-                "no node has served the watch within the timeout; `status --all` shows who answers";
-            return Err(Failure::new(why).with(Exit::Unavailable));
+            return None;
         }
         if has_reported {
             let minutes = begun.elapsed().as_secs() / 60;
@@ -405,11 +419,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_watch_outlasts_any_outage_unless_its_event_is_due() {
         let outage = || tokio::time::sleep(Duration::from_secs(3600));
-        assert!(wait_for(outage(), None).await.is_ok());
+        assert!(wait_for(outage(), None).await.is_some());
         for timeout in [1, 20, 60].map(Duration::from_secs) {
             let begun = Instant::now();
-            let failed = wait_for(outage(), Some(begun + timeout)).await;
-            assert!(failed.is_err_and(|failure| failure.exit() == Exit::Unavailable));
+            assert!(wait_for(outage(), Some(begun + timeout)).await.is_none());
             assert_eq!(begun.elapsed(), timeout);
         }
     }

@@ -21,9 +21,8 @@ use tonic::transport::Channel;
 use super::call_limit::{CallLimit, SettingsReader};
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::client::streams::machine::MachineStreams;
-use crate::client::watches::room::WatchRoom;
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, Windows, connect_with};
+use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{MembershipRequest, MembershipResponse};
 
@@ -60,7 +59,8 @@ struct Activity {
     times: Mutex<Times>,
     /// Ends the wait of a new link for the node's first bytes.
     greeted: Notify,
-    watch_room: WatchRoom,
+    /// Each watch on the link holds a clone.
+    watches: Arc<()>,
 }
 
 #[derive(Debug, Default)]
@@ -85,7 +85,7 @@ impl Link {
         endpoint: &str,
         identity: Option<&EdgeIdentity>,
         ping_limit: PingLimit,
-        windows: Option<Windows>,
+        call_window: Option<u32>,
     ) -> Result<Self, ConnectError> {
         let activity = Arc::new(Activity {
             pings_seldom: ping_limit.is_known(),
@@ -98,7 +98,7 @@ impl Link {
         };
         let shared = Arc::clone(&activity);
         let observe = Arc::new(move |stream| observe(stream, &shared));
-        let channel = connect_with(endpoint, identity, interval, windows, observe).await?;
+        let channel = connect_with(endpoint, identity, interval, call_window, observe).await?;
         activity.greeted.notified().await;
         Ok(Self {
             channel: Arc::new(channel),
@@ -146,8 +146,12 @@ impl Link {
         }
     }
 
-    pub(in crate::client) fn watch_room(&self) -> &WatchRoom {
-        &self.activity.watch_room
+    /// Room for one watch, until it is dropped. There is none beyond `most` watches, or beyond the node's limit of calls.
+    pub(in crate::client) fn watch_room(&self, most: u32) -> Option<Arc<()>> {
+        let room = Arc::clone(&self.activity.watches);
+        let watches = Arc::strong_count(&room) - 1;
+        let limit = self.call_limit().highest().unwrap_or(most).min(most);
+        (watches <= limit as usize).then_some(room)
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been

@@ -16,7 +16,7 @@ use super::members::Members;
 use super::ping_limit::PingLimit;
 use crate::client::error::ClientError;
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, Windows};
+use crate::grpc::{ConnectError, EdgeIdentity};
 use crate::proto::MembershipResponse;
 
 /// While calls pass over a silent node, it is dialled this often in the background.
@@ -37,8 +37,8 @@ pub(in crate::client) struct Nodes {
     pub(in crate::client) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
     pub(in crate::client) renewal: Arc<Renewal>,
-    /// Without these, links have the windows of the HTTP/2 library.
-    windows: Option<Windows>,
+    /// Without this, links have the windows of the HTTP/2 library.
+    call_window: Option<u32>,
     links: Mutex<FxHashMap<String, Link>>,
     /// The dials that calls wait for, and when each has begun.
     dials: Mutex<HashMap<String, (Dial, Instant)>>,
@@ -58,7 +58,7 @@ impl Nodes {
             members: Arc::new(Members::new(endpoints)),
             identity,
             renewal: Arc::default(),
-            windows: None,
+            call_window: None,
             links: Mutex::default(),
             dials: Mutex::default(),
             ping_limits: Arc::default(),
@@ -70,9 +70,9 @@ impl Nodes {
     }
 
     /// The same nodes with links of their own, for calls that must not share a connection with the others.
-    pub(in crate::client) fn with_own_links(&self, windows: Option<Windows>) -> Arc<Self> {
+    pub(in crate::client) fn with_own_links(&self, call_window: Option<u32>) -> Arc<Self> {
         Arc::new(Self {
-            windows,
+            call_window,
             renewal: Arc::clone(&self.renewal),
             members: Arc::clone(&self.members),
             ping_limits: Arc::clone(&self.ping_limits),
@@ -283,7 +283,7 @@ impl Nodes {
         .clone();
         let renewed = self.renewal.identity(endpoint);
         let identity = renewed.as_ref().or(self.identity.as_ref());
-        let link = Link::open(endpoint, identity, ping_limit, self.windows).await?;
+        let link = Link::open(endpoint, identity, ping_limit, self.call_window).await?;
         if !self.members.needs_check(endpoint) {
             return Ok(link);
         }

@@ -1,43 +1,37 @@
-//! The room for watches on a connection, which is such that no watch waits for another.
+//! The connections for watches, on which no watch waits for another.
 //!
 //! HTTP/2 lets the calls of a connection hold each other up in two ways. Unread data counts against the window of the
 //! connection, so that window has room for the full windows of all its watches. And a call beyond the node's limit waits
 //! until another one ends, which a watch never does, so further watches get another connection.
+//!
+//! A watch's window is both what it receives in a round trip, and the memory that it takes while its caller pauses. So
+//! only a few watchers get a wide one. All calls of a connection have the same window, so the others have their own links.
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use crate::client::connections::link::Link;
+use crate::client::connections::nodes::Nodes;
 
-use crate::grpc::Windows;
-
-/// The most watches on one connection. By default a node allows so many calls.
+/// The most watches on one connection, which is a node's default limit of calls.
 const WATCHES_PER_LINK: u32 = 1024;
-/// The bytes that are received for a watcher that does not read.
-const WATCH_WINDOW: u32 = 1 << 20;
+/// The most watchers of a client that have the wide window. Few programs have more, and they take 16 MiB in all.
+pub(in crate::client) const WIDE_WATCHERS: usize = 16;
+/// Carries 20 MiB a second at a round trip of 50 ms.
+pub(in crate::client) const WIDE_WINDOW: u32 = 1 << 20;
+/// The default of HTTP/2.
+pub(in crate::client) const NARROW_WINDOW: u32 = 65_535;
 
-pub(in crate::client) const WINDOWS: Windows = Windows {
-    call: WATCH_WINDOW,
-    // The HTTP/2 library announces free room only in large steps, so the sum of the calls' windows would not do. This is
-    // the largest window that HTTP/2 allows.
-    connection: 2 * WATCHES_PER_LINK * WATCH_WINDOW - 1,
-};
-
-/// A permit for each watch that a link has room for.
-#[derive(Debug)]
-pub(in crate::client) struct WatchRoom(Arc<Semaphore>);
-
-impl Default for WatchRoom {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(WATCHES_PER_LINK as usize)))
-    }
-}
-
-impl WatchRoom {
-    /// Room for one watch, unless the link is full. `max_calls` is the node's limit, if it has named one.
-    pub(in crate::client) fn take(&self, max_calls: Option<u32>) -> Option<OwnedSemaphorePermit> {
-        let room = Arc::clone(&self.0).try_acquire_owned().ok()?;
-        let watches = WATCHES_PER_LINK as usize - self.0.available_permits();
-        let fits = max_calls.is_none_or(|max_calls| watches <= max_calls as usize);
-        fits.then_some(room)
+/// A link to `endpoint`, and room on it for one watch.
+pub(super) async fn link_with_room(
+    nodes: &Arc<Nodes>,
+    endpoint: &str,
+) -> Result<(Link, Arc<()>), String> {
+    loop {
+        let link = nodes.link(endpoint).await?;
+        if let Some(room) = link.watch_room(WATCHES_PER_LINK) {
+            return Ok((link, room));
+        }
+        // Its watches keep the full link open, and the last one closes it.
+        nodes.retire(endpoint, &link);
     }
 }

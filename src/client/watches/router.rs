@@ -1,5 +1,7 @@
 //! Watches of the router: a [`MachineWatcher`] whose values are decoded as the router's records.
 
+use std::collections::BTreeMap;
+
 use prost::Message;
 
 use super::watcher::{MachineNews, MachineWatcher, WatchFailure};
@@ -89,6 +91,12 @@ impl Watcher {
     /// The endpoint of the current node, if connected.
     pub fn endpoint(&self) -> Option<&str> {
         self.0.endpoint()
+    }
+
+    /// As [`MachineWatcher::errors`].
+    #[doc(hidden)]
+    pub fn errors(&self) -> &BTreeMap<String, String> {
+        self.0.errors()
     }
 }
 

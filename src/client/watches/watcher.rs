@@ -1,5 +1,6 @@
 //! Watches of the state that continue across nodes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::read_ahead::ReadAhead;
+use super::room::link_with_room;
 use crate::client::Client;
 use crate::client::connections::leader::is_final;
 use crate::client::connections::link::Link;
@@ -43,7 +45,7 @@ struct WatchStream {
     messages: Streaming<MachineWatchResponse>,
     ahead: ReadAhead,
     link: Link,
-    _room: OwnedSemaphorePermit,
+    _room: Arc<()>,
     /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
     founding: Option<Incarnation>,
 }
@@ -89,6 +91,9 @@ pub enum WatchFailure {
 #[derive(Debug)]
 pub struct MachineWatcher {
     client: Client,
+    /// The links with wide windows if it has the permit for them, and otherwise those with narrow ones.
+    nodes: Arc<Nodes>,
+    _wide: Option<OwnedSemaphorePermit>,
     /// The path of the gRPC method.
     method: &'static str,
     options: WatchOptions,
@@ -114,6 +119,7 @@ pub struct MachineWatcher {
     was_too_slow: bool,
     /// Failures in a row.
     failures: u32,
+    errors: BTreeMap<String, String>,
     /// Number of nodes that lack changes, and the lowest index that they can continue from.
     compacted: Option<(u32, u64)>,
     /// Refusals by nodes that do not serve this watch, since the last message.
@@ -174,14 +180,21 @@ impl MachineWatcher {
             WatchFrom::State => None,
             WatchFrom::After(index) => Some(index),
         };
+        let wide = Arc::clone(&client.inner.wide_watchers).try_acquire_owned();
+        let nodes = match wide {
+            Ok(_) => &client.inner.wide_watches,
+            Err(_) => &client.inner.narrow_watches,
+        };
         Self {
             client: client.clone(),
+            nodes: Arc::clone(nodes),
+            _wide: wide.ok(),
             method,
             options,
             resets_if_compacted: false,
             stream: None,
             endpoint: String::new(),
-            turn: client.inner.watched.turn(),
+            turn: nodes.turn(),
             attempt: JoinSet::new(),
             waits_since: None,
             received: Vec::new(),
@@ -190,6 +203,7 @@ impl MachineWatcher {
             needs_reset: false,
             was_too_slow: false,
             failures: 0,
+            errors: BTreeMap::new(),
             compacted: None,
             unsupported: 0,
             was_served: false,
@@ -223,7 +237,7 @@ impl MachineWatcher {
                 continue;
             }
             let since = *self.waits_since.get_or_insert_with(Instant::now);
-            let nodes = &self.client.inner.watched;
+            let nodes = &self.nodes;
             let message = stream.messages.message();
             let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
             self.waits_since = None;
@@ -245,8 +259,10 @@ impl MachineWatcher {
         self.stream.is_some().then_some(self.endpoint.as_str())
     }
 
-    fn watched(&self) -> &Arc<Nodes> {
-        &self.client.inner.watched
+    /// The last error of each endpoint that has failed since the last event.
+    #[doc(hidden)]
+    pub fn errors(&self) -> &BTreeMap<String, String> {
+        &self.errors
     }
 
     fn pop_news(&mut self) -> Option<MachineNews> {
@@ -278,13 +294,13 @@ impl MachineWatcher {
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
         let failures = self.failures;
-        let count = self.watched().count();
+        let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
-        self.endpoint = self.watched().nth(self.turn);
+        self.endpoint = self.nodes.nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
         let request = self.request();
-        let nodes = Arc::clone(self.watched());
+        let nodes = Arc::clone(&self.nodes);
         let endpoint = self.endpoint.clone();
         let method = self.method;
         let ahead = if self.was_too_slow {
@@ -331,12 +347,14 @@ impl MachineWatcher {
     fn lost(&mut self, status: &Status) -> Result<(), WatchFailure> {
         self.stream = None;
         self.failures += 1;
+        let why = status.message().to_owned();
+        self.errors.insert(self.endpoint.clone(), why);
         if let Some(Compacted { oldest, .. }) = compacted(status) {
             let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
             let count = count + 1;
             let lowest = lowest.min(oldest);
             self.compacted = Some((count, lowest));
-            if count >= self.watched().count() {
+            if count >= self.nodes.count() {
                 self.compacted = None;
                 if !self.resets_if_compacted {
                     return Err(WatchFailure::Compacted { oldest: lowest });
@@ -349,7 +367,7 @@ impl MachineWatcher {
         if status.code() == Code::Unimplemented {
             // During an upgrade, only some nodes serve watches.
             self.unsupported += 1;
-            if self.unsupported < self.watched().count() {
+            if self.unsupported < self.nodes.count() {
                 return Ok(());
             }
             self.unsupported = 0;
@@ -362,16 +380,16 @@ impl MachineWatcher {
             let refused = ClientError::Refused(Box::new(status.clone()));
             return Err(WatchFailure::Refused(refused));
         }
-        if let Some(error) = self.watched().not_accepted() {
+        if let Some(error) = self.nodes.not_accepted() {
             return Err(WatchFailure::Refused(error));
         }
-        self.watched().forget(&self.endpoint);
+        self.nodes.forget(&self.endpoint);
         self.check_not_stranded()
     }
 
     /// Fails if the client follows the members and has lost them. A node that is only down is still a member.
     fn check_not_stranded(&mut self) -> Result<(), WatchFailure> {
-        let nodes = self.watched();
+        let nodes = &self.nodes;
         let is_removed = |endpoint: &String| nodes.members.excludes(endpoint);
         if !nodes.endpoints().iter().all(is_removed) {
             self.stranded_since = None;
@@ -400,6 +418,7 @@ impl MachineWatcher {
 
     fn take(&mut self, message: MachineWatchResponse) -> Option<MachineNews> {
         self.failures = 0;
+        self.errors.clear();
         self.compacted = None;
         self.unsupported = 0;
         self.was_served = true;
@@ -435,21 +454,6 @@ impl MachineWatcher {
                 resets.then_some(MachineNews::Reset { index: 0 })
             }
         }
-    }
-}
-
-/// A link to `endpoint`, and room on it for one watch.
-async fn link_with_room(
-    nodes: &Arc<Nodes>,
-    endpoint: &str,
-) -> Result<(Link, OwnedSemaphorePermit), String> {
-    loop {
-        let link = nodes.link(endpoint).await?;
-        if let Some(room) = link.watch_room().take(link.call_limit().highest()) {
-            return Ok((link, room));
-        }
-        // Its watches keep the full link open, and the last one closes it.
-        nodes.retire(endpoint, &link);
     }
 }
 

@@ -365,3 +365,34 @@ async fn only_a_watch_of_a_machine_that_began_with_the_state_is_reset_when_its_c
         "{failed:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_few_paused_watchers_receive_much() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let mut watches = Vec::new();
+    for nth in 0..18 {
+        if nth == 17 {
+            // This leaves its wide window to the next watcher.
+            watches.remove(0);
+        }
+        let mut watcher = client.watch(WatchOptions::default());
+        let (_, call) = tokio::join!(news(&mut watcher), async {
+            let mut call = nodes.call("Watch").await;
+            tell(&mut call, progress(LAST));
+            call
+        });
+        watches.push((watcher, call));
+    }
+    let mut last = watches.split_off(14);
+    let of_100_kb = changes(&[100; 25_000]);
+    for (_, call) in &mut last {
+        tell(call, of_100_kb.clone());
+    }
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    nodes.freeze(0, true);
+    for ((watcher, _), is_wide) in last.iter_mut().zip([true, false, true]) {
+        let received = tokio::time::timeout(Duration::from_millis(100), watcher.next()).await;
+        assert_eq!(received.is_ok(), is_wide);
+    }
+}

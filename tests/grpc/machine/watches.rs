@@ -480,7 +480,7 @@ async fn watchers_that_do_not_read_hold_up_no_other_of_their_client() {
     let dir = folder();
     let edge = serve_watches(&node, &dir.path().join("edge"));
     let client = client(&[&edge]);
-    let mut busy: Vec<_> = (0..8).map(|_| Mirror::new(&client, "/bulk")).collect();
+    let mut busy: Vec<_> = (0..120).map(|_| Mirror::new(&client, "/bulk")).collect();
     let mut lock = Mirror::new(&client, "/lock");
     for mirror in busy.iter_mut().chain([&mut lock]) {
         mirror.update().await;
