@@ -521,7 +521,7 @@ pub enum TransferError {
     /// The target is this node or no voter, or no other voter is reachable.
     #[error("no reachable voter to transfer leadership to")]
     NoTarget,
-    /// The target refused: its log is behind, or its disk stalls or is full.
+    /// The target refused: its log is behind, its disk stalls or is full, or its state machine has stopped or imports.
     #[error("the target refused to take over leadership")]
     Refused,
     /// The target did not take over within an election timeout. This node may still be the leader.

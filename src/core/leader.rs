@@ -21,6 +21,7 @@ impl RaftCore {
                 .or_default()
                 .start_term(index, now);
         }
+        self.handover.begin_term();
         // The no-op commits the entries of older terms (sections 5.4.2 and 8).
         self.log.append(self.hard.term, 1);
         self.persist(out, |write| write.append = AppendSource::Noop { index });
@@ -54,7 +55,8 @@ impl RaftCore {
             (reached && next_send_at > 0).then_some(next_send_at)
         });
         let first = first.min(self.notice_deadline());
-        ends.chain(paced).fold(first, Micros::min)
+        let stall = self.handover.stall_deadline();
+        ends.chain(paced).chain(stall).fold(first, Micros::min)
     }
 
     pub(super) fn tick_leader(&mut self, now: Micros, out: &mut Vec<Output>) {
@@ -75,16 +77,15 @@ impl RaftCore {
             }
         }
         if !self.quorum_is_active(now) {
-            return self.step_down(now, "no quorum answers", out);
+            return self.step_down(now, self.why_no_quorum(now), out);
         }
         self.time_peers(now);
         self.step_down_if_stalled(now, out);
-        self.step_down_if_disk_stalls(now, out);
+        self.tick_transfer(now, out);
+        self.decide_handover(now, out);
         if self.role != RaftRole::Leader {
             return;
         }
-        self.tick_transfer(now, out);
-        self.tick_priority(now, out);
         if now >= self.heartbeat_due {
             self.heartbeat(now, out);
         }
@@ -95,6 +96,15 @@ impl RaftCore {
     fn quorum_is_active(&self, now: Micros) -> bool {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
         self.is_quorum_with(|peer| peer.last_contact + self.allowance_for(peer) >= horizon)
+    }
+
+    /// The peers are not to blame for their silence if this leader has neither asked nor listened for most of it.
+    fn why_no_quorum(&self, now: Micros) -> &'static str {
+        if now > self.heartbeat_due + self.settings.election_timeout_max / 2 {
+            "the process was paused"
+        } else {
+            "no quorum answers"
+        }
     }
 
     /// What is added to timeouts for the round trip to a peer. Until it answers a heartbeat, the votes tell that time.
@@ -123,6 +133,22 @@ impl RaftCore {
     pub(crate) fn applied_by_followers(&self, now: Micros) -> Option<LogIndex> {
         let applied = |who: &ReplicaId| Some(self.active_peer(now, *who)?.applied?.0);
         self.others.iter().filter_map(applied).max()
+    }
+
+    /// The highest index that enough other voters for a quorum have reported as applied.
+    pub(crate) fn applied_by_other_voters(&self) -> LogIndex {
+        self.quorum_value(0, Peer::applied_index)
+    }
+
+    /// Sends an extra heartbeat to each voter that has not reported the commit index as applied.
+    pub(crate) fn poll_voters(&mut self, now: Micros, out: &mut Vec<Output>) {
+        for who in self.others().iter().copied() {
+            let votes = self.configuration().is_some_and(|all| all.is_voter(who));
+            let peer = self.active_peer(now, who);
+            if votes && peer.is_some_and(|peer| peer.applied_index() < self.commit) {
+                self.send_heartbeat(now, who.node, out);
+            }
+        }
     }
 
     pub(super) fn time_peers(&mut self, now: Micros) {
@@ -165,7 +191,6 @@ impl RaftCore {
         self.send_timeout_now(now, out);
         self.transfer.note_heartbeats(self.commit);
         self.report_disagreement(now, out);
-        self.transfer_to_healthy_voter(now, out);
     }
 
     pub(super) fn send_heartbeat(&mut self, now: Micros, node: NodeId, out: &mut Vec<Output>) {
@@ -219,6 +244,10 @@ impl RaftCore {
             self.confirm_reads(out);
             let (index, digest) = (reply.digest_index, reply.digest);
             self.on_member_digest(now, from, index, digest, out);
+            if self.importing().is_some() {
+                // Commands that are appended until the next tick would wait for the whole import.
+                self.decide_handover(now, out);
+            }
         }
     }
 

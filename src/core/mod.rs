@@ -63,11 +63,11 @@
 //! ```
 //!
 //! # Where things are
-//! * Elections: `election` decides votes; `priority` and `transfer` move leadership to another voter;
-//!   `stalled_leader` ends the term of a leader that cannot replicate; `stretch` and `latency` adapt
-//!   timeouts to slow disks and links.
+//! * Elections: `election` decides votes; `stretch` and `latency` adapt timeouts to slow disks and links.
+//! * Leadership: `handover` decides when a leader gives it up, and `transfer` moves it. `priority` finds a preferred
+//!   voter, and `stalled_leader` a leader that cannot replicate or write.
 //! * Replication: `leader` sends and commits, `follower` appends and acknowledges, `peer` and `window`
-//!   track each follower, `snapshots` replaces a log that is too far behind.
+//!   track each follower, `snapshots` replaces a log that is too far behind, and `import` waits for a store.
 //! * Reads: `reads` (ReadIndex) and `leader_lease`.
 //! * Members: `bootstrap` creates a cluster, `membership` changes it by joint consensus, and
 //!   `silent_voters` keeps a change from ending the quorum.
@@ -85,6 +85,8 @@ mod digests;
 mod election;
 mod features;
 mod follower;
+mod handover;
+mod import;
 mod interface;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
@@ -135,6 +137,8 @@ use digests::Digests;
 pub(crate) use digests::digests_conflict;
 use election::Campaign;
 pub(crate) use features::{Support, Unproven, Unsupported, Versions};
+use handover::Handover;
+pub(crate) use handover::{Fitness, SLOW_COOLDOWN, Slowness};
 use peer::Peer;
 use priority::Backoff;
 use reads::Reads;
@@ -197,6 +201,7 @@ pub struct RaftCore {
     peers: BTreeMap<NodeId, Peer>,
     reads: Reads,
     transfer: Transfer,
+    handover: Handover,
     backoff: Backoff,
     snapshots: Snapshots,
     digests: Digests,
@@ -206,6 +211,8 @@ pub struct RaftCore {
     acknowledged: LogId,
     commit: LogIndex,
     applied: LogIndex,
+    /// What the store had applied, while it imports the snapshot that ends at `applied`.
+    before_import: Option<LogIndex>,
     /// Own entries that are durable.
     durable: LogIndex,
     /// The log equals the current leader's up to here, as checked in this term.
@@ -267,6 +274,7 @@ impl RaftCore {
             peers: BTreeMap::new(),
             reads: Reads::default(),
             transfer: Transfer::default(),
+            handover: Handover::default(),
             backoff: Backoff::default(),
             snapshots: Snapshots::new(recovered.stored),
             digests: Digests::default(),
@@ -274,6 +282,7 @@ impl RaftCore {
             acknowledged: LogId::default(),
             commit: applied,
             applied,
+            before_import: None,
             durable: recovered.last.index,
             verified: 0,
             writes: VecDeque::new(),
@@ -357,13 +366,10 @@ impl RaftCore {
             Input::Read { id } => self.read(id, out),
             Input::HandOver { to } => self.begin_transfer(now, to, out),
             Input::Change { expected, changes } => self.change(now, expected, &changes, out),
-            Input::DiskStalls(stalls) => {
-                (self.disk_stalls, self.stall_reported_at) = (stalls, now);
-                self.step_down_if_disk_stalls(now, out);
-            }
+            Input::DiskStalls(stalls) => self.on_disk_stalls(now, stalls, out),
             Input::NoRoom(no_room) => self.no_room = no_room,
             Input::Snapshot(input) => self.on_snapshot_input(input, out),
-            Input::Applied { index } => self.applied = self.applied.max(index),
+            Input::Applied { index } => self.on_applied(index),
             Input::Digest { index, digest } => self.note_digest(now, index, digest, out),
             Input::Settle => {
                 self.settle_repair(out);
@@ -582,7 +588,7 @@ impl RaftCore {
             self.settings.election_timeout_min,
             self.settings.election_timeout_max,
         );
-        self.election_deadline = now + self.random.between(min, max) + self.quarantine_delay();
+        self.election_deadline = now + self.random.between(min, max) + self.campaign_delay();
     }
 
     fn advance_commit(&mut self, to: LogIndex, out: &mut Vec<Output>) {

@@ -8,16 +8,16 @@
 
 use std::collections::BTreeMap;
 
+use super::RaftCore;
 use super::peer::Peer;
-use super::{Output, RaftCore};
 use crate::types::{LogIndex, Micros, NodeId, ReplicaId, Term};
 
 /// Election timeouts for which a voter must have been ready.
-const SETTLE_TIMEOUTS: Micros = 10;
+pub(super) const SETTLE_TIMEOUTS: Micros = 10;
 /// Each failed attempt doubles the wait, at most this many times.
-const MAX_DOUBLINGS: u32 = 6;
+pub(super) const MAX_DOUBLINGS: u32 = 6;
 /// Election timeouts for which a preferred voter must lead before its attempts are forgotten.
-const PROVEN_TIMEOUTS: Micros = 50;
+pub(super) const PROVEN_TIMEOUTS: Micros = 50;
 
 /// The attempts to move leadership to voters of a higher priority than this replica's.
 #[derive(Clone, Debug, Default)]
@@ -31,10 +31,11 @@ pub(super) struct Backoff {
 }
 
 impl RaftCore {
-    pub(super) fn tick_priority(&mut self, now: Micros, out: &mut Vec<Output>) {
+    /// The preferred voter, once it has been ready for long enough. Its wait then begins again.
+    pub(super) fn settled_preferred_voter(&mut self, now: Micros) -> Option<ReplicaId> {
         let Some(who) = self.preferred_leader(now) else {
             self.transfer.preferred = None;
-            return;
+            return None;
         };
         let since = match self.transfer.preferred {
             Some((before, since)) if before == who => since,
@@ -43,10 +44,8 @@ impl RaftCore {
         self.transfer.preferred = Some((who, since));
         let attempts = self.backoff.attempts.get(&who.node).copied();
         let wait = SETTLE_TIMEOUTS * self.settings.election_timeout_max;
-        if now - since >= wait << attempts.unwrap_or(0) {
-            self.transfer.preferred = None;
-            self.begin_transfer(now, Some(who.node), out);
-        }
+        let is_settled = now - since >= wait << attempts.unwrap_or(0);
+        self.transfer.preferred.take_if(|_| is_settled).map(|_| who)
     }
 
     /// The voter of the highest priority above this node's that answers and could win in time,
@@ -55,7 +54,8 @@ impl RaftCore {
         let ready = |peer: &&Peer| self.can_win_in_time(now, peer) && self.has_caught_up(peer);
         let ready = self.preferred_voters().filter_map(|(priority, who)| {
             let peer = self.active_peer(now, who).filter(ready)?;
-            Some((priority, peer.match_index, who))
+            let counts = self.priority_counts(now, who.node);
+            counts.then_some((priority, peer.match_index, who))
         });
         let (_, _, best) = ready.max()?;
         let idle = self.settled_configuration().is_some() && !self.is_transferring();
@@ -63,8 +63,8 @@ impl RaftCore {
     }
 
     /// The voters whose priority is above this node's, with that priority.
-    fn preferred_voters(&self) -> impl Iterator<Item = (u32, ReplicaId)> {
-        let voters = self.configuration().map_or(&[][..], |it| &it.incoming);
+    pub(super) fn preferred_voters(&self) -> impl Iterator<Item = (u32, ReplicaId)> {
+        let voters = self.configuration().map_or(&[][..], |all| &all.incoming);
         let own = voters.iter().find(|voter| voter.replica == self.me);
         let own = own.map_or(u32::MAX, |own| own.priority);
         let preferred = voters.iter().filter(move |voter| voter.priority > own);

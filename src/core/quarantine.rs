@@ -6,7 +6,7 @@
 //! leadership to any voter whose state machine works. If all have stopped it must lead, or the entry that
 //! skips the poisoned one could never be committed.
 
-use super::{Change, Output, RaftCore, RaftRole, ReplicaState, Versions};
+use super::{Change, RaftCore, RaftRole, ReplicaState, Versions};
 use crate::types::{LogIndex, Micros};
 
 /// Additional election timeouts before it campaigns.
@@ -28,22 +28,16 @@ impl RaftCore {
         self.quarantined
     }
 
-    pub(super) fn quarantine_delay(&self) -> Micros {
-        match self.quarantined {
-            Some(_) => EXTRA_TIMEOUTS * self.settings.election_timeout_max,
-            None => 0,
-        }
+    /// Whether the state machine has stopped or is importing, so that this replica could answer no command.
+    pub(super) fn cannot_apply(&self) -> bool {
+        self.quarantined.is_some() || self.importing().is_some()
     }
 
-    /// With each round of heartbeats, looks for a voter whose state machine works.
-    pub(super) fn transfer_to_healthy_voter(&mut self, now: Micros, out: &mut Vec<Output>) {
-        if self.quarantined.is_none() || self.is_transferring() {
-            return;
-        }
-        if let Some((successor, peer)) = self.transfer_target(now, None)
-            && peer.state == Some(ReplicaState::Member)
-        {
-            self.begin_transfer(now, Some(successor.node), out);
+    pub(super) fn campaign_delay(&self) -> Micros {
+        if self.cannot_apply() {
+            EXTRA_TIMEOUTS * self.settings.election_timeout_max
+        } else {
+            0
         }
     }
 
@@ -60,7 +54,7 @@ impl RaftCore {
     /// batch too, so its true index would not tell the leader where it stopped.
     pub(super) fn applied_for_leader(&self) -> LogIndex {
         let before_stop = self.quarantined.map_or(0, |index| index.saturating_sub(1));
-        self.applied.max(before_stop)
+        self.before_import.unwrap_or(self.applied).max(before_stop)
     }
 
     /// Why an entry must not be skipped, if so. A replica that has applied it would diverge.
@@ -81,6 +75,12 @@ impl RaftCore {
         if reachable.any(|peer| peer.applied.is_some_and(|(applied, _)| applied >= *index)) {
             return Some(
                 "a member has applied that entry, so the others can too: mend them, or remove that member first",
+            );
+        }
+        // An importing member reports its old index, although its snapshot may hold the entry.
+        if self.is_stop_pending_at_a_peer(now) {
+            return Some(
+                "a member may yet apply or import that entry: try again once it has stopped too, or shut it down",
             );
         }
         let exact = Versions::unpack(self.feature_level()).level >= TELLS_STOP;

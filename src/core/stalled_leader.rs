@@ -1,4 +1,4 @@
-//! A leader that cannot replicate or write steps down, if another voter can do better.
+//! A leader that cannot replicate or write, while another voter could do better.
 //!
 //! Its heartbeats may arrive and keep the followers from electing another leader while its entries do not,
 //! so that nothing commits.
@@ -8,19 +8,19 @@
 //! better for another leader. A transport that makes progress with a long transfer counts as an answer.
 //! The leader steps down once so many peers are silent that no quorum is left.
 //!
-//! A leader whose disk stalls steps down if the other voters can elect one of them and commit
+//! A leader whose disk stalls gives up the lead if the other voters can elect one of them and commit
 //! without its disk, and their disks are clearly faster. Otherwise its proposals would get an unknown
 //! outcome for nothing: it waits.
 
 use super::peer::{Peer, Progress};
 use super::stretch::MAX_STRETCH;
 use super::{Output, RaftCore, RaftRole};
-use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
+use crate::types::{LogIndex, Micros, NodeId};
 
 /// Election timeouts without an answer. Entries are sent again after each.
 const UNANSWERED_TIMEOUTS: Micros = 10;
-/// Another disk is better if it is so many times as fast. Equal disks differ, since a write needs one to three syncs.
-const BETTER: Micros = 4;
+/// Another disk is better if it is faster by this factor. Equal disks differ, since a write needs one to three syncs.
+const BETTER_FACTOR: Micros = 4;
 
 impl Peer {
     /// Notes since when the peer has lacked entries without answering.
@@ -59,23 +59,21 @@ impl RaftCore {
         }
     }
 
-    pub(super) fn step_down_if_disk_stalls(&mut self, now: Micros, out: &mut Vec<Output>) {
-        if !self.disk_stalls || self.role != RaftRole::Leader {
-            return;
-        }
+    /// Whether the other voters could do without this leader's disk, which stalls.
+    pub(super) fn quorum_has_better_disks(&mut self, now: Micros) -> bool {
         self.time_peers(now);
-        let waited = self.stall_limit() + now.saturating_sub(self.stall_reported_at);
-        // A peer's disk is better if it holds an entry that this one has not written, and was quick about it. A slow disk
-        // is still better than one that hangs.
-        let works = |who: ReplicaId| {
-            self.active_peer(now, who).is_some_and(|peer| {
-                let faster = waited >= (BETTER * peer.latency.store_time).min(2 * MAX_STRETCH);
-                peer.match_index > self.durable && peer.progress == Progress::Replicate && faster
-            })
+        let works = |who| {
+            let peer = self.active_peer(now, who);
+            peer.is_some_and(|peer| self.has_better_disk(now, peer))
         };
-        if self.configuration().is_some_and(|c| c.is_quorum(works)) {
-            let why = "its disk has not answered for an election timeout";
-            self.step_down(now, why, out);
-        }
+        self.configuration().is_some_and(|all| all.is_quorum(works))
+    }
+
+    /// A peer's disk is better if it holds an entry that this one has not written, and was quick about it. A slow disk
+    /// is still better than one that hangs.
+    pub(super) fn has_better_disk(&self, now: Micros, peer: &Peer) -> bool {
+        let waited = self.stall_limit() + now.saturating_sub(self.stall_reported_at);
+        let faster = waited >= (BETTER_FACTOR * peer.latency.store_time).min(2 * MAX_STRETCH);
+        peer.match_index > self.durable && peer.progress == Progress::Replicate && faster
     }
 }

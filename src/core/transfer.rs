@@ -1,5 +1,6 @@
 //! Leadership transfer to a voter that holds the whole log (thesis, section 3.10).
 
+use super::handover::HandoverReason;
 use super::interface::TransferError;
 use super::message::{Message, ReplicaState, TimeoutNow, TimeoutNowReply};
 use super::peer::Peer;
@@ -12,6 +13,8 @@ use crate::types::{LogIndex, Micros, NodeId, ReplicaId};
 #[cfg_attr(test, derive(Clone))]
 pub(super) struct Transfer {
     attempt: Option<Attempt>,
+    /// Why the leader has begun that attempt. `None` without one, or if it was requested.
+    pub(super) reason: Option<HandoverReason>,
     /// A target may campaign in this term although its voters hear a leader, so leases are void for the
     /// rest of the term.
     pub(super) attempted: bool,
@@ -47,7 +50,7 @@ struct Attempt {
 }
 
 impl RaftCore {
-    /// Begins a transfer to `to`, or to the [best voter](Self::transfer_target).
+    /// Begins a transfer to `to`, or to the [best voter](Self::best_voter).
     pub(super) fn begin_transfer(
         &mut self,
         now: Micros,
@@ -59,7 +62,9 @@ impl RaftCore {
         } else if self.transfer.attempt.is_some() {
             Err(TransferError::UnderWay)
         } else {
-            self.transfer_target(now, to).ok_or(TransferError::NoTarget)
+            let is_wanted = |node, _: &Peer| to.is_none_or(|to| to == node);
+            self.best_voter(now, is_wanted)
+                .ok_or(TransferError::NoTarget)
         };
         match target {
             Ok((target, peer)) => {
@@ -82,21 +87,21 @@ impl RaftCore {
         self.settings.election_timeout_max + stretch.min(MAX_STRETCH)
     }
 
-    /// The voter `to` if it answers, or else the voter that could answer commands soonest.
-    pub(super) fn transfer_target(
+    /// Of the voters that answer and that suit, the one that could answer commands soonest.
+    pub(super) fn best_voter(
         &self,
         now: Micros,
-        to: Option<NodeId>,
+        suits: impl Fn(NodeId, &Peer) -> bool,
     ) -> Option<(ReplicaId, &Peer)> {
         let configuration = self.configuration()?;
         let voters = self
             .others
             .iter()
             .filter(|who| configuration.is_voter(**who));
-        let wanted = voters.filter(|who| to.is_none_or(|to| to == who.node));
-        let active = wanted.filter_map(|who| Some((*who, self.active_peer(now, *who)?)));
+        let active = voters.filter_map(|who| Some((*who, self.active_peer(now, *who)?)));
+        let suitable = active.filter(|(who, peer)| suits(who.node, peer));
         let [recent_commit, ..] = self.transfer.recent_commits;
-        active.max_by_key(|(_, peer)| {
+        suitable.max_by_key(|(_, peer)| {
             let works = peer.state == Some(ReplicaState::Member);
             let can_win = self.can_win_in_time(now, peer);
             let applied = peer.applied_index();
@@ -107,7 +112,7 @@ impl RaftCore {
     }
 
     /// Whether a peer has applied what was committed a moment ago, or at least as much as this node.
-    pub(crate) fn keeps_up_applying(&self, node: NodeId) -> bool {
+    pub(super) fn keeps_up_applying(&self, node: NodeId) -> bool {
         let [recent_commit, ..] = self.transfer.recent_commits;
         let applied = self.peers.get(&node).map_or(0, Peer::applied_index);
         applied >= recent_commit.min(self.applied)
@@ -116,6 +121,11 @@ impl RaftCore {
     /// Whether leadership is being transferred. New commands should wait: they would delay it.
     pub fn is_transferring(&self) -> bool {
         self.transfer.attempt.is_some()
+    }
+
+    /// Why this leader is handing over, unless it was asked to.
+    pub(crate) fn handover_reason(&self) -> Option<HandoverReason> {
+        self.transfer.reason
     }
 
     /// Records whether the log cannot take the commands of clients. Such a replica still campaigns if there is no
@@ -147,7 +157,9 @@ impl RaftCore {
             .peers
             .get(&target.node)
             .is_some_and(|peer| peer.match_index == last.index);
-        if holds_all {
+        // With a stalled disk, this node could not learn from its successor what became of uncommitted commands.
+        let awaits_commit = self.handover.stall_deadline().is_some() && self.commit < last.index;
+        if holds_all && !awaits_commit {
             if !std::mem::replace(&mut attempt.timeout_now_sent, true) {
                 // Commands that were appended before its request arrives would turn the transfer into an election.
                 attempt.deadline = now + attempt.time;
@@ -169,12 +181,17 @@ impl RaftCore {
 
     pub(super) fn tick_transfer(&mut self, now: Micros, out: &mut Vec<Output>) {
         if now >= self.transfer_deadline() {
-            self.abort_transfer(TransferError::TimedOut, out);
+            self.time_out_transfer(out);
         }
+    }
+
+    pub(super) fn time_out_transfer(&mut self, out: &mut Vec<Output>) {
+        self.abort_transfer(TransferError::TimedOut, out);
     }
 
     fn abort_transfer(&mut self, why: TransferError, out: &mut Vec<Output>) {
         if let Some(attempt) = self.transfer.attempt.take() {
+            self.transfer.reason = None;
             self.count_attempt(attempt.target);
             out.push(Output::Event(Event::HandOverFailed { why }));
         }
@@ -193,7 +210,7 @@ impl RaftCore {
         }
         let accepted = request.target == self.me.incarnation
             && self.may_campaign()
-            && self.quarantined.is_none()
+            && !self.cannot_apply()
             && self.log.last() == request.last;
         let accepted = accepted && !self.out_of_room;
         if accepted {
@@ -221,6 +238,7 @@ impl RaftCore {
         let current = reply.term == self.hard.term && target == Some(from);
         if current && !reply.accepted && reply.incarnation == from.incarnation {
             self.abort_transfer(TransferError::Refused, out);
+            self.leave_stalled_disk(now, out);
         }
     }
 }

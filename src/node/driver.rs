@@ -193,6 +193,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Handles everything in `queues`, and timers. Returns when to call again at the latest.
     pub(crate) fn turn(&mut self, now: Now, queues: &mut Queues) -> Micros {
+        self.note_wakeup(now);
         if self.log_time.clock_jumped(now) {
             self.core.clock_jumped(now.mono);
         }
@@ -243,13 +244,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.log.tick(now.mono);
         self.log.pump();
         self.check_disk_stall(now);
+        self.measure_speed(now);
         // The status is published before any caller hears of it.
         self.publish(now);
         self.publish_readiness();
         self.transfer.complete(&self.core, &self.shared);
         self.membership.complete_change(&self.core);
         let forwarded = self.shared.forwarded.expire(now.mono);
-        self.next_deadline(now.mono).min(forwarded)
+        let deadline = self.next_deadline(now.mono).min(forwarded);
+        deadline.min(self.speed_deadline())
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.

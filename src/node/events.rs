@@ -35,7 +35,7 @@ pub enum NodeEvent {
         /// Why it stepped down.
         why: &'static str,
     },
-    /// Leadership was transferred as requested.
+    /// Leadership was transferred, on request or by this node's own decision.
     HandedOver {
         /// The new leader.
         to: NodeId,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::findings::Check;
 use super::versions::MemberSupport;
-use crate::core::{Configuration, PeerProgress, RaftRole, Versions};
+use crate::core::{Configuration, Fitness, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
 use crate::proto::UpgradeStatus;
 use crate::quic::PeerTransport;
@@ -199,6 +199,9 @@ pub(crate) struct PublishedStatus {
     /// While there is no configuration, the nodes that are dialled.
     pub(crate) awaited: Vec<PeerStatus>,
     pub(crate) advice: Option<String>,
+    /// Why this node is slow, while it is. The status adds that to the advice.
+    pub(crate) slow: Option<String>,
+    pub(crate) fitness: Fitness,
     /// Sentences about members that make no progress, which the status adds to the advice.
     pub(crate) stalls: Vec<String>,
     /// Sentences about exports and imports, which the status adds too.
@@ -237,6 +240,7 @@ impl PublishedStatus {
     pub(crate) fn all_advice(&self) -> Option<String> {
         let all = self.advice.iter().chain(&self.copies).chain(&self.stalls);
         let all: Vec<_> = all
+            .chain(&self.slow)
             .chain(self.retried.values())
             .chain(self.findings.values())
             .cloned()

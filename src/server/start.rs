@@ -174,6 +174,7 @@ fn node_builder(config: &Config, raft: RaftConfig) -> NodeBuilder {
         .log(log_options(config))
         .snapshots(config.snapshots.clone())
         .auto_join(config.node.auto_join)
+        .hand_over_when_slow(config.node.hand_over_when_slow)
         .hold_upgrades(config.node.hold_upgrades)
         .separate_driver(config.node.separate_driver)
         .budgets(config.limits.budgets())

@@ -8,6 +8,7 @@ mod contract;
 mod digests;
 mod election;
 mod features;
+mod handover;
 mod learners;
 mod links;
 mod lost_data;

@@ -129,3 +129,14 @@ fn nothing_is_applied_from_a_skipped_entry_on_until_the_applier_knows_the_skip()
     assert_eq!(one.core.last_applicable(&[]), 1);
     assert_eq!(one.core.last_applicable(&[2]), 3);
 }
+
+#[test]
+fn an_entry_that_a_member_may_be_importing_is_not_skipped() {
+    let mut one = stopped();
+    one.is(2, ReplicaState::Quarantined);
+    one.acked(3);
+    one.is(3, ReplicaState::Member);
+    assert!(matches!(one.skip(2), Some(ChangeError::Invalid(_))));
+    one.is(3, ReplicaState::Quarantined);
+    assert_eq!(one.skip(2), None);
+}

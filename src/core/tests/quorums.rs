@@ -223,7 +223,7 @@ fn a_leader_whose_disk_stalls_leaves_to_a_quorum_of_others_that_keep_up() {
             answer_heartbeats(&mut one, heard);
             acknowledge(&mut one, answering, AppendStatus::Matched);
             one.feed(Input::DiskStalls(true));
-            !one.core.is_leader()
+            one.core.is_transferring()
         });
     }
 }

@@ -319,7 +319,13 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
             cores.feed(node, Input::NoRoom(false), None);
         }
         cores.run_for(2 * T_MAX);
-        assert!(cores.run_while(60 * T_MAX, at_rest), "it never rests");
+        // These cores have no applier, and a priority counts only for a voter that has applied as much as its leader.
+        cores.run_while(10 * T_MAX, converged);
+        for node in cores.ids() {
+            let index = cores.core(node).commit();
+            cores.feed(node, Input::Applied { index }, None);
+        }
+        assert!(cores.run_while(50 * T_MAX, at_rest), "it never rests");
         recovers(&mut cores);
         for node in cores.ids() {
             let (id, index) = (cores.now, cores.observer.committed());

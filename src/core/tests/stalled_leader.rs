@@ -103,13 +103,17 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     one.feed(Input::DiskStalls(true));
     for node in [2, 3] {
         go_on(&mut one, T_MAX / 2, |_| ());
-        assert!(one.core.is_leader(), "before node {node} has the entry");
+        assert!(
+            !one.core.is_transferring(),
+            "before node {node} has the entry"
+        );
         let append = *one.appends_to(node).last().expect("an append");
         one.tell(node, Message::AppendAck(matched(node, append, 4)));
     }
     go_on(&mut one, T_MAX, |_| ());
-    assert!(one.core.is_leader(), "their disks were not much faster");
-    go_on(&mut one, 3 * T_MAX, |_| ());
+    let stays = one.core.is_leader() && !one.core.is_transferring();
+    assert!(stays, "their disks were not much faster");
+    go_on(&mut one, 4 * T_MAX, |_| ());
     let why = "its disk has not answered for an election timeout";
     assert_eq!(
         one.events().last(),
@@ -154,4 +158,13 @@ fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
     two.feed(Input::DiskStalls(false));
     two.append(1, 3, LogId::new(2, 2), &[3, 3], 2);
     assert_eq!(two.last_ack().0.match_index, 4);
+}
+
+#[test]
+fn a_leader_that_was_paused_does_not_blame_its_peers() {
+    let mut one = leading();
+    one.now += T_MAX + 1;
+    one.feed(Input::Tick);
+    let why = "the process was paused";
+    assert!(one.events().contains(&Event::SteppedDown { term: 3, why }));
 }

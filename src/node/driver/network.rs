@@ -178,6 +178,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Message::AppendAck(ack) = &message {
             trace::acknowledged(self.shared.me.node, from, ack);
         }
+        if let Message::Heartbeat(_) = message {
+            // The leader compares itself with the answer, which must not be as old as the last turn.
+            let index = self.shared.applied_index();
+            self.feed(now, Input::Applied { index });
+        }
         let summary = EntrySummary {
             first: entries.first(),
             count: entries.count(),

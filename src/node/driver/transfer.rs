@@ -29,6 +29,9 @@ impl Transfer {
     /// Answers the caller of a transfer once another node leads.
     pub(super) fn complete(&mut self, core: &RaftCore, shared: &NodeContext) {
         let successor = core.leader().filter(|leader| *leader != shared.me.node);
+        if let Some(why) = core.handover_reason().filter(|_| !self.begun) {
+            tracing::info!(node = shared.me.node, %why, "this leader hands over");
+        }
         self.begun |= core.is_transferring();
         let Some(to) = successor else {
             // No leader contacts a removed node, so its callers must not wait for one.

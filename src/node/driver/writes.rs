@@ -139,7 +139,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
             let syncs = &self.shared.metrics.log_syncs_took;
-            syncs.record(took.as_secs_f64());
+            syncs.record(self.without_pauses(took).as_secs_f64());
         }
         match handled {
             Ok(Some(id)) => {
@@ -154,7 +154,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     self.announce_facts();
                 }
                 self.proposals.traces.durable(id);
-                self.health.disk_answered_at = now.mono;
+                self.note_disk_answer(now);
                 self.step(now, Input::Durable { id }, Cause::Other);
                 self.send_deferred(id);
                 self.forget_old_snapshots(id);

@@ -16,16 +16,21 @@ use crate::node::inbox::Request;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, StatusResponse};
 use crate::types::NodeId;
-use crate::wire::query::{STATUS_QUERY, UNPROVEN_QUERY};
+use crate::wire::query::{STATUS_DECLINES, STATUS_QUERY, STATUS_SLOW, UNPROVEN_QUERY};
 
 const NO_ANSWER: &str = "it does not answer in time";
 
 impl NodeContext {
+    fn status_flags(&self) -> u64 {
+        let fitness = self.published().fitness;
+        u64::from(fitness.declines) * STATUS_DECLINES + u64::from(fitness.is_slow) * STATUS_SLOW
+    }
+
     /// The answer to another member's query.
     pub(crate) fn answer_query(&self, query: &[u8]) -> ForwardOutcome {
         match query {
             STATUS_QUERY => ForwardOutcome::Applied {
-                index: 0,
+                index: self.status_flags(),
                 term: 0,
                 response: self.status_proto(self.view.latest()).encode_to_vec().into(),
             },

@@ -66,6 +66,7 @@ figures! {
     gauge Gauge uncommitted_limit, "uncommitted_limit_bytes", "bytes that may be uncommitted; more are refused";
     gauge Gauge feature_level, "feature_level", "the cluster's feature level, 0 = no configuration";
     gauge Gauge disk_stalls, "disk_stalls", "1 while a write waits longer than an election timeout";
+    gauge Gauge slow, "slow", "1 while this node wakes late, or as the leader applies later than the others";
     gauge Gauge failed, "failed", "1 once the replica or its state machine has failed";
     gauge Gauge log_segments, "log_segments", "segments of the log";
     gauge Gauge log_oldest_unsynced, "log_oldest_unsynced_seconds", "how long the oldest write has waited for its sync";
@@ -213,6 +214,7 @@ impl NodeMetrics {
         self.feature_level.set(versions.map_or(0, |it| it.level));
         self.is_leader.set(f64::from(u8::from(leads)));
         self.leader.set(published.leader.unwrap_or_default() as f64);
+        self.slow.set(f64::from(published.slow.is_some()));
         self.term.set(published.term as f64);
         self.commit_index.set(commit as f64);
         self.applied_index.set(applied as f64);

@@ -62,6 +62,7 @@ pub struct NodeBuilder {
     digest_every: u64,
     serde_checks: SerdeChecks,
     auto_join: bool,
+    hand_over_when_slow: bool,
     hold_upgrades: bool,
     separate_driver: bool,
     network_threads: Option<usize>,
@@ -143,6 +144,17 @@ impl NodeBuilder {
     /// added, and a removed node is not added again.
     pub fn auto_join(mut self, wanted: bool) -> Self {
         self.auto_join = wanted;
+        self
+    }
+
+    /// Lets this node transfer leadership to a faster voter when it is slow: for most of 10 s, it has lacked processor
+    /// time or has applied entries much later than the other voters. Off by default, so that a slow leader only warns.
+    ///
+    /// A node hands over at most once in ten minutes, and that time doubles with each handover. Its
+    /// priority does not bring leadership back during that time, or while it is slow. An election and
+    /// [`RaftNode::transfer_leadership`] always can. Set it to the same value on every member.
+    pub fn hand_over_when_slow(mut self, wanted: bool) -> Self {
+        self.hand_over_when_slow = wanted;
         self
     }
 
@@ -342,6 +354,7 @@ impl RaftNode<DefaultStateMachine> {
             digest_every: limits::DIGEST_EVERY,
             serde_checks: SerdeChecks::ALL,
             auto_join: false,
+            hand_over_when_slow: false,
             hold_upgrades: false,
             separate_driver: false,
             network_threads: None,
@@ -492,7 +505,8 @@ fn launch<M: Medium, N: RaftNetwork>(
     };
     let listed = cluster.listed();
     let founding = cluster.founding(&listed, &facts);
-    let core = restored.core(me, settings, founding, clock.now());
+    let mut core = restored.core(me, settings, founding, clock.now());
+    core.set_hand_over_when_slow(builder.hand_over_when_slow);
     let (replayed, to_applier) = (replay_end(&core), jobs.clone());
     let parts = Parts {
         core,

@@ -32,6 +32,7 @@ mod reporting;
 mod serde_states;
 mod sessions;
 mod slow;
+mod slow_leader;
 mod smoke;
 mod snapshot_rules;
 mod snapshots;

@@ -46,6 +46,9 @@ pub(crate) struct Node {
     /// As leader, adds waiting nodes as learners.
     #[serde(default)]
     pub(crate) auto_join: bool,
+    /// As a slow leader, transfers leadership to a faster voter.
+    #[serde(default)]
+    pub(crate) hand_over_when_slow: bool,
     /// Keeps the feature level until `upgrade finalize`.
     #[serde(default)]
     pub(crate) hold_upgrades: bool,

@@ -168,7 +168,11 @@ fn is_text(section: &str, key: &str) -> bool {
         (section, key),
         (
             "node",
-            "id" | "auto_join" | "hold_upgrades" | "separate_driver" | "network_threads"
+            "id" | "auto_join"
+                | "hand_over_when_slow"
+                | "hold_upgrades"
+                | "separate_driver"
+                | "network_threads"
         ) | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
             | ("edge", "hosts" | "max_connection_age_s")

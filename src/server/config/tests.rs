@@ -126,6 +126,7 @@ const ALL: &str = r#"
 id = 7
 data_dir = "/2026"
 auto_join = true
+hand_over_when_slow = true
 hold_upgrades = true
 separate_driver = true
 network_threads = 3

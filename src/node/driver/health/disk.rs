@@ -1,5 +1,10 @@
 //! A disk that stalls: it has writes before it, and completes none for an election timeout.
+//!
+//! Time in which the process is paused does not count, since the thread that syncs cannot report then.
 
+use std::time::Duration;
+
+use super::wakeups::Paused;
 use crate::core::Input;
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
@@ -39,7 +44,28 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let oldest = self.log.oldest_unsynced().unwrap_or(now.mono);
         // Under load a slow disk always has an old write, although it answers.
         let since = oldest.max(self.health.disk_answered_at);
-        now.mono.saturating_sub(since)
+        // Only the certain part of the pauses is left out, so that a node that is paused often still finds a stall.
+        let paused = self.health.paused_in_write.at_least;
+        now.mono.saturating_sub(since + paused)
+    }
+
+    /// Keeps a pause that has just ended from counting against the write that waits, if there is one.
+    pub(super) fn excuse_disk(&mut self, paused: Paused) {
+        if self.log.oldest_unsynced().is_some() {
+            self.health.paused_in_write.at_least += paused.at_least;
+            self.health.paused_in_write.at_most += paused.at_most;
+        }
+    }
+
+    /// The part of the last sync's time that is known to be the disk's.
+    pub(in crate::node) fn without_pauses(&self, took: Duration) -> Duration {
+        let paused = self.health.paused_in_write;
+        took.saturating_sub(Duration::from_micros(paused.at_most))
+    }
+
+    pub(in crate::node::driver) fn note_disk_answer(&mut self, now: Now) {
+        self.health.disk_answered_at = now.mono;
+        self.health.paused_in_write = Paused::default();
     }
 
     /// Tells the core when the disk stalls, and when it answers again.
@@ -62,7 +88,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.shared.emit_unlogged(event());
             self.step(now, Input::DiskStalls(stalls), Cause::Other);
         }
-        if is_logged && stalls && self.core.is_leader() {
+        if is_logged && stalls && self.core.is_leader() && !self.core.is_transferring() {
             tracing::warn!(
                 node,
                 "leads on and waits for its disk: no other voter could take over"
@@ -80,7 +106,7 @@ mod tests {
         let mut log = StallLog::default();
         // It hangs from second 100 on.
         let stalls = |second: u64| second.is_multiple_of(2) || second >= 100;
-        let logged = (0..300).filter(|it| log.is_due(it * 1_000_000, stalls(*it)));
+        let logged = (0..300).filter(|second| log.is_due(second * 1_000_000, stalls(*second)));
         assert_eq!(Vec::from_iter(logged), [0, 1, 60, 61, 120]);
     }
 }

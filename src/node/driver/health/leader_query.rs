@@ -32,7 +32,8 @@ impl LeaderQuery {
         };
         (now >= self.sent_at + wait).then(|| {
             let (reply, answer) = oneshot::channel();
-            (self.sent_at, self.answer) = (now, Some(answer));
+            self.sent_at = now;
+            self.answer = Some(answer);
             let reply = move |answer| drop(reply.send(answer));
             Forward::query(payload, Duration::from_micros(TIMEOUT), reply)
         })
@@ -40,9 +41,16 @@ impl LeaderQuery {
 
     /// The response that has arrived since the last call, if any.
     pub(in crate::node::driver) fn take_response(&mut self) -> Option<Bytes> {
+        self.take_answer().map(|(_, response)| response)
+    }
+
+    /// As [`take_response`](Self::take_response), with the `index` of the reply.
+    pub(super) fn take_answer(&mut self) -> Option<(u64, Bytes)> {
         let response = match self.answer.as_mut()?.try_recv() {
             Err(TryRecvError::Empty) => return None,
-            Ok(Ok(ForwardOutcome::Applied { response, .. })) => Some(response),
+            Ok(Ok(ForwardOutcome::Applied {
+                index, response, ..
+            })) => Some((index, response)),
             _ => None,
         };
         self.answer = None;

@@ -3,29 +3,21 @@
 //! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
 //! only a log that prepares no more room counts.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use bytes::Bytes;
-use tokio::sync::oneshot;
 
 use super::leader_query::LeaderQuery;
-use crate::core::RaftCore;
-use crate::network::{Forward, ForwardOutcome, RaftNetwork};
+use crate::network::{ForwardOutcome, RaftNetwork};
 use crate::node::driver::{Driver, Now};
-use crate::node::inbox::Request;
-use crate::types::{Micros, NodeId};
+use crate::types::Micros;
 use crate::wal::{LogStorage, Medium};
 use crate::wire::query::ROOM_QUERY;
 
 /// The answers. Before 0.1.5, a node that is unfit to lead answers that it has no room.
 pub(in crate::node::driver) const NO_ROOM: &[u8] = &[0];
-const HAS_ROOM: &[u8] = &[1];
+pub(super) const HAS_ROOM: &[u8] = &[1];
 const UNFIT_TO_LEAD: &[u8] = &[2];
 /// Election timeouts without new room after which the disk is taken to hang.
 const HANG_TIMEOUTS: Micros = 10;
-/// Election timeouts between two rounds of queries.
-const QUERY_TIMEOUTS: Micros = 3;
 
 /// Follows how the log prepares room.
 #[derive(Debug, Default)]
@@ -34,7 +26,6 @@ pub(super) struct Room {
     prepared: u64,
     /// How long the log has been short of room without preparing any.
     stuck_for: Micros,
-    next_query: Micros,
     warned: bool,
     of_leader: LeaderQuery,
 }
@@ -61,24 +52,18 @@ impl Room {
 }
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    pub(super) fn check_room(&mut self, now: Now, elapsed: Micros) {
+    pub(super) fn check_room(&mut self, elapsed: Micros) {
         let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
         let exhausted = room.is_exhausted(&self.log, timeout, elapsed);
         self.core.set_out_of_room(exhausted);
         if !exhausted || !self.core.is_leader() {
             room.warned = false;
-        } else if now.mono >= room.next_query && !self.core.is_transferring() {
-            room.next_query = now.mono + QUERY_TIMEOUTS * timeout;
-            if !std::mem::replace(&mut room.warned, true) {
-                tracing::warn!(
-                    node = self.shared.me.node,
-                    "the disk has no room for the log: this leader hands over to a voter that has room, and \
-                     refuses commands while there is none"
-                );
-            }
-            for voter in possible_successors(&self.core) {
-                self.transfer_if_room(voter);
-            }
+        } else if !std::mem::replace(&mut room.warned, true) {
+            tracing::warn!(
+                node = self.shared.me.node,
+                "the disk has no room for the log: this leader hands over to a voter that has room, and \
+                 refuses commands while there is none"
+            );
         }
     }
 
@@ -97,20 +82,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(query) = query.due(now.mono, ROOM_QUERY) {
             self.query(leader, query);
         }
-    }
-
-    /// The first voter that reports room gets leadership. Later requests find a transfer under way.
-    fn transfer_if_room(&mut self, voter: NodeId) {
-        let shared = Arc::clone(&self.shared);
-        let transfer = move |answer| {
-            if matches!(answer, Ok(ForwardOutcome::Applied { response, .. }) if response == HAS_ROOM)
-            {
-                let (to, (reply, _)) = (Some(voter), oneshot::channel());
-                shared.inbox.request(Request::Transfer { to, reply });
-            }
-        };
-        let timeout = Duration::from_micros(QUERY_TIMEOUTS * self.core.stall_limit());
-        self.query(voter, Forward::query(ROOM_QUERY, timeout, transfer));
     }
 
     /// Whether the log has no room. What is left of the current segment does not count if the next one cannot be made:
@@ -134,15 +105,4 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             response: Bytes::from_static(answer),
         }
     }
-}
-
-/// The other voters that hold all committed entries, and have no backlog to apply.
-fn possible_successors(core: &RaftCore) -> Vec<NodeId> {
-    let voters = core.configuration().into_iter();
-    let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
-    let current = |node: &NodeId| {
-        let peer = core.peer(*node);
-        peer.is_some_and(|peer| peer.match_index >= core.commit()) && core.keeps_up_applying(*node)
-    };
-    voters.filter(current).collect()
 }
