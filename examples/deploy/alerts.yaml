@@ -49,6 +49,25 @@ groups:
         annotations:
           summary: The leader changes often.
           description: Check disk stalls and round trips. Members in different zones need longer timeouts.
+      - alert: ConveyorRaftNodeSlow
+        expr: avg_over_time(conveyor_raft_slow[2m]) > 0.5
+        for: 1m
+        labels:
+          severity: warn
+        annotations:
+          summary: Node {{ $labels.node }} is slow, and holds up all commands while it leads.
+          description: Its status has the cause. If it leads, run `conveyor-raft leave`, or set node.hand_over_when_slow.
+      - alert: ConveyorRaftCommandsSlow
+        # Every command passes the leader, so the alert names it. Raise the limit for distant members or long commands.
+        expr: >-
+          conveyor_raft_is_leader == 1 and on (job, namespace, cluster) histogram_quantile(0.9,
+          sum by (job, namespace, cluster, le) (rate(conveyor_raft_propose_duration_seconds_bucket[2m]))) > 0.25
+        for: 5m
+        labels:
+          severity: warn
+        annotations:
+          summary: One in ten commands takes longer than 250 ms while node {{ $labels.node }} leads.
+          description: Check its links with `conveyor-raft status --links`. `conveyor-raft leave` tries another leader.
       - alert: ConveyorRaftDiskStalls
         expr: increase(conveyor_raft_disk_stalls_total[15m]) > 2
         labels:

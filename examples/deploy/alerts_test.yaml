@@ -216,3 +216,38 @@ tests:
             exp_annotations:
               summary: Node 2 gets more calls than it has processor time for, so calls wait.
               description: Find the busiest method in conveyor_raft_grpc_requests_total, and check the node's processor limit.
+  - name: one node is slow for a moment, and another stays slow
+    interval: 15s
+    input_series:
+      - {series: 'conveyor_raft_slow{node="1"}', values: 0x10 1x1 0x10}
+      - {series: 'conveyor_raft_slow{node="2"}', values: 0x4 1x18}
+    alert_rule_test:
+      - eval_time: 4m30s
+        alertname: ConveyorRaftNodeSlow
+        exp_alerts:
+          - exp_labels: {severity: warn, node: "2"}
+            exp_annotations:
+              summary: Node 2 is slow, and holds up all commands while it leads.
+              description: Its status has the cause. If it leads, run `conveyor-raft leave`, or set node.hand_over_when_slow.
+  - name: most commands at a follower are slow in one cluster, and few in another
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_is_leader{namespace="shop",node="1"}', values: 1x10}
+      - {series: 'conveyor_raft_is_leader{namespace="shop",node="2"}', values: 0x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="shop",node="2",le="0.25"}', values: 0+60x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="shop",node="2",le="1"}', values: 0+300x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="shop",node="2",le="+Inf"}', values: 0+300x10}
+      - {series: 'conveyor_raft_is_leader{namespace="bank",node="1"}', values: 1x10}
+      - {series: 'conveyor_raft_is_leader{namespace="bank",node="2"}', values: 0x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="bank",node="2",le="0.25"}', values: 0+290x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="bank",node="2",le="1"}', values: 0+300x10}
+      - {series: 'conveyor_raft_propose_duration_seconds_bucket{namespace="bank",node="2",le="+Inf"}', values: 0+300x10}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ConveyorRaftCommandsSlow}
+      - eval_time: 9m
+        alertname: ConveyorRaftCommandsSlow
+        exp_alerts:
+          - exp_labels: {severity: warn, namespace: shop, node: "1"}
+            exp_annotations:
+              summary: One in ten commands takes longer than 250 ms while node 1 leads.
+              description: Check its links with `conveyor-raft status --links`. `conveyor-raft leave` tries another leader.
