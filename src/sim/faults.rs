@@ -127,6 +127,8 @@ names! {
         Surge = "surge",
         /// A follower is given an older copy of its directory.
         OldCopy = "old-copy",
+        /// A process runs for only a tenth of each period, as under a processor limit.
+        Throttle = "throttle",
     }
 }
 

@@ -125,6 +125,9 @@ pub(crate) struct Host<S: StateMachine> {
     pub(crate) stalled_until: Micros,
     pub(crate) full_until: Micros,
     pub(crate) slow_until: Micros,
+    pub(crate) throttled_until: Micros,
+    /// How long its applier waits before each job.
+    pub(crate) apply_delay: Micros,
     /// Its directory was lost; it takes no part until it is replaced as a member.
     pub(crate) wiped: bool,
     /// Index of the newest configuration that is in its log, or may be there again after a crash.
@@ -204,6 +207,8 @@ impl<S: StateMachine> Host<S> {
             stalled_until: 0,
             full_until: 0,
             slow_until: 0,
+            throttled_until: 0,
+            apply_delay: 0,
             wiped: false,
             configured: 0,
             failed_starts: 0,
@@ -425,6 +430,7 @@ impl NodeParts {
         let settings = simulated(settings(&config, self.me));
         let mut core = self.restored.core(self.me, settings, founding, 1);
         core.set_features((OLD, self.knows_level));
+        core.set_hand_over_when_slow(rates.hand_over_when_slow > 0);
         Driver::new(Parts {
             core,
             log: self.log,

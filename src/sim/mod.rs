@@ -26,7 +26,7 @@
 //! # Where things are
 //! * `run`: the phases of a run. `plan`: what is drawn from the seed. `shrink`: smaller plans.
 //! * `world`: the event loop. `host`: a machine, its disk and its process. `network`: the links.
-//! * `nemesis`, `partition`: inject faults. `operator`: changes members, repairs, upgrades.
+//! * `nemesis`, `partition`, `slow_nodes`: inject faults. `operator`: changes members, repairs, upgrades.
 //! * `clients`: propose and read. `checker`: whether their histories are linearizable.
 //! * `invariants`: what must hold after every step.
 
@@ -47,6 +47,7 @@ mod plan;
 mod report;
 mod run;
 mod shrink;
+mod slow_nodes;
 mod steady;
 mod workload;
 mod world;

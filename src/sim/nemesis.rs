@@ -197,6 +197,7 @@ impl<W: Workload> World<W> {
                 };
                 process.paused_until = until;
             }
+            FaultKind::Throttle => self.throttle(node, until),
             FaultKind::Stall => host.stalled_until = until,
             FaultKind::SlowApply => host.slow_until = until,
             FaultKind::DiskFull => {

@@ -51,6 +51,10 @@ pub(crate) struct Rates {
     /// How long syncs and round trips take in the last phase, in which the cluster is slow; 0 = as usual.
     pub(crate) slow_sync: Micros,
     pub(crate) slow_round_trip: Micros,
+    /// 1 if the nodes have the setting of that name.
+    pub(crate) hand_over_when_slow: u64,
+    /// 1 if the run has a phase in which only the leader is slow.
+    pub(crate) slow_leader: u64,
 }
 
 /// The node that a fault is injected into.
@@ -98,8 +102,9 @@ pub struct Plan {
 }
 
 /// Faults after those of messages that a plan draws by other rules.
-const DRAWN_APART: [FaultKind; 8] = [
+const DRAWN_APART: [FaultKind; 9] = [
     FaultKind::OldCopy,
+    FaultKind::Throttle,
     FaultKind::SplitLearners,
     FaultKind::SplitJoint,
     FaultKind::ClockRate,
@@ -205,6 +210,12 @@ impl Plan {
         if random.chance(200) {
             strikes.extend((0..3).map(|_| old_copy(&mut random, nodes as u64, chaos)));
         }
+        let mut random = Random::named(seed, "slow nodes", 0);
+        rates.hand_over_when_slow = random.chance(600).into();
+        rates.slow_leader = random.chance(200).into();
+        if random.chance(250) {
+            strikes.push(throttled_leader(&mut random, chaos));
+        }
         Self {
             seed,
             nodes,
@@ -249,6 +260,8 @@ impl Rates {
             work: 0..1,
             slow_sync: 0,
             slow_round_trip: 0,
+            hand_over_when_slow: 0,
+            slow_leader: 0,
         }
     }
 
@@ -335,6 +348,15 @@ fn diverges(random: &mut Random, nodes: u64, chaos: Micros) -> Strike {
         Target::Node(1 + random.below(nodes))
     };
     once(FaultKind::Diverge, target, random, chaos)
+}
+
+/// An early leader lacks processor time for as long as the faults last, since it takes seconds to notice that.
+fn throttled_leader(random: &mut Random, chaos: Micros) -> Strike {
+    let target = Target::In(NodeState::Leader);
+    Strike {
+        long: chaos,
+        ..once(FaultKind::Throttle, target, random, chaos / 4)
+    }
 }
 
 /// The directory of a node is copied, and put back later.
@@ -529,7 +551,7 @@ impl fmt::Display for Strike {
 }
 
 /// All rates that are single numbers, by name.
-pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 12] {
+pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 14] {
     let links = &mut rates.links;
     [
         (FaultKind::Drop.name(), &mut links.drop),
@@ -542,6 +564,8 @@ pub(super) fn numbers(rates: &mut Rates) -> [(&'static str, &mut u64); 12] {
         (FaultKind::ClockRate.name(), &mut rates.clock_ppm),
         ("apply-cost", &mut rates.apply_cost),
         ("snapshot-every", &mut rates.snapshot_every),
+        ("hand-over-when-slow", &mut rates.hand_over_when_slow),
+        ("slow-leader", &mut rates.slow_leader),
         ("slow-sync", &mut rates.slow_sync),
         ("slow-round-trip", &mut rates.slow_round_trip),
     ]

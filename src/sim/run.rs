@@ -20,9 +20,9 @@ use crate::wal::Crash;
 const LAST_FAULTS_DURATION: Micros = 3_000_000;
 /// A healthy cluster has a leader that commits within this time.
 const LIVENESS_TIMEOUT: Micros = 30 * ELECTION_MAX;
-/// One seed in so many ends with a stalled leader.
+/// Seeds that are a multiple of this end with a stalled leader.
 const STALL_LEADER_EVERY: u64 = 3;
-/// One seed in so many ends with voters that are down for good.
+/// Seeds that are a multiple of this end with voters that are down for good.
 const LOSE_VOTERS_EVERY: u64 = 2;
 /// A leader has appended or refused a change after this time.
 const CHANGE_DECIDED: Micros = 1_500_000;
@@ -80,6 +80,9 @@ impl<W: Workload> World<W> {
         self.rates.work = 0..1;
         self.check_convergence()?;
         self.check_feature_level()?;
+        if self.rates.slow_leader > 0 {
+            self.check_slow_leader()?;
+        }
         if self.rates.slow_sync + self.rates.slow_round_trip > 0 {
             self.check_slow_failover()?;
         }
@@ -90,14 +93,17 @@ impl<W: Workload> World<W> {
         self.clients.check_history(&self.invariants)
     }
 
-    fn heal(&mut self) {
+    pub(super) fn heal(&mut self) {
         self.rates.heal();
         self.network.set_rates(self.rates.links.clone());
         self.quiet_until = 0;
         self.waiting_strikes.clear();
         let (now, nodes) = (self.now, self.hosts.len() as NodeId);
         for host in &mut self.hosts {
-            (host.stalled_until, host.slow_until) = (0, 0);
+            host.stalled_until = 0;
+            host.slow_until = 0;
+            host.throttled_until = 0;
+            host.apply_delay = 0;
         }
         for node in 1..=nodes {
             self.schedule.add(now + 1, Event::Start(node));
@@ -125,7 +131,11 @@ impl<W: Workload> World<W> {
     }
 
     /// Fails unless something holds soon after the last fault.
-    fn check_soon(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
+    pub(super) fn check_soon(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
         if holds(self) || self.run(self.now + LAST_FAULTS_DURATION + LIVENESS_TIMEOUT, holds)? {
             return Ok(());
         }
@@ -257,7 +267,7 @@ impl<W: Workload> World<W> {
         self.check_answers_within(LIVENESS_TIMEOUT, who)
     }
 
-    fn check_answers_within(&mut self, time: Micros, who: &str) -> Result<(), String> {
+    pub(super) fn check_answers_within(&mut self, time: Micros, who: &str) -> Result<(), String> {
         let (end, acked) = (self.now + time, self.clients.acked);
         if !self.run(end, |world| world.clients.acked > acked)? {
             return Err(format!("{who} does not serve: {}", self.roles()));
@@ -278,7 +288,7 @@ impl<W: Workload> World<W> {
     }
 
     /// The leader, if the other voters are a quorum.
-    fn replaceable_leader(&self) -> Option<NodeId> {
+    pub(super) fn replaceable_leader(&self) -> Option<NodeId> {
         let (_, configuration) = self.invariants.committed_configuration()?;
         let leader = self.leader()?;
         let remains = |who: ReplicaId| who.node != leader && self.is_intact(who);
@@ -333,7 +343,7 @@ impl<W: Workload> World<W> {
     }
 
     /// Whether all members have applied everything and no client waits.
-    fn has_converged(&self) -> bool {
+    pub(super) fn has_converged(&self) -> bool {
         let committed = self.invariants.committed();
         let equal = |host: &Host<W::Machine>| {
             !host.repairing
@@ -352,7 +362,7 @@ impl<W: Workload> World<W> {
         waiting == 0 && self.hosts.iter().filter(belongs).all(equal)
     }
 
-    fn roles(&self) -> String {
+    pub(super) fn roles(&self) -> String {
         let role = |host: &Host<W::Machine>| match host.process.as_deref() {
             None => format!("{}: down", host.node),
             Some(process) => {

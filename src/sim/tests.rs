@@ -92,9 +92,23 @@ fn a_cluster_on_slow_disks_or_long_links_elects_a_leader_that_stays() {
         let mut plan = Plan::draw(&options(1));
         (plan.nodes, plan.spares, plan.chaos_us) = (3, 0, 0);
         plan.strikes.clear();
+        plan.rates.slow_leader = 0;
         (plan.rates.slow_sync, plan.rates.slow_round_trip) = slow;
         let report = simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
         assert_eq!(report.elections, 2);
+    }
+}
+
+/// An even seed throttles the leader, and an odd one delays its applier.
+#[test]
+fn a_slow_leader_is_replaced_only_with_the_setting() {
+    for (seed, setting) in first_or_all([(2, 1), (1, 1), (2, 0), (1, 0)]) {
+        let mut plan = quiet(seed, &[]);
+        plan.rates.hand_over_when_slow = setting;
+        let mut world = World::new(LedgerWorkload, plan);
+        assert_eq!(world.run(2_000_000, |_| false), Ok(false));
+        assert_eq!(world.check_slow_leader(), Ok(()));
+        assert_eq!(world.report().elections, 1 + setting);
     }
 }
 
@@ -292,6 +306,7 @@ fn quiet(seed: u64, strikes: &[(FaultKind, Target)]) -> Plan {
     plan.spares = 0;
     plan.rates.heal();
     plan.rates.snapshot_every = 0;
+    plan.rates.slow_leader = 0;
     let at = (0..).map(|nth| 2_000_000 + nth * 400_000);
     plan.chaos_us = 5_000_000;
     let strikes = at.zip(strikes).map(|(at, (fault, target))| Strike {
@@ -316,6 +331,7 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
         let mut plan = quiet(8, &strikes);
         plan.rates.snapshot_every = snapshot_every;
         plan.rates.proposals = 3_000..4_000;
+        plan.rates.work = 0..1;
         plan.strikes[0].long = 2_000_000;
         let report = run_faults(LedgerWorkload, &plan);
         assert_eq!(report.faults.of(FaultKind::Kill), kills, "{plan}");

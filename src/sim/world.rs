@@ -204,6 +204,7 @@ impl<W: Workload> World<W> {
             Event::Operate => self.operate(),
             Event::Start(node) => self.start(node)?,
             Event::Room(node) => self.room(node),
+            Event::Throttle(node) => self.begin_throttled_period(node),
             Event::PutBack(copy) => self.put_back(*copy),
             Event::CheckLoss(node) => self.replace_if_unnoticed(node),
         }
@@ -425,7 +426,7 @@ impl<W: Workload> World<W> {
                     let entries_take = process.job_time(rates.apply_cost);
                     (
                         &rates.apply,
-                        entries_take,
+                        entries_take + host.apply_delay,
                         slowness,
                         process.has_large_work(),
                     )
@@ -624,6 +625,8 @@ pub(crate) enum Event {
     Start(NodeId),
     /// A full disk has room again.
     Room(NodeId),
+    /// A throttled process has used up its processor time.
+    Throttle(NodeId),
     /// A node is given an old copy of its directory.
     PutBack(Box<OldCopy>),
     /// Checks that the node has detected its lost data.

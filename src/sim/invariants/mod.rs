@@ -69,6 +69,7 @@
 //! * `changes_finish`, `convergence`, `bounded_terms`: The healed cluster finishes changes of members and converges,
 //!   within 20 terms (at the end of each seed).
 //! * `stable_leader`: A slow cluster keeps its leader under load (in a quarter of the seeds).
+//! * `slow_leader`: A slow leader notices that, and hands over only with the setting (in up to a fifth of the seeds).
 //! * `stalled_leader`: A leader that has only its control connections is replaced, and the cluster serves (in every
 //!   third seed).
 
