@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 
 use super::lag::Lag;
-use super::leader_query::LeaderQuery;
+use super::repeated_query::RepeatedQuery;
 use crate::core::{Input, Message, PeerProgress, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::driver::{Cause, Driver, Now};
@@ -40,7 +40,7 @@ pub(in crate::node::driver) struct Progress {
     /// The time since the leader was last asked for it.
     unasked_for: Micros,
     lag: Lag,
-    leader_status: LeaderQuery,
+    leader_status: RepeatedQuery,
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
     /// Chunks of snapshots that were sent until the last look.

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::leader_query::LeaderQuery;
+use super::repeated_query::RepeatedQuery;
 use crate::network::{ForwardOutcome, RaftNetwork};
 use crate::node::driver::{Driver, Now};
 use crate::types::Micros;
@@ -27,7 +27,7 @@ pub(super) struct Room {
     /// How long the log has been short of room without preparing any.
     stuck_for: Micros,
     warned: bool,
-    of_leader: LeaderQuery,
+    of_leader: RepeatedQuery,
 }
 
 impl Room {

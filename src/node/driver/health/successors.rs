@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::leader_query::LeaderQuery;
+use super::repeated_query::RepeatedQuery;
 use super::room::HAS_ROOM;
 use crate::core::{Fitness, Input};
 use crate::network::RaftNetwork;
@@ -17,8 +17,8 @@ pub(super) type Successors = BTreeMap<NodeId, Queries>;
 /// The queries to one voter.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
-    room: LeaderQuery,
-    status: LeaderQuery,
+    room: RepeatedQuery,
+    status: RepeatedQuery,
     /// The last answer declined the lead, which has been logged.
     declines: bool,
 }

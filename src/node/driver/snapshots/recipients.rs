@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::compaction::live_peers;
 use crate::core::RaftCore;
 use crate::network::Forward;
-use crate::node::driver::health::leader_query::LeaderQuery;
+use crate::node::driver::health::repeated_query::RepeatedQuery;
 use crate::snapshot::Backoff;
 use crate::types::{Micros, NodeId};
 use crate::wire::query::EXPORT_QUERY;
@@ -33,7 +33,7 @@ pub(super) struct Recipient {
     advanced_at: Micros,
     /// Why it has no room for an export, and when it last said so.
     pub(super) refusal: Option<(String, Micros)>,
-    query: LeaderQuery,
+    query: RepeatedQuery,
     /// Counts its transfers that stood still. A peer that reconnects starts afresh.
     standstills: Backoff,
 }

@@ -13,12 +13,12 @@ const TIMEOUT: Micros = 2_000_000;
 
 /// A repeated query, of which one is under way at a time.
 #[derive(Debug, Default)]
-pub(in crate::node::driver) struct LeaderQuery {
+pub(in crate::node::driver) struct RepeatedQuery {
     sent_at: Micros,
     answer: Option<oneshot::Receiver<Forwarded>>,
 }
 
-impl LeaderQuery {
+impl RepeatedQuery {
     /// The query to send, if one is due.
     pub(in crate::node::driver) fn due(
         &mut self,
