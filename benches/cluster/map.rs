@@ -18,7 +18,7 @@ pub(crate) const NODES: usize = 3;
 const READ_PAUSE: Duration = Duration::from_millis(10);
 
 /// Values are cut from these, so that they compress as real records do.
-static RECORDS: &str = include_str!("../../examples/conveyor-day.ndjson");
+pub(crate) static RECORDS: &str = include_str!("../../examples/conveyor-day.ndjson");
 
 /// Which of the `keys` a command changes. Successive commands are far apart, and every key has its turn.
 pub(crate) fn slot(nth: u64, keys: u64) -> u64 {

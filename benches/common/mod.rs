@@ -45,9 +45,20 @@ pub(crate) fn write_certs(folder: &Path, made: &GeneratedCerts) -> std::io::Resu
     Ok(())
 }
 
+/// A shared machine may pause a process for longer than the default timeouts.
+fn builder(node_id: u64) -> NodeBuilder {
+    RaftNode::builder(RaftConfig {
+        node_id,
+        election_timeout_min_ms: 1000,
+        election_timeout_max_ms: 2000,
+        heartbeat_interval_ms: 100,
+    })
+}
+
 /// Three nodes with mapped logs, and QUIC with mutual TLS.
 pub(crate) struct BenchCluster<S: StateMachine = RouterStateMachine> {
     pub(crate) nodes: Vec<RaftNode<S>>,
+    certificates: GeneratedCerts,
     dir: TempDir,
 }
 
@@ -70,7 +81,7 @@ impl<S: StateMachine> BenchCluster<S> {
         compression: PeerCompression,
         configure: fn(NodeBuilder) -> NodeBuilder,
     ) -> Self {
-        let certificates = certs::generate("bench", &[1, 2, 3], &[]).expect("certificates");
+        let certificates = certs::generate("bench", &[1, 2, 3, 4], &[]).expect("certificates");
         let dir = tempfile::tempdir_in(folder).expect("a folder");
         let (addresses, mut nodes) = (free_addresses(3), Vec::new());
         for ((node_id, listen), state) in (1..).zip(&addresses).zip(states) {
@@ -79,20 +90,34 @@ impl<S: StateMachine> BenchCluster<S> {
             let data = dir.path().join(format!("node-{node_id}"));
             let cluster =
                 Cluster::new(data, credentials, *listen, members).compression(compression);
-            // A shared machine may pause a process for longer than the default timeouts.
-            let builder = RaftNode::builder(RaftConfig {
-                node_id,
-                election_timeout_min_ms: 1000,
-                election_timeout_max_ms: 2000,
-                heartbeat_interval_ms: 100,
-            });
-            let node = configure(builder).start(state, cluster);
+            let node = configure(builder(node_id)).start(state, cluster);
             nodes.push(node.await.expect("the node starts"));
         }
         for node in &nodes {
             node.wait_for_leader().await.expect("a leader");
         }
-        Self { nodes, dir }
+        Self {
+            nodes,
+            certificates,
+            dir,
+        }
+    }
+
+    /// Starts a node that waits to be added. The caller stops it.
+    pub(crate) async fn start_fourth(
+        &self,
+        state: S,
+        configure: fn(NodeBuilder) -> NodeBuilder,
+    ) -> RaftNode<S> {
+        let members = self
+            .nodes
+            .iter()
+            .map(|node| (node.id(), node.peer_address().to_string()));
+        let credentials = self.certificates.credentials(4).expect("credentials");
+        let data = self.dir.path().join("node-4");
+        let cluster = Cluster::joining(data, credentials, free_addresses(1)[0], members);
+        let node = configure(builder(4)).start(state, cluster);
+        node.await.expect("the node starts")
     }
 
     pub(crate) async fn leader(&self) -> RaftNode<S> {
