@@ -123,6 +123,11 @@ impl Budget {
         80,
     );
     pub(crate) const DISK: Self = Self::new("the disk", "the leader's disk", 100);
+    pub(crate) const STORE: Self = Self::new(
+        "the disk or another resource of the store",
+        "the disk or another resource of the leader's store",
+        120,
+    );
     pub(crate) const SESSIONS: Self = Self::new(
         "the room for sessions of clients",
         "the room for sessions of clients",
@@ -152,6 +157,7 @@ impl Budget {
             Self::STALLED_DISK,
             Self::SHORTAGE,
             Self::DISK,
+            Self::STORE,
             Self::SESSIONS,
         ];
         match all.iter().find(|it| it.retry_after_ms == retry_after_ms) {

@@ -57,6 +57,19 @@ impl RaftCore {
         self.before_import.unwrap_or(self.applied).max(before_stop)
     }
 
+    /// Whether a reachable member holds the entry at which this leader has stopped, and has neither applied it nor
+    /// stopped.
+    pub(crate) fn is_stop_pending_at_a_peer(&self, now: Micros) -> bool {
+        let Some(index) = self.quarantined.filter(|_| self.is_leader()) else {
+            return false;
+        };
+        let mut reachable = (self.others.iter()).filter_map(|who| self.active_peer(now, *who));
+        reachable.any(|peer| {
+            peer.match_index >= index
+                && matches!(peer.applied, Some((applied, ReplicaState::Member)) if applied < index)
+        })
+    }
+
     /// Why an entry must not be skipped, if so. A replica that has applied it would diverge.
     pub(super) fn skip_refusal(&self, now: Micros, change: &Change) -> Option<&'static str> {
         let Change::Skip(index) = change else {

@@ -94,6 +94,10 @@ pub(crate) struct NodeContext {
     stopped_at: AtomicU64,
     /// That entry could not be decoded.
     pub(super) stopped_unread: AtomicBool,
+    /// The applier has given up that entry after temporary errors, so other nodes may still be trying it.
+    pub(super) stopped_retrying: AtomicBool,
+    /// The store keeps returning temporary errors, and the applier keeps trying.
+    pub(super) store_is_failing: AtomicBool,
     /// The highest index known committed. Raised before any peer hears of it.
     commit: AtomicU64,
     pub(crate) stopped: watch::Sender<bool>,
@@ -161,6 +165,8 @@ impl NodeContext {
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
             stopped_unread: AtomicBool::new(false),
+            stopped_retrying: AtomicBool::new(false),
+            store_is_failing: AtomicBool::new(false),
             commit: AtomicU64::new(id.index),
             stopped: watch::Sender::new(false),
             leading: watch::Sender::new(None),
@@ -283,6 +289,10 @@ impl NodeContext {
     /// The entry that the state machine could not apply.
     pub(crate) fn stopped_at(&self) -> Option<LogIndex> {
         Some(self.stopped_at.load(Ordering::SeqCst)).filter(|index| *index > 0)
+    }
+
+    pub(crate) fn store_is_failing(&self) -> bool {
+        self.store_is_failing.load(Ordering::Relaxed)
     }
 
     /// Records whether the driver holds committed entries back, having seen the applier at `applied`.

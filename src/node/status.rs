@@ -155,6 +155,8 @@ pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log gro
 pub(crate) enum Retried {
     #[error("the state machine's timers do not run")]
     Timers,
+    #[error("the store cannot write, and this node tries again for up to ten minutes")]
+    Store,
     #[error("{NO_SNAPSHOT_ADVICE}")]
     Snapshot,
     #[error("the store could not be exported for a peer")]

@@ -120,6 +120,11 @@ impl Changes {
         self.first = 0;
     }
 
+    /// Forgets all changes but the first `len`. Their bytes stay in the buffers until [`clear`](Self::clear).
+    pub(crate) fn truncate(&mut self, len: usize) {
+        self.recorded.truncate(len);
+    }
+
     /// Begins the changes of an entry.
     pub fn begin(&mut self, index: LogIndex, time_us: Micros) {
         self.at = (index, time_us);

@@ -9,14 +9,12 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
 use super::scratch::ScratchDir;
+use super::store_error::StoreError;
 use super::{
     ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
 };
 use crate::concurrency::lock;
 use crate::types::Micros;
-
-/// A failure of a store. It ends the replica, as a failure of its log does.
-pub type StoreError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A change of one of the node's records in a store: its key, and its new value or `None` to remove it.
 pub type RecordChange = (u64, Option<Vec<u8>>);
@@ -41,6 +39,12 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// Whether readers of the same state share one view. Set it to `false` if a view serves one thread at a time, as
     /// a SQLite connection does: each read then gets a view of its own.
     const SHARES_VIEWS: bool = true;
+
+    /// Whether the node keeps a view of the old state for readers during an [`import`](Self::import). The store then
+    /// holds both states at once, and its file may stay twice as large.
+    ///
+    /// With `false`, readers wait for the new state. They get no view if the import fails or a shutdown ends it.
+    const KEEPS_VIEW_DURING_IMPORT: bool = true;
 
     /// Whether the store implements [`export_stream`](Self::export_stream) in place of [`export`](Self::export).
     const EXPORTS_STREAM: bool = false;
@@ -71,12 +75,14 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     }
 
     /// In one transaction: calls [`Batch::run`], and makes the changes of records that it returns. After an error
-    /// nothing may be committed.
+    /// nothing may be committed. The node tries again only after a [`TemporaryError`](super::TemporaryError).
     ///
     /// The transaction need not be synced. A crash may undo it, whole and with all later ones.
     fn apply(&mut self, batch: Batch<'_, Self::Command, Self::Response>) -> Result<(), StoreError>;
 
     /// Makes everything in the store durable, including what an earlier process left unsynced.
+    ///
+    /// Never mark a failed `fsync` as [temporary](super::TemporaryError): the next one may succeed without the data.
     fn sync(&mut self) -> Result<(), StoreError>;
 
     /// Opens a view of the current state. It is called between transactions, on any thread, when a reader or an
@@ -197,6 +203,9 @@ impl<C, R> Batch<'_, C, R> {
     /// # Errors
     /// If `apply` fails or panics, or a command cannot be decoded. The transaction has to be rolled back. The state
     /// machine stops at that command, which the cluster can [skip](crate::RaftNode::skip_entry).
+    ///
+    /// An error of `apply` is returned unchanged. The store may mark it as [temporary](super::TemporaryError), within
+    /// `apply` or after the rollback.
     pub fn run(
         self,
         mut apply: impl FnMut(&ApplyContext, C) -> Result<R, StoreError>,
@@ -440,6 +449,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
 
     const ON_DISK: bool = true;
     const SHARES_VIEWS: bool = D::SHARES_VIEWS;
+    const KEEPS_VIEW_DURING_IMPORT: bool = D::KEEPS_VIEW_DURING_IMPORT;
     const TELLS_CHANGES: bool = D::TELLS_CHANGES;
     const VERSIONS: RangeInclusive<u16> = D::VERSIONS;
 
@@ -487,7 +497,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
         let done = self.transact(&mut |apply| {
             response = command
                 .take()
-                .map(|it| apply(context, it, changes))
+                .map(|command| apply(context, command, changes))
                 .transpose()?;
             Ok(vec![(PROGRESS, Some(Vec::new()))])
         });

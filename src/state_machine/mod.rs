@@ -6,11 +6,12 @@ mod disk;
 mod in_memory;
 mod record_values;
 mod scratch;
+mod store_error;
 
 pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
-pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange, StoreError};
+pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
 pub(crate) use in_memory::{
     Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass,
 };
@@ -22,6 +23,7 @@ pub(crate) use in_memory::{read_response, to_bytes};
 pub use record_values::{decode_value, encode_value};
 #[cfg(feature = "testing")]
 pub(crate) use scratch::ScratchDir;
+pub use store_error::{StoreError, TemporaryError};
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -457,6 +459,10 @@ pub trait StateMachine: Send + 'static {
     /// As [`DiskStateMachine::SHARES_VIEWS`].
     #[doc(hidden)]
     const SHARES_VIEWS: bool = true;
+
+    /// As [`DiskStateMachine::KEEPS_VIEW_DURING_IMPORT`].
+    #[doc(hidden)]
+    const KEEPS_VIEW_DURING_IMPORT: bool = true;
 
     /// As [`view`](Self::view), with the error of an [`OnDisk`] whose store cannot open one.
     #[doc(hidden)]

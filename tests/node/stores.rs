@@ -7,7 +7,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
     Change, ChangeError, ChangeOptions, NodeId, OnDisk, ProposeOptions, RaftConfig, RaftNode,
-    ReadConsistency, ReadError,
+    ReadConsistency, ReadError, ReadOptions,
 };
 
 use crate::common;
@@ -251,6 +251,59 @@ async fn a_failed_commit_ends_the_replica_and_cannot_be_skipped() {
 }
 
 #[tokio::test]
+async fn an_unmarked_full_disk_gets_the_advice_to_make_room() {
+    for failing in ["a", "commit"] {
+        let (cluster, disks) = start::<false>(1).await;
+        let node = cluster.leader().await;
+        node.propose_with("before".into(), PATIENT)
+            .await
+            .expect("applied");
+        disks.with(1, |disk| {
+            disk.is_full = true;
+            disk.failing.push(failing);
+        });
+        node.propose_with("a".into(), PATIENT)
+            .await
+            .expect_err("it fails");
+        until("the failure", || node.status().failure.is_some()).await;
+        let why = node.status().failure.expect("it has failed");
+        assert!(why.contains("make room") && !why.contains("skip"), "{why}");
+    }
+}
+
+#[tokio::test]
+async fn during_a_temporary_error_a_node_is_unready_but_reads_and_can_be_shut_down() {
+    let (cluster, disks) = start::<false>(1).await;
+    let node = cluster.leader().await;
+    cluster.propose("a".into()).await.expect("applied");
+    disks.with(1, |disk| {
+        disk.marks_errors = true;
+        disk.failing = vec!["c", "b"];
+    });
+    let says = |why| node.status().advice.is_some_and(|text| text.contains(why));
+    let (answer, ()) = tokio::join!(node.propose_with("b".into(), PATIENT), async {
+        until("the cause", || says("b is refused")).await;
+        assert_eq!(node.state().await.notes, ["a"]);
+        #[cfg(feature = "grpc")]
+        {
+            let mut probe = conveyor_raft::grpc::Probe::default();
+            assert_eq!(probe.look(&node, Instant::now()), (true, false));
+            assert!(probe.why_not().is_some_and(|why| why.contains("store")));
+        }
+        disks.with(1, |disk| disk.failing.pop());
+    });
+    answer.expect("applied");
+    assert!(!says("b is refused"));
+    let (answer, ()) = tokio::join!(node.propose_with("c".into(), PATIENT), async {
+        until("the cause", || says("c is refused")).await;
+        let stopped = tokio::time::timeout(SHUTDOWN, node.shutdown()).await;
+        stopped.expect("in time");
+    });
+    answer.expect_err("it is left to the next start");
+    assert_eq!(node.state().await.notes, ["a", "b"]);
+}
+
+#[tokio::test]
 async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_join() {
     let _guard = common::waiting_guard();
     let (places, disks) = (Places::growing(1, 2), Disks::default());
@@ -287,9 +340,9 @@ async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_
 /// Far above the second or two that it takes, and far below the minute that the work would.
 const SHUTDOWN: Duration = Duration::from_secs(15);
 
-#[tokio::test]
-async fn a_shutdown_leaves_an_import_to_the_next_start() {
-    let (mut cluster, disks) = start::<false>(3).await;
+/// Node 3 has begun an import that takes a minute.
+async fn importing<const STREAM: bool>() -> (Cluster<STREAM>, Disks) {
+    let (mut cluster, disks) = start(3).await;
     cluster.kill(3).await;
     cluster.propose("x".repeat(6_000)).await.expect("applied");
     for node in cluster.nodes() {
@@ -298,6 +351,37 @@ async fn a_shutdown_leaves_an_import_to_the_next_start() {
     disks.with(3, |disk| disk.import_delay = Duration::from_millis(10));
     cluster.restart(3).await;
     until("the import", || disks.with(3, |disk| disk.importing)).await;
+    (cluster, disks)
+}
+
+#[tokio::test]
+async fn a_store_can_let_readers_wait_for_its_import_however_that_ends() {
+    for end in ["success", "failure", "shutdown"] {
+        let (cluster, disks) = importing::<true>().await;
+        let node = cluster.node(3);
+        let mut read = std::pin::pin!(node.read_with(ReadOptions {
+            consistency: ReadConsistency::Local,
+            deadline: Some(TIMEOUT),
+        }));
+        let early = tokio::time::timeout(Duration::from_millis(50), &mut read);
+        assert!(early.await.is_err(), "the reader waits");
+        assert_eq!(disks.with(3, |disk| disk.open_views()), 0);
+        match end {
+            "failure" => disks.with(3, |disk| disk.failing.push("import")),
+            "shutdown" => node.shutdown().await,
+            _ => {}
+        }
+        disks.with(3, |disk| disk.import_delay = Duration::ZERO);
+        match (end, read.await.map(|state| state.view.notes.len())) {
+            ("success", Ok(1)) | ("failure" | "shutdown", Err(ReadError::Failed(_))) => {}
+            wrong => panic!("{wrong:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_shutdown_leaves_an_import_to_the_next_start() {
+    let (mut cluster, disks) = importing::<false>().await;
     assert!(cluster.node(3).state().await.notes.is_empty());
     let stopped = tokio::time::timeout(SHUTDOWN, cluster.node(3).shutdown()).await;
     stopped.expect("in time");

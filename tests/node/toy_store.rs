@@ -1,11 +1,11 @@
 //! A store whose "disk" is memory that outlives its node, and which counts its open views.
 
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::{Error, ErrorKind, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use conveyor_raft::state_machine::{Batch, CommandError, StoreError};
+use conveyor_raft::state_machine::{Batch, CommandError, StoreError, TemporaryError};
 use conveyor_raft::{DiskStateMachine, NodeId, OnDisk};
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
@@ -20,8 +20,11 @@ pub(crate) struct Disk {
     views: Arc<()>,
     /// The most views that were open during a transaction or a sync.
     pub(crate) views_while_writing: usize,
-    /// These commands fail, and so do the calls `commit` and `view` if they are named.
+    /// These commands fail, and so do the calls `commit`, `view` and `import` if they are named.
     pub(crate) failing: Vec<&'static str>,
+    /// Whether they fail as on a full disk, and whether their error is marked as temporary.
+    pub(crate) is_full: bool,
+    pub(crate) marks_errors: bool,
     /// The time that each command takes.
     pub(crate) delay: Duration,
     /// An import has begun. It then takes this long for each byte.
@@ -35,11 +38,20 @@ impl Disk {
     }
 
     fn check(&self, what: &str) -> Result<()> {
-        if self.failing.contains(&what) {
-            Err(format!("{what} is refused").into())
-        } else {
-            Ok(())
+        if !self.failing.contains(&what) {
+            return Ok(());
         }
+        let kind = if self.is_full {
+            ErrorKind::StorageFull
+        } else {
+            ErrorKind::Other
+        };
+        let error = Error::new(kind, format!("{what} is refused"));
+        Err(if self.marks_errors {
+            TemporaryError::new(error).into()
+        } else {
+            error.into()
+        })
     }
 }
 
@@ -64,7 +76,8 @@ impl Disks {
     }
 }
 
-/// Keeps each command as a note. With `STREAM` it exports a stream and shares no views. `V` is its newest version.
+/// Keeps each command as a note. With `STREAM` it exports a stream, shares no views and lets readers wait for an
+/// import. `V` is its newest version.
 pub(crate) struct Toy<const STREAM: bool, const V: u16 = 1>(pub(crate) Arc<Mutex<Disk>>);
 
 pub(crate) struct View {
@@ -91,6 +104,7 @@ impl<const STREAM: bool, const V: u16> DiskStateMachine for Toy<STREAM, V> {
 
     const EXPORTS_STREAM: bool = STREAM;
     const SHARES_VIEWS: bool = !STREAM;
+    const KEEPS_VIEW_DURING_IMPORT: bool = !STREAM;
     const VERSIONS: std::ops::RangeInclusive<u16> = 1..=V;
 
     fn command_version(note: &String) -> u16 {
@@ -173,9 +187,11 @@ impl<const STREAM: bool, const V: u16> DiskStateMachine for Toy<STREAM, V> {
         let step = if delay.is_zero() { buffer.len() } else { 1 };
         while let read @ 1.. = parts.read(&mut buffer[..step])? {
             text.extend(&buffer[..read]);
+            let delay = self.disk().import_delay;
             std::thread::sleep(delay);
         }
         let mut disk = self.disk();
+        disk.check("import")?;
         disk.notes = String::from_utf8(text)?.lines().map(From::from).collect();
         if STREAM {
             // As a store whose whole file is replaced.

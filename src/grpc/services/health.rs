@@ -35,6 +35,7 @@ const CATCHING_UP: &str = "the node has just started or found its leader again, 
 const SHUTTING_DOWN: &str = "the node is shutting down";
 const EXPIRED: &str = "a certificate of the node has expired";
 const DISK_FULL: &str = "the disk is full";
+const STORE_FAILS: &str = "the store cannot write, as on a full disk: see the status";
 const NO_LEADER: &str = "no leader is known";
 
 /// The service name for liveness.
@@ -208,6 +209,7 @@ pub struct Probe {
     starts: bool,
     /// The node's disk is full, and its leader's is not.
     leader_has_room: bool,
+    store_is_failing: bool,
     why_not: Option<&'static str>,
     /// Why clients are better off at another node.
     why_clients_leave: Option<&'static str>,
@@ -233,6 +235,7 @@ impl Probe {
         let (status, stale, standing) = (node.status(), node.stale(), node.standing());
         (self.starts, self.leader_has_room) = (!standing.caught_up, standing.leader_has_room);
         self.stale = stale;
+        self.store_is_failing = node.store_is_failing();
         self.judge(&status, edge, now, UnixTime::now().as_secs())
     }
 
@@ -245,7 +248,8 @@ impl Probe {
     /// tend to fill, and certificates to expire, on all nodes together, and then only the open connections still work.
     fn reason_to_leave(&self, unready: &[(bool, &'static str)]) -> Option<&'static str> {
         let mut reasons = unready.iter().filter(|it| it.0).map(|it| it.1);
-        let why = reasons.find(|why| *why != DISK_FULL || self.leader_has_room)?;
+        let why =
+            reasons.find(|why| ![DISK_FULL, STORE_FAILS].contains(why) || self.leader_has_room)?;
         (self.stale.is_some() || ![NO_LEADER, CATCHING_UP, EXPIRED].contains(&why)).then_some(why)
     }
 
@@ -301,6 +305,7 @@ impl Probe {
             ),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),
+            (self.store_is_failing, STORE_FAILS),
             (stall >= MAX_STALL, "the disk does not answer"),
             (leaderless, NO_LEADER),
             (status.repairing, "the log is under repair"),

@@ -1,7 +1,9 @@
 //! The applier: applies committed entries in order, on a thread of its own, so that a slow state machine does not
 //! delay heartbeats.
 
-use std::cell::Cell;
+mod retry;
+mod transactions;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use self::retry::Retry;
 use super::apply_time::{Slice, Work};
 use super::copy_policy::{CopyPolicy, Treatment, pause};
 use super::memory_views::View;
@@ -103,6 +106,8 @@ pub(crate) struct Applier<S: StateMachine> {
     slice: Slice,
     /// What the last transaction took besides its commands.
     overhead: Duration,
+    /// It is set only within a job, from a temporary error of the store until its next success.
+    retry: Option<Retry>,
     /// The state machine has failed and may be inconsistent.
     quarantined: bool,
     /// Changes that were not published yet.
@@ -137,6 +142,7 @@ impl<S: StateMachine> Applier<S> {
             fingerprint: Weak::new(),
             slice: Slice::begin(Duration::ZERO),
             overhead: Duration::ZERO,
+            retry: None,
             quarantined: false,
             changes: Changes::disabled(),
             restored: false,
@@ -161,6 +167,14 @@ impl<S: StateMachine> Applier<S> {
     /// If the state machine panicked, or this release cannot read an entry: the replica has to be
     /// quarantined. Later jobs are not done, but their callers are answered.
     pub(crate) fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
+        if S::ON_DISK {
+            self.run_with_retries(job)
+        } else {
+            self.attempt(job)
+        }
+    }
+
+    fn attempt(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
         let last = match &job {
             ApplyJob::Entries { last, .. } => Some(*last),
             _ => None,
@@ -200,7 +214,12 @@ impl<S: StateMachine> Applier<S> {
             self.outcomes.clear();
         }
         if let Some(last) = last {
-            self.answer_through(last);
+            let is_postponed = S::ON_DISK && self.is_postponed();
+            self.answer_through(if is_postponed {
+                self.view.index()
+            } else {
+                last
+            });
             self.free_outdated();
         }
         self.quarantined |= unviewed.is_some();
@@ -248,7 +267,7 @@ impl<S: StateMachine> Applier<S> {
                     self.changes.record(self.shared.feed.hears_renewals());
                 }
                 let waited = if S::ON_DISK {
-                    self.apply_to_store(current, &runs)?;
+                    self.apply_to_store(current, &runs, last)?;
                     Duration::ZERO
                 } else {
                     self.apply_in_memory(current, &runs, last)?
@@ -272,13 +291,7 @@ impl<S: StateMachine> Applier<S> {
                 };
                 reply(frozen);
             }
-            ApplyJob::Sync => {
-                let begun = Instant::now();
-                current.state.untyped().sync_store()?;
-                let took = begun.elapsed().as_secs_f64();
-                self.shared.metrics.snapshots_took.record(took);
-                self.report(SnapshotEvent::Synced(current.at, current.time_us));
-            }
+            ApplyJob::Sync => self.sync_store(current)?,
             // After a failed import the state is incomplete.
             ApplyJob::Cut if current.hidden => {}
             ApplyJob::Cut => {
@@ -371,6 +384,7 @@ impl<S: StateMachine> Applier<S> {
         }
         let sync = !self.shared.killed.load(Ordering::Relaxed);
         let closed = self.view.current().state.untyped().close_store(sync);
+        self.view.resume_readers();
         self.view.release();
         if let (Err(why), false) = (closed, self.quarantined) {
             tracing::error!(
@@ -390,8 +404,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Readers see the previous state until [`ApplyJob::Show`], when the log starts at the restored one. The driver
-    /// changes its log only after the answer, so there is one even if the state machine fails.
+    /// Readers see the previous state, or wait, until [`ApplyJob::Show`], when the log starts at the restored one. The
+    /// driver changes its log only after the answer, so there is one even if the state machine fails.
     fn restore(
         &mut self,
         current: &mut CurrentState<S>,
@@ -405,7 +419,10 @@ impl<S: StateMachine> Applier<S> {
         } = restoring;
         let hidden = current.hidden;
         let put = catch_unwind(AssertUnwindSafe(|| {
-            if !hidden {
+            // A state machine that has stopped is not shown again, so its readers would wait in vain.
+            if !S::KEEPS_VIEW_DURING_IMPORT && !self.quarantined {
+                self.view.suspend_readers();
+            } else if !hidden {
                 self.view.keep(current);
             }
             put(&mut current.state)
@@ -440,80 +457,13 @@ impl<S: StateMachine> Applier<S> {
         restored
     }
 
-    /// Applies entries in one transaction, or in more where a digest is due between them or they take long.
-    fn apply_to_store(
-        &mut self,
-        current: &mut CurrentState<S>,
-        runs: &[Bytes],
-    ) -> Result<(), ApplyError> {
-        let entries = runs.iter().flat_map(|run| entries_in(run));
-        let entries = (current.at.index..)
-            .zip(entries)
-            .map(|(at, entry)| following(at, entry));
-        let entries = entries.collect::<Result<Vec<_>, _>>()?;
-        let shared = Arc::clone(&self.shared);
-        let digests = &shared.digests;
-        let mut rest = &entries[..];
-        while let Some(batch) = (rest.split_inclusive(|entry| digests.wants(entry.id.index))).next()
-        {
-            let before = current.at.index;
-            let took_long = self.transact(current, batch)?;
-            if digests.wants(current.at.index) {
-                digests.note(current.at.index, current.state.digest());
-            }
-            if shared.is_halted() {
-                break;
-            }
-            rest = &rest[(current.at.index - before) as usize..];
-            if took_long && !rest.is_empty() {
-                self.view.update(current);
-                self.answer_so_far(current);
-            }
-        }
-        self.view.update(current);
-        Ok(())
-    }
-
-    /// Applies entries in one transaction, until its time is over. Returns whether it is.
-    fn transact(
-        &mut self,
-        current: &mut CurrentState<S>,
-        entries: &[EntryRef<'_>],
-    ) -> Result<bool, ApplyError> {
-        let slice = Slice::begin(self.overhead);
-        let work = Cell::new(Work::default());
-        let is_over = || self.policy.is_some() && slice.ends_with(work.get());
-        let enough = || {
-            let entries = work.get().entries + 1;
-            work.set(Work {
-                entries,
-                ..slice.work()
-            });
-            is_over() || self.shared.is_halted()
-        };
-        let state = &mut current.state;
-        let changes = &mut self.changes;
-        let done = state.transact(entries, &self.skips, changes, enough, |id, outcome| {
-            if self.first_pending.is_some_and(|first| first <= id.index) {
-                self.outcomes.push_back((id, untyped(outcome)));
-            }
-        });
-        done.map_err(|error| match error {
-            ApplyError::Entry { index, why } => self.stop_at(index, why),
-            other => other,
-        })?;
-        let progress = &current.state.progress;
-        current.at = progress.last;
-        current.time_us = progress.time_us;
-        // The commit does not count: its cost is shared by more entries the more are admitted.
-        self.overhead = slice.work().took.saturating_sub(work.get().took);
-        self.report_work(work.get());
-        Ok(is_over())
-    }
-
     /// Notes that the state machine has stopped at an entry, and returns the reason.
     fn stop_at(&self, index: LogIndex, why: EntryError) -> ApplyError {
-        let unread = !matches!(why, EntryError::Machine(_));
+        let gave_up = matches!(why, EntryError::GaveUp(_));
+        let unread = !gave_up && !matches!(why, EntryError::Machine(_));
+        self.shared
+            .stopped_retrying
+            .store(gave_up, Ordering::SeqCst);
         self.shared.stopped_unread.store(unread, Ordering::SeqCst);
         self.shared.set_stopped_at(index);
         ApplyError::Entry { index, why }

@@ -3,6 +3,7 @@
 //! What the state machine or its store reports is kept as text, so that the errors can be cloned for
 //! every caller that waits.
 
+use super::full_disk::names_full_disk;
 use super::sessions::SessionsError;
 use crate::core::Unsupported;
 use crate::entry::FrameError;
@@ -47,6 +48,8 @@ pub(crate) enum EntryError {
     /// The state machine panicked, or its store refused the command.
     #[error("{0}")]
     Machine(String),
+    #[error("a temporary error of its store has not passed: {0}")]
+    GaveUp(String),
 }
 
 /// Why a snapshot does not become the state.
@@ -78,8 +81,24 @@ pub(crate) enum LoadError {
 pub(crate) enum StoreFailure {
     #[error("the state is not on disk")]
     NotOnDisk,
-    #[error("the state machine's store has failed: {0}")]
+    #[error("the state machine's store has failed: {0}{advice}", advice = advice_for(.0))]
     Failed(String),
+    /// The store has promised that the call left no trace, and is still open.
+    #[error("the state machine's store has failed: {0}{advice}", advice = advice_for(.0))]
+    Temporary(String),
+}
+
+/// The remedy for a store that has failed on a full disk.
+pub(crate) const MAKE_ROOM: &str =
+    "; nothing is lost: make room on the disk of the store, and restart this node";
+
+fn advice_for(why: &str) -> &'static str {
+    // The failure of an import may quote another failure.
+    if names_full_disk(why) && !why.ends_with(MAKE_ROOM) {
+        MAKE_ROOM
+    } else {
+        ""
+    }
 }
 
 /// Why a reader gets no view of the state.

@@ -168,6 +168,20 @@ impl<S: StateMachine> StateView<S> {
         views.serve(|| opened.clone());
     }
 
+    /// Makes the readers of a store wait until the next [`update`](Self::update), while a snapshot replaces it.
+    pub(crate) fn suspend_readers(&self) {
+        if let Readers::Store(views, _) = &self.readers {
+            views.suspend();
+        }
+    }
+
+    /// No update will end the wait of suspended readers, so the next [`release`](Self::release) refuses them.
+    pub(crate) fn resume_readers(&self) {
+        if let Readers::Store(views, _) = &self.readers {
+            views.resume();
+        }
+    }
+
     /// The applier has unlocked the state, and serves the readers that found it locked. Returns the error if a state
     /// machine in memory panics.
     pub(crate) fn release(&self) -> Option<ApplyError> {
@@ -189,8 +203,9 @@ impl<S: StateMachine> StateView<S> {
         None
     }
 
-    /// A state in memory is hidden for good, so its readers need a rebuilt one.
+    /// The state is hidden for good. If it is in memory, its readers need a rebuilt one.
     pub(crate) fn fail(&self, why: &ApplyError) {
+        self.resume_readers();
         if let Some(views) = self.memory_views() {
             views.fail(self.index(), why);
         }

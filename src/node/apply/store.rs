@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::full_disk::describe;
 use super::replica_error::{ApplyError, EntryError, LoadError, StoreFailure};
 use super::replica_state::{ReplicaState, apply_entry, context_of, upgrade};
 use super::sessions::Sessions;
@@ -19,6 +20,7 @@ use crate::node::versions::versions_in;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{
     Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, StoreControl, StoreError,
+    TemporaryError,
 };
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
@@ -31,7 +33,7 @@ pub(crate) struct StoreCut {
     pub(crate) state: Exported,
 }
 
-/// Closes the store if `work` fails: after a failed sync, a later one could report lost data as durable.
+/// Closes the store if `work` fails for good: after a failed sync, a later one could report lost data as durable.
 fn with_store<D: StoreControl + ?Sized, T>(
     store: Option<&mut D>,
     work: impl FnOnce(&mut D) -> Result<T, StoreError>,
@@ -39,8 +41,13 @@ fn with_store<D: StoreControl + ?Sized, T>(
     let store = store.ok_or(StoreFailure::NotOnDisk)?;
     let done = catch_unwind(AssertUnwindSafe(|| work(store)));
     let done = done.unwrap_or_else(|panic| Err(panic_text(&panic).into()));
-    done.inspect_err(|_| store.close())
-        .map_err(|why| StoreFailure::Failed(why.to_string()))
+    done.map_err(|why| {
+        if why.is::<TemporaryError>() {
+            return StoreFailure::Temporary(describe(&why));
+        }
+        store.close();
+        StoreFailure::Failed(describe(&why))
+    })
 }
 
 impl ReplicaState<dyn DynMachine> {
@@ -115,7 +122,8 @@ impl ReplicaState<dyn DynMachine> {
         }
         let records = with_store(self.machine.store(), |store| store.records())?;
         let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
-        Ok((found.ok().flatten()).map(|(it, _)| versions_in(&it.configuration.1).machine))
+        Ok((found.ok().flatten())
+            .map(|(progress, _)| versions_in(&progress.configuration.1).machine))
     }
 
     /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
@@ -155,11 +163,9 @@ impl ReplicaState<dyn DynMachine> {
     /// Drops the store.
     pub(super) fn close_store(&mut self, sync: bool) -> Result<(), StoreFailure> {
         with_store(self.machine.store(), |store| {
-            if sync {
-                store.sync()?;
-            }
+            let synced = if sync { store.sync() } else { Ok(()) };
             store.close();
-            Ok(())
+            synced
         })
     }
 
@@ -221,10 +227,14 @@ impl<S: StateMachine> ReplicaState<S> {
         enough: impl Fn() -> bool,
         mut outcome: impl FnMut(LogId, Outcome<S::Response>),
     ) -> Result<(), ApplyError> {
-        let (mut progress, mut sessions) = (self.progress.clone(), self.sessions.clone());
+        let mut progress = self.progress.clone();
+        let mut sessions = self.sessions.clone();
         let mut version = self.version;
         let stopped = with_store(self.machine.disk_store(), |store| {
-            let (mut stopped, hooks) = (None, store.hooks());
+            let hooks = store.hooks();
+            let mut stopped = None;
+            // A panic, or an entry that cannot be read, is not temporary whatever the store says.
+            let mut may_be_temporary = true;
             let done = store.transact(&mut |apply| {
                 for entry in entries {
                     let index = entry.id.index;
@@ -240,11 +250,13 @@ impl<S: StateMachine> ReplicaState<S> {
                             changes,
                             apply,
                         );
-                        let stop = |why: &EntryError| {
-                            let why = why.clone();
+                        let applied = applied.map_err(|(why, original)| {
+                            may_be_temporary = original.is_some();
+                            let error = original.unwrap_or_else(|| why.clone().into());
                             stopped = Some(ApplyError::Entry { index, why });
-                        };
-                        outcome(entry.id, applied.inspect_err(stop)?);
+                            error
+                        });
+                        outcome(entry.id, applied?);
                     }
                     if entry.kind == EntryKind::Configuration {
                         progress.configuration = (index, entry.payload.to_vec());
@@ -256,18 +268,22 @@ impl<S: StateMachine> ReplicaState<S> {
                 }
                 Ok(progress.changes(&sessions, (&self.progress, &self.sessions)))
             });
-            match stopped {
-                Some(_) => Ok(stopped),
-                None => done.map(|()| None),
+            match done {
+                Err(why) if may_be_temporary && why.is::<TemporaryError>() => Err(why),
+                _ if stopped.is_some() => Ok(stopped),
+                done => done.map(|()| None),
             }
         });
         stopped?.map_or(Ok(()), Err)?;
-        (self.progress, self.sessions, self.version) = (progress, sessions, version);
+        self.progress = progress;
+        self.sessions = sessions;
+        self.version = version;
         Ok(())
     }
 }
 
-/// An error says that the state machine cannot apply the entry: its command cannot be decoded, fails or panics.
+/// An error says that the state machine cannot apply the entry: its command cannot be decoded, fails or panics. It
+/// comes with the error of `apply`, if there is one, which the store gets back unchanged so that it can judge it.
 fn apply_one<S: StateMachine>(
     sessions: &mut Sessions,
     before: &Progress,
@@ -276,19 +292,20 @@ fn apply_one<S: StateMachine>(
     hooks: &Hooks<S::Command>,
     changes: &mut Changes,
     apply: &mut Apply<'_, S::Command, S::Response>,
-) -> Result<Outcome<S::Response>, EntryError> {
-    let failed = |error: StoreError| EntryError::Machine(error.to_string());
+) -> Result<Outcome<S::Response>, (EntryError, Option<StoreError>)> {
+    let mut original = None;
+    let mut failed = |error: StoreError| EntryError::Machine(describe(original.insert(error)));
     let applied = catch_unwind(AssertUnwindSafe(|| {
         upgrade::<S>(version, &entry, changes, |version, changes| {
-            let applied =
-                (hooks.upgrade)(version).map(|it| apply(&context_of(&entry), it, changes));
-            applied.transpose().map(drop).map_err(failed)
+            let applied = (hooks.upgrade)(version)
+                .map(|command| apply(&context_of(&entry), command, changes));
+            applied.transpose().map(drop).map_err(&mut failed)
         })?;
         let mut apply = |context: &ApplyContext, command| {
             changes.begin(context.index, context.time_us);
             let response = apply(context, command, changes);
             changes.end();
-            response.map_err(failed)
+            response.map_err(&mut failed)
         };
         if entry.kind == EntryKind::Noop
             && let Some(command) = (hooks.begin_term)()
@@ -299,5 +316,6 @@ fn apply_one<S: StateMachine>(
             apply(context, S::decode(payload)?)
         })
     }));
-    applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))))
+    let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));
+    applied.map_err(|why| (why, original))
 }

@@ -55,6 +55,8 @@ struct Readers<T> {
     shared: Weak<T>,
     /// The state before an import, during which the store is incomplete.
     kept: Option<Arc<T>>,
+    /// An import runs without a kept view. No reader is answered while this is set.
+    suspended: bool,
     waiting: Vec<Reader<T>>,
 }
 
@@ -63,6 +65,7 @@ impl<T> StoreViews<T> {
         let readers = Mutex::new(Readers {
             shared: Weak::new(),
             kept: None,
+            suspended: false,
             waiting: Vec::new(),
         });
         Self { shares, readers }
@@ -77,6 +80,9 @@ impl<T> StoreViews<T> {
         open: impl FnOnce() -> Option<Opened<T>>,
     ) {
         let mut readers = lock(&self.readers);
+        if readers.suspended {
+            return reader.join(&mut readers.waiting);
+        }
         let shared = || readers.shared.upgrade().filter(is_recent);
         if let Some(view) = readers.kept.clone().or_else(shared) {
             return reader.answer(Ok(view));
@@ -96,6 +102,9 @@ impl<T> StoreViews<T> {
     /// Gives each waiting reader a view that `open` returns.
     pub(crate) fn serve(&self, open: impl Fn() -> Opened<T>) {
         let mut readers = lock(&self.readers);
+        if readers.suspended {
+            return;
+        }
         let mut common = readers.kept.clone().map(Ok);
         for reader in std::mem::take(&mut readers.waiting) {
             if reader.has_left() {
@@ -114,7 +123,21 @@ impl<T> StoreViews<T> {
 
     /// Sets the view that all readers get during an import, or ends that with `None`.
     pub(crate) fn keep(&self, view: Option<Arc<T>>) {
-        lock(&self.readers).kept = view;
+        let mut readers = lock(&self.readers);
+        readers.kept = view;
+        readers.suspended = false;
+    }
+
+    /// Makes readers wait until [`keep`](Self::keep) or [`resume`](Self::resume), so that their views close.
+    pub(crate) fn suspend(&self) {
+        let mut readers = lock(&self.readers);
+        readers.shared = Weak::new();
+        readers.suspended = true;
+    }
+
+    /// Lets the next [`serve`](Self::serve) answer the readers again.
+    pub(crate) fn resume(&self) {
+        lock(&self.readers).suspended = false;
     }
 
     /// The number of readers that wait.

@@ -8,9 +8,11 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
-use crate::core::{Input, RaftCore};
+use crate::core::{ChangeError, Input, RaftCore};
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
+use crate::node::apply::full_disk::names_full_disk;
+use crate::node::apply::replica_error::MAKE_ROOM;
 use crate::node::events::NodeEvent;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
@@ -147,10 +149,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.applying.skips.settled_at = index;
                 (self.apply)(ApplyJob::Skip(*skipped));
                 if self.core.quarantined() == Some(*skipped) {
-                    self.failure = Some(format!(
-                        "the state machine stopped at entry {skipped}, which the cluster skips \
-                         now: restart this node"
-                    ));
+                    self.failure = Some(skipped_now(*skipped));
                 }
             }
         }
@@ -166,18 +165,56 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             .emit(NodeEvent::StateMachineStopped { index, why });
         self.shared.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
-        let mut text = format!(
-            "{reason}; nothing is lost: restart this node with a program that can apply the entry"
-        );
-        // An entry that does not decode is almost always that of a newer program.
-        let is_upgrade = self.core.configurations().iter().any(|it| it.0 == index);
-        if !is_upgrade && !self.shared.stopped_unread.load(Ordering::SeqCst) {
-            text += &format!(
-                ". If there can be none, `conveyor-raft members skip {index}` (`RaftNode::skip_entry`) \
-                 discards it, which may undo an acknowledged command"
-            );
-        }
-        self.failure = Some(text);
+        self.failure = Some(self.with_remedy(index, &reason));
         self.feed(now, Input::Quarantine { index });
     }
+
+    /// Adds to the reason for a stop at entry `index` what the operator has to do.
+    fn with_remedy(&self, index: LogIndex, reason: &str) -> String {
+        if self.applying.skips.known.contains(&index) {
+            return skipped_now(index);
+        }
+        // An entry that does not decode is almost always that of a newer program.
+        let is_unread = self.shared.stopped_unread.load(Ordering::SeqCst);
+        let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
+        let (remedy, skip_if) = if !is_unread && names_full_disk(reason) {
+            (
+                MAKE_ROOM,
+                has_retried.then_some("If the command can never fit"),
+            )
+        } else if has_retried {
+            let remedy = "; nothing is lost: correct the cause, and restart this node";
+            (remedy, Some("If the command can never succeed"))
+        } else {
+            let remedy =
+                "; nothing is lost: restart this node with a program that can apply the entry";
+            (remedy, (!is_unread).then_some("If there can be none"))
+        };
+        let is_upgrade = self
+            .core
+            .configurations()
+            .iter()
+            .any(|(at, _)| *at == index);
+        match skip_if.filter(|_| !is_upgrade) {
+            Some(condition) => format!(
+                "{reason}{remedy}. {condition}, `conveyor-raft members skip {index}` \
+                 (`RaftNode::skip_entry`) discards it, which may undo an acknowledged command"
+            ),
+            None => format!("{reason}{remedy}"),
+        }
+    }
+
+    /// Refuses to skip an entry that this leader has given up, while another member's next attempt could apply it.
+    pub(super) fn refuse_early_skip(&self, now: Now) -> Option<ChangeError> {
+        let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
+        (has_retried && self.core.is_stop_pending_at_a_peer(now.mono)).then_some(ChangeError::Invalid(
+            "a member is still trying to apply that entry: wait until it has stopped too, or shut it down",
+        ))
+    }
+}
+
+fn skipped_now(index: LogIndex) -> String {
+    format!(
+        "the state machine stopped at entry {index}, which the cluster skips now: restart this node"
+    )
 }

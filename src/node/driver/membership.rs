@@ -207,7 +207,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Appends, holds or refuses a change. Only answers from after the request count, since a voter may have been
     /// stopped a moment before.
     fn begin_change(&mut self, now: Now, mut request: ChangeRequest) {
-        if let Some(why) = self.change_refusal(&request.changes) {
+        let refusal = self.change_refusal(&request.changes);
+        if let Some(why) = refusal.or_else(|| self.refuse_early_skip(now)) {
             return request.reply.send(Err(why));
         }
         let (at, expected) = (request.at, request.expected);

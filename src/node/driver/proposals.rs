@@ -233,6 +233,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.queue_all(proposals);
             return false;
         }
+        if self.shared.store_is_failing() {
+            self.proposals.queue_all(proposals);
+            self.shed_proposals();
+            return false;
+        }
         let unapplied = self.core.last().index.saturating_sub(applied);
         if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
@@ -302,6 +307,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let much = self.proposals.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
         let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,
+            _ if self.shared.store_is_failing() => Budget::STORE,
             (_, true) if much => Budget::STALLED_DISK,
             _ if much => Budget::UNCOMMITTED,
             _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,

@@ -16,6 +16,11 @@ impl<S> RaftNode<S> {
         self.shared().published().standing
     }
 
+    #[cfg(feature = "grpc")]
+    pub(crate) fn store_is_failing(&self) -> bool {
+        self.shared().store_is_failing()
+    }
+
     /// Completes once this node is [`stale`](Self::stale). It does not keep the node alive.
     ///
     /// A [`StateWatch`](crate::node::StateWatch) stays open on such a node and continues when the node does. A server that

@@ -37,6 +37,7 @@ mod smoke;
 mod snapshot_rules;
 mod snapshots;
 mod starting;
+mod store_errors;
 mod transfer;
 mod versions;
 mod watching;

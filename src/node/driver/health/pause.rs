@@ -38,7 +38,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         let full = self.core.is_out_of_room() && self.log.ready_bytes() < ROOM_FOR_RENEWALS;
-        let refuses = full || self.failure.is_some();
+        let refuses = full || self.failure.is_some() || self.shared.store_is_failing();
         let waits = commit < self.core.last().index;
         let blocked = !advanced && (refuses || waits);
         self.health.pause.blocked_for = if blocked {

@@ -1,7 +1,7 @@
 //! A log that has run out of room: its leader transfers leadership to a voter that reports room, and otherwise stays and refuses.
 //!
 //! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
-//! only a log that prepares no more room counts.
+//! only a log that prepares no more room counts. A store that keeps returning temporary errors counts as well.
 
 use bytes::Bytes;
 
@@ -54,15 +54,16 @@ impl Room {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn check_room(&mut self, elapsed: Micros) {
         let (room, timeout) = (&mut self.health.room, self.core.stall_limit());
-        let exhausted = room.is_exhausted(&self.log, timeout, elapsed);
+        let exhausted =
+            room.is_exhausted(&self.log, timeout, elapsed) || self.shared.store_is_failing();
         self.core.set_out_of_room(exhausted);
         if !exhausted || !self.core.is_leader() {
             room.warned = false;
         } else if !std::mem::replace(&mut room.warned, true) {
             tracing::warn!(
                 node = self.shared.me.node,
-                "the disk has no room for the log: this leader hands over to a voter that has room, and \
-                 refuses commands while there is none"
+                "the disk has no room for the log or the store: this leader hands over to a voter that has room, \
+                 and refuses commands while there is none"
             );
         }
     }
@@ -71,7 +72,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn ask_leader_for_room(&mut self, now: Now) {
         let query = &mut self.health.room.of_leader;
         let response = query.take_response();
-        let asks = self.log.refuses_entries() && !self.core.is_leader();
+        let is_full = self.log.refuses_entries() || self.shared.store_is_failing();
+        let asks = is_full && !self.core.is_leader();
         let Some(leader) = self.core.leader().filter(|_| asks) else {
             self.shared.published().standing.leader_has_room = false;
             return;
@@ -87,7 +89,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether the log has no room. What is left of the current segment does not count if the next one cannot be made:
     /// leadership would only move from one full disk to the next.
     pub(in crate::node::driver) fn lacks_room(&self) -> bool {
-        self.log.has_shortage() || self.core.is_out_of_room()
+        self.log.has_shortage() || self.core.is_out_of_room() || self.shared.store_is_failing()
     }
 
     /// The answer to [`ROOM_QUERY`].
