@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::{TestCluster, check_store};
-use conveyor_raft::{OnDisk, ProposeError, RaftNode, ReadConsistency};
+use conveyor_raft::{
+    ApplyContext, DiskStateMachine, OnDisk, ProposeError, RaftNode, ReadConsistency, StateMachine,
+};
 use store::{Sqlite, query};
 
 use crate::common::clusters::{folder, until};
@@ -73,6 +75,10 @@ async fn bad_statements_are_refused_and_stop_no_node() {
     for sql in [
         "INSERT INTO t VALUES (2, 2), (1, 1)",
         "INSERT INTO t VALUES ('text', 1)",
+        "INSERT OR FAIL INTO t VALUES (2, 2), (1, 1)",
+        "REPLACE INTO t VALUES (2, 2), ('text', 1)",
+        "INSERT INTO t VALUES (2, 2), (1, 1) RETURNING k",
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT i FROM n",
         "INSERT INTO missing VALUES (1)",
         "DELETE FROM t; COMMIT",
         "DELETE everything",
@@ -81,6 +87,126 @@ async fn bad_statements_are_refused_and_stop_no_node() {
         assert!(response.is_err(), "{sql}");
     }
     assert_eq!(rows(&cluster, "SELECT k FROM t").await, "[Integer(1)]\n");
+}
+
+#[test]
+fn only_expressions_that_depend_on_the_node_are_refused() {
+    let passes =
+        |value| Sqlite::encode(&format!("UPDATE t SET v = {value}"), &mut Vec::new()).is_ok();
+    for value in [
+        "unixepoch()",
+        "Date ( /* today */ )",
+        "[julianday]()",
+        "time(*)",
+        "strftime('%s, %f')",
+        "unixepoch('subsec')",
+        "datetime(\"now\")",
+        "timediff(v, 'n' || 'ow')",
+        "datetime(abs(v), 'unixepoch', 'localtime')",
+        "date(v, 'UTC')",
+        "/* it's */ random()",
+        "-- it's\n random()",
+        "sqlite_version()",
+        "(SELECT file FROM pragma_database_list)",
+    ] {
+        assert!(!passes(value), "{value}");
+    }
+    for value in [
+        "unixepoch('2024-05-01', 'subsec')",
+        "date(v, '+' || k || ' days')",
+        "strftime('%Y', 0, 'unixepoch')",
+        "date || time || 'UTC'",
+        "'it''s unixepoch() für dich'",
+    ] {
+        assert!(passes(value), "{value}");
+    }
+}
+
+#[tokio::test]
+async fn a_statement_that_returns_rows_succeeds_exactly_if_it_takes_effect() {
+    let dir = folder();
+    let cluster = start(1, dir.path()).await;
+    cluster
+        .node(1)
+        .take_snapshot(TIMEOUT)
+        .await
+        .expect("synced");
+    write(&cluster, "INSERT INTO t (v) VALUES (1), (2) RETURNING k").await;
+    write(&cluster, "CREATE TABLE child (k REFERENCES t)").await;
+    let orphan = cluster.propose("INSERT INTO child VALUES (9) RETURNING k".into());
+    let why = orphan.await.expect("applied").expect_err("refused");
+    assert!(why.contains("FOREIGN KEY"), "{why}");
+    let all = rows(&cluster, "SELECT k FROM t UNION SELECT k FROM child").await;
+    assert_eq!(all, "[Integer(1)]\n[Integer(2)]\n");
+}
+
+#[test]
+fn entries_from_before_the_upgrade_apply_as_they_did() {
+    let dir = folder();
+    let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
+    let context = ApplyContext {
+        index: 1,
+        term: 1,
+        time_us: 0,
+    };
+    for (sql, succeeds) in [
+        (CREATE, true),
+        ("INSERT INTO t VALUES (1, unixepoch())", true),
+        ("INSERT INTO t VALUES (2, 2) RETURNING k", false),
+        ("INSERT OR FAIL INTO t VALUES (3, 3), (1, 1)", false),
+    ] {
+        let command = Sqlite::decode(sql.as_bytes()).expect("decoded");
+        assert_eq!(store.apply(&context, command).is_ok(), succeeds, "{sql}");
+    }
+    let count = query(&store.view(), "SELECT count(*) FROM t");
+    assert_eq!(count.expect("valid"), "[Integer(3)]\n");
+}
+
+#[tokio::test]
+async fn a_statement_that_finds_the_database_full_is_applied_once_there_is_room() {
+    let dir = folder();
+    let path = dir.path().to_owned();
+    let cluster = TestCluster::start_with(1, crate::common::clusters::threaded, move |_| {
+        let store = Sqlite::open(&path).expect("opens");
+        let limited = store.0.execute_batch("PRAGMA max_page_count = 100");
+        limited.expect("limited");
+        OnDisk::new(store).expect("a view")
+    });
+    let cluster = cluster.await;
+    write(&cluster, CREATE).await;
+    write(&cluster, "CREATE TABLE filler AS SELECT zeroblob(300000)").await;
+    let node = cluster.node(1);
+    let insert = node.propose_once_within(
+        "INSERT INTO t (v) VALUES (zeroblob(300000))".into(),
+        TIMEOUT,
+    );
+    let (response, ()) = tokio::join!(insert, async {
+        let advice = || node.status().advice.unwrap_or_default();
+        until("the cause", || advice().contains("disk is full")).await;
+        let other = rusqlite::Connection::open(dir.path().join("db")).expect("opens");
+        other.execute_batch("DROP TABLE filler").expect("dropped");
+    });
+    assert_eq!(response, Ok(Ok(())));
+    assert_eq!(rows(&cluster, "SELECT k FROM t").await, "[Integer(1)]\n");
+}
+
+#[test]
+fn a_damaged_database_is_neither_exported_nor_imported() {
+    let dir = folder();
+    let store = Sqlite::open(dir.path()).expect("opens");
+    store.0.execute_batch(CREATE).expect("created");
+    drop(store);
+    let file = dir.path().join("db");
+    let mut bytes = std::fs::read(&file).expect("read");
+    // The third page is the root of the table.
+    bytes[2 * 4096..].fill(0xff);
+    std::fs::write(&file, &bytes).expect("written");
+    let mut store = Sqlite::open(dir.path()).expect("opens");
+    let exported = Sqlite::export_stream(&store.view().expect("a view"), &mut Vec::new());
+    for copied in [exported, store.import(&mut &bytes[..])] {
+        let why = copied.expect_err("refused").to_string();
+        assert!(why.contains("is damaged"), "{why}");
+    }
 }
 
 #[tokio::test]
