@@ -2,7 +2,7 @@
 //!
 //! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A short
 //!    list ends here.
-//! 2. Otherwise the list waits for one of a few threads, and is built there. One that could no longer reach its caller in
+//! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for most of its
 //!    time leaves the thread to the next. In a long queue, every list would otherwise be built just too late.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
@@ -11,9 +11,9 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
@@ -26,7 +26,6 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 use tonic::{Response, Status};
 
-use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
 
@@ -86,54 +85,33 @@ impl Effort {
 #[derive(Clone, Debug)]
 pub(crate) struct Lists {
     threads: Arc<Semaphore>,
-    /// How long the slower of the recent lists held their threads.
-    took: Arc<Mutex<Duration>>,
-}
-
-/// The permit for a thread.
-struct Thread {
-    _permit: OwnedSemaphorePermit,
-    since: Instant,
-    took: Arc<Mutex<Duration>>,
-}
-
-impl Drop for Thread {
-    fn drop(&mut self) {
-        let mut took = lock(&self.took);
-        *took = self.since.elapsed().max(*took * 3 / 4);
-    }
 }
 
 /// The extension that marks a response as a long list. It passes the thread's permit on to [`EncodeLongLists`].
 #[derive(Clone)]
 struct LongList {
-    _thread: Arc<Thread>,
+    _thread: Arc<OwnedSemaphorePermit>,
 }
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
         Self {
             threads: in_use.semaphore("threads of long lists", THREADS),
-            took: Arc::default(),
         }
     }
 
-    async fn thread(&self, deadline: Option<Instant>) -> Result<Thread, Status> {
+    async fn thread(&self, deadline: Option<Instant>) -> Result<OwnedSemaphorePermit, Status> {
+        let arrival = tokio::time::Instant::now();
         let permit = Arc::clone(&self.threads).acquire_owned().await;
-        let mut permit = permit.expect("the semaphore is never closed");
-        // The list also has to be sent, and the next one may take longer.
-        let needed = 2 * *lock(&self.took);
-        if deadline.is_some_and(|deadline| deadline < Instant::now() + needed) {
-            // It gets the permit back unless another list waits.
-            drop(permit);
-            let again = Arc::clone(&self.threads).try_acquire_owned();
-            permit = again.map_err(|_| overloaded("the threads of long lists", 1000))?;
+        // The last quarter of its time is for building and sending the list.
+        let longest_wait = deadline.map(|deadline| (deadline - arrival.into_std()) / 4 * 3);
+        if longest_wait.is_none_or(|longest| arrival.elapsed() <= longest) {
+            return Ok(permit.expect("the semaphore is never closed"));
         }
-        Ok(Thread {
-            _permit: permit,
-            since: Instant::now(),
-            took: Arc::clone(&self.took),
-        })
+        // It gets the permit back unless another list waits.
+        drop(permit);
+        let again = Arc::clone(&self.threads).try_acquire_owned();
+        again.map_err(|_| overloaded("the threads of long lists", 1000))
     }
 
     /// Answers a call with what `build` returns. That runs a second time if the list is long, so it must have no effects.
@@ -238,6 +216,7 @@ impl http_body::Body for EncodedBody {
 #[cfg(test)]
 mod tests {
     use std::thread;
+    use std::time::Duration;
 
     use tonic::codec::EncodeBody;
     use tonic_prost::ProstEncoder;
@@ -284,24 +263,31 @@ mod tests {
         assert_eq!(lists.threads.available_permits(), THREADS);
     }
 
-    #[tokio::test]
-    async fn a_list_that_would_be_late_gives_way_only_to_one_that_waits() {
+    #[tokio::test(start_paused = true)]
+    async fn a_list_gives_way_only_after_most_of_its_time_and_to_one_that_waits() {
         let lists = Lists::new(&InUse::default());
         let minutes = |count| Duration::from_secs(60) * count;
-        let within = |count| Some(Instant::now() + minutes(count));
-        *lock(&lists.took) = minutes(10);
+        let within = |count| Some(tokio::time::Instant::now().into_std() + minutes(count));
         let _first = lists.thread(within(1)).await.expect("no other list waits");
         let second = lists.thread(None).await.expect("a free thread");
         let take = async |deadline| lists.thread(deadline).await.is_ok();
         let (late, in_time, patient, last, ()) = tokio::join!(
             biased;
-            take(within(5)),
-            take(within(30)),
+            take(within(12)),
+            take(within(15)),
             take(None),
             take(within(1)),
-            async { drop(second) }
+            async {
+                tokio::time::sleep(minutes(10)).await;
+                drop(second);
+            }
         );
         assert_eq!([late, in_time, patient, last], [false, true, true, true]);
+
+        // The slow list says nothing about those after it.
+        let second = lists.thread(None).await.expect("a free thread");
+        let quick = tokio::join!(biased; take(within(1)), take(within(1)), async { drop(second) });
+        assert_eq!(quick, (true, true, ()));
     }
 
     #[tokio::test]
