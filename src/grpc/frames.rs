@@ -47,6 +47,11 @@ impl Frames {
         self.rest
     }
 
+    /// The length of the current frame's whole payload.
+    pub(super) fn payload_len(&self) -> usize {
+        u32::from_be_bytes([0, self.head[0], self.head[1], self.head[2]]) as usize
+    }
+
     /// The next piece in `bytes` from `at` on, which it advances. None once all bytes are used.
     pub(crate) fn next(&mut self, bytes: &[u8], at: &mut usize) -> Option<Piece> {
         let mut take = |most: usize| {
@@ -67,8 +72,9 @@ impl Frames {
         if self.have < HEAD {
             return None;
         }
-        let [a, b, c, kind, flags, ..] = self.head;
-        (self.rest, self.have) = (u32::from_be_bytes([0, a, b, c]) as usize, 0);
+        let [_, _, _, kind, flags, ..] = self.head;
+        self.rest = self.payload_len();
+        self.have = 0;
         Some(Piece::Head { kind, flags })
     }
 }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conveyor_raft::RouterStateMachine;
@@ -22,10 +22,12 @@ use crate::common::clusters::until;
 
 const USUAL_LIMIT: usize = 1024;
 const CONNECTIONS: usize = 32;
+/// The callers on each of them. Together they are a crowd.
+const CALLERS: usize = 128;
 /// More calls than the edge works off while a busy machine keeps the test from running.
 const BACKLOG: usize = 200;
 
-/// An edge with one worker, and a service that keeps the worker for 2 ms in each call.
+/// An edge with one worker, and a service that keeps the worker for 1 ms in each call.
 struct Slow {
     edge: Edge,
     runtime: Option<Runtime>,
@@ -44,7 +46,7 @@ impl Slow {
             async move {
                 let method = &request.uri().path()["/test.Slow/".len()..];
                 noted.lock().expect("lock").push(method.to_owned());
-                std::thread::sleep(Duration::from_millis(2));
+                std::thread::sleep(Duration::from_millis(1));
                 if method == "Poll" {
                     std::future::pending::<()>().await;
                 }
@@ -126,7 +128,7 @@ impl Crowd {
         let clients = join_all((0..CONNECTIONS).map(|_| slow.client())).await;
         let ends = Arc::<AtomicBool>::default();
         let mut callers = JoinSet::new();
-        for client in clients.iter().cycle().take(12 * CONNECTIONS) {
+        for client in clients.iter().cycle().take(CALLERS * CONNECTIONS) {
             let client = client.clone();
             let ends = Arc::clone(&ends);
             callers.spawn(async move {
@@ -135,7 +137,7 @@ impl Crowd {
                 }
             });
         }
-        let is_low = |client: &SendRequest<Bytes>| client.current_max_send_streams() < 32;
+        let is_low = |client: &SendRequest<Bytes>| client.current_max_send_streams() < CALLERS;
         until("low limits", || clients.iter().all(is_low)).await;
         Self {
             clients,
@@ -153,10 +155,9 @@ impl Crowd {
 }
 
 #[tokio::test]
-async fn a_crowd_waits_at_its_clients_while_a_quiet_client_passes_and_gets_its_limit_back_when_idle()
- {
+async fn a_quiet_client_passes_a_crowd() {
     let slow = Slow::start().await;
-    let crowd = Crowd::flood(&slow).await;
+    let _crowd = Crowd::flood(&slow).await;
     let quiet = slow.client().await;
     let mut passed = Vec::new();
     for _ in 0..3 {
@@ -165,21 +166,46 @@ async fn a_crowd_waits_at_its_clients_while_a_quiet_client_passes_and_gets_its_l
         let since = slow.begun().split_off(before);
         passed.extend(since.iter().position(|method| method == "Quiet"));
     }
-    // In the order of arrival it would wait for about eight calls of each connection.
+    // In the order of arrival it would wait for dozens of calls of each connection.
     assert!(
         passed.iter().any(|&calls| calls < 6 * CONNECTIONS),
         "{passed:?}"
     );
     assert_eq!(quiet.current_max_send_streams(), USUAL_LIMIT);
+}
 
-    let idle = crowd.end().await;
+#[tokio::test]
+async fn a_gateway_beside_a_few_hundred_callers_keeps_its_limit() {
+    let slow = Slow::start().await;
+    let gateway = slow.client().await;
+    assert_eq!(code(send(&gateway, "Work", "1H")).await, Code::Ok);
+    let others = join_all((0..CONNECTIONS).map(|_| slow.client())).await;
+    let callers = others.iter().cycle().take(100).chain([&gateway; 300]);
+    let calling = callers.map(async |client| {
+        let mut seen = Vec::new();
+        for _ in 0..4 {
+            let sent = Instant::now();
+            assert_eq!(code(send(client, "Work", "1H")).await, Code::Ok);
+            seen.push((sent.elapsed(), gateway.current_max_send_streams()));
+        }
+        seen
+    });
+    let seen = join_all(calling).await.concat();
+    // A call usually takes half a second. A busy machine can make that a true overload.
+    let was_late = seen.iter().any(|(took, _)| took.as_millis() > 1800);
+    assert!(was_late || seen.iter().all(|(_, limit)| *limit == USUAL_LIMIT));
+}
+
+#[tokio::test]
+async fn a_crowd_gets_its_limits_back_when_idle() {
+    let slow = Slow::start().await;
+    let idle = Crowd::flood(&slow).await.end().await;
     let is_usual = |client: &SendRequest<Bytes>| client.current_max_send_streams() == USUAL_LIMIT;
     until("the usual limits", || idle.iter().all(is_usual)).await;
 }
 
 #[tokio::test]
-async fn a_heartbeat_passes_its_connections_backlog_of_which_only_late_and_cancelled_calls_are_not_served()
- {
+async fn a_backlog_is_served_after_a_heartbeat_except_for_late_and_cancelled_calls() {
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     // These all leave before the client learns of a lower limit.
@@ -209,8 +235,9 @@ async fn long_polls_leave_a_connection_its_share() {
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     let client = &crowd.clients[0];
-    let _polls: Vec<_> = (0..16).map(|_| send(client, "Poll", "1H")).collect();
+    let _polls: Vec<_> = (0..CALLERS / 2)
+        .map(|_| send(client, "Poll", "1H"))
+        .collect();
     assert_eq!(code(send(client, "Work", "1H")).await, Code::Ok);
     assert!(client.current_max_send_streams() < USUAL_LIMIT);
-    crowd.end().await;
 }

@@ -2,12 +2,12 @@
 
 use std::fmt::Debug;
 
-use rustc_hash::FxHashMap;
 use tonic::Status;
 
 use crate::error::ProposeError;
 use crate::grpc::details::certainty;
 use crate::grpc::server::audit::{Audit, Origin};
+use crate::node::handle::pipeline::IndexedOutcome;
 use crate::proto::Certainty;
 use crate::router::{Outcome, RouterCommand, RouterResponse};
 
@@ -74,22 +74,14 @@ pub(crate) fn settle(audit: Option<&mut Audit>, result: &Result<RouterResponse, 
     }
 }
 
-/// The lines of a batch that wait for their results, by ticket.
-#[derive(Default)]
-pub(super) struct PendingAudits(FxHashMap<u64, Box<Audit>>);
-
-impl PendingAudits {
-    pub(super) fn add(&mut self, ticket: u64, audit: Option<Box<Audit>>) {
-        if let Some(audit) = audit {
-            self.0.insert(ticket, audit);
-        }
+/// Settles the line of a command of a stream or batch, and returns the command's result.
+pub(super) fn settled(
+    line: Option<Box<Audit>>,
+    outcome: IndexedOutcome,
+) -> Result<RouterResponse, ProposeError> {
+    let result = outcome.map(|(_, response)| response.into_typed::<RouterResponse>());
+    if let Some(mut line) = line {
+        settle(Some(&mut line), &result.clone().map_err(Status::from));
     }
-
-    pub(super) fn end(&mut self, ticket: u64, result: &Result<RouterResponse, ProposeError>) {
-        if !self.0.is_empty()
-            && let Some(mut audit) = self.0.remove(&ticket)
-        {
-            settle(Some(&mut audit), &result.clone().map_err(Status::from));
-        }
-    }
+    result
 }

@@ -122,7 +122,7 @@ pub(crate) async fn propose_one(
         proposer,
     };
     let proposed = intake.propose(encoded, options, handling).await;
-    proposed.map(|(_, response)| response)
+    proposed.map(|(_, response)| response.into_typed())
 }
 
 /// Whether a follower answers only once it has applied the command itself. Leases are renewed and positions are

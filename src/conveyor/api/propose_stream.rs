@@ -16,7 +16,6 @@ use crate::grpc::status::invalid;
 use crate::node::proposal::proposer::Proposer;
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::ProposeOutcome;
-use crate::router::RouterResponse;
 
 /// One stream of the router's commands.
 pub(super) struct ProposalStream {
@@ -93,10 +92,7 @@ impl Calls for ProposalStream {
     async fn finish(&mut self, outbox: &mut Outbox) {
         let node = &self.node;
         let finished = self.proposals.finish(|call, outcome| {
-            let result = outcome.map(|(_, response)| response.into_typed::<RouterResponse>());
-            if let Some(mut line) = call.audit {
-                audit::settle(Some(&mut line), &result.clone().map_err(Status::from));
-            }
+            let result = audit::settled(call.audit, outcome);
             outbox.push(|fields| write_result(fields, node, call.id, result));
         });
         finished.await;

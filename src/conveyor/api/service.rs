@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::{ProposeError, ReadError};
 use crate::node::handle::intake::Intake;
-use crate::node::{PipelineTicket, ProposeOptions, RaftNode};
+use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::router_server::Router;
 use crate::proto::{
     self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
@@ -22,7 +22,7 @@ use crate::proto::{
 };
 use crate::router::RouterStateMachine;
 
-use super::audit::{self, PendingAudits};
+use super::audit;
 use super::long_lists::Lists;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
 use super::propose::{
@@ -39,6 +39,8 @@ use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::server::overload::Overload;
+use crate::grpc::server::overload::command_window::WINDOW_TIME;
+use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
@@ -167,56 +169,42 @@ impl RouterService {
         let first = in_session(request.session)?;
         let count = request.commands.len();
         let mut outcomes = vec![ProposeOutcome::default(); count];
-        let (pipeline, mut results) = self.node.pipeline_of(deadline.proposer());
-        let mut audits = PendingAudits::default();
-        let mut known = Vec::with_capacity(count);
+        let mut proposals = Proposals::new(self.node.untyped(), deadline.proposer());
         let mut window = self.streams.window.join();
-        let mut submitted = 0;
-        let mut room = 0;
-        for (item, message) in (0u32..).zip(request.commands) {
-            while room == 0 {
-                room = window.reserve(submitted - known.len(), count - item as usize);
-                if room == 0 {
-                    results.receive(&mut known, count).await;
+        let mut items = (0..count as u32).zip(request.commands);
+        while items.len() + proposals.in_flight().count > 0 {
+            let room = window.reserve(proposals.in_flight().count, items.len());
+            for (item, message) in items.by_ref().take(room) {
+                match command(&self.node, role, origin, Some(message)).await {
+                    Ok(command) => {
+                        let session = first.map(|first| first.after(item.into()));
+                        let proposal = Proposal {
+                            encoded: propose::encode_command(&self.node, session, &command),
+                            session,
+                            unordered: false,
+                            options: options(deadline, request.forward),
+                            awaits_local_apply: awaits_local_apply(&command),
+                            bytes: 0,
+                        };
+                        let line = audit::begin(origin, &command);
+                        proposals.submit((item, line), proposal).await;
+                    }
+                    Err(error) => {
+                        proposals.note_refusal(false);
+                        outcomes[item as usize].outcome = Some(error.item(item));
+                    }
                 }
             }
-            room -= 1;
-            match command(&self.node, role, origin, Some(message)).await {
-                Ok(command) => {
-                    let place = PipelineTicket {
-                        ticket: item.into(),
-                        session: first.map(|first| first.after(item.into())),
-                        unordered: false,
-                    };
-                    let options = options(deadline, request.forward);
-                    let (kind, payload) =
-                        propose::encode_command(&self.node, place.session, &command);
-                    audits.add(place.ticket, audit::begin(origin, &command));
-                    let waits = awaits_local_apply(&command);
-                    pipeline
-                        .submit_encoded(place, kind, payload, options, waits)
-                        .await;
-                    submitted += 1;
-                }
-                Err(error) => {
-                    pipeline.break_off();
-                    outcomes[item as usize].outcome = Some(error.item(item));
-                }
+            if room == 0 {
+                let finished = proposals.finish(|(item, line), outcome| {
+                    let result = audit::settled(line, outcome);
+                    outcomes[item as usize] = propose::outcome(&self.node, item, result);
+                });
+                let _ = tokio::time::timeout(WINDOW_TIME, finished).await;
             }
         }
-        drop(pipeline);
-        loop {
-            submitted -= known.len();
-            window.note(submitted);
-            for (item, result) in known.drain(..) {
-                audits.end(item, &result);
-                let outcome = propose::outcome(&self.node, item as u32, result);
-                outcomes[item as usize] = outcome;
-            }
-            if results.receive(&mut known, count.max(1)).await == 0 {
-                break;
-            }
-        }
+        // The last answers enlarge the window too.
+        window.note(0);
         Ok(outcomes)
     }
 }

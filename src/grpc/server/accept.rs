@@ -19,7 +19,7 @@ use crate::concurrency::lock;
 use super::connections::{Connections, Registration};
 use super::frame_limit::FrameLimiter;
 use super::frames::{Farewell, SocketAuthority};
-use super::handshake::{Newcomer, Security, handshake};
+use super::handshake::{CALLS_PER_HANDSHAKE, Security, handshake, step_timeout};
 use super::listener::EdgeListener;
 use super::overload::Overload;
 use super::overload::stream_limit::Announced;
@@ -105,7 +105,6 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
 ) {
     let security = Arc::new(security);
     let refusals = Arc::new(RefusalLog::default());
-    let newcomer = Newcomer::default();
     loop {
         let accepted = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -124,18 +123,14 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
             continue;
         };
         let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
-        let (connections, newcomer) = (connections.clone(), newcomer.clone());
+        let connections = connections.clone();
         let meter = &overload.meter;
+        // It counts until the timeout of the preface is dropped.
+        let open = meter.open_calls.part(CALLS_PER_HANDSHAKE);
         let overload = Arc::clone(&overload);
         let connection = async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.
-            let shaking = Box::pin(handshake(
-                accepted,
-                &security,
-                &connections,
-                &newcomer,
-                &overload,
-            ));
+            let shaking = Box::pin(handshake(accepted, &security, &connections, &overload));
             match shaking.await {
                 Ok((stream, caller, registration)) => {
                     if let Authentication::Refused { why } = &caller {
@@ -149,7 +144,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                         last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
                         announced: Announced::default(),
                         authority: from.is_none().then(SocketAuthority::new),
-                        preface_timeout: Some(Box::pin(async move { newcomer.timeout().await })),
+                        preface_timeout: Some(Box::pin(async move { step_timeout(&open).await })),
                         from,
                         refusals,
                         registration,

@@ -20,8 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
 use super::encoded::AHEAD;
-use super::overload::command_window::{CommandWindow, Sender};
-use super::overload::turns::{CALL, Class};
+use super::overload::command_window::{CommandWindow, WINDOW_TIME};
+use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
 use crate::grpc::options::EdgeLimits;
@@ -32,11 +32,11 @@ use crate::proto::fields::{FieldWriter, find_entries};
 
 /// The most bytes of the items in flight.
 const MAX_BYTES: usize = 8 << 20;
-/// A message of outcomes takes no further one once it has so many bytes.
+/// A message of outcomes takes no further one once it has this many bytes.
 pub(crate) const MESSAGE_BYTES: usize = 256 << 10;
 /// The most outcomes that are sent in parts at a time. Further ones hold up all calls of their stream.
 const MAX_LARGE: usize = 16;
-/// So many items cost the edge about as much as one unary call.
+/// The number of items that cost the edge about as much as one unary call.
 const ITEMS_PER_CALL: usize = 8;
 /// The tag of the only field of every message of a stream: its items, or its outcomes.
 pub(crate) const ENTRIES: u32 = 1;
@@ -71,12 +71,9 @@ pub(crate) trait Calls: Send + 'static {
 
     fn in_flight(&self) -> InFlight;
 
-    /// Whether a command in flight has a long deadline, so that others may pass it at the leader. The stream is outside the
-    /// window meanwhile, since the leader gives away the time of commands that it does not see.
-    ///
-    /// The router's streams never say so. Commands pass each other only at a slow state machine, and the router's is fast.
-    fn is_patient(&self) -> bool {
-        false
+    /// The calls in flight that take a place in the window.
+    fn in_window(&self) -> usize {
+        self.in_flight().count
     }
 }
 
@@ -171,10 +168,10 @@ impl CallStreams {
         let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         Self {
             permits: (node.budgets_in_use()).semaphore("streams of proposals", limit),
+            window: CommandWindow::new(node.last_sync_ms()),
             node,
             closing,
             overload: Arc::clone(overload),
-            window: CommandWindow::default(),
         }
     }
 
@@ -236,6 +233,7 @@ async fn serve<C: Calls>(
     // Set once the stream accepts no more items. It is sent after the last outcome, which tells the caller that the
     // items without one were never started.
     let mut end: Option<Result<(), Status>> = None;
+    let mut open_calls = starter.flow.overload.meter.open_calls.part(0);
     loop {
         let in_flight = calls.in_flight();
         let is_idle = in_flight.count == 0;
@@ -243,10 +241,12 @@ async fn serve<C: Calls>(
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
-        let room = starter.note(&calls);
+        let pending = starter.message.as_ref().map(|message| message.items.len());
+        open_calls.set(in_flight.count + pending.unwrap_or(0));
+        let is_held = starter.is_held(&calls);
         let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
-        let may_read = may_go_on && starter.message.is_none();
-        let may_start = may_go_on && starter.message.is_some() && room > 0;
+        let may_read = may_go_on && pending.is_none();
+        let may_start = may_go_on && pending.is_some() && !is_held;
         let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
         tokio::select! {
             // Outcomes come first, since they make room.
@@ -260,8 +260,10 @@ async fn serve<C: Calls>(
             turn = poll_fn(|context| starter.poll_turn(context)), if may_start => {
                 end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
             }
+            // The block makes a timer only if this branch is polled.
+            () = async { tokio::time::sleep(WINDOW_TIME).await }, if is_held => {}
             message = incoming.next(), if may_read => match message.transpose() {
-                Ok(Some(message)) => match Received::new(message) {
+                Ok(Some(message)) => match PendingItems::new(message) {
                     Ok(message) => starter.message = Some(message),
                     Err(status) => end = Some(Err(status)),
                 },
@@ -277,13 +279,13 @@ async fn serve<C: Calls>(
 }
 
 /// A message whose items are being started.
-struct Received {
+struct PendingItems {
     bytes: Bytes,
     /// Where the items are that have not started.
     items: VecDeque<Range<usize>>,
 }
 
-impl Received {
+impl PendingItems {
     fn new(bytes: Bytes) -> Result<Self, Status> {
         let items = find_entries(&bytes, ENTRIES, MAX_STREAM_ITEMS);
         let items = items.map_err(|error| invalid("message", error.to_string()))?;
@@ -299,15 +301,15 @@ impl Received {
 /// Starts the items of a stream as its turns and the window allow.
 struct Starter {
     /// The latest message, until all its items have started.
-    message: Option<Received>,
+    message: Option<PendingItems>,
     flow: Flow,
     /// The items that the last turn still allows. A stream of small messages would otherwise need a turn for each.
     rest_of_turn: usize,
-    window: Option<Sender>,
+    window: Option<CommandWindow>,
 }
 
 impl Starter {
-    fn new(overload: &Arc<Overload>, window: Option<Sender>) -> Self {
+    fn new(overload: &Arc<Overload>, window: Option<CommandWindow>) -> Self {
         Self {
             message: None,
             flow: Flow::new(overload, Class::Fair),
@@ -316,54 +318,45 @@ impl Starter {
         }
     }
 
-    /// The stream's place in the window, if the window limits it at present.
-    fn window_for(&mut self, calls: &impl Calls) -> Option<&mut Sender> {
-        let window = self.window.as_mut()?;
-        if calls.is_patient() {
-            window.leave();
-            return None;
-        }
-        Some(window)
+    /// Notes how many calls are in flight, and returns whether the window allows no more.
+    fn is_held(&mut self, calls: &impl Calls) -> bool {
+        (self.window.as_mut()).is_some_and(|window| window.note(calls.in_window()) == 0)
     }
 
-    /// Notes how many calls are in flight, and returns how many more the window allows.
-    fn note(&mut self, calls: &impl Calls) -> usize {
-        let in_flight = calls.in_flight().count;
-        let window = self.window_for(calls);
-        window.map_or(MAX_STREAM_ITEMS, |window| window.note(in_flight))
-    }
-
-    /// Waits for a turn, and returns how many items it allows. That is `usize::MAX` without an overload.
-    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<usize> {
+    /// Waits for a turn, and returns how many items it allows. Without an overload there is no limit.
+    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<Option<usize>> {
         if self.rest_of_turn > 0 {
-            return Poll::Ready(self.rest_of_turn);
+            return Poll::Ready(Some(self.rest_of_turn));
         }
         let calls = self.flow.poll_turn(context, 1);
-        calls.map(|calls| calls.saturating_mul(ITEMS_PER_CALL))
+        calls.map(|calls| Some(calls? * ITEMS_PER_CALL))
     }
 
     /// Starts up to `turn` items of the message.
     async fn start(
         &mut self,
         calls: &mut impl Calls,
-        turn: usize,
+        turn: Option<usize>,
         outbox: &mut Outbox,
     ) -> Result<(), Status> {
         let mut message = self.message.take().expect("a turn needs a message");
-        let mut count = message.items.len().min(turn);
-        if let Some(window) = self.window_for(calls) {
-            count = window.reserve(calls.in_flight().count, count);
+        let mut count = message.items.len().min(turn.unwrap_or(MAX_STREAM_ITEMS));
+        if let Some(window) = &mut self.window {
+            count = window.reserve(calls.in_window(), count);
         }
-        if turn != usize::MAX {
+        if let Some(turn) = turn {
             // A message without items is work too.
             let begun = count.max(1);
             self.rest_of_turn = turn - begun;
             self.flow
-                .charge(CALL * begun as u64 / ITEMS_PER_CALL as u64);
+                .charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
         }
         let items = message.items.drain(..count);
         let items: Vec<_> = items.map(|item| &message.bytes[item]).collect();
         calls.start(&items, outbox).await?;
+        if let Some(window) = &mut self.window {
+            window.hold(calls.in_window());
+        }
         self.message = (!message.items.is_empty()).then_some(message);
         Ok(())
     }
@@ -409,8 +402,8 @@ mod tests {
             InFlight { count, bytes: 0 }
         }
 
-        fn is_patient(&self) -> bool {
-            self.0.iter().any(|item| item == PATIENT)
+        fn in_window(&self) -> usize {
+            self.0.iter().filter(|item| *item != PATIENT).count()
         }
     }
 
@@ -423,9 +416,9 @@ mod tests {
         for item in &items {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(item));
         }
-        let window = CommandWindow::default();
+        let window = CommandWindow::new(Arc::default());
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
-        starter.message = Received::new(message.into()).ok();
+        starter.message = PendingItems::new(message.into()).ok();
         let mut calls = Started::default();
         let mut start = async |turn| {
             let mut outbox = Outbox::default();
@@ -433,37 +426,37 @@ mod tests {
             started.expect("valid");
             calls.0.len()
         };
-        assert_eq!(start(8).await, 8);
+        assert_eq!(start(Some(8)).await, 8);
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
-        assert_eq!(start(usize::MAX).await, 32, "a 64th of the window");
+        assert_eq!(start(None).await, 32, "a 64th of the window");
         drop(others);
-        start(usize::MAX).await;
+        start(None).await;
         assert_eq!(calls.0, items);
         assert!(starter.message.is_none());
     }
 
     #[tokio::test]
-    async fn a_stream_is_outside_the_window_only_while_it_is_patient() {
+    async fn only_the_patient_commands_of_a_stream_are_outside_the_window() {
         let mut message = Vec::new();
         for _ in 0..100 {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(PATIENT));
         }
-        let window = CommandWindow::default();
+        let window = CommandWindow::new(Arc::default());
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
-        starter.message = Received::new(message.into()).ok();
+        starter.message = PendingItems::new(message.into()).ok();
         let mut calls = Started::default();
-        for expected in [32, 100] {
+        for expected in [32, 64, 96, 100] {
             let mut outbox = Outbox::default();
-            let started = starter.start(&mut calls, usize::MAX, &mut outbox).await;
+            let started = starter.start(&mut calls, None, &mut outbox).await;
             started.expect("valid");
             assert_eq!(calls.0.len(), expected);
         }
         assert_eq!(window.join().note(0), 32, "it takes no part");
-        calls.0 = vec![Vec::new(); 30];
-        assert_eq!(starter.note(&calls), 2);
+        calls.0.extend(vec![Vec::new(); 32]);
+        assert!(starter.is_held(&calls));
         assert_eq!(window.join().note(0), 31);
     }
 
@@ -482,7 +475,7 @@ mod tests {
         FieldWriter(&mut message).message(ENTRIES, |_| {});
         let mut calls = Started::default();
         while let Some(items) = turn {
-            starter.message = Received::new(message.clone().into()).ok();
+            starter.message = PendingItems::new(message.clone().into()).ok();
             let mut outbox = Outbox::default();
             let started = starter.start(&mut calls, items, &mut outbox).await;
             started.expect("valid");

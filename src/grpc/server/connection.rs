@@ -30,7 +30,7 @@ use crate::grpc::options::EdgeLimits;
 use crate::node::handle::intake::{Callers, Counted};
 
 const MAX_HEADER_LIST: u32 = 16 << 10;
-/// A client that has sent nothing for so long gets a PING.
+/// A client that has sent nothing for this long gets a PING.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Streams that a client may reset before they were handled, for each one that it may have open. While a node stalls,
@@ -63,11 +63,8 @@ impl Server {
     pub(crate) async fn serve(&self, io: EdgeIo) {
         let shared = OfConnection::new(io.info());
         let last_read = io.last_read();
-        let mut limit = StreamLimit::new(
-            &self.overload,
-            io.announced.clone(),
-            self.limits.max_streams,
-        );
+        let mut limit = StreamLimit::new(&self.overload, io.announced.clone());
+        let mut open_calls = self.overload.meter.open_calls.part(0);
         let is_operator = self
             .roles
             .check(&shared.info.caller, Role::Operator)
@@ -130,6 +127,7 @@ impl Server {
                             in_progress: direct.len() + shared.unanswered_calls(),
                             responding: shared.responding_calls(),
                         };
+                        open_calls.set(calls.waiting + calls.in_progress);
                         let send = || connection.set_initial_window_size(STREAM_WINDOW).is_ok();
                         if !limit.update(calls, context, send) {
                             return Poll::Pending;
@@ -232,7 +230,8 @@ impl KeepAlive {
     /// Whether the client has sent nothing since a PING whose time is over.
     fn has_failed(&mut self, context: &mut Context<'_>) -> bool {
         while self.timer.as_mut().poll(context).is_ready() {
-            let (now, last_read) = (Instant::now(), self.last_read.get());
+            let now = Instant::now();
+            let last_read = self.last_read.get();
             if self.pinged.take().is_some_and(|pinged| last_read < pinged) {
                 return true;
             }
@@ -243,7 +242,8 @@ impl KeepAlive {
                     let _ = pings.poll_pong(context);
                     let _ = pings.send_ping(Ping::opaque());
                 }
-                (self.pinged, next) = (Some(now), now + KEEPALIVE_TIMEOUT);
+                self.pinged = Some(now);
+                next = now + KEEPALIVE_TIMEOUT;
             }
             self.timer.as_mut().reset(next);
         }

@@ -12,6 +12,8 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use super::connections::{Client, Connections, Registration};
 use super::listener::{Accepted, is_own_user};
+use super::overload::delay::CROWD_CALLS;
+use super::overload::tally::Tally;
 use super::overload::turns::Class;
 use super::overload::{Flow, Overload};
 use super::trust::Trust;
@@ -20,10 +22,11 @@ use crate::grpc::identity::{Authentication, Role};
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same while at least [`CROWD`] connections are at those steps. They share the processors, so with the short limit
-/// all of them could fail, and come back together.
+/// The same in a crowd. Its connections share the processors, so with the short limit all of them could fail, and come
+/// back together.
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
-const CROWD: usize = 128;
+/// A connection at those steps counts as this many open calls, since a handshake costs at least as much as they do.
+pub(super) const CALLS_PER_HANDSHAKE: usize = 32;
 
 /// How connections are secured.
 pub(crate) enum Security {
@@ -41,17 +44,11 @@ impl Security {
     }
 }
 
-/// Counts, by its clones, the connections of a listener that have not begun HTTP/2.
-#[derive(Clone, Default)]
-pub(super) struct Newcomer(Arc<()>);
-
-impl Newcomer {
-    /// Completes when the time for one step of its handshake is over.
-    pub(super) async fn timeout(&self) {
-        tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
-        if Arc::strong_count(&self.0) > CROWD {
-            tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
-        }
+/// Completes when the time for one step of a handshake is over.
+pub(super) async fn step_timeout(open_calls: &Tally) {
+    tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
+    if open_calls.total() >= CROWD_CALLS {
+        tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
     }
 }
 
@@ -61,7 +58,6 @@ pub(super) async fn handshake(
     accepted: Accepted,
     security: &Security,
     connections: &Arc<Connections>,
-    newcomer: &Newcomer,
     overload: &Arc<Overload>,
 ) -> Result<(Box<dyn Stream>, Authentication, Registration), Option<String>> {
     let (stream, from) = match accepted {
@@ -89,7 +85,7 @@ pub(super) async fn handshake(
     let accepted = tokio::select! {
         biased;
         accepted = accept_tls(stream, &acceptor, overload) => accepted,
-        () = newcomer.timeout() => return Err(Some("the TLS handshake took too long".to_owned())),
+        () = step_timeout(&overload.meter.open_calls) => return Err(Some("the TLS handshake took too long".to_owned())),
     };
     let tls = accepted.map_err(|error| {
         let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
@@ -190,12 +186,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_crowd_gets_more_time_for_its_handshakes() {
-        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (9000, CROWDED_TIMEOUT)] {
-            let (all, begun) = (
-                vec![Newcomer::default(); count],
-                tokio::time::Instant::now(),
-            );
-            all[0].timeout().await;
+        for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (128, CROWDED_TIMEOUT)] {
+            let begun = tokio::time::Instant::now();
+            step_timeout(&Tally::default().part(count * CALLS_PER_HANDSHAKE)).await;
             assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
         }
     }

@@ -3,8 +3,7 @@
 use rustc_hash::FxHashMap;
 
 use super::call_stream::InFlight;
-use crate::grpc::deadline;
-use crate::node::handle::intake::Encoded;
+use crate::node::handle::intake::{Encoded, deadline_class};
 use crate::node::handle::pipeline::{IndexedOutcome, IndexedOutcomes, UntypedPipeline};
 use crate::node::proposal::proposer::Proposer;
 use crate::node::{AnyNode, InSession, PipelineTicket, ProposeOptions};
@@ -29,7 +28,7 @@ struct Waiting<T> {
     call: T,
     /// The length of its item.
     bytes: usize,
-    /// It was proposed with more time than a call has by default.
+    /// It has a [long deadline](deadline_class).
     is_patient: bool,
 }
 
@@ -44,7 +43,7 @@ pub(crate) struct Proposals<T> {
     /// The sum of their lengths.
     bytes: usize,
     /// How many of them are patient.
-    patient: usize,
+    pub(crate) patient: usize,
     last_ticket: u64,
 }
 
@@ -68,7 +67,7 @@ impl<T> Proposals<T> {
         let waiting = Waiting {
             call,
             bytes: proposal.bytes,
-            is_patient: proposal.options.deadline > Some(deadline::DEFAULT),
+            is_patient: deadline_class(proposal.options) > 0,
         };
         self.bytes += waiting.bytes;
         self.patient += usize::from(waiting.is_patient);
@@ -106,11 +105,6 @@ impl<T> Proposals<T> {
         }
     }
 
-    /// Whether a command without an outcome has a long deadline.
-    pub(crate) fn has_patient(&self) -> bool {
-        self.patient > 0
-    }
-
     pub(crate) fn in_flight(&self) -> InFlight {
         InFlight {
             count: self.waiting.len(),
@@ -123,6 +117,7 @@ impl<T> Proposals<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::grpc::deadline;
     use crate::router::{RouterCommand, RouterStateMachine};
     use crate::testing::TestCluster;
 
@@ -131,7 +126,7 @@ mod tests {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let node = cluster.leader().await;
         let mut proposals = Proposals::new(node.untyped(), Proposer::Call);
-        for (times, is_patient) in [(1, false), (2, true), (1, true)] {
+        for (times, patient) in [(1, 0), (2, 1), (1, 1)] {
             let proposal = Proposal {
                 encoded: (0, node.encode(None, &RouterCommand::Noop)),
                 session: None,
@@ -144,11 +139,11 @@ mod tests {
                 bytes: 1,
             };
             proposals.submit((), proposal).await;
-            assert_eq!(proposals.has_patient(), is_patient);
+            assert_eq!(proposals.patient, patient);
         }
         while proposals.in_flight().count > 0 {
             proposals.finish(|(), _| {}).await;
         }
-        assert!(!proposals.has_patient());
+        assert_eq!(proposals.patient, 0);
     }
 }

@@ -119,7 +119,7 @@ impl MachineService {
             awaits_local_apply: true,
             proposer: deadline.proposer(),
         };
-        let proposed = self.intake.propose_untyped(encoded, options, handling);
+        let proposed = self.intake.propose(encoded, options, handling);
         let response = self.respond(proposed.await, deadline)?;
         Ok(founding::response(response, self.node.founding()))
     }

@@ -238,7 +238,8 @@ impl Calls for CommandStream {
         self.proposals.in_flight()
     }
 
-    fn is_patient(&self) -> bool {
-        self.proposals.has_patient()
+    fn in_window(&self) -> usize {
+        // The leader has to see those with long deadlines, or it gives their time to commands that pass them.
+        self.in_flight().count - self.proposals.patient
     }
 }

@@ -1,5 +1,7 @@
 //! Writes to the log, and what follows once they are durable.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::Bytes;
 
 use super::{Cause, Driver, Now};
@@ -139,7 +141,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
             let syncs = &self.shared.metrics.log_syncs_took;
-            syncs.record(self.without_pauses(took).as_secs_f64());
+            let took = self.without_pauses(took);
+            syncs.record(took.as_secs_f64());
+            (self.shared.last_sync_ms).store(took.as_millis() as u64, Relaxed);
         }
         match handled {
             Ok(Some(id)) => {

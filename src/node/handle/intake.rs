@@ -15,37 +15,34 @@ use crate::error::ProposeError;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::node::untyped::response::AnyResponse;
-use crate::state_machine::{CommandError, StateMachine};
+use crate::state_machine::CommandError;
 use crate::types::LogIndex;
 
 /// The longest time that a command waits for others.
 const LONGEST_WAIT: Duration = Duration::from_millis(8);
 /// A connection counts as active for about this long after a call.
-const ACTIVE: Duration = Duration::from_millis(100);
-/// Commands stop waiting once there is one for so many active connections. Callers that each wait for their answer
+const ACTIVE_TIME: Duration = Duration::from_millis(100);
+/// Commands stop waiting once there is one for this many active connections. Callers that each wait for their answer
 /// reach that share long before they all wait.
 const CALLERS_PER_COMMAND: usize = 8;
 /// With fewer active connections than this, no command waits.
 const MIN_CALLERS: usize = 32;
 /// Calls that can be refused are admitted while no more are in progress than were answered in this time.
-const BACKLOG: Duration = Duration::from_millis(500);
+const BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// The lowest limit on concurrent calls. It covers a burst or an election.
 const MIN_BACKLOG: usize = 4096;
-/// A call with a shorter deadline than this is admitted only behind a shorter backlog, in proportion.
-const FULL_DEADLINE: Duration = Duration::from_secs(1);
-/// Deadlines beyond each of these have a backlog of their own. Such calls may wait for long, and would otherwise take
-/// all the room before the leader can let a more urgent command pass them.
-const LONG_DEADLINES: [Duration; 3] = [
-    Duration::from_secs(6),
-    Duration::from_secs(12),
-    Duration::from_secs(24),
-];
 
 /// The budget that a refusal names.
 pub(crate) const BUDGET: &str = "the room for calls in progress";
 
-/// The [kind](StateMachine::command_kind) of a command, and its payload.
+/// The [kind](crate::StateMachine::command_kind) of a command, and its payload.
 pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
+
+/// How often the default deadline has to double to cover that of a command, up to three times. A command above class 0
+/// has a *long* deadline. It may wait at the leader while others pass it, and must not take their room at the edge.
+pub(crate) fn deadline_class(options: ProposeOptions) -> usize {
+    [1, 2, 4].partition_point(|times| options.deadline > Some(DEFAULT_DEADLINE * *times))
+}
 
 /// Counts events in the current period and the one before.
 #[derive(Debug)]
@@ -64,19 +61,19 @@ impl Recent {
         }
     }
 
-    /// The higher of the two counts.
-    pub(crate) fn count(&mut self, now: Instant) -> usize {
+    /// Counts further events, and returns the higher of the two counts.
+    pub(crate) fn add(&mut self, now: Instant, events: usize) -> usize {
         if now >= self.end {
             let follows = now < self.end + self.period;
             self.counts = [0, if follows { self.counts[0] } else { 0 }];
             self.end = now + self.period;
         }
+        self.counts[0] += events;
         self.counts[0].max(self.counts[1])
     }
 
-    pub(crate) fn add(&mut self, now: Instant, events: usize) {
-        self.count(now);
-        self.counts[0] += events;
+    fn count(&mut self, now: Instant) -> usize {
+        self.add(now, 0)
     }
 }
 
@@ -90,7 +87,7 @@ pub(crate) struct Counted(Option<Instant>);
 
 impl Default for Callers {
     fn default() -> Self {
-        Self(Mutex::new(Recent::new(ACTIVE)))
+        Self(Mutex::new(Recent::new(ACTIVE_TIME)))
     }
 }
 
@@ -125,7 +122,10 @@ pub(crate) struct Intake<S> {
     pub(crate) node: RaftNode<S>,
     pub(crate) callers: Arc<Callers>,
     gathered: Mutex<Gathered>,
-    backlog: Mutex<Backlog>,
+    /// Each call that could have been refused holds a clone for its [`deadline_class`] while it is in progress.
+    in_progress: [Arc<()>; 4],
+    /// Those calls that have got their outcome.
+    answered: Mutex<Recent>,
 }
 
 impl<S> std::fmt::Debug for Intake<S> {
@@ -134,39 +134,11 @@ impl<S> std::fmt::Debug for Intake<S> {
     }
 }
 
+#[derive(Default)]
 struct Gathered {
     proposals: Vec<PendingProposal>,
     /// Whether a task waits to queue them.
     has_timer: bool,
-}
-
-/// The calls that can be refused.
-struct Backlog {
-    /// By the number of [`LONG_DEADLINES`] that their deadline exceeds.
-    in_progress: [usize; LONG_DEADLINES.len() + 1],
-    ended: Recent,
-}
-
-impl Backlog {
-    fn admits(&mut self, now: Instant, deadline: Duration, class: usize) -> bool {
-        let share = (deadline.div_duration_f32(FULL_DEADLINE)).clamp(1.0 / 16.0, 1.0);
-        let limit = self.ended.count(now).max(MIN_BACKLOG) as f32 * share;
-        self.in_progress[class] < limit as usize
-    }
-}
-
-/// An admitted call; it counts until it is dropped.
-struct InProgress<'a> {
-    backlog: &'a Mutex<Backlog>,
-    class: usize,
-}
-
-impl Drop for InProgress<'_> {
-    fn drop(&mut self) {
-        let mut backlog = lock(self.backlog);
-        backlog.in_progress[self.class] -= 1;
-        backlog.ended.add(Instant::now(), 1);
-    }
 }
 
 /// Queues what was gathered when it is dropped, also if the runtime ends first.
@@ -185,44 +157,25 @@ impl<S: 'static> Intake<S> {
         Arc::new(Self {
             node,
             callers: Arc::default(),
-            gathered: Mutex::new(Gathered {
-                proposals: Vec::new(),
-                has_timer: false,
-            }),
-            backlog: Mutex::new(Backlog {
-                in_progress: [0; _],
-                ended: Recent::new(BACKLOG),
-            }),
+            gathered: Mutex::default(),
+            in_progress: Default::default(),
+            answered: Mutex::new(Recent::new(BACKLOG_TIME)),
         })
     }
 
-    /// Proposes an encoded command of this [kind](StateMachine::command_kind), and returns its index and response.
+    /// Proposes an encoded command of this [kind](crate::StateMachine::command_kind), and returns its index and response.
     pub(crate) async fn propose(
-        self: &Arc<Self>,
-        encoded: Encoded,
-        options: ProposeOptions,
-        handling: Handling,
-    ) -> Result<(LogIndex, S::Response), ProposeError>
-    where
-        S: StateMachine,
-    {
-        let (index, response) = self.propose_untyped(encoded, options, handling).await?;
-        Ok((index, response.into_typed()))
-    }
-
-    /// As [`propose`](Self::propose), for any state machine.
-    pub(crate) async fn propose_untyped(
         self: &Arc<Self>,
         (kind, payload): Encoded,
         options: ProposeOptions,
         handling: Handling,
     ) -> Result<(LogIndex, AnyResponse), ProposeError> {
-        let (timer, now) = (self.node.shared().time_proposal(kind), Instant::now());
-        let deadline = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let admitted = handling.may_refuse.then(|| self.admit(now, deadline));
+        let timer = self.node.shared().time_proposal(kind);
+        let now = Instant::now();
+        let admitted = handling.may_refuse.then(|| self.admit(now, options));
         let refusal = matches!(admitted, Some(None)).then_some(ProposeError::Overloaded {
             budget: BUDGET,
-            retry_after_ms: BACKLOG.as_millis() as u64,
+            retry_after_ms: BACKLOG_TIME.as_millis() as u64,
         });
         let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
@@ -231,19 +184,17 @@ impl<S: 'static> Intake<S> {
             self.gather(now, proposal);
             Ok(())
         };
-        (self.node.propose_payload(timer, payload, options, queue)).await
+        let outcome = (self.node.propose_payload(timer, payload, options, queue)).await;
+        if admitted.flatten().is_some() {
+            lock(&self.answered).add(Instant::now(), 1);
+        }
+        outcome
     }
 
-    fn admit(&self, now: Instant, deadline: Duration) -> Option<InProgress<'_>> {
-        let class = LONG_DEADLINES.partition_point(|long| *long < deadline);
-        let mut backlog = lock(&self.backlog);
-        backlog.admits(now, deadline, class).then(|| {
-            backlog.in_progress[class] += 1;
-            InProgress {
-                backlog: &self.backlog,
-                class,
-            }
-        })
+    fn admit(&self, now: Instant, options: ProposeOptions) -> Option<Arc<()>> {
+        let class = &self.in_progress[deadline_class(options)];
+        let limit = lock(&self.answered).count(now).max(MIN_BACKLOG);
+        (Arc::strong_count(class) <= limit).then(|| Arc::clone(class))
     }
 
     fn gather(self: &Arc<Self>, now: Instant, proposal: PendingProposal) {
@@ -270,31 +221,34 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-    use crate::router::{RouterCommand, RouterResponse, RouterStateMachine};
+    use crate::router::{RouterCommand, RouterStateMachine};
     use crate::testing::TestCluster;
 
     type Shared = Arc<Intake<RouterStateMachine>>;
     type Call<'a> =
-        Pin<Box<dyn Future<Output = Result<(LogIndex, RouterResponse), ProposeError>> + 'a>>;
+        Pin<Box<dyn Future<Output = Result<(LogIndex, AnyResponse), ProposeError>> + 'a>>;
+
+    fn within(deadline: Duration) -> ProposeOptions {
+        ProposeOptions {
+            deadline: Some(deadline),
+            forward: true,
+        }
+    }
 
     fn call(intake: &Shared, may_refuse: bool, deadline: Duration) -> Call<'_> {
         let encoded = (0, intake.node.encode(None, &RouterCommand::Noop));
-        let options = ProposeOptions {
-            deadline: Some(deadline),
-            forward: true,
-        };
         let handling = Handling {
             may_refuse,
             awaits_local_apply: false,
             proposer: Proposer::Call,
         };
-        Box::pin(intake.propose(encoded, options, handling))
+        Box::pin(intake.propose(encoded, within(deadline), handling))
     }
 
-    /// Begins a call while so many connections are active. Returns it with the number of commands that wait then.
+    /// Begins a call while `active` connections are active. Returns it with the number of commands that wait then.
     fn begin(intake: &Shared, active: usize) -> (Call<'_>, usize) {
         let mut callers = lock(&intake.callers.0);
-        (callers.counts, callers.end) = ([active, 0], Instant::now() + 1000 * ACTIVE);
+        (callers.counts, callers.end) = ([active, 0], Instant::now() + 1000 * ACTIVE_TIME);
         drop(callers);
         let mut call = call(intake, true, 10 * DEFAULT_DEADLINE);
         // A command that is queued at once may be applied already.
@@ -332,13 +286,13 @@ mod tests {
         let mut recent = lock(&callers.0);
         recent.add(end, 9);
         assert_eq!(
-            [1, 2].map(|periods| recent.count(end + periods * ACTIVE)),
+            [1, 2].map(|periods| recent.count(end + periods * ACTIVE_TIME)),
             [9, 0]
         );
     }
 
     #[tokio::test]
-    async fn a_backlog_refuses_short_deadlines_first_and_never_a_heartbeat() {
+    async fn only_a_full_backlog_refuses_a_command_and_never_a_heartbeat() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let intake = Intake::new(cluster.leader().await);
         let is_refused = async |may_refuse, deadline| {
@@ -348,9 +302,9 @@ mod tests {
                 Err(ProposeError::Overloaded { budget: BUDGET, .. })
             )
         };
-        let admit = || intake.admit(Instant::now(), DEFAULT_DEADLINE);
+        let admit = || intake.admit(Instant::now(), within(DEFAULT_DEADLINE));
         let mut backlog: Vec<_> = std::iter::from_fn(admit).take(MIN_BACKLOG / 2).collect();
-        assert!(is_refused(true, FULL_DEADLINE / 2).await);
+        assert!(!is_refused(true, DEFAULT_DEADLINE / 10).await);
         assert!(!is_refused(true, DEFAULT_DEADLINE).await);
         backlog.extend(std::iter::from_fn(admit));
         assert_eq!(backlog.len(), MIN_BACKLOG);
@@ -365,7 +319,7 @@ mod tests {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let intake = Intake::new(cluster.leader().await);
         let fill = |seconds| {
-            let admit = || intake.admit(Instant::now(), Duration::from_secs(seconds));
+            let admit = || intake.admit(Instant::now(), within(Duration::from_secs(seconds)));
             std::iter::from_fn(admit).collect::<Vec<_>>()
         };
         let backlogs = [30, 5, 10, 60].map(fill);

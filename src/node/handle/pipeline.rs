@@ -29,7 +29,7 @@ const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 #[derive(Debug)]
 pub struct Pipeline<S: StateMachine = DefaultStateMachine> {
     node: RaftNode<S>,
-    untyped: UntypedPipeline,
+    pub(in crate::node) untyped: UntypedPipeline,
 }
 
 /// A [`Pipeline`] for the encoded commands of any state machine.
@@ -113,11 +113,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
-        self.pipeline_of(Proposer::new_pipeline())
-    }
-
-    /// Opens a pipeline whose commands also keep their order with the other commands of `proposer`.
-    pub(crate) fn pipeline_of(&self, proposer: Proposer) -> (Pipeline<S>, Outcomes<S>) {
+        let proposer = Proposer::new_pipeline();
         let (sender, outcomes) = mpsc::unbounded_channel::<(u64, Outcome<S>)>();
         let pipeline = Pipeline {
             node: self.clone(),
@@ -151,22 +147,7 @@ impl<S: StateMachine> Pipeline<S> {
     ) {
         let payload = self.node.encode(at.session, command);
         let kind = S::command_kind(command);
-        self.submit_encoded(at, kind, payload, options, true).await;
-    }
-
-    /// The same for the payload of a command of this [kind](StateMachine::command_kind). Without
-    /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
-    pub(crate) async fn submit_encoded(
-        &self,
-        at: PipelineTicket,
-        kind: usize,
-        payload: Result<Bytes, CommandError>,
-        options: ProposeOptions,
-        awaits_local_apply: bool,
-    ) {
-        (self.untyped)
-            .submit(at, kind, payload, options, awaits_local_apply)
-            .await;
+        self.untyped.submit(at, kind, payload, options, true).await;
     }
 
     /// Refuses everything that is submitted from here on, except for unordered commands: for a caller that could not
@@ -196,7 +177,8 @@ impl UntypedPipeline {
         )
     }
 
-    /// As [`Pipeline::submit_encoded`].
+    /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind). Without
+    /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
     pub(crate) async fn submit(
         &self,
         at: PipelineTicket,

@@ -83,6 +83,12 @@ impl<S> RaftNode<S> {
         (published.term, published.leader)
     }
 
+    /// The milliseconds that the latest sync of the log took.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn last_sync_ms(&self) -> std::sync::Arc<std::sync::atomic::AtomicU64> {
+        self.shared().last_sync_ms.clone()
+    }
+
     /// When the driver is to answer a proposal at the latest.
     pub(super) fn deadline(&self, options: ProposeOptions) -> Micros {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);

@@ -199,7 +199,9 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
     let submit = |len, forward| {
         let payload = Ok(vec![0; len].into());
-        pipeline.submit_encoded(at, 0, payload, for_a_minute(forward), true)
+        pipeline
+            .untyped
+            .submit(at, 0, payload, for_a_minute(forward), true)
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;
     let used = || all - node.shared().forward_room.available_permits();

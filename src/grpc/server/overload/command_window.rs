@@ -1,67 +1,58 @@
 //! Bounds the commands that all streams and batches of an edge have in flight.
 //!
 //! Such commands cost the edge little, so they would fill the leader's queue, and a heartbeat would wait behind them all.
-//! Together they get as many places as the cluster has lately answered in a short time. While those are taken, each
-//! sender gets an equal part. It then waits only for its own outcomes, so no sender has to wake another.
+//! Together they get as many places as the cluster has lately answered in a short time, and more while the disk is slow.
+//! While those are taken, each sender gets an equal part. No sender has to wake another.
 
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use super::tally::Tally;
 use crate::concurrency::lock;
 use crate::grpc::MAX_STREAM_ITEMS;
 use crate::node::handle::intake::Recent;
 
-/// The window has as many commands as were answered in this time.
-const PERIOD: Duration = Duration::from_millis(500);
+/// The window has as many commands as were answered in this time, which is about how long a heartbeat waits for them. A
+/// sender without room asks again after this time, unless an outcome comes first.
+pub(crate) const WINDOW_TIME: Duration = Duration::from_millis(500);
 /// The window of an idle edge. A leader with a tenth of a core must take this many from every node at once, and still
 /// answer its peers within an election timeout.
 const LEAST_WINDOW: usize = 2048;
+/// Commands that wait for the same sync do not hold each other up, so the window is at least a bandwidth-delay product. At
+/// this rate, a sync of half a second opens it as wide as the leader's queue.
+const COMMANDS_PER_SYNC_MS: usize = 128;
 
+/// The window of an edge, as one stream or batch sees it.
 #[derive(Debug)]
-pub(crate) struct CommandWindow(Arc<Mutex<Window>>);
-
-#[derive(Debug)]
-struct Window {
-    in_flight: usize,
-    /// Those that have commands in flight.
-    senders: usize,
-    answered: Recent,
-}
-
-impl Window {
-    fn replace(&mut self, before: usize, after: usize) {
-        self.in_flight = self.in_flight - before + after;
-        self.senders = self.senders - usize::from(before > 0) + usize::from(after > 0);
-    }
-}
-
-impl Default for CommandWindow {
-    fn default() -> Self {
-        Self(Arc::new(Mutex::new(Window {
-            in_flight: 0,
-            senders: 0,
-            answered: Recent::new(PERIOD),
-        })))
-    }
+pub(crate) struct CommandWindow {
+    in_flight: Tally,
+    /// The senders that have commands in flight. The own part is 1 or 0.
+    senders: Tally,
+    answered: Arc<Mutex<Recent>>,
+    last_sync_ms: Arc<AtomicU64>,
 }
 
 impl CommandWindow {
-    pub(crate) fn join(&self) -> Sender {
-        Sender {
-            window: Arc::clone(&self.0),
-            in_flight: 0,
+    pub(crate) fn new(last_sync_ms: Arc<AtomicU64>) -> Self {
+        Self {
+            in_flight: Tally::default(),
+            senders: Tally::default(),
+            answered: Arc::new(Mutex::new(Recent::new(WINDOW_TIME))),
+            last_sync_ms,
         }
     }
-}
 
-/// A stream or a batch.
-#[derive(Debug)]
-pub(crate) struct Sender {
-    window: Arc<Mutex<Window>>,
-    in_flight: usize,
-}
+    /// Adds a sender.
+    pub(crate) fn join(&self) -> Self {
+        Self {
+            in_flight: self.in_flight.part(0),
+            senders: self.senders.part(0),
+            answered: Arc::clone(&self.answered),
+            last_sync_ms: Arc::clone(&self.last_sync_ms),
+        }
+    }
 
-impl Sender {
     /// Notes how many commands it has in flight, and returns how many more it may start. That is 0 only if it has some.
     pub(crate) fn note(&mut self, in_flight: usize) -> usize {
         self.room_at(in_flight, Instant::now())
@@ -70,35 +61,30 @@ impl Sender {
     /// Takes places for up to `wanted` more commands, and returns their number. Starting them may take a while.
     pub(crate) fn reserve(&mut self, in_flight: usize, wanted: usize) -> usize {
         let more = self.note(in_flight).min(wanted);
-        self.note(in_flight + more);
+        self.hold(in_flight + more);
         more
     }
 
-    /// Gives up its places until the next [`note`](Self::note). Its commands do not count as answered.
-    pub(crate) fn leave(&mut self) {
-        lock(&self.window).replace(std::mem::take(&mut self.in_flight), 0);
+    /// Sets the number of its places. Those that it gives up do not count as answered.
+    pub(crate) fn hold(&mut self, places: usize) {
+        self.in_flight.set(places);
+        self.senders.set(places.min(1));
     }
 
     fn room_at(&mut self, in_flight: usize, now: Instant) -> usize {
-        let before = std::mem::replace(&mut self.in_flight, in_flight);
-        let mut window = lock(&self.window);
-        window.replace(before, in_flight);
-        window.answered.add(now, before.saturating_sub(in_flight));
-        let senders = window.senders + usize::from(in_flight == 0);
+        let ended = self.in_flight.own().saturating_sub(in_flight);
+        let answered = lock(&self.answered).add(now, ended);
+        self.hold(in_flight);
+        let senders = self.senders.total() + usize::from(in_flight == 0);
         // A single sender has only its own limit.
         if senders == 1 {
             return MAX_STREAM_ITEMS;
         }
-        let size = window.answered.count(now).max(LEAST_WINDOW);
-        let free = size.saturating_sub(window.in_flight);
+        let syncing = self.last_sync_ms.load(Relaxed) as usize * COMMANDS_PER_SYNC_MS;
+        let size = answered.max(LEAST_WINDOW).max(syncing);
+        let free = size.saturating_sub(self.in_flight.total());
         let part = (size / senders).max(1);
         free.max(part.saturating_sub(in_flight))
-    }
-}
-
-impl Drop for Sender {
-    fn drop(&mut self) {
-        self.leave();
     }
 }
 
@@ -108,7 +94,7 @@ mod tests {
 
     #[test]
     fn senders_get_equal_parts_only_while_the_window_is_full() {
-        let window = CommandWindow::default();
+        let window = CommandWindow::new(Arc::default());
         let now = Instant::now();
         let mut first = window.join();
         assert_eq!(first.room_at(LEAST_WINDOW, now), MAX_STREAM_ITEMS);
@@ -128,17 +114,29 @@ mod tests {
 
     #[test]
     fn a_sender_that_leaves_does_not_enlarge_the_window() {
-        let window = CommandWindow::default();
+        let window = CommandWindow::new(Arc::default());
         let [mut leaving, mut staying] = [(); 2].map(|()| window.join());
         leaving.note(2 * LEAST_WINDOW);
-        leaving.leave();
+        leaving.hold(0);
         staying.note(LEAST_WINDOW);
         assert_eq!(window.join().note(0), LEAST_WINDOW / 2);
     }
 
     #[test]
+    fn a_burst_is_not_held_back_while_syncs_are_slow() {
+        let last_sync_ms = Arc::<AtomicU64>::default();
+        let window = CommandWindow::new(Arc::clone(&last_sync_ms));
+        for (sync_ms, of_last_sender) in [(500, 4000), (10, LEAST_WINDOW / 16)] {
+            last_sync_ms.store(sync_ms, Relaxed);
+            let mut senders = [(); 16].map(|()| window.join());
+            let started = senders.each_mut().map(|sender| sender.reserve(0, 4000));
+            assert_eq!(started[15], of_last_sender);
+        }
+    }
+
+    #[test]
     fn the_window_follows_the_rate_of_answers() {
-        let window = CommandWindow::default();
+        let window = CommandWindow::new(Arc::default());
         let now = Instant::now();
         let mut other = window.join();
         other.room_at(MAX_STREAM_ITEMS, now);
@@ -148,6 +146,6 @@ mod tests {
             fast.room_at(0, now);
         }
         assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now), MAX_STREAM_ITEMS);
-        assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * PERIOD), 0);
+        assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * WINDOW_TIME), 0);
     }
 }

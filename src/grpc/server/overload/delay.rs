@@ -2,6 +2,9 @@
 //!
 //! The clock of this measurement is the time that the edge's own tasks have run, divided by the number of workers. It
 //! stands still while the host's tasks run or the process is suspended, since slowing clients down would not help then.
+//!
+//! The tasks that feed watches and the workers of queries are not measured, for the same reason. A watch's work follows
+//! the changes of the state, which may come through any node. Queries run on threads of their own, and hold up no task.
 
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
@@ -12,8 +15,15 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-/// The edge is late if a task or a call waits for longer than this.
-pub(in crate::grpc::server) const LATE: Duration = Duration::from_millis(250);
+use super::tally::Tally;
+
+/// The open calls that make a crowd. A few hundred callers that wait for their answers slow down with the node, while a
+/// flood soon reaches this number. It is below the backlog at which the intake begins to refuse commands.
+pub(crate) const CROWD_CALLS: usize = 3000;
+/// The longest wait that the edge tolerates in a crowd, whose backlog may grow by seconds in each second.
+pub(super) const CROWD_DELAY: Duration = Duration::from_millis(250);
+/// The same at other times. A call usually waits twice, and must end within the default deadline of 5 s.
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(2);
 /// The most that one poll counts. A process that is suspended during a poll is not late because of that.
 const LONGEST_POLL: Duration = Duration::from_millis(100);
 
@@ -24,27 +34,35 @@ const ENDED: u64 = u64::MAX - 1;
 
 /// A reading of the clock of a [`Meter`].
 #[derive(Clone, Copy, Debug)]
-pub(in crate::grpc::server) struct Reading(u64);
+pub(super) struct Reading(u64);
 
 /// The delay of one edge.
 #[derive(Debug)]
-pub(in crate::grpc::server) struct Meter {
-    pub(in crate::grpc::server) workers: u32,
+pub(crate) struct Meter {
+    pub(super) workers: u32,
     /// The clock, in nanoseconds.
     worked: AtomicU64,
+    /// The real time up to which the clock has used up its allowance, in nanoseconds since `created`.
+    used_until: AtomicU64,
+    created: Instant,
+    /// The calls and items of streams that have no response yet, and the handshakes by their cost in calls.
+    pub(crate) open_calls: Tally,
     /// The tasks that were woken and have not run since. It is briefly too low while a task is being woken.
     runnable: AtomicIsize,
     /// The longest wait since [`take_longest`](Self::take_longest), in nanoseconds.
     longest: AtomicU64,
     is_late: AtomicBool,
-    pub(in crate::grpc::server) became_late: Notify,
+    pub(super) became_late: Notify,
 }
 
 impl Meter {
-    pub(in crate::grpc::server) fn new(workers: u32) -> Self {
+    pub(super) fn new(workers: u32) -> Self {
         Self {
             workers: workers.max(1),
             worked: AtomicU64::new(0),
+            used_until: AtomicU64::new(0),
+            created: Instant::now(),
+            open_calls: Tally::default(),
             runnable: AtomicIsize::new(0),
             longest: AtomicU64::new(0),
             is_late: AtomicBool::new(false),
@@ -52,54 +70,66 @@ impl Meter {
         }
     }
 
-    pub(in crate::grpc::server) fn read(&self) -> Reading {
+    pub(super) fn read(&self) -> Reading {
         Reading(self.worked.load(Relaxed))
     }
 
-    pub(in crate::grpc::server) fn since(&self, earlier: Reading) -> Duration {
+    pub(super) fn since(&self, earlier: Reading) -> Duration {
         Duration::from_nanos(self.read().0.saturating_sub(earlier.0))
     }
 
-    /// Advances the clock by one poll.
-    pub(in crate::grpc::server) fn add_work(&self, took: Duration) {
-        let nanos = took.min(LONGEST_POLL).as_nanos() as u64;
-        self.worked
-            .fetch_add(nanos / u64::from(self.workers), Relaxed);
+    /// Advances the clock by one poll. With `block_in_place`, more polls overlap than there are workers. So a token
+    /// bucket of one longest poll keeps the clock from outrunning real time.
+    fn add_poll(&self, began: Instant, ended: Instant) {
+        let work = ((ended - began).min(LONGEST_POLL) / self.workers).as_nanos() as u64;
+        let now = (ended - self.created).as_nanos() as u64;
+        let earliest = now.saturating_sub(LONGEST_POLL.as_nanos() as u64);
+        let mut counted = 0;
+        let _ = self.used_until.fetch_update(Relaxed, Relaxed, |used| {
+            counted = work.min(now.saturating_sub(used));
+            Some(used.max(earliest) + counted)
+        });
+        self.worked.fetch_add(counted, Relaxed);
+    }
+
+    /// Whether a wait of this length puts calls in danger.
+    pub(super) fn is_too_long(&self, wait: Duration) -> bool {
+        wait > MAX_DELAY || (wait > CROWD_DELAY && self.open_calls.total() >= CROWD_CALLS)
     }
 
     /// Notes that something has waited from `began` until now.
-    pub(in crate::grpc::server) fn note_wait(&self, began: Reading) {
+    pub(super) fn note_wait(&self, began: Reading) {
         let waited = self.since(began);
         let nanos = waited.as_nanos() as u64;
         // Most waits change nothing, and a write would move the cache line between the workers.
         if nanos > self.longest.load(Relaxed) {
             self.longest.fetch_max(nanos, Relaxed);
         }
-        if waited > LATE && !self.is_late() {
+        if self.is_too_long(waited) && !self.is_late() {
             self.is_late.store(true, Relaxed);
             self.became_late.notify_one();
         }
     }
 
-    pub(in crate::grpc::server) fn take_longest(&self) -> Duration {
+    pub(super) fn take_longest(&self) -> Duration {
         Duration::from_nanos(self.longest.swap(0, Relaxed))
     }
 
-    /// Whether a wait has exceeded [`LATE`] since the last [`reset`](Self::reset).
-    pub(in crate::grpc::server) fn is_late(&self) -> bool {
+    /// Whether a wait has been too long since the last [`reset`](Self::reset).
+    pub(super) fn is_late(&self) -> bool {
         self.is_late.load(Relaxed)
     }
 
-    pub(in crate::grpc::server) fn reset(&self) {
+    pub(super) fn reset(&self) {
         self.is_late.store(false, Relaxed);
     }
 
-    pub(in crate::grpc::server) fn runnable_tasks(&self) -> usize {
+    pub(super) fn runnable_tasks(&self) -> usize {
         self.runnable.load(Relaxed).max(0) as usize
     }
 
     /// Wraps the whole future of a task that is about to be spawned.
-    pub(in crate::grpc::server) fn measure<F: Future>(self: &Arc<Self>, task: F) -> Measured<F> {
+    pub(crate) fn measure<F: Future>(self: &Arc<Self>, task: F) -> Measured<F> {
         let relay = Arc::new(Relay {
             meter: Arc::clone(self),
             task: OnceLock::new(),
@@ -115,7 +145,7 @@ impl Meter {
 }
 
 /// A task whose polls advance the clock, and whose waits in the runtime's queue are noted.
-pub(in crate::grpc::server) struct Measured<F> {
+pub(crate) struct Measured<F> {
     future: Pin<Box<F>>,
     relay: Arc<Relay>,
     waker: Waker,
@@ -172,7 +202,7 @@ impl<F: Future> Future for Measured<F> {
         let began = Instant::now();
         let mut context = Context::from_waker(&this.waker);
         let polled = this.future.as_mut().poll(&mut context);
-        meter.add_work(began.elapsed());
+        meter.add_poll(began, Instant::now());
         polled
     }
 }
@@ -180,6 +210,13 @@ impl<F: Future> Future for Measured<F> {
 impl<F> Drop for Measured<F> {
     fn drop(&mut self) {
         self.relay.leave_queue(ENDED);
+    }
+}
+
+#[cfg(test)]
+impl Meter {
+    pub(super) fn add_work(&self, work: Duration) {
+        self.worked.fetch_add(work.as_nanos() as u64, Relaxed);
     }
 }
 
@@ -200,15 +237,45 @@ mod tests {
             (1, 2, LONGEST_POLL, false),
             (2, 3, LONGEST_POLL, false),
             // The process was suspended.
-            (1, 1, 100 * LATE, false),
+            (1, 1, 100 * CROWD_DELAY, false),
             // Only the host has run.
             (1, 0, LONGEST_POLL, false),
         ] {
             let meter = Arc::new(Meter::new(workers));
             let mut task = meter.measure(async {});
-            (0..polls).for_each(|_| meter.add_work(took));
+            let _crowd = meter.open_calls.part(CROWD_CALLS);
+            let start_of = |poll: u32| meter.created + poll * took;
+            (0..polls).for_each(|poll| meter.add_poll(start_of(poll), start_of(poll + 1)));
             poll_once(&mut task);
             assert_eq!(meter.is_late(), is_late, "{workers} {polls} {took:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_crowd_makes_a_short_wait_too_long() {
+        let meter = Meter::new(1);
+        let verdicts = || [200, 1500, 2100].map(|ms| meter.is_too_long(Duration::from_millis(ms)));
+        let mut gateway = meter.open_calls.part(1000);
+        assert_eq!(verdicts(), [false, false, true]);
+        let others = meter.open_calls.part(2000);
+        assert_eq!(verdicts(), [false, true, true]);
+        gateway.set(999);
+        assert_eq!(verdicts(), [false, false, true]);
+        drop(others);
+        assert_eq!(meter.open_calls.total(), 999);
+    }
+
+    #[test]
+    fn polls_that_overlap_count_in_full_up_to_real_time() {
+        for (overlapping, counted) in [(1, 500), (2, 1000), (200, 1000)] {
+            let meter = Meter::new(2);
+            let before = meter.read();
+            // The idle time before them gives no allowance.
+            for round in 100..110 {
+                let began = meter.created + round * LONGEST_POLL;
+                (0..overlapping).for_each(|_| meter.add_poll(began, began + LONGEST_POLL));
+            }
+            assert_eq!(meter.since(before).as_millis(), counted, "{overlapping}");
         }
     }
 

@@ -6,19 +6,20 @@
 //!
 //! * New work waits for a [turn](self::turns), which is given only once the work in progress has had its processor time.
 //!   The runtime's queue stays short, and what was begun ends in time.
-//! * A connection may keep only a *share* of calls waiting, and [is told so](self::stream_limit). The others wait at
-//!   the client, where they cost the node nothing.
+//! * The calls that may wait have one *budget*. Each busy connection gets an equal *share* of it, and
+//!   [is told so](stream_limit). Its other calls wait at the client, where they cost the node nothing.
 
 pub(crate) mod command_window;
 pub(super) mod delay;
 pub(super) mod stream_limit;
+pub(super) mod tally;
 pub(crate) mod turns;
 pub(super) mod waiting_calls;
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicUsize};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -30,26 +31,21 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument;
 
-use self::delay::{LATE, Meter};
-use self::turns::{CALL, CREDIT, Class, Turns, Waiter};
+use self::delay::{CROWD_CALLS, CROWD_DELAY, MAX_DELAY, Meter};
+use self::tally::Tally;
+use self::turns::{CALL_WORK, Class, QUIET_CREDIT, Turns, Waiter};
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
 
 const DELAY: &str = "conveyor_raft_grpc_delay_seconds";
 const OVERLOADED: &str = "conveyor_raft_grpc_overloaded";
 
-/// The share with which an overload begins.
-const FIRST_SHARE: u32 = 256;
 /// With fewer calls to a read or write of a socket, the system calls lower the throughput.
-const FLOOD_SHARE: u32 = 8;
-/// The share while more than [`CROWD`] flows wait. A client's own heartbeat may have to wait until its share is answered,
-/// which must not take a small node as long as a lease lasts.
-const CROWD_SHARE: u32 = 4;
-const CROWD: usize = 1024;
-/// The calls that a flow may begin in one turn.
+const LEAST_SHARE: usize = 4;
+/// The calls that a flow may begin in one turn. They share the system calls for their answers.
 const CALLS_PER_TURN: usize = 16;
 /// The usual work of a turn in a flood.
-const USUAL_TURN: u64 = FLOOD_SHARE as u64 * CALL;
+const USUAL_TURN: u64 = CALLS_PER_TURN as u64 / 2 * CALL_WORK;
 /// The usual turns whose work is given out at a time, for each worker. Between two such batches the runtime polls its
 /// sockets.
 const LEAST_BATCH: usize = 8;
@@ -67,21 +63,23 @@ const LOGGED_AFTER: Duration = Duration::from_secs(5);
 pub(crate) struct Overload {
     pub(super) meter: Arc<Meter>,
     /// The calls that wait for a turn on all connections.
-    pub(super) waiting_calls: AtomicUsize,
-    share: AtomicU32,
-    /// The overload ends when the share exceeds this.
-    highest_share: u32,
+    waiting_calls: Tally,
+    /// The work that was begun in turns since the budget was last set.
+    begun: AtomicU64,
+    /// It changes only under the lock of `waiters`, and is `usual_limit` outside an overload.
+    share: AtomicUsize,
+    usual_limit: usize,
     waiters: Mutex<Waiters>,
     turn_wanted: Notify,
     delay: Gauge,
     overloaded: Gauge,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Waiters {
     turns: Turns,
-    /// Dropping a sender tells a connection that the overload is over.
-    for_the_end: Vec<oneshot::Sender<()>>,
+    /// The calls that may wait on all connections. There is none while the share rises.
+    budget: Option<usize>,
 }
 
 impl Overload {
@@ -92,10 +90,14 @@ impl Overload {
         let workers = Handle::current().metrics().num_workers();
         Arc::new(Self {
             meter: Arc::new(Meter::new(workers as u32)),
-            waiting_calls: AtomicUsize::new(0),
-            share: AtomicU32::new(FIRST_SHARE),
-            highest_share: max_streams.clamp(FIRST_SHARE, u32::MAX / 2),
-            waiters: Mutex::default(),
+            waiting_calls: Tally::default(),
+            begun: AtomicU64::new(0),
+            share: AtomicUsize::new(max_streams as usize),
+            usual_limit: max_streams as usize,
+            waiters: Mutex::new(Waiters {
+                turns: Turns::default(),
+                budget: Some(CROWD_CALLS),
+            }),
             turn_wanted: Notify::new(),
             delay: gauge!(DELAY, &node.with(&[])),
             overloaded: gauge!(OVERLOADED, &node.with(&[])),
@@ -112,30 +114,14 @@ impl Overload {
     }
 
     /// The calls that a connection may keep waiting during an overload.
-    pub(super) fn share(&self) -> u32 {
+    fn share(&self) -> usize {
         self.share.load(Relaxed)
-    }
-
-    /// Completes when the present overload is over.
-    pub(super) fn end(&self) -> oneshot::Receiver<()> {
-        let (sender, end) = oneshot::channel();
-        let mut waiters = lock(&self.waiters);
-        if self.is_on() {
-            let senders = &mut waiters.for_the_end;
-            if senders.len() == senders.capacity() {
-                senders.retain(|sender| !sender.is_closed());
-                senders.reserve(senders.len());
-            }
-            senders.push(sender);
-        }
-        end
     }
 
     /// Gives out the turns and sets the share. It never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.overloaded.set(0);
-            self.announce_end().await;
             while !self.is_on() {
                 let _ = timeout(REPORT_INTERVAL, self.meter.became_late.notified()).await;
                 self.report_delay();
@@ -145,7 +131,8 @@ impl Overload {
             let mut waiters = lock(&self.waiters);
             // Under the lock, so that no flow begins to wait for a turn that never comes.
             self.meter.reset();
-            self.share.store(FIRST_SHARE, Relaxed);
+            self.share.store(self.usual_limit, Relaxed);
+            waiters.budget = Some(CROWD_CALLS);
             while waiters.turns.pop().is_some() {}
         }
     }
@@ -159,20 +146,18 @@ impl Overload {
     /// Runs for one overload.
     async fn regulate(&self) {
         let began = Instant::now();
-        let mut next_step = began + LATE;
+        let mut next_step = began + CROWD_DELAY;
+        let mut last_step = self.meter.read();
         let mut is_logged = false;
         let mut batch = LEAST_BATCH;
         loop {
             let now = Instant::now();
             if now >= next_step {
-                next_step = now + LATE;
-                let delay = self.report_delay();
-                let flows = lock(&self.waiters).turns.fair_flows();
-                let share = next_share(self.share(), delay, flows);
-                if share > self.highest_share {
+                next_step = now + CROWD_DELAY;
+                if self.set_budget(self.meter.since(last_step)) > self.usual_limit {
                     return;
                 }
-                self.share.store(share, Relaxed);
+                last_step = self.meter.read();
                 if !is_logged && now >= began + LOGGED_AFTER {
                     is_logged = true;
                     tracing::warn!(
@@ -196,6 +181,22 @@ impl Overload {
                 (batch / 2).max(LEAST_BATCH)
             };
         }
+    }
+
+    /// Sets the budget by what the edge has begun while it `worked`, and returns the share. That doubles if twice the
+    /// waiting calls would fit, since only a higher limit shows how many more the clients hold back.
+    fn set_budget(&self, worked: Duration) -> usize {
+        let begun = (self.begun.swap(0, Relaxed) / CALL_WORK) as f64;
+        let calls_in = |time: Duration| (begun * time.div_duration_f64(worked)) as usize;
+        // Half of it is a backlog that would not make the edge late.
+        let budget = CROWD_CALLS.clamp(calls_in(2 * CROWD_DELAY), calls_in(MAX_DELAY));
+        let is_late = self.meter.is_too_long(self.report_delay());
+        let mut waiters = lock(&self.waiters);
+        waiters.budget = (is_late || self.waiting_calls.total() > budget / 2).then_some(budget);
+        if waiters.budget.is_none() {
+            self.share.store(self.share().saturating_mul(2), Relaxed);
+        }
+        self.share()
     }
 
     /// Returns whether any flow was waiting.
@@ -222,37 +223,6 @@ impl Overload {
         }
         !next.is_empty()
     }
-
-    /// Wakes the connections whose limit was lowered, a few at a time. All at once would make the edge late again.
-    async fn announce_end(&self) {
-        while !self.is_on() {
-            let next = {
-                let senders = &mut lock(&self.waiters).for_the_end;
-                senders.split_off(senders.len().saturating_sub(LEAST_BATCH))
-            };
-            if next.is_empty() {
-                return;
-            }
-            drop(next);
-            yield_now().await;
-        }
-    }
-}
-
-/// The share falls fast, since a backlog grows until it is low enough. Doubling it must not make the edge late.
-fn next_share(share: u32, delay: Duration, waiting_flows: usize) -> u32 {
-    let least = if waiting_flows > CROWD {
-        CROWD_SHARE
-    } else {
-        FLOOD_SHARE
-    };
-    if delay > LATE {
-        (share / 4).max(least)
-    } else if delay < LATE / 2 {
-        share * 2
-    } else {
-        share
-    }
 }
 
 /// A source of work that takes turns with others: a connection's calls, a stream's items or a handshake.
@@ -260,12 +230,14 @@ fn next_share(share: u32, delay: Duration, waiting_flows: usize) -> u32 {
 pub(crate) struct Flow {
     pub(super) overload: Arc<Overload>,
     class: Class,
-    /// The virtual time at which the work of its last turn ends.
+    /// The virtual time at which the work of its last turn ends. While it waits, this is the start time of its next turn.
+    /// It never falls.
     finish: u64,
-    /// The work of that turn.
+    /// The work that was charged since its last turn came. `finish` includes it.
     begun: u64,
-    /// Whether it was queued as [busy](Waiter::is_busy).
+    /// Whether it was queued as [busy](Waiter::is_busy). It has a meaning only while `turn` is set.
     is_busy: bool,
+    /// Set while it waits. A flow has at most one place in the queue, and dropping this gives that place up.
     turn: Option<oneshot::Receiver<()>>,
 }
 
@@ -281,25 +253,28 @@ impl Flow {
         }
     }
 
-    /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload, all may begin at
-    /// once.
-    pub(super) fn poll_turn(&mut self, context: &mut Context<'_>, backlog: usize) -> Poll<usize> {
-        let wanted = CALL * backlog.min(CALLS_PER_TURN) as u64;
+    /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload there is no limit.
+    pub(super) fn poll_turn(
+        &mut self,
+        context: &mut Context<'_>,
+        backlog: usize,
+    ) -> Poll<Option<usize>> {
+        let wanted = CALL_WORK * backlog.min(CALLS_PER_TURN) as u64;
         loop {
             if let Some(turn) = &mut self.turn {
                 if Pin::new(turn).poll(context).is_ready() {
                     self.turn = None;
                     self.begun = 0;
-                    return Poll::Ready(CALLS_PER_TURN);
+                    return Poll::Ready(Some(CALLS_PER_TURN));
                 }
                 // A flow whose backlog has grown gives up the place that it got as a quiet one.
-                if self.is_busy || wanted <= CREDIT {
+                if self.is_busy || wanted <= QUIET_CREDIT {
                     return Poll::Pending;
                 }
             }
             self.turn = self.queue(wanted);
             if self.turn.is_none() {
-                return Poll::Ready(usize::MAX);
+                return Poll::Ready(None);
             }
         }
     }
@@ -307,7 +282,7 @@ impl Flow {
     /// Waits until the work of one call may begin.
     pub(crate) async fn take_turn(&mut self) {
         poll_fn(|context| self.poll_turn(context, 1)).await;
-        self.charge(CALL);
+        self.charge(CALL_WORK);
     }
 
     fn queue(&mut self, wanted: u64) -> Option<oneshot::Receiver<()>> {
@@ -320,7 +295,7 @@ impl Flow {
             return None;
         }
         let (turn, waiting) = oneshot::channel();
-        self.is_busy = wanted > CREDIT;
+        self.is_busy = wanted > QUIET_CREDIT;
         let waiter = Waiter {
             since: self.overload.meter.read(),
             // More calls may arrive until the turn comes.
@@ -329,6 +304,11 @@ impl Flow {
             turn,
         };
         self.finish = waiters.turns.push(self.class, self.finish, waiter);
+        // The share falls at once. While a new flood is being read, the regulator may not run for seconds.
+        if let Some(budget) = waiters.budget {
+            let share = (budget / waiters.turns.flows().max(1)).max(LEAST_SHARE);
+            self.overload.share.fetch_min(share, Relaxed);
+        }
         drop(waiters);
         self.overload.turn_wanted.notify_one();
         Some(waiting)
@@ -339,6 +319,7 @@ impl Flow {
         if self.overload.is_on() {
             self.finish += work;
             self.begun += work;
+            self.overload.begun.fetch_add(work, Relaxed);
         }
     }
 }
@@ -352,9 +333,7 @@ impl Overload {
     /// Acts as if a task had just waited for too long.
     pub(crate) fn make_late(&self) {
         let began = self.meter.read();
-        while self.meter.since(began) <= LATE {
-            self.meter.add_work(LATE);
-        }
+        self.meter.add_work(2 * MAX_DELAY);
         self.meter.note_wait(began);
     }
 }
@@ -367,37 +346,63 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn the_share_falls_while_the_edge_is_late_and_the_overload_ends_when_it_is_not() {
-        let overload = Overload::for_tests();
-        tokio::spawn(Arc::clone(&overload).run());
-        let mut flow = Flow::new(&overload, Class::Fair);
-        let mut turn = async || poll_fn(|context| flow.poll_turn(context, 1)).await;
-        assert_eq!(turn().await, usize::MAX);
-        overload.make_late();
-        assert_eq!(turn().await, CALLS_PER_TURN);
-        let mut end = overload.end();
-        sleep(LATE / 2).await;
-        let mut shares = Vec::new();
-        for step in 0..12 {
-            assert!(overload.is_on(), "{step}");
-            assert_eq!(end.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-            shares.push(overload.share());
-            if step < 4 {
-                overload.make_late();
-            }
-            sleep(LATE).await;
-        }
-        assert_eq!(shares, [256, 64, 16, 8, 8, 16, 32, 64, 128, 256, 512, 1024]);
-        assert_eq!(end.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        assert_eq!(turn().await, usize::MAX);
+    fn waiting_flows(overload: &Arc<Overload>, count: usize) -> Vec<Flow> {
+        let mut context = Context::from_waker(Waker::noop());
+        let waiting = |_| {
+            let mut flow = Flow::new(overload, Class::Fair);
+            assert!(flow.poll_turn(&mut context, 64).is_pending());
+            flow
+        };
+        (0..count).map(waiting).collect()
     }
 
-    #[test]
-    fn thousands_of_waiting_connections_get_a_smaller_share() {
-        let shares = [300, 3000].map(|flows| next_share(8, 2 * LATE, flows));
-        assert_eq!(shares, [8, 4]);
-        assert_eq!(next_share(4, 2 * LATE, 300), 8);
+    #[tokio::test]
+    async fn the_budget_is_divided_before_the_regulator_runs() {
+        for (flows, share) in [(1, 1024), (6, 500), (300, 10), (3000, 4)] {
+            let overload = Overload::for_tests();
+            overload.make_late();
+            let _flows = waiting_flows(&overload, flows);
+            assert_eq!(overload.share(), share);
+        }
+    }
+
+    #[tokio::test]
+    async fn the_budget_follows_the_rate_and_is_lifted_for_a_harmless_backlog() {
+        for (rate, waiting, budget) in [
+            (100, 500, Some(200)),
+            (1000, 500, None),
+            (2000, 2500, Some(3000)),
+            (30_000, 5000, None),
+            (30_000, 9000, Some(15_000)),
+        ] {
+            let overload = Overload::for_tests();
+            overload.make_late();
+            overload.report_delay();
+            let _waiting = overload.waiting_calls.part(waiting);
+            Flow::new(&overload, Class::Fair).charge(rate * CALL_WORK);
+            overload.set_budget(Duration::from_secs(1));
+            assert_eq!(lock(&overload.waiters).budget, budget, "{rate} {waiting}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_share_doubles_after_a_flood_until_the_overload_ends() {
+        let overload = Overload::for_tests();
+        tokio::spawn(Arc::clone(&overload).run());
+        for _ in 0..2 {
+            overload.make_late();
+            let mut flows = waiting_flows(&overload, 300);
+            let mut turn = async || poll_fn(|context| flows[0].poll_turn(context, 1)).await;
+            assert_eq!(turn().await, Some(CALLS_PER_TURN));
+            overload.make_late();
+            sleep(CROWD_DELAY / 2).await;
+            for share in [10, 10, 20, 40, 80, 160, 320, 640] {
+                assert!(overload.is_on());
+                assert_eq!(overload.share(), share);
+                sleep(CROWD_DELAY).await;
+            }
+            assert_eq!(turn().await, None);
+        }
     }
 
     #[tokio::test]

@@ -13,8 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::Overload;
 use crate::grpc::frames::{Frames, Piece, SETTINGS};
@@ -22,19 +21,16 @@ use crate::grpc::frames::{Frames, Piece, SETTINGS};
 /// The identifier of the setting (RFC 9113, section 6.5.2).
 const MAX_CONCURRENT_STREAMS: u8 = 3;
 /// Calls that stay in progress for this long wait for something other than the edge, as long polls do.
-const LONG_LIVED: Duration = Duration::from_millis(500);
+const LONG_POLL_AGE: Duration = Duration::from_millis(500);
 
 /// The limit that replaces the content of a connection's SETTINGS frames. It is 0 until the limit first changes.
 #[derive(Clone, Default)]
-pub(in crate::grpc::server) struct Announced(Arc<AtomicU32>);
+pub(crate) struct Announced(Arc<AtomicU32>);
 
 impl Announced {
-    /// Returns the bytes to write in place of `bytes`, which follow those that `written` has seen.
-    pub(in crate::grpc::server) fn rewrite<'a>(
-        &self,
-        written: &Frames,
-        bytes: &'a [u8],
-    ) -> Cow<'a, [u8]> {
+    /// Returns the bytes to write in place of `bytes`, which follow those that `written` has seen. If the library
+    /// should ever send further settings in the same frame, that frame stays as it is.
+    pub(crate) fn rewrite<'a>(&self, written: &Frames, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         let mut rewritten = Cow::Borrowed(bytes);
         let limit = self.0.load(Relaxed);
         if limit == 0 {
@@ -45,9 +41,9 @@ impl Announced {
         let mut frames = written.clone();
         let mut position = 0;
         while let Some(piece) = frames.next(bytes, &mut position) {
-            if let Piece::Payload {
-                kind: SETTINGS, at, ..
-            } = piece
+            if let Piece::Payload { kind, at, .. } = piece
+                && kind == SETTINGS
+                && frames.payload_len() == setting.len()
             {
                 // A write may begin or end within the frame.
                 let end = setting.len() - frames.rest_of_payload();
@@ -61,68 +57,63 @@ impl Announced {
 
 /// The calls of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::grpc::server) struct OpenCalls {
-    pub(in crate::grpc::server) waiting: usize,
+pub(crate) struct OpenCalls {
+    pub(crate) waiting: usize,
     /// Those that have begun, and have no response yet.
-    pub(in crate::grpc::server) in_progress: usize,
+    pub(crate) in_progress: usize,
     /// Those whose response is being sent, such as watches and heartbeat streams.
-    pub(in crate::grpc::server) responding: usize,
+    pub(crate) responding: usize,
 }
 
 /// The limit of one connection.
-pub(in crate::grpc::server) struct StreamLimit<'a> {
+pub(crate) struct StreamLimit<'a> {
     overload: &'a Overload,
     announced: Announced,
-    usual: u32,
-    told: u32,
+    told: usize,
     /// Set from the time at which the connection reaches the share until the overload ends.
     lowered: Option<Lowered>,
 }
 
 struct Lowered {
-    end: oneshot::Receiver<()>,
-    /// The fewest calls that were in progress lately.
+    /// The calls that count as long polls. They are at most `fewest`.
     long_lived: usize,
-    /// While there are more, a timer and the fewest since it was set.
-    rising: Option<(Pin<Box<Sleep>>, usize)>,
+    /// The fewest calls that were in progress since `timer` was set.
+    fewest: usize,
+    /// It also wakes an idle connection, which thus learns of a higher share and of the end of the overload.
+    timer: Pin<Box<Sleep>>,
 }
 
 impl Lowered {
-    fn count_long_lived(&mut self, in_progress: usize, context: &mut Context<'_>) -> usize {
-        while in_progress > self.long_lived {
-            let start = || (Box::pin(sleep(LONG_LIVED)), in_progress);
-            let (timer, fewest) = self.rising.get_or_insert_with(start);
-            *fewest = in_progress.min(*fewest);
-            if timer.as_mut().poll(context).is_pending() {
+    fn count_long_lived(&mut self, calls: OpenCalls, context: &mut Context<'_>) -> usize {
+        self.long_lived = self.long_lived.min(calls.in_progress);
+        self.fewest = self.fewest.min(calls.in_progress);
+        loop {
+            if self.fewest == self.long_lived {
+                self.fewest = calls.in_progress;
+                self.timer.as_mut().reset(Instant::now() + LONG_POLL_AGE);
+            }
+            // Its next turn wakes a connection whose calls wait.
+            if calls.waiting > 0 || self.timer.as_mut().poll(context).is_pending() {
                 return self.long_lived;
             }
-            self.long_lived = *fewest;
-            self.rising = None;
+            self.long_lived = self.fewest;
         }
-        self.long_lived = in_progress;
-        self.rising = None;
-        in_progress
     }
 }
 
 impl<'a> StreamLimit<'a> {
-    pub(in crate::grpc::server) fn new(
-        overload: &'a Overload,
-        announced: Announced,
-        usual: u32,
-    ) -> Self {
+    pub(crate) fn new(overload: &'a Overload, announced: Announced) -> Self {
         Self {
             overload,
             announced,
-            usual,
-            told: usual,
+            told: overload.usual_limit,
             lowered: None,
         }
     }
 
     /// Has `send_settings` queue a frame if the client needs another limit, and returns whether it did. It may fail while
     /// the previous frame is not acknowledged, and the acknowledgement wakes the connection.
-    pub(in crate::grpc::server) fn update(
+    pub(crate) fn update(
         &mut self,
         calls: OpenCalls,
         context: &mut Context<'_>,
@@ -134,29 +125,26 @@ impl<'a> StreamLimit<'a> {
         let is_sent = is_due && send_settings();
         if is_sent {
             self.told = wanted;
-            self.announced.0.store(wanted, Relaxed);
+            self.announced.0.store(wanted as u32, Relaxed);
         }
         is_sent
     }
 
-    fn wanted(&mut self, calls: OpenCalls, context: &mut Context<'_>) -> u32 {
+    fn wanted(&mut self, calls: OpenCalls, context: &mut Context<'_>) -> usize {
         let share = self.overload.share();
-        if self.lowered.is_none() && calls.waiting >= share as usize {
-            self.lowered = Some(Lowered {
-                end: self.overload.end(),
-                long_lived: calls.in_progress,
-                rising: None,
-            });
+        if !self.overload.is_on() || (self.lowered.is_none() && calls.waiting < share) {
+            self.lowered = None;
+            return self.overload.usual_limit;
         }
-        (self.lowered).take_if(|lowered| Pin::new(&mut lowered.end).poll(context).is_ready());
-        let Some(lowered) = &mut self.lowered else {
-            return self.usual;
-        };
-        let long_lived = lowered.count_long_lived(calls.in_progress, context);
+        let lowered = self.lowered.get_or_insert_with(|| Lowered {
+            long_lived: calls.in_progress,
+            fewest: calls.in_progress,
+            timer: Box::pin(sleep(LONG_POLL_AGE)),
+        });
+        let long_lived = lowered.count_long_lived(calls, context);
         // With half as many again, a client that opens hundreds of long polls needs only a few steps.
         let allowance = calls.responding + long_lived + long_lived / 2;
-        let allowance = u32::try_from(allowance).unwrap_or(u32::MAX);
-        share.saturating_add(allowance).min(self.usual)
+        (share + allowance).min(self.overload.usual_limit)
     }
 }
 
@@ -168,11 +156,13 @@ mod tests {
     async fn streams_never_count_against_the_share_and_long_polls_only_at_first() {
         let overload = Overload::for_tests();
         overload.make_late();
-        let share = overload.share();
-        let mut limit = StreamLimit::new(&overload, Announced::default(), 1024);
+        let share = 8;
+        overload.share.store(share, Relaxed);
+        let mut waiting = share;
+        let mut limit = StreamLimit::new(&overload, Announced::default());
         let mut wanted = |in_progress, responding| {
             let calls = OpenCalls {
-                waiting: share as usize,
+                waiting: std::mem::take(&mut waiting),
                 in_progress,
                 responding,
             };
@@ -182,8 +172,21 @@ mod tests {
         assert_eq!(wanted(0, 300), share + 300);
         assert_eq!(wanted(0, 1000), 1024);
         assert_eq!(wanted(20, 0), share);
-        sleep(2 * LONG_LIVED).await;
+        sleep(2 * LONG_POLL_AGE).await;
         assert_eq!(wanted(20, 0), share + 30);
+        assert_eq!(wanted(2, 0), share + 3);
+    }
+
+    #[test]
+    fn a_frame_with_two_settings_stays_as_it_is() {
+        let frame = b"\0\0\x0c\x04\0\0\0\0\0\0\x04\0\x10\0\0\0\x08\0\0\0\x01";
+        let announced = Announced(Arc::new(8.into()));
+        for end in 0..=frame.len() {
+            assert_eq!(
+                announced.rewrite(&Frames::default(), &frame[..end]),
+                &frame[..end]
+            );
+        }
     }
 
     #[test]

@@ -13,13 +13,14 @@ use tokio::sync::oneshot;
 
 use super::delay::Reading;
 
-/// The work of one call. Virtual time is measured in work.
-pub(crate) const CALL: u64 = 1 << 16;
-const HANDSHAKE: u64 = 8 * CALL;
-/// Urgent calls get so many times the work of another class, since a lease ends while its renewal waits.
+/// The work of one call. Virtual time is measured in work, finely enough to divide a call among all flows.
+pub(crate) const CALL_WORK: u64 = 1 << 16;
+/// A handshake counts as a usual turn of calls, so that the two alternate.
+const HANDSHAKE_WORK: u64 = 8 * CALL_WORK;
+/// The weight of urgent calls against another class. It is high, since a lease ends while its renewal waits.
 const URGENT_PARTS: u64 = 8;
-/// How far a flow that has rested may be behind those that have not. So many of its calls pass them all.
-pub(in crate::grpc::server) const CREDIT: u64 = 4 * CALL;
+/// How far a flow that has rested may be behind those that have not. A few of its calls thus pass them all.
+pub(super) const QUIET_CREDIT: u64 = 4 * CALL_WORK;
 
 /// The queue in which a flow waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,17 +32,17 @@ pub(crate) enum Class {
 
 /// A flow that waits. Dropping this gives it its turn.
 #[derive(Debug)]
-pub(in crate::grpc::server) struct Waiter {
-    pub(in crate::grpc::server) since: Reading,
+pub(super) struct Waiter {
+    pub(super) since: Reading,
     /// The work that it is expected to begin in its turn.
-    pub(in crate::grpc::server) work: u64,
-    /// It wants to begin more than [`CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
-    pub(in crate::grpc::server) is_busy: bool,
-    pub(in crate::grpc::server) turn: oneshot::Sender<()>,
+    pub(super) work: u64,
+    /// It wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
+    pub(super) is_busy: bool,
+    pub(super) turn: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-pub(in crate::grpc::server) struct Turns {
+pub(super) struct Turns {
     urgent: FairQueue,
     fair: FairQueue,
     handshakes: VecDeque<Waiter>,
@@ -51,17 +52,12 @@ pub(in crate::grpc::server) struct Turns {
 
 impl Turns {
     /// Queues a flow whose last turn has ended at the virtual time `finish`. Returns the start time of this turn.
-    pub(in crate::grpc::server) fn push(
-        &mut self,
-        class: Class,
-        finish: u64,
-        waiter: Waiter,
-    ) -> u64 {
+    pub(super) fn push(&mut self, class: Class, finish: u64, waiter: Waiter) -> u64 {
         match class {
             Class::Urgent => self.urgent.push(finish, waiter),
             Class::Fair => self.fair.push(finish, waiter),
             Class::Handshake => {
-                let work = HANDSHAKE;
+                let work = HANDSHAKE_WORK;
                 self.handshakes.push_back(Waiter { work, ..waiter });
                 finish
             }
@@ -69,7 +65,7 @@ impl Turns {
     }
 
     /// The next flow that still waits.
-    pub(in crate::grpc::server) fn pop(&mut self) -> Option<Waiter> {
+    pub(super) fn pop(&mut self) -> Option<Waiter> {
         let mut classes = [Class::Urgent, Class::Fair, Class::Handshake];
         classes.sort_by_key(|class| self.served[*class as usize]);
         classes.into_iter().find_map(|class| self.pop_from(class))
@@ -92,13 +88,13 @@ impl Turns {
         std::iter::from_fn(|| self.handshakes.pop_back()).find(|waiter| !waiter.turn.is_closed())
     }
 
-    /// About how many flows wait with calls that are not urgent.
-    pub(in crate::grpc::server) fn fair_flows(&self) -> usize {
-        self.fair.waiters.len()
+    /// About how many flows wait with calls.
+    pub(super) fn flows(&self) -> usize {
+        self.urgent.waiters.len() + self.fair.waiters.len()
     }
 
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
-    pub(in crate::grpc::server) fn oldest_handshake(&mut self) -> Option<Reading> {
+    pub(super) fn oldest_handshake(&mut self) -> Option<Reading> {
         while self.handshakes.front()?.turn.is_closed() {
             self.handshakes.pop_front();
         }
@@ -110,14 +106,14 @@ impl Turns {
 struct FairQueue {
     /// By virtual start time, and then by arrival.
     waiters: BTreeMap<(u64, u64), Waiter>,
-    /// The lowest start time that a flow can get. It is `CREDIT` behind the flows that never rest.
+    /// The lowest start time that a flow can get. It is `QUIET_CREDIT` behind the flows that never rest.
     earliest: u64,
     arrivals: u64,
 }
 
 impl FairQueue {
     fn push(&mut self, finish: u64, waiter: Waiter) -> u64 {
-        let forfeited = if waiter.is_busy { CREDIT } else { 0 };
+        let forfeited = if waiter.is_busy { QUIET_CREDIT } else { 0 };
         let start = finish.max(self.earliest + forfeited);
         self.arrivals += 1;
         self.waiters.insert((start, self.arrivals), waiter);
@@ -129,8 +125,8 @@ impl FairQueue {
             .find(|(_, waiter)| !waiter.turn.is_closed())?;
         // Time also passes while only new flows are served, since they would otherwise starve the others. A round takes
         // less than a call, so that flows with one call in each round fall behind the quiet ones.
-        let passed = (CALL / 2).div_ceil(self.waiters.len() as u64 + 1);
-        self.earliest = (self.earliest + passed).max(start.saturating_sub(CREDIT));
+        let passed = (CALL_WORK / 2).div_ceil(self.waiters.len() as u64 + 1);
+        self.earliest = (self.earliest + passed).max(start.saturating_sub(QUIET_CREDIT));
         Some(waiter)
     }
 }
@@ -163,11 +159,11 @@ mod tests {
             let (turn, waiting) = oneshot::channel();
             let waiter = Waiter {
                 since: Meter::new(1).read(),
-                work: wanted * CALL,
-                is_busy: wanted * CALL > CREDIT,
+                work: wanted * CALL_WORK,
+                is_busy: wanted * CALL_WORK > QUIET_CREDIT,
                 turn,
             };
-            let finish = self.starts[flow] + begun * CALL;
+            let finish = self.starts[flow] + begun * CALL_WORK;
             self.starts[flow] = self.turns.push(self.classes[flow], finish, waiter);
             self.waiting[flow] = Some(waiting);
         }
@@ -180,7 +176,7 @@ mod tests {
             self.waiting.iter_mut().position(has_turn)
         }
 
-        /// Serves the next flow, which begins so many calls and waits again.
+        /// Serves the next flow, which begins its `calls` and waits again.
         fn flood(&mut self, calls: impl Fn(usize) -> u64) -> usize {
             let flow = self.next().expect("a flow waits");
             self.wait(flow, calls(flow), calls(flow));
@@ -188,7 +184,7 @@ mod tests {
         }
     }
 
-    /// Flows of one class that have begun so many calls in each of so many rounds.
+    /// Flows of one class that have begun `calls` in each of their `rounds`.
     fn flooding(class: Class, count: usize, calls: u64, rounds: usize) -> Flows {
         let mut flows = Flows::default();
         (0..count).for_each(|_| _ = flows.add(class, calls));

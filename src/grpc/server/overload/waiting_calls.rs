@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
@@ -12,8 +11,8 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codegen::http::Request;
 
-use super::delay::Reading;
-use super::turns::{CALL, Class};
+use super::tally::Tally;
+use super::turns::{CALL_WORK, Class};
 use super::{Flow, Overload};
 use crate::grpc::deadline;
 use crate::grpc::server::routed::RoutedCalls;
@@ -22,7 +21,7 @@ use crate::proto::Certainty;
 
 /// How the paths of calls end that keep a client, a lease or the node itself alive. A deregistration is among them so
 /// that no later registration passes it.
-const URGENT: [&str; 7] = [
+const URGENT_PATHS: [&str; 7] = [
     "/Heartbeat",
     "/KeepAlive",
     "/Register",
@@ -31,14 +30,14 @@ const URGENT: [&str; 7] = [
     "/conveyor.raft.v1.Cluster/Membership",
     "/grpc.health.v1.Health/Check",
 ];
-/// While so many calls wait on all connections, one that exceeds its connection's share is refused. That bounds
+/// The calls that may wait on all connections. Beyond it, one that exceeds its connection's share is refused. That bounds
 /// their number if many clients send all their calls before they learn of the share.
-const MOST_WAITING: usize = 65_536;
+const MAX_WAITING_CALLS: usize = 65_536;
 
 /// A call whose headers were read.
-pub(in crate::grpc::server) struct NewCall {
-    pub(in crate::grpc::server) request: Request<RecvStream>,
-    pub(in crate::grpc::server) respond: SendResponse<Bytes>,
+pub(crate) struct NewCall {
+    pub(crate) request: Request<RecvStream>,
+    pub(crate) respond: SendResponse<Bytes>,
 }
 
 impl NewCall {
@@ -48,13 +47,7 @@ impl NewCall {
     }
 }
 
-struct Waiting {
-    call: NewCall,
-    arrival: Instant,
-    since: Reading,
-}
-
-pub(in crate::grpc::server) struct WaitingCalls<'a> {
+pub(crate) struct WaitingCalls<'a> {
     urgent: Lane<'a>,
     others: Lane<'a>,
     /// All calls on the operator socket are urgent.
@@ -63,13 +56,14 @@ pub(in crate::grpc::server) struct WaitingCalls<'a> {
 
 impl<'a> WaitingCalls<'a> {
     /// `routed` counts and answers the calls that never begin.
-    pub(in crate::grpc::server) fn new(
+    pub(crate) fn new(
         overload: &Arc<Overload>,
         routed: &'a RoutedCalls,
         are_all_urgent: bool,
     ) -> Self {
         let lane = |class| Lane {
             calls: VecDeque::new(),
+            counted: overload.waiting_calls.part(0),
             flow: Flow::new(overload, class),
             routed,
         };
@@ -80,18 +74,18 @@ impl<'a> WaitingCalls<'a> {
         }
     }
 
-    pub(in crate::grpc::server) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.urgent.calls.len() + self.others.calls.len()
     }
 
     /// Returns the call if it may begin at once, and otherwise keeps it.
-    pub(in crate::grpc::server) fn admit(&mut self, call: NewCall) -> Option<NewCall> {
+    pub(crate) fn admit(&mut self, call: NewCall) -> Option<NewCall> {
         // Calls that still wait after an overload keep their place.
         if !self.others.flow.overload.is_on() && self.len() == 0 {
             return Some(call);
         }
         let path = call.request.uri().path();
-        if self.are_all_urgent || URGENT.iter().any(|end| path.ends_with(end)) {
+        if self.are_all_urgent || URGENT_PATHS.iter().any(|end| path.ends_with(end)) {
             self.urgent.push(call);
         } else {
             self.others.push(call);
@@ -100,11 +94,7 @@ impl<'a> WaitingCalls<'a> {
     }
 
     /// Passes the calls whose turn has come to `begin`. The task is woken for the next turn.
-    pub(in crate::grpc::server) fn poll_turns(
-        &mut self,
-        context: &mut Context<'_>,
-        mut begin: impl FnMut(NewCall),
-    ) {
+    pub(crate) fn poll_turns(&mut self, context: &mut Context<'_>, mut begin: impl FnMut(NewCall)) {
         self.urgent.poll_turns(context, &mut begin);
         self.others.poll_turns(context, &mut begin);
     }
@@ -112,7 +102,10 @@ impl<'a> WaitingCalls<'a> {
 
 /// Calls that begin in the order of their arrival.
 struct Lane<'a> {
-    calls: VecDeque<Waiting>,
+    /// Each with the time of its arrival.
+    calls: VecDeque<(NewCall, Instant)>,
+    /// The length of `calls`, as a part of all waiting calls.
+    counted: Tally,
     flow: Flow,
     routed: &'a RoutedCalls,
 }
@@ -120,29 +113,21 @@ struct Lane<'a> {
 impl Lane<'_> {
     fn push(&mut self, call: NewCall) {
         // A client replaces the calls that it gives up, which must not pile up until the next turn.
-        while (self.calls.front_mut()).is_some_and(|oldest| oldest.call.is_cancelled()) {
-            let cancelled = self.pop().expect("it was just seen");
-            self.refuse(cancelled.call, Status::cancelled(""));
+        while (self.calls.front_mut()).is_some_and(|(oldest, _)| oldest.is_cancelled()) {
+            let (cancelled, _) = self.pop().expect("it was just seen");
+            self.refuse(cancelled, Status::cancelled(""));
         }
-        let overload = &self.flow.overload;
-        if self.calls.len() >= overload.share() as usize
-            && overload.waiting_calls.load(Relaxed) >= MOST_WAITING
-        {
+        let has_its_share = self.calls.len() >= self.flow.overload.share();
+        if has_its_share && self.counted.total() >= MAX_WAITING_CALLS {
             return self.refuse(call, overloaded("the room for calls that wait", 1000));
         }
-        overload.waiting_calls.fetch_add(1, Relaxed);
-        self.calls.push_back(Waiting {
-            call,
-            arrival: Instant::now(),
-            since: overload.meter.read(),
-        });
+        self.calls.push_back((call, Instant::now()));
+        self.counted.set(self.calls.len());
     }
 
-    fn pop(&mut self) -> Option<Waiting> {
+    fn pop(&mut self) -> Option<(NewCall, Instant)> {
         let oldest = self.calls.pop_front()?;
-        let overload = &self.flow.overload;
-        overload.waiting_calls.fetch_sub(1, Relaxed);
-        overload.meter.note_wait(oldest.since);
+        self.counted.set(self.calls.len());
         if self.calls.is_empty() {
             self.calls = VecDeque::new();
         }
@@ -154,10 +139,8 @@ impl Lane<'_> {
             && let Poll::Ready(most) = self.flow.poll_turn(context, self.calls.len())
         {
             let mut begun = 0;
-            while begun < most
-                && let Some(Waiting {
-                    mut call, arrival, ..
-                }) = self.pop()
+            while most.is_none_or(|most| begun < most)
+                && let Some((mut call, arrival)) = self.pop()
             {
                 if call.is_cancelled() {
                     self.refuse(call, Status::cancelled(""));
@@ -169,18 +152,11 @@ impl Lane<'_> {
                     self.refuse(call, deadline_passed(why, Certainty::NotApplied));
                 }
             }
-            self.flow.charge(CALL * begun as u64);
+            self.flow.charge(CALL_WORK * begun as u64);
         }
     }
 
     fn refuse(&self, call: NewCall, status: Status) {
         self.routed.refuse(&call.request, call.respond, status);
-    }
-}
-
-impl Drop for Lane<'_> {
-    fn drop(&mut self) {
-        let overload = &self.flow.overload;
-        overload.waiting_calls.fetch_sub(self.calls.len(), Relaxed);
     }
 }
