@@ -2,13 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::types::{Micros, NodeId};
-
-/// A deadline counts as longer than `time` only if it exceeds it by this much, since equal deadlines differ a little by
-/// the time that they are compared. A command passes only commands with longer deadlines.
-pub(crate) fn deadline_tolerance(time: Micros) -> Micros {
-    time / 8
-}
+use crate::types::NodeId;
 
 /// The caller whose commands enter the log in the order of their arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -9,7 +9,7 @@ use hashbrown::HashMap;
 use hashbrown::hash_map::Entry;
 
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::proposal::proposer::{Label, Proposer, deadline_tolerance};
+use crate::node::proposal::proposer::{Label, Proposer};
 use crate::types::{EntryKind, Micros};
 
 /// A leader that has not answered for this long may be holding commands back.
@@ -55,8 +55,8 @@ impl Labels {
             return open.label;
         }
         let is_slow = now > self.periods.front()?.start + SLOW_ANSWER;
-        let tolerance = deadline_tolerance(proposal.time_left(now));
-        let is_urgent = proposal.deadline.saturating_add(tolerance) < self.latest_deadline;
+        // The leader decides whether the difference is large enough.
+        let is_urgent = proposal.deadline < self.latest_deadline;
         (is_slow && is_urgent).then(|| {
             self.last_label = self.last_label.next();
             self.last_label

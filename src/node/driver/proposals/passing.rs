@@ -15,7 +15,7 @@ use hashbrown::HashMap;
 use crate::error::ProposeError;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
-use crate::node::proposal::proposer::{Proposer, deadline_tolerance};
+use crate::node::proposal::proposer::Proposer;
 use crate::types::{EntryKind, LogIndex, Micros};
 
 /// The tokens that a command pays for passing. With two, at most half of the applied entries have passed others.
@@ -207,6 +207,12 @@ impl Passing {
             passed += 1;
         }
     }
+}
+
+/// A deadline counts as longer than `time` only if it exceeds it by this much, since equal deadlines differ a little by
+/// the time that they are compared. A command passes only commands with longer deadlines.
+fn deadline_tolerance(time: Micros) -> Micros {
+    time / 8
 }
 
 /// For each position, how many more entries may be applied before all commands from there on. The numbers never fall.
