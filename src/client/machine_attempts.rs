@@ -6,13 +6,17 @@
 //! A command without a session is a unary call, since it could not be repeated after a stream has broken. It takes that
 //! risk only after it has waited for a slot for half of its deadline, as in a burst behind a proxy that allows few calls.
 
-use std::sync::Arc;
+use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
-use tonic::{Code, Request};
+use tonic::{Code, ConnectError, Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use super::Client;
 use super::connections::leader::{Connection, OlderNodes, is_final};
@@ -27,10 +31,10 @@ use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
+use crate::concurrency::lock;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
-use crate::proto::machine_commands_client::MachineCommandsClient;
 use crate::proto::{
     MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt, StatusRequest,
 };
@@ -419,10 +423,9 @@ async fn send(
             command: submit.command,
             forward: submit.forward,
         });
-        machine(channel).propose(request).await?
+        call(channel, "/conveyor.raft.v1.Machine/Propose", request).await?
     } else {
-        let mut service = MachineCommandsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
-        service.submit(request).await?
+        call(channel, "/conveyor.raft.v1.MachineCommands/Submit", request).await?
     };
     let (metadata, applied, _) = answer.into_parts();
     Ok(MachineAnswer {
@@ -433,4 +436,29 @@ async fn send(
         },
         founding: founding::read(&metadata),
     })
+}
+
+/// A unary call that takes its message back after a failure, unless the connection has taken it. At a GOAWAY, hyper drops
+/// the request that waits for a free stream, with an error that a sent one can have too.
+async fn call<M: prost::Message + 'static>(
+    channel: Channel,
+    path: &'static str,
+    request: Request<M>,
+) -> Result<Response<MachineProposeResponse>, Status> {
+    let not_sent = |why: String| Status::from_error(Box::new(ConnectError(why.into())));
+    let request = request.map(|message| Arc::new(Mutex::new(Some(message))));
+    let unsent = Arc::clone(request.get_ref());
+    let request = request.map(|message| std::iter::from_fn(move || lock(&message).take()));
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
+    let ready = grpc.ready().await;
+    ready.map_err(|error| not_sent(error.to_string()))?;
+    let path = PathAndQuery::from_static(path);
+    let called =
+        grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
+    match called.await {
+        Err(status) if status.source().is_some() && lock(&unsent).take().is_some() => {
+            Err(not_sent(status.message().to_owned()))
+        }
+        answer => answer,
+    }
 }

@@ -499,3 +499,15 @@ async fn commands_without_a_slot_keep_waiting_under_a_lowered_limit() {
     }
     proxied.node.assert_quiet(45 * MOMENT).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_waits_for_a_free_stream_at_a_goaway_is_sent_again() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(1).await;
+    proxied.begin_query();
+    let _open = proxied.node.call("Read").await;
+    let command = proxied.begin_commands(1);
+    proxied.node.assert_quiet(MOMENT).await;
+    proxied.go_away_after(3, Reason::NO_ERROR).await;
+    proxied.assert_sent_again(command).await;
+}
