@@ -171,6 +171,8 @@ pub(crate) enum Retried {
 pub(crate) struct Standing {
     /// Since it started or last returned to a leader, the node has applied what a leader had committed by then.
     pub(crate) caught_up: bool,
+    /// Its log has those entries, whether or not they are applied.
+    pub(crate) log_is_current: bool,
     /// Its disk is full, and its leader has reported room.
     pub(crate) leader_has_room: bool,
 }

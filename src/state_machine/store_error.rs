@@ -14,7 +14,8 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 /// returns, and not the source of another one.
 ///
 /// Until a call succeeds, the node is not ready, serves local reads, and has the cause in its status. After ten
-/// minutes it gives up, so that a command that never fits can be [skipped](crate::RaftNode::skip_entry).
+/// minutes it gives up, so that a command that never fits can be [skipped](crate::RaftNode::skip_entry). The mark has
+/// no effect during a start or an import.
 ///
 /// ```
 /// use conveyor_raft::state_machine::{StoreError, TemporaryError};

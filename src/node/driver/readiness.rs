@@ -41,7 +41,9 @@ impl Readiness {
     /// The cluster may have gone on without this node, which has to catch up as it does after a start.
     pub(super) fn start_over(&mut self, standing: &mut Standing) {
         (self.first_read, self.confirmed_at) = (None, None);
-        (self.caught_up, standing.caught_up) = (false, false);
+        self.caught_up = false;
+        standing.caught_up = false;
+        standing.log_is_current = false;
     }
 
     /// A leader has become known. If the node had lost it in the same term, there was no election to hold up commits.
@@ -64,7 +66,9 @@ impl Readiness {
     }
 
     fn note_caught_up(&mut self, standing: &mut Standing) {
-        (self.caught_up, standing.caught_up) = (true, true);
+        self.caught_up = true;
+        standing.caught_up = true;
+        standing.log_is_current = true;
     }
 }
 
@@ -96,6 +100,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let applied = self.shared.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
+        if confirmed_at.is_some_and(|index| index <= self.core.commit()) {
+            self.shared.published().standing.log_is_current = true;
+        }
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
             // A reader that sees this must also see the applied index that it rests on.
             self.shared.confirmed.store(true, Ordering::Release);

@@ -122,6 +122,7 @@ impl Fixture {
             start,
         );
         shared.digests.every = 1_000;
+        shared.published().standing.log_is_current = true;
         let shared = Arc::new(shared);
         Self {
             applier: Applier::alone(Arc::clone(&shared)),
@@ -237,6 +238,32 @@ fn no_attempt_follows_once_the_log_has_a_skip() {
 }
 
 #[test]
+fn a_node_whose_log_may_lack_a_skip_repeats_only_syncs() {
+    let mut node = Fixture::new(|attempt, _| full_if([1, 3].contains(&attempt)));
+    node.shared.published().standing.log_is_current = false;
+    assert_eq!(node.applier.run(ApplyJob::Sync), Ok(()));
+    node.apply("a").expect_err("it gives up");
+    assert_eq!(node.attempts.load(SeqCst), 3);
+}
+
+#[test]
+fn the_log_of_a_node_that_returns_becomes_current_without_its_applier() {
+    let (mut drivers, leader) = led();
+    let away = leader % 3 + 1;
+    drivers.pass(SECOND);
+    drivers.node_mut(away).next_work = Micros::MAX;
+    for is_isolated in [true, false] {
+        drivers.hub.isolate(away, is_isolated);
+        commit(&mut drivers, leader, "a");
+        drivers.pass(10 * SECOND);
+        let standing = drivers.node(away).shared.published().standing;
+        assert_eq!(standing.log_is_current, !is_isolated);
+        assert!(!standing.caught_up);
+    }
+    drivers.node_mut(away).next_work = 0;
+}
+
+#[test]
 fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     let (mut drivers, leader) = led();
     let trying = leader % 3 + 1;
@@ -244,6 +271,10 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     drivers.node_mut(trying).next_work = Micros::MAX;
     set_failing(&mut drivers, &[trying], true);
     let index = poison(&mut drivers, leader, "panic", &stopped);
+    // The first to stop may have handed over to the second.
+    drivers.pass(5 * SECOND);
+    let leader = drivers.leader().expect("a leader");
+    assert_ne!(leader, trying);
     drivers
         .node(leader)
         .shared

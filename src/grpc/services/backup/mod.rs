@@ -250,6 +250,11 @@ impl<S: 'static> BackupServiceImpl<S> {
 
     /// The state at the applied index.
     async fn freeze(&self) -> Result<FrozenState, Status> {
+        // The applier would answer only after its last attempt.
+        if self.node.store_is_failing() {
+            let why = self.node.status().advice.unwrap_or_default();
+            return Err(errors::state_failed(Code::Unavailable, &why));
+        }
         let cut = self.node.freeze().await;
         let cut = cut.map_err(|error| match self.node.status().failure {
             Some(why) => errors::state_failed(Code::Unavailable, &why),

@@ -3,15 +3,16 @@
 //! The state is unlocked between two attempts, so readers are served. Later jobs wait.
 //!
 //! An attempt must not apply an entry that the cluster skips. A node that still tries does not count as stopped, and
-//! a leader that has given up refuses the skip while it hears such a node. That node makes no attempt while it hears
-//! no leader, and gives up if it finds a skip in its log.
+//! a leader that has given up refuses the skip while it hears such a node. After a start or a time without a leader, that
+//! node makes no attempt until its log is current. It gives up if it finds a skip there.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::{Applier, ApplyJob};
 use crate::node::apply::replica_error::{ApplyError, EntryError};
-use crate::node::status::{Retried, Stale};
+use crate::node::context::NodeContext;
+use crate::node::status::Retried;
 use crate::state_machine::StateMachine;
 use crate::types::LogIndex;
 
@@ -31,7 +32,7 @@ pub(super) struct Retry {
     job: Option<ApplyJob>,
     /// The last error.
     why: String,
-    /// The sum of the attempts and their pauses.
+    /// The time from the first failure to the end of the last pause.
     lasted: Duration,
 }
 
@@ -48,7 +49,7 @@ impl<S: StateMachine> Applier<S> {
                     return done;
                 }
             }
-            self.back_off(begun.elapsed());
+            self.back_off(begun.elapsed(), &job);
         }
     }
 
@@ -57,21 +58,17 @@ impl<S: StateMachine> Applier<S> {
         !self.quarantined && self.retry.as_ref().is_some_and(|retry| retry.job.is_some())
     }
 
-    /// Notes a temporary error of `job`. Returns false if it is time to give up.
-    pub(super) fn postpone(&mut self, job: ApplyJob, why: &str) -> bool {
+    pub(super) fn is_retry_period_over(&self) -> bool {
+        self.retry
+            .as_ref()
+            .is_some_and(|retry| retry.lasted >= RETRY_PERIOD)
+    }
+
+    /// Notes a temporary error of `job`.
+    pub(super) fn postpone(&mut self, job: ApplyJob, why: &str) {
         let retry = self.retry.get_or_insert_default();
-        if retry.lasted >= RETRY_PERIOD {
-            return false;
-        }
         retry.job = Some(job);
         why.clone_into(&mut retry.why);
-        if retry.lasted >= GRACE_PERIOD {
-            if !self.shared.store_is_failing.swap(true, Ordering::Relaxed) {
-                tracing::error!(node = self.shared.me.node, why, "{}", Retried::Store);
-            }
-            self.shared.show_failure(Retried::Store, why);
-        }
-        true
     }
 
     /// Call this before callers are answered, so that their next commands are not refused.
@@ -90,9 +87,9 @@ impl<S: StateMachine> Applier<S> {
         self.shared.store_is_failing.swap(false, Ordering::Relaxed)
     }
 
-    /// Stops the state machine if the log has come to skip an entry after `applied` and up to `last`. The
-    /// [`ApplyJob::Skip`] would come too late, since it waits behind the job that is being repeated.
-    pub(super) fn give_up_if_skipped(
+    /// Stops the state machine if the time is over, or the log has come to skip an entry after `applied` and up to
+    /// `last`. The [`ApplyJob::Skip`] would come too late, since it waits behind the job that is being repeated.
+    pub(super) fn give_up_if_due(
         &self,
         applied: LogIndex,
         last: LogIndex,
@@ -104,25 +101,50 @@ impl<S: StateMachine> Applier<S> {
         let skipped = newest.iter().flat_map(|newest| &newest.skipped).copied();
         let is_news =
             |index: &LogIndex| (applied + 1..=last).contains(index) && !self.skips.contains(index);
-        match skipped.filter(is_news).min() {
+        let overdue = self.is_retry_period_over().then_some(applied + 1);
+        match skipped.filter(is_news).min().or(overdue) {
             Some(index) => Err(self.stop_at(index, EntryError::GaveUp(retry.why.clone()))),
             None => Ok(()),
         }
     }
 
     /// Pauses for at least the time that the attempt `took`, since a large one fills the disk while it runs.
-    fn back_off(&mut self, took: Duration) {
+    fn back_off(&mut self, took: Duration, next: &ApplyJob) {
         let retry = self.retry.get_or_insert_default();
+        // However long the first attempt took, a second one has to find the entry that fails.
+        let took = if retry.lasted.is_zero() {
+            Duration::ZERO
+        } else {
+            took
+        };
         let pause = retry.lasted.clamp(MIN_PAUSE, MAX_PAUSE).max(took);
-        retry.lasted += took + pause;
-        if self.policy.is_none() {
-            // Nothing else could run meanwhile.
-            return;
-        }
-        let end = Instant::now() + pause;
-        let is_cut_off = || *self.shared.stale.borrow() == Some(Stale::NoLeader);
-        while !self.shared.is_halted() && (Instant::now() < end || is_cut_off()) {
-            std::thread::sleep(MIN_PAUSE);
+        retry.lasted += took;
+        let end = retry.lasted + pause;
+        let shared = &self.shared;
+        let may_miss_skip = || {
+            matches!(next, ApplyJob::Entries { .. }) && !shared.published().standing.log_is_current
+        };
+        while retry.lasted < RETRY_PERIOD
+            && !shared.is_halted()
+            && (retry.lasted < end || may_miss_skip())
+        {
+            if retry.lasted >= GRACE_PERIOD {
+                show_failure(shared, &retry.why);
+            }
+            // This clock also counts the time for which the machine was suspended.
+            let before = shared.clock.now();
+            // Without a thread of its own, the applier has nothing to wait for.
+            if self.policy.is_some() {
+                std::thread::sleep(MIN_PAUSE);
+            }
+            retry.lasted += MIN_PAUSE.max(Duration::from_micros(shared.clock.now() - before));
         }
     }
+}
+
+fn show_failure(shared: &NodeContext, why: &str) {
+    if !shared.store_is_failing.swap(true, Ordering::Relaxed) {
+        tracing::error!(node = shared.me.node, why, "{}", Retried::Store);
+    }
+    shared.show_failure(Retried::Store, why);
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::{Applier, ApplyJob, untyped};
 use crate::entry::{EntryRef, entries_in};
 use crate::node::apply::apply_time::{Slice, Work};
-use crate::node::apply::replica_error::{ApplyError, EntryError, StoreFailure};
+use crate::node::apply::replica_error::{ApplyError, StoreFailure};
 use crate::node::apply::replica_state::following;
 use crate::node::apply::snapshotter::SnapshotEvent;
 use crate::node::apply::state_view::CurrentState;
@@ -25,7 +25,7 @@ impl<S: StateMachine> Applier<S> {
         last: LogIndex,
     ) -> Result<(), ApplyError> {
         let applied = current.at.index;
-        self.give_up_if_skipped(applied, last)?;
+        self.give_up_if_due(applied, last)?;
         let is_retry = self.retry.is_some();
         let entries = runs.iter().flat_map(|run| entries_in(run));
         let entries = entries.skip_while(|entry| {
@@ -48,10 +48,8 @@ impl<S: StateMachine> Applier<S> {
                 Ok(took_long) => took_long,
                 Err(ApplyError::Store(StoreFailure::Temporary(why))) => {
                     let runs = runs.to_vec();
-                    if self.postpone(ApplyJob::Entries { runs, last }, &why) {
-                        break;
-                    }
-                    return Err(self.stop_at(before + 1, EntryError::GaveUp(why)));
+                    self.postpone(ApplyJob::Entries { runs, last }, &why);
+                    break;
                 }
                 Err(ApplyError::Entry { index, why }) => return Err(self.stop_at(index, why)),
                 Err(other) => return Err(other),
@@ -117,7 +115,8 @@ impl<S: StateMachine> Applier<S> {
     pub(super) fn sync_store(&mut self, current: &mut CurrentState<S>) -> Result<(), ApplyError> {
         let begun = Instant::now();
         match current.state.untyped().sync_store() {
-            Err(StoreFailure::Temporary(why)) if self.postpone(ApplyJob::Sync, &why) => {
+            Err(StoreFailure::Temporary(why)) if !self.is_retry_period_over() => {
+                self.postpone(ApplyJob::Sync, &why);
                 return Ok(());
             }
             synced => synced?,
