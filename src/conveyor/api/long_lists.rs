@@ -13,7 +13,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
@@ -102,10 +102,15 @@ impl Lists {
 
     async fn thread(&self, deadline: Option<Instant>) -> Result<OwnedSemaphorePermit, Status> {
         let arrival = tokio::time::Instant::now();
-        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let time = deadline.map_or(Duration::MAX, |deadline| deadline - arrival.into_std());
+        let mut permit = Arc::clone(&self.threads).acquire_owned().await;
+        if arrival.elapsed() > time / 2 {
+            // It queues once more. That changes nothing in a burst, but under a steady excess newer lists pass it.
+            drop(permit);
+            permit = Arc::clone(&self.threads).acquire_owned().await;
+        }
         // The last quarter of its time is for building and sending the list.
-        let longest_wait = deadline.map(|deadline| (deadline - arrival.into_std()) / 4 * 3);
-        if longest_wait.is_none_or(|longest| arrival.elapsed() <= longest) {
+        if arrival.elapsed() <= time / 4 * 3 {
             return Ok(permit.expect("the semaphore is never closed"));
         }
         // It gets the permit back unless another list waits.
@@ -216,7 +221,6 @@ impl http_body::Body for EncodedBody {
 #[cfg(test)]
 mod tests {
     use std::thread;
-    use std::time::Duration;
 
     use tonic::codec::EncodeBody;
     use tonic_prost::ProstEncoder;
@@ -288,6 +292,23 @@ mod tests {
         let second = lists.thread(None).await.expect("a free thread");
         let quick = tokio::join!(biased; take(within(1)), take(within(1)), async { drop(second) });
         assert_eq!(quick, (true, true, ()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn under_a_steady_excess_the_threads_build_lists_that_are_in_time() {
+        use tokio::time::{Instant, sleep};
+        let lists = Lists::new(&InUse::default());
+        let ms = Duration::from_millis;
+        let calls = (0..200).map(async |nth: u64| {
+            sleep(ms(50 * nth)).await;
+            let deadline = Instant::now() + ms(1000);
+            let _thread = lists.thread(Some(deadline.into_std())).await.ok()?;
+            sleep(ms(400)).await;
+            (Instant::now() <= deadline).then_some(())
+        });
+        let in_time = futures_util::future::join_all(calls).await;
+        let in_time = in_time.iter().flatten().count();
+        assert!(in_time >= 40, "{in_time} of the 50 that fit");
     }
 
     #[tokio::test]
