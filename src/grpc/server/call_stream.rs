@@ -21,6 +21,7 @@ use tonic::{Response, Status};
 
 use super::encoded::AHEAD;
 use super::overload::command_window::{CommandWindow, WINDOW_TIME};
+use super::overload::delay::CROWD_CALLS;
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
@@ -242,7 +243,8 @@ async fn serve<C: Calls>(
             break;
         }
         let pending = starter.message.as_ref().map(|message| message.items.len());
-        open_calls.set(in_flight.count + pending.unwrap_or(0));
+        // An import or two, whose commands may only wait for the disk, are no crowd.
+        open_calls.set((in_flight.count + pending.unwrap_or(0)).min(CROWD_CALLS / 4));
         let is_held = starter.is_held(&calls);
         let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
         let may_read = may_go_on && pending.is_none();

@@ -38,10 +38,11 @@ pub(crate) const BUDGET: &str = "the room for calls in progress";
 /// The [kind](crate::StateMachine::command_kind) of a command, and its payload.
 pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
 
-/// How often the default deadline has to double to cover that of a command, up to three times. A command above class 0
-/// has a *long* deadline. It may wait at the leader while others pass it, and must not take their room at the edge.
+/// Sorts deadlines into four classes, of which the first has the default. A command of a higher class has a *long*
+/// deadline. It may wait at the leader while others pass it, and must not take their room at the edge.
 pub(crate) fn deadline_class(options: ProposeOptions) -> usize {
-    [1, 2, 4].partition_point(|times| options.deadline > Some(DEFAULT_DEADLINE * *times))
+    let deadline = options.deadline.unwrap_or(DEFAULT_DEADLINE);
+    [6, 12, 24].partition_point(|seconds| deadline > Duration::from_secs(*seconds))
 }
 
 /// Counts events in the current period and the one before.
