@@ -14,10 +14,13 @@ const MIN_RESERVE: u64 = 16 * MIB;
 /// The largest reserve: a default segment for the log, and as much again for the store.
 const MAX_RESERVE: u64 = 128 * MIB;
 /// A copy below this size is never stopped, since it takes no more than a large command does.
-const SMALL_COPY: u64 = MIB;
+pub(crate) const SMALL_COPY: u64 = MIB;
 
-/// The bytes that a large copy leaves free on this disk.
+/// The bytes that a large copy leaves free on this disk. A file system without a limit reports a size of 0.
 pub(crate) fn reserve(room: DiskRoom) -> u64 {
+    if room.size == 0 {
+        return 0;
+    }
     (room.size / DISK_DIVISOR).clamp(MIN_RESERVE, MAX_RESERVE)
 }
 
@@ -80,5 +83,9 @@ fn a_copy_stops_at_the_reserve_or_at_half_of_what_was_free() {
         };
         assert_eq!((0..free).find(stops), Some(allowed + 1));
     }
-    assert!(!takes_reserve(DiskRoom::default(), SMALL_COPY - 1));
+    assert!(!takes_reserve(
+        DiskRoom { free: 0, size: MIB },
+        SMALL_COPY - 1
+    ));
+    assert!(!takes_reserve(DiskRoom { free: 0, size: 0 }, u64::MAX));
 }

@@ -325,15 +325,12 @@ async fn a_backup_names_a_failed_export_and_a_stopped_state_machine() {
 
 #[tokio::test]
 async fn an_automatic_backup_above_its_limit_ends_there_and_is_tried_ever_more_rarely() {
-    // Other tests must not free space on this disk, which would end a pause.
-    let Some(disk) = small_disk() else {
-        return;
-    };
+    let dir = clusters::folder();
     let controls = Arc::new(Controls::default());
     let cluster = single(&controls).await;
     let node = cluster.leader().await;
     let every = Duration::from_millis(200);
-    let mut options = BackupOptions::new(disk.path());
+    let mut options = BackupOptions::new(dir.path());
     options.limits.max_bytes = MIB;
     options.automatic = Some(Automatic { every, keep: 1 });
     let began = Instant::now();
@@ -383,4 +380,40 @@ async fn a_nearly_full_disk_gives_up_the_log_for_an_absent_member() {
     leave(&disk, 20);
     until("compaction", || node.status().log_start.index > 0).await;
     node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_export_that_the_log_outgrows_counts_as_failed() {
+    let controls = Arc::new(Controls::default());
+    let snapshots = SnapshotOptions {
+        every_bytes: MIB,
+        times_last: 0,
+        keep_tail_entries: 0,
+        keep_tail_bytes: 0,
+        keep_for_peers_entries: 0,
+        send_bytes_per_second: MIB,
+        ..SnapshotOptions::default()
+    };
+    let builder = move |config: conveyor_raft::RaftConfig| {
+        clusters::builder(patient(config.node_id)).snapshots(snapshots.clone())
+    };
+    let shared = Arc::clone(&controls);
+    let mut cluster = TestCluster::start_with(3, builder, move |_| store(&shared)).await;
+    let leader = cluster.leader().await;
+    let late = leader.id() % 3 + 1;
+    cluster.kill(late).await;
+    for _ in 0..2 {
+        leader.propose(true).await.expect("applied");
+    }
+    let last = leader.take_snapshot(TIMEOUT).await.expect("synced");
+    until("compaction", || leader.status().log_start == last).await;
+    controls.holds_export.store(true, SeqCst);
+    cluster.restart(late).await;
+    until("the export", || controls.exports.load(SeqCst) == 1).await;
+    // Each sync takes at least a page of the log.
+    for _ in 0..(SIZE + 2 * MIB) / 4096 {
+        leader.propose(true).await.expect("applied");
+    }
+    controls.holds_export.store(false, SeqCst);
+    says(&leader, "the log grows faster than the export is sent").await;
 }

@@ -7,6 +7,8 @@ use metrics::{counter, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupId, Compression};
+use crate::grpc::details::detail;
+use crate::proto::BackupFailed;
 use crate::snapshot::Backoff;
 use crate::types::Micros;
 
@@ -66,17 +68,18 @@ impl Retries {
     }
 
     /// Ends a look. Returns the pause before the next attempt, if a costly one has failed.
-    fn finish(&mut self, failed: bool) -> Option<Duration> {
+    fn finish(&mut self, failure: Option<&Status>) -> Option<Duration> {
         if !std::mem::take(&mut self.attempt).has_begun() {
             return None;
         }
-        if !failed {
+        let Some(failure) = failure else {
             self.backoff = Backoff::starting_at(self.first_pause);
             return None;
-        }
-        Some(Duration::from_micros(
-            self.backoff.fail(self.now(), self.free),
-        ))
+        };
+        let is_too_large =
+            detail::<BackupFailed>(failure).is_some_and(|failed| failed.reason == "TooLarge");
+        let free = self.free.filter(|_| !is_too_large);
+        Some(Duration::from_micros(self.backoff.fail(self.now(), free)))
     }
 }
 
@@ -115,7 +118,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         loop {
             tokio::time::sleep(rest).await;
             let looked = self.make_if_due(automatic, &mut memory, &mut retries).await;
-            let pause = retries.finish(looked.is_err());
+            let pause = retries.finish(looked.as_ref().err());
             rest = match looked {
                 Ok(wait) => wait.unwrap_or(look).clamp(REST, LOOK),
                 Err(status) => {

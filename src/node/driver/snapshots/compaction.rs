@@ -20,7 +20,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         let snapshot_bytes = self.snapshots.newest_bytes();
-        let log_bytes = self.snapshots.options.max_log_bytes(snapshot_bytes);
+        let log_bytes = if self.shared.machine.on_disk && self.is_nearly_full() {
+            // The store needs the space more than the log needs spare files.
+            0
+        } else {
+            self.snapshots.options.max_log_bytes(snapshot_bytes)
+        };
         self.log.set_space_budget(log_bytes, snapshot_bytes);
         if self.failure.is_some() || self.core.is_installing() {
             return;
@@ -106,7 +111,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether one more segment would reach into the disk's reserve.
     fn is_nearly_full(&self) -> bool {
         let segment = self.log.segment_bytes();
-        let room = self.log.disk_room();
+        let room = self.log.disk_room().filter(|room| room.size > 0);
         self.log.disk_full() || room.is_some_and(|room| room.free < reserve(room) + segment)
     }
 }
