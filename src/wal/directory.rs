@@ -6,7 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -41,6 +41,8 @@ pub struct DirFiles {
     stopping: Arc<AtomicBool>,
     /// Frees the blocks of removed files. It is `None` once the medium has stopped.
     freeing: Mutex<Option<Worker<LargeFile>>>,
+    /// The bytes of the files that `freeing` has yet to finish.
+    unfreed: Arc<AtomicU64>,
     /// A RAM file system, on which a sync does nothing.
     ram: bool,
     /// Mappings are private copies, which the sync lane writes to the files.
@@ -181,10 +183,12 @@ impl Files for DirFiles {
         let closed_without_the_lock = lock(&self.open).remove(name);
         drop(closed_without_the_lock);
         let Some(large) = large else { return removed };
-        if self.disk_room().is_some_and(|room| room.free < large.len) {
-            // The caller may need this room for its next file.
-            let _ = large.free(|| self.stopping.load(Ordering::Relaxed));
-        } else if let Some(freeing) = &*lock(&self.freeing) {
+        let unfreed = self.unfreed.load(Ordering::Relaxed) + large.len;
+        // On a nearly full disk the file is freed at once, since the next one may need its room.
+        if self.disk_room().is_none_or(|room| room.free >= unfreed)
+            && let Some(freeing) = &*lock(&self.freeing)
+        {
+            self.unfreed.fetch_add(large.len, Ordering::Relaxed);
             freeing.submit(Duration::ZERO, large);
         }
         removed
@@ -331,7 +335,13 @@ impl MappedDir {
         let lock = take_lock(path, &place)?;
         let stopping = Arc::new(AtomicBool::new(false));
         let is_stopping = Arc::clone(&stopping);
-        let free = move |file: LargeFile| drop(file.free(|| is_stopping.load(Ordering::Relaxed)));
+        let unfreed = Arc::new(AtomicU64::new(0));
+        let remaining = Arc::clone(&unfreed);
+        let free = move |file: LargeFile| {
+            let len = file.len;
+            let _ = file.free(|| is_stopping.load(Ordering::Relaxed));
+            remaining.fetch_sub(len, Ordering::Relaxed);
+        };
         let freeing =
             Worker::spawn("wal-free", false, free).map_err(io("starting a thread for"))?;
         let files = Arc::new(DirFiles {
@@ -341,6 +351,7 @@ impl MappedDir {
             open: Mutex::default(),
             stopping,
             freeing: Mutex::new(Some(freeing)),
+            unfreed,
             ram,
             through: options.write_mode.is_through(ram, options.sync),
             _lock: lock,
@@ -462,6 +473,10 @@ mod tests {
         let has_steps = LargeFile::open(&files.path("large")).is_some();
         files.remove("large").expect("removed");
         assert!(!files.path("large").exists());
+        // This one is freed at once, since more waits to be freed than the disk has left.
+        files.unfreed.store(u64::MAX / 2, Ordering::Relaxed);
+        files.write("large", LEN - 1, &[1]).expect("written");
+        files.remove("large").expect("removed");
         medium.stop();
         assert_eq!(passed.iter().count(), usize::from(has_steps));
     }
