@@ -93,7 +93,7 @@ pub struct MachineWatcher {
     client: Client,
     /// The links with wide windows if it has the permit for them, and otherwise those with narrow ones.
     nodes: Arc<Nodes>,
-    _wide: Option<OwnedSemaphorePermit>,
+    wide: Option<OwnedSemaphorePermit>,
     /// The path of the gRPC method.
     method: &'static str,
     options: WatchOptions,
@@ -180,15 +180,11 @@ impl MachineWatcher {
             WatchFrom::State => None,
             WatchFrom::After(index) => Some(index),
         };
-        let wide = Arc::clone(&client.inner.wide_watchers).try_acquire_owned();
-        let nodes = match wide {
-            Ok(_) => &client.inner.wide_watches,
-            Err(_) => &client.inner.narrow_watches,
-        };
+        let nodes = &client.inner.narrow_watches;
         Self {
             client: client.clone(),
             nodes: Arc::clone(nodes),
-            _wide: wide.ok(),
+            wide: None,
             method,
             options,
             resets_if_compacted: false,
@@ -293,6 +289,12 @@ impl MachineWatcher {
 
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
+        if self.wide.is_none()
+            && let Ok(permit) = Arc::clone(&self.client.inner.wide_watchers).try_acquire_owned()
+        {
+            self.wide = Some(permit);
+            self.nodes = Arc::clone(&self.client.inner.wide_watches);
+        }
         let failures = self.failures;
         let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
