@@ -4,7 +4,7 @@
 //! of a session never takes another way. For any other command, the client checks the version in place of such a node.
 //!
 //! A command without a session is a unary call, since it could not be repeated after a stream has broken. It takes that
-//! risk only after it has waited for a slot for half of its deadline, as in a burst behind a proxy that allows few calls.
+//! risk only if half of its deadline has passed and its slot would come too late, as in a burst behind a proxy.
 
 use std::error::Error as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -191,7 +191,8 @@ impl CommandAttempts<'_> {
         let patience = client.inner.deadline / 2;
         // One round opens a stream and the next uses it, so a short deadline needs short rounds.
         let round = RECHECK_INTERVAL.min(patience / 8);
-        let mut waiting = Box::pin(limit.slot());
+        let ticket = limit.ticket();
+        let mut waiting = Box::pin(limit.slot(&ticket));
         let mut _in_progress = None;
         let sent = loop {
             let slot = timeout_at(until.min(Instant::now() + round), &mut waiting).await;
@@ -208,7 +209,9 @@ impl CommandAttempts<'_> {
             }
             // An overloaded node has lowered its limit in order to get fewer commands.
             let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
-            if may_stream && time_left(until) <= patience {
+            let left = time_left(until);
+            // A third of that time is a margin, since the pace varies.
+            if may_stream && left <= patience && !limit.ends_within(&ticket, left * 2 / 3) {
                 match self.route(&connection) {
                     Route::Stream(sent) => break sent,
                     Route::Unary(call) => _in_progress = Some(call),

@@ -41,6 +41,18 @@ struct State {
     highest: u32,
     /// When a lowered limit was last replaced.
     last_lowered: Option<Instant>,
+    /// The number of the latest ticket, and of the latest that got a slot. Those between wait, or have given up.
+    last_ticket: u64,
+    last_served: u64,
+    /// How many tickets got a slot.
+    served: u64,
+}
+
+/// The place of a command in the queue for slots.
+pub(in crate::client) struct Ticket {
+    number: u64,
+    served_before: u64,
+    issued: Instant,
 }
 
 /// Held by a unary command while it is in progress.
@@ -75,11 +87,33 @@ impl CallLimit {
         Some(Slot(self))
     }
 
+    pub(in crate::client) fn ticket(&self) -> Ticket {
+        let mut state = lock(&self.state);
+        state.last_ticket += 1;
+        Ticket {
+            number: state.last_ticket,
+            served_before: state.served,
+            issued: Instant::now(),
+        }
+    }
+
     /// Waits for a slot, in the order of arrival.
-    pub(in crate::client) async fn slot(&self) -> Slot<'_> {
+    pub(in crate::client) async fn slot(&self, ticket: &Ticket) -> Slot<'_> {
         let permit = self.free.acquire().await;
         permit.expect("the semaphore is never closed").forget();
+        let mut state = lock(&self.state);
+        state.last_served = state.last_served.max(ticket.number);
+        state.served += 1;
         Slot(self)
+    }
+
+    /// Whether the ticket's command would end within `time`, at the pace of the queue since it was issued.
+    pub(in crate::client) fn ends_within(&self, ticket: &Ticket, time: Duration) -> bool {
+        let state = lock(&self.state);
+        let ahead = ticket.number.saturating_sub(state.last_served) + state.slots as u64;
+        let served = state.served - ticket.served_before;
+        u128::from(ahead) * ticket.issued.elapsed().as_micros()
+            < u128::from(served) * time.as_micros()
     }
 
     /// The limit while the node is not overloaded, if it has named one above 0.

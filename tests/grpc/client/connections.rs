@@ -511,3 +511,16 @@ async fn a_command_that_waits_for_a_free_stream_at_a_goaway_is_sent_again() {
     proxied.go_away_after(3, Reason::NO_ERROR).await;
     proxied.assert_sent_again(command).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn commands_whose_slots_come_in_time_take_no_stream() {
+    let mut proxied = Proxied::start().await;
+    proxied.limit_calls(6).await;
+    let commands = proxied.begin_commands(60);
+    for _ in 0..60 {
+        let mut call = proxied.node.call("Propose").await;
+        sleep(Duration::from_millis(60)).await;
+        call.send(&MachineProposeResponse::default());
+    }
+    assert!(commands.join_all().await.iter().all(Result::is_ok));
+}
