@@ -207,7 +207,7 @@ mod tests {
         };
         assert_eq!(wanted(0, 0), share);
         assert_eq!(wanted(0, 300), share + 300);
-        assert_eq!(wanted(0, 1000), 1024);
+        assert_eq!(wanted(0, 2000), 1024);
         assert_eq!(wanted(20, 0), share);
         sleep(2 * LONG_POLL_AGE).await;
         assert_eq!(wanted(20, 0), share + 30);
