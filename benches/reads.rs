@@ -32,7 +32,7 @@ async fn start() -> BenchCluster {
     .await
 }
 
-/// `count` reads over so many tasks. Each reflects what was applied before the first.
+/// `count` reads over this many tasks. Each reflects what was applied before the first.
 async fn read(node: &RaftNode, consistency: ReadConsistency, tasks: usize, count: u64) -> Duration {
     let written = node.applied_index();
     let each = |task: u64| count / tasks as u64 + u64::from(task < count % tasks as u64);

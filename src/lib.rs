@@ -16,7 +16,7 @@
 //! struct Stock(u64);
 //!
 //! impl SerdeStateMachine for Stock {
-//!     type Command = u64; // Takes so many items.
+//!     type Command = u64; // Takes this many items.
 //!     type Response = Option<u64>; // What is left, or `None` if there are too few.
 //!
 //!     fn apply(&mut self, _: &ApplyContext, count: u64) -> Option<u64> {

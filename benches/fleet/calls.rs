@@ -12,7 +12,7 @@ const SERVICES: [&str; 3] = ["source", "transform", "sink"];
 const GROUP_PARTITIONS: u32 = 8;
 const SOURCE_PARTITIONS: u32 = 4;
 const CHECKPOINT_BYTES: usize = 4 << 10;
-/// A service expires, and a sidecar is lost, after so long without a renewal or heartbeat.
+/// A service expires, and a sidecar is lost, after this long without a renewal or heartbeat.
 pub(crate) const LEASE_SECONDS: f64 = 30.0;
 pub(crate) const GROUP_MEMBERS: u32 = 4;
 /// For each sidecar of a pipeline, the stage whose service it offers: two replicas of the source and of the

@@ -195,7 +195,7 @@ impl Fleet {
         self.add_sidecars(wanted);
     }
 
-    /// Sets up so many sidecars, whose services have leases at etcd too.
+    /// Sets up this many sidecars, whose services have leases at etcd too.
     pub(crate) fn add_sidecars_with_leases(&mut self, count: u32) {
         self.has_etcd_leases = self.is_etcd;
         self.add_sidecars(count);
@@ -265,7 +265,7 @@ impl Fleet {
         self.progress = progress;
     }
 
-    /// Until [`Fleet::finish`], reports progress as fast as the cluster answers, with so many calls open.
+    /// Until [`Fleet::finish`], reports progress as fast as the cluster answers, with this many calls open.
     pub(crate) fn keep_in_flight(&mut self, depth: usize) {
         self.offer(f64::from(self.sidecars) * calls::rate_of_sidecar(|_| true));
         self.depth = Some(depth);

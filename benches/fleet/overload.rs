@@ -196,7 +196,7 @@ pub(crate) fn table(runs: &[Run]) -> Table {
 fn closed_loop_rate(fleet: &mut Fleet, [shallow, deep]: [usize; 2], seconds: f64) -> f64 {
     // On busy cores, the short run of a test may see no answer at all.
     let rate = rate_at(fleet, shallow, seconds).max(1.0);
-    // A slow side would answer none of so many calls in time, and begin the first step with their backlog.
+    // A slow side would answer none of this many calls in time, and begin the first step with their backlog.
     if deep as f64 / rate > DEADLINE {
         return rate;
     }

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::servers::{NODES, processor_seconds};
 
-/// A node runs at the start of each period of so many seconds.
+/// A node runs at the start of each period of this many seconds.
 const PERIOD: f64 = 0.05;
 /// A node runs for this share of the processor time that it has left. The kernel reports that time in steps of 10 ms,
 /// and several threads use it at once, so a larger share would cause long pauses.
@@ -38,7 +38,7 @@ impl Node {
 }
 
 impl Throttle {
-    /// Gives each process so many cores.
+    /// Gives each process this many cores.
     pub(crate) fn start(processes: [u32; NODES], cores: f64) -> Self {
         let (stop, stopped) = mpsc::channel();
         let mut nodes = processes.map(|process| Node {

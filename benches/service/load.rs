@@ -46,7 +46,7 @@ pub(crate) struct Sizes {
     pub(crate) callers: u64,
     pub(crate) keys: u64,
     pub(crate) duration: Duration,
-    /// A load of only commands goes on until every node has taken so many snapshots.
+    /// A load of only commands goes on until every node has taken this many snapshots.
     pub(crate) snapshots: usize,
 }
 

@@ -20,7 +20,7 @@ use crate::proto::Certainty;
 pub(super) const GRACE: Duration = Duration::from_millis(250);
 /// The shortest pause before a call is repeated at the same node.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Every wait of a call ends soon after [`GRACE`]. A call that ends so long after its deadline has not been running.
+/// Every wait of a call ends soon after [`GRACE`]. A call that ends this long after its deadline has not been running.
 const STALL: Duration = Duration::from_millis(750);
 
 /// What became of an attempt. An error ends the call.

@@ -14,9 +14,9 @@ use super::scheduler::overdue_us;
 use crate::router::{Assignment, Id, OrderedMap, REPEATED, RouterState, SidecarState, StageTarget};
 use crate::types::{LogIndex, Micros};
 
-/// While nothing is in doubt, one in so many answers has a check. That is one in five minutes.
+/// While nothing is in doubt, one in this many answers has a check. That is one in five minutes.
 const RARELY: u8 = 30;
-/// At least so many checks follow a change whose arrival cannot be proved, since these answers can be lost too.
+/// At least this many checks follow a change whose arrival cannot be proved, since these answers can be lost too.
 const UNPROVED_CHECKS: usize = 30;
 
 type Tables = OrderedMap<Id, Arc<Assignment>>;
@@ -47,7 +47,7 @@ pub(super) struct Answers {
     unproved: BTreeMap<Id, u8>,
     /// The pipelines that the sidecar had while the state did not yet keep revocations.
     earlier: BTreeSet<Id>,
-    /// So many of the next answers without changes have a check.
+    /// This many of the next answers without changes have a check.
     checks: usize,
     /// The answers without changes since the last check.
     quiet: u8,
@@ -222,7 +222,7 @@ impl Answers {
     }
 }
 
-/// The pipelines whose table for a sidecar has changed within so many of its heartbeats.
+/// The pipelines whose table for a sidecar has changed within this many of its heartbeats.
 fn changed_within<'a>(
     state: &'a RouterState,
     sidecar: &Id,

@@ -16,7 +16,7 @@ pub(super) const SIDECAR_LEASE_MS: u32 = 24 * 60 * 60 * 1000 + 53;
 pub(super) const WEIGHT_LABEL: &str = "conveyor-etl/weight";
 /// The key of a pipeline's metadata that says who runs it. It is a valid label in Kubernetes.
 const RUN_BY: &str = "conveyor-raft/run-by";
-/// The routes of one pipeline spread over so many replicas of a stage, or over its parallelism if that is higher. The
+/// The routes of one pipeline spread over this many replicas of a stage, or over its parallelism if that is higher. The
 /// limit keeps a placement small in a fleet of any size.
 const REPLICAS: u32 = 16;
 const MOST_REPLICAS: u32 = 256;

@@ -18,7 +18,7 @@ use super::watched::Watched;
 const RETRY: Duration = Duration::from_millis(100);
 /// The number of tables that the scheduler's commands in flight may derive. The commands of clients wait behind them.
 const TABLES_IN_FLIGHT: usize = 256;
-/// The scheduler lets the other tasks of its thread run after considering pipelines for so long.
+/// The scheduler lets the other tasks of its thread run after considering pipelines for this long.
 const TIME_SLICE: Duration = Duration::from_millis(2);
 /// What placement waits for in a cluster at feature level 1.
 pub(super) const LEVEL_2: &str =
@@ -28,7 +28,7 @@ pub(super) const LEVEL_2: &str =
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Options {
     pub(super) assign_partitions: bool,
-    /// A sidecar without a heartbeat for so long is lost.
+    /// A sidecar without a heartbeat for this long is lost.
     pub(super) lost_after: Duration,
 }
 

@@ -11,7 +11,7 @@ use crate::proto::conveyor_etl::registry::{AssignPartitions, RevokePartitions};
 use crate::router::{GroupState, Id, RELEASED, RouterCommand, RouterState};
 use crate::types::{LogIndex, Micros};
 
-/// Within so many generations a member can leave, join with fewer partitions and get its earlier ones back. The stream
+/// Within this many generations a member can leave, join with fewer partitions and get its earlier ones back. The stream
 /// would see no change, so it repeats the assignment.
 const REJOIN_GENERATIONS: u64 = 4;
 

@@ -94,7 +94,7 @@ impl Stretch {
 }
 
 impl Settings {
-    /// The time to add to a timeout that covers something which last `took` so long. It is 0 if the configured
+    /// The time to add to a timeout that covers something which last `took` this long. It is 0 if the configured
     /// timeouts leave enough room.
     pub(super) fn allowance(&self, took: Micros) -> Micros {
         if took > self.election_timeout_min / 2 {

@@ -24,7 +24,7 @@ const NEAR: Micros = 1_000;
 const DISTANT: Micros = 10_000;
 /// An append to a distant peer may have this many bytes, or the fraction `1 / DEPTH` of those in flight.
 const DISTANT_APPEND: usize = 32 << 10;
-/// A peer is busy while its answers take more than so many times as long as its fastest.
+/// A peer is busy while its answers take more than this many times as long as its fastest.
 const BUSY: Micros = 2;
 /// The weight of one answer in the moving mean is 1 / SMOOTHING.
 const SMOOTHING: Micros = 8;

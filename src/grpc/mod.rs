@@ -78,7 +78,7 @@ pub use tonic::{Code, Status};
 pub(crate) const PROPOSE_STREAM: &str = "/conveyor.raft.v1.Router/ProposeStream";
 pub(crate) const SUBMIT_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Submit";
 pub(crate) const READ_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Read";
-/// The most items in a message of a stream. With so many in flight, a node reads no further message.
+/// The most items in a message of a stream. With this many in flight, a node reads no further message.
 pub(crate) const MAX_STREAM_ITEMS: usize = 4096;
 /// The method for watches of any state machine but the router.
 pub(crate) const WATCH_STREAM: &str = "/conveyor.raft.v1.MachineStreams/Watch";

@@ -182,7 +182,7 @@ impl NodeEvent {
 /// Why there is no event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventsError {
-    /// The listener was slow and missed so many events. The next call returns the oldest one kept;
+    /// The listener was slow and missed this many events. The next call returns the oldest one kept;
     /// [`RaftNode::status`](super::RaftNode::status) has the present state.
     #[error("{0} events were missed")]
     Missed(u64),

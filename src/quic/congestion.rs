@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 
 use self::delay::{Delay, LONG_QUEUE, PATH_MEMORY};
 
-/// Loss is congestion if it exceeds one byte in so many.
+/// Loss is congestion if it exceeds one byte in this many.
 const STRAY_ONE_IN: u64 = 100;
 /// Packets that may be lost beyond that.
 const STRAY_BURST: u64 = 16;
-/// The packets of one system call are often lost together, so they count as at most so many.
+/// The packets of one system call are often lost together, so they count as at most this many.
 const BATCH_PACKETS: u64 = 10;
 /// The most bytes of one system call.
 const BATCH_BYTES: u64 = 64 << 10;
@@ -37,11 +37,11 @@ const LARGEST_WINDOW: u64 = 8 << 20;
 const TRIAL_LENGTH: u32 = 2;
 /// It has an effect if the round trip falls by this fraction.
 const LEAST_EFFECT: u32 = 64;
-/// So many reductions with an effect are no chance, even on a busy host.
+/// This many reductions with an effect are no chance, even on a busy host.
 const PROOF: u32 = 8;
 /// A fall by this fraction, and by a long queue, is half the proof. Each undo would fill that queue again.
 const CLEAR_EFFECT: u32 = 5;
-/// A reduction without an effect cancels so many with one. It can also miss a real queue, if that is still growing.
+/// A reduction without an effect cancels this many with one. It can also miss a real queue, if that is still growing.
 const SETBACK: u32 = 3;
 
 /// How a node adapts its sending rate to the network. Members may differ in this.

@@ -82,10 +82,10 @@ const INITIAL_WINDOW_PACKETS: u64 = 16;
 /// default is 25 ms.
 const ACK_DELAY: Duration = Duration::from_millis(2);
 
-/// A packet is lost once so many later ones have arrived. QUIC's default of 3 takes a slightly late packet for lost,
+/// A packet is lost once this many later ones have arrived. QUIC's default of 3 takes a slightly late packet for lost,
 /// and unlike TCP, quinn neither adapts that number nor takes the verdict back.
 const LOST_AFTER_PACKETS: u32 = 32;
-/// An overtaken packet is also lost after so many round trips. QUIC's default is 9/8.
+/// An overtaken packet is also lost after this many round trips. QUIC's default is 9/8.
 const LOST_AFTER_ROUND_TRIPS: f32 = 1.5;
 
 /// The side and class of a connection, which set its limits. The acceptor learns the class from the

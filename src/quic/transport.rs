@@ -102,7 +102,7 @@ impl RaftTransport {
         Self::bind_on_threads(options, congestion, default_threads(), sink)
     }
 
-    /// As [`bind_with`](Self::bind_with), on so many threads. A node takes their number from
+    /// As [`bind_with`](Self::bind_with), on this many threads. A node takes their number from
     /// [`NodeBuilder::network_threads`](crate::NodeBuilder::network_threads).
     #[doc(hidden)]
     pub fn bind_on_threads(

@@ -11,7 +11,7 @@ pub struct SimOptions {
     pub nodes: Option<usize>,
     /// How long faults are injected, microseconds of virtual time. Recovery comes on top.
     pub chaos_us: Micros,
-    /// The disks are read back at every so many checks that need it, and more rarely as the log grows.
+    /// The disks are read back at one in this many of the checks that need it, and more rarely as the log grows.
     /// Elections always read them.
     pub truth_every: u64,
 }

@@ -41,7 +41,7 @@ pub(crate) struct Rates {
     pub(crate) proposals: Range<Micros>,
     /// The largest error of a clock's rate, parts per million.
     pub(crate) clock_ppm: u64,
-    /// A snapshot is taken after so many entries; 0 = never.
+    /// A snapshot is taken after this many entries; 0 = never.
     pub(crate) snapshot_every: u64,
     /// How long a step of writing or reading one takes.
     pub(crate) snapshots: Range<Micros>,

@@ -301,7 +301,7 @@ impl MemoryDisk {
         self.lock().quota = bytes;
     }
 
-    /// Makes creating and mapping files fail with this error, and so many mappings have unusable pages.
+    /// Makes creating and mapping files fail with this error, and this many mappings have unusable pages.
     #[cfg(test)]
     pub(super) fn set_shortage(&self, number: Option<i32>, bad_pages: u32) {
         let mut disk = self.lock();

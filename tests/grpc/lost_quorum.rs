@@ -48,7 +48,7 @@ fn pipeline(id: &str, bytes: usize) -> RouterCommand {
     }
 }
 
-/// A request that the caller waits so long for.
+/// A request that the caller waits for during the given time.
 fn within<T>(timeout: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);

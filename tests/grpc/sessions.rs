@@ -103,7 +103,7 @@ async fn no_session_opens_at_the_limit_until_one_is_closed() {
     one.stop().await;
 }
 
-/// Waits until the log has grown so many entries behind `from`.
+/// Waits until the log has grown this many entries behind `from`.
 async fn grows(one: &One, from: u64, entries: u64) {
     let until = Instant::now() + Duration::from_secs(20);
     while one.node.applied_index() < from + entries {

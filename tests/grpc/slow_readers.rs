@@ -48,7 +48,7 @@ async fn with_records(records: usize) -> One {
     one
 }
 
-/// Changes one record after the other, so many bytes of them. Returns how many, and the last index.
+/// Changes one record after the other, this many bytes of them. Returns how many, and the last index.
 async fn change(one: &One, bytes: usize) -> (usize, u64) {
     change_with(one, bytes, None).await
 }

@@ -148,7 +148,7 @@ async fn a_hash_set_in_a_stored_response_does_not_make_digests_differ() {
 
 static COPIES: AtomicUsize = AtomicUsize::new(0);
 
-/// A state whose copy takes so many milliseconds.
+/// A state whose copy takes this many milliseconds.
 #[derive(Serialize, Deserialize)]
 struct Large(u64);
 

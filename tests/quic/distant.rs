@@ -29,7 +29,7 @@ fn distant() -> Link {
 struct Way(SendStream, RecvStream);
 
 impl Way {
-    /// The time until so many bytes have arrived.
+    /// The time until this many bytes have arrived.
     async fn carry(&mut self, bytes: usize) -> Duration {
         let (begun, sent, mut received) = (Instant::now(), vec![7; bytes], vec![0; bytes]);
         let (written, read) =
@@ -39,7 +39,7 @@ impl Way {
         begun.elapsed()
     }
 
-    /// Offers so many bytes each millisecond. Returns how late they were at worst in the last third of the time.
+    /// Offers this many bytes each millisecond. Returns how late they were at worst in the last third of the time.
     async fn lag(&mut self, bytes: usize, secs: u64) -> Duration {
         let (begun, sent, mut received) =
             (Instant::now(), vec![7; 10 * bytes], vec![0; 10 * bytes]);

@@ -85,7 +85,7 @@ impl Flooded {
         })
     }
 
-    /// Dialers that begin one handshake after the other at node 1 and keep what they get so long; and how
+    /// Dialers that begin one handshake after the other at node 1 and keep what they get this long; and how
     /// many were begun.
     fn flood_of_handshakes(&self, keep: Duration) -> (Vec<JoinHandle<()>>, Arc<AtomicU64>) {
         let (begun, to) = (Arc::new(AtomicU64::new(0)), self.one.address);

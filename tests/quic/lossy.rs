@@ -34,7 +34,7 @@ fn pipeline(caller: usize) -> String {
     format!("pipeline-{caller}")
 }
 
-/// Commands of so many bytes applied while `time` passes, and how long each took, sorted.
+/// Commands of this many bytes applied while `time` passes, and how long each took, sorted.
 async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
     let stop = Arc::new(AtomicBool::new(false));
     let callers: Vec<_> = (0..CALLERS)
@@ -71,7 +71,7 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
     all
 }
 
-/// What three nodes commit a second at a loss of so many in a thousand.
+/// What three nodes commit a second at a loss of this many in a thousand.
 async fn commits(lost: u64, bytes: usize, time: Duration) -> f64 {
     let dir = common::clusters::folder();
     let link = Link {

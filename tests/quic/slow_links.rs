@@ -64,8 +64,8 @@ fn update(caller: usize, bytes: usize) -> RouterCommand {
     }
 }
 
-/// So many commands of so many bytes, all under way at once over links of `rate` bytes a second for `time`,
-/// which then are as fast as before. At least so many are applied until then.
+/// This many commands of this many bytes, all under way at once over links of `rate` bytes a second for `time`,
+/// which then are as fast as before. At least this many are applied until then.
 async fn carry(
     config: fn(NodeId) -> RaftConfig,
     rate: u64,

@@ -29,7 +29,7 @@ async fn apply(caller: &mut Caller, command: RouterCommand) -> u64 {
     }
 }
 
-/// Gives the state about so many MiB that do not compress.
+/// Gives the state about this many MiB that do not compress.
 async fn grow(caller: &mut Caller, mib: u32) {
     for nth in 0..2 * mib {
         let save = RouterCommand::SaveServiceCheckpoint {
@@ -80,7 +80,7 @@ fn own(dir: &Path) -> Vec<String> {
     names
 }
 
-/// Has the node make so many backups of a changed state, and returns the three that it keeps.
+/// Has the node make this many backups of a changed state, and returns the three that it keeps.
 async fn back_up(caller: &mut Caller, dir: &Path, times: usize) -> Vec<String> {
     for _ in 0..times {
         let index = apply(caller, RouterCommand::Noop).await;

@@ -1,4 +1,4 @@
-//! Fixed work for callgrind: `conveyor-instructions WORK COUNT` does something so many times, in one thread,
+//! Fixed work for callgrind: `conveyor-instructions WORK COUNT` does something this many times, in one thread,
 //! and prints how many elements that were. `benches/instructions/run` counts all of it.
 //!
 //! * `append/SIZE`: groups of entries of SIZE bytes into the log, unsynced, on the RAM file system. The

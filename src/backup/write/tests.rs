@@ -9,7 +9,7 @@ fn store() -> (tempfile::TempDir, BackupStore) {
     super::super::tests::store(LIMITS)
 }
 
-/// With so many bytes that compress by nothing, or by a lot.
+/// With this many bytes that compress by nothing, or by a lot.
 fn machine(bytes: u32, random: bool) -> RouterStateMachine {
     let mut machine = RouterStateMachine::new();
     let config = if random {

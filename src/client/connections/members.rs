@@ -15,9 +15,9 @@ use crate::concurrency::lock;
 use crate::proto::{Member, MembershipResponse};
 use crate::types::LogIndex;
 
-/// For so long after a failure, calls also go to the learned endpoints.
+/// For this long after a failure, calls also go to the learned endpoints.
 const FALLBACK_FOR: Duration = Duration::from_secs(10);
-/// After so many polls without a leader, the client's cluster counts as gone.
+/// After this many polls without a leader, the client's cluster counts as gone.
 const GONE_AFTER_POLLS: u32 = 5;
 
 #[derive(Debug)]

@@ -25,7 +25,7 @@ const REDIAL_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_FAILURE: Duration = Duration::from_millis(500);
 /// A dial ends by itself before this, unless it runs on a runtime that is idle.
 const DIAL_LIMIT: Duration = NODE_TIMEOUT.saturating_add(SLOW_FAILURE);
-/// For so long, no read begins at a node that another has overtaken.
+/// For this long, no read begins at a node that another has overtaken.
 const OVERTAKEN_FOR: Duration = Duration::from_secs(10);
 const NO_MEMBER: &str = "it is no member of this client's cluster";
 

@@ -15,7 +15,7 @@ use crate::proto::fields::FieldWriter;
 
 /// The most items in one message.
 pub(in crate::client) const ITEMS: u64 = 1024;
-/// A message takes no further item once it has so many bytes. A node starts none of them before it has all.
+/// A message takes no further item once it has this many bytes. A node starts none of them before it has all.
 pub(in crate::client) const BYTES: usize = 64 << 10;
 /// The tag of the items in a message, and that of the id in an item.
 const TAG: u32 = 1;

@@ -9,10 +9,10 @@ use crate::proto::conveyor_etl::router::PipelineConfig;
 use crate::router::limits::{MAX_EXPIRED, MAX_GROUPS, MAX_PARTITIONS};
 use crate::router::{GroupState, Id, RouterCommand, RouterState};
 
-/// A group without members and offsets stays for so many ticks, 30 s, unless groups are about to run out.
+/// A group without members and offsets stays for this many ticks, 30 s, unless groups are about to run out.
 const KEPT_TICKS: u64 = 120;
 /// A partition beyond the parallelism gets its owner just before its first offset. It is revoked if that offset has
-/// not come after so many ticks, 30 s.
+/// not come after this many ticks, 30 s.
 const FIRST_OFFSET_TICKS: u64 = 120;
 
 #[derive(Debug, Default)]

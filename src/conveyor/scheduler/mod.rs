@@ -46,7 +46,7 @@ use transition::Step;
 
 /// The time between two calls of [`Scheduler::tick`].
 pub(super) const TICK: Duration = Duration::from_millis(250);
-/// Work is spread once in so many ticks.
+/// Work is spread once in this many ticks.
 const SPREAD_TICKS: u64 = 4;
 /// Each time at most this share of the work under a key moves, so that all of it could move within a minute.
 const SPREAD_SHARE: usize = 60;

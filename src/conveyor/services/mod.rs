@@ -97,7 +97,7 @@ impl Services {
         self
     }
 
-    /// A sidecar without a heartbeat for so long loses the stages that others can run. Default 30 s, three heartbeats.
+    /// A sidecar without a heartbeat for this long loses the stages that others can run. Default 30 s, three heartbeats.
     pub fn lost_after(mut self, lost_after: Duration) -> Self {
         self.planner.lost_after = lost_after;
         self

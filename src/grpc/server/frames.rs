@@ -85,13 +85,13 @@ pub(super) struct SocketAuthority {
 
 #[derive(Clone, Copy, Debug)]
 enum Literal {
-    /// So many bytes of [`AUTHORITY`] have come.
+    /// This many bytes of [`AUTHORITY`] have come.
     Name(usize),
     /// The first byte of the value's length is next.
     Length,
     /// The second one, of a length of 127 or more. The path of a socket needs no third.
     MoreLength,
-    /// So many bytes of the value are still to come.
+    /// This many bytes of the value are still to come.
     Value(usize),
 }
 

@@ -17,7 +17,7 @@ use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
 use crate::proto::MachineReadResponse;
 
-/// No further query of a stream begins while so many bytes of its answers wait. A caller that does not read takes this
+/// No further query of a stream begins while this many bytes of its answers wait. A caller that does not read takes this
 /// much memory, and that for the answers of the queries that have begun.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::concurrency::lock;
 
-/// No further message is read while so many bytes wait. This is the window of a call, so it covers all that a caller can
+/// No further message is read while this many bytes wait. This is the window of a call, so it covers all that a caller can
 /// have sent to a node that has stalled.
 const MAX_BYTES: usize = 1 << 20;
 

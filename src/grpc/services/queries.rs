@@ -31,7 +31,7 @@ use crate::state_machine::with_json_rules;
 
 /// The most queries that are answered at a time. Each has a thread and at most one view.
 const WORKERS: usize = 64;
-/// A worker begins no further query after so long.
+/// A worker begins no further query after this long.
 const TIME_SLICE: Duration = Duration::from_millis(5);
 
 /// An entry of the queue. A stream goes to the end after each of its queries, so it cannot crowd out other callers.

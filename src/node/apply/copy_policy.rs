@@ -240,7 +240,7 @@ impl CopyPolicy {
         }
     }
 
-    /// Begins a job of one or more slices, whose `entries` have so many `bytes`.
+    /// Begins a job of one or more slices, whose `entries` have this many `bytes`.
     pub(crate) fn begin_job(&mut self, entries: u64, bytes: u64) {
         self.hidden.begin_job(entries, bytes);
     }

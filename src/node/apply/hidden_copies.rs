@@ -19,16 +19,16 @@ const PER_ENTRY: Duration = Duration::from_micros(200);
 const SMALL_ENTRY: u64 = 512;
 /// The time for freeing that each further byte can cause. An import may name another key every few bytes.
 const PER_BYTE: Duration = Duration::from_micros(5);
-/// A collection takes about as long to free as to copy. Commands that work so many times as long have mostly done something
+/// A collection takes about as long to free as to copy. Commands that work this many times as long have mostly done something
 /// else, or have copied a few large values of a persistent map.
 const MOST_WORK_PER_FREEING: u32 = 5;
 /// The slow freeings that make a verdict.
 const REPEATS: u32 = 3;
-/// So many fast freeings in a row refute the slow ones. Fewer do not, since only some commands may touch the large part.
+/// This many fast freeings in a row refute the slow ones. Fewer do not, since only some commands may touch the large part.
 const REFUTING: u32 = 16;
-/// The first verdict expires after so many views were withdrawn.
+/// The first verdict expires after this many views were withdrawn.
 const FIRST_VERDICT_LENGTH: u32 = 32;
-/// Each verdict lasts so many times as long as the one before, which makes the copies between them ever rarer.
+/// Each verdict lasts this many times as long as the one before, which makes the copies between them ever rarer.
 const VERDICT_GROWTH: u32 = 4;
 
 /// The evidence of hidden copies, and the verdict on it.

@@ -86,7 +86,7 @@ mod tests {
 
     thread_local!(static MEMORY: Cell<Option<Memory>> = const { Cell::new(None) });
 
-    /// Reads a state whose copy takes so many MiB after each stride, in a process with `heap` and `free` MiB.
+    /// Reads a state whose copy takes this many MiB after each stride, in a process with `heap` and `free` MiB.
     fn fits(heap: u64, free: u64, copy: impl IntoIterator<Item = u64>) -> bool {
         let grown = |by: u64| {
             let (heap, free) = ((heap + by) << 20, free.saturating_sub(by) << 20);

@@ -56,7 +56,7 @@ impl Place {
         node
     }
 
-    /// A directory with so many services, and the digest of its state.
+    /// A directory with this many services, and the digest of its state.
     async fn filled(&self, name: &str, services: u32) -> u128 {
         let node = self.start(name, &self.certs).await;
         for number in 0..services {

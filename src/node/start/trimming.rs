@@ -77,7 +77,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    /// The seconds at which a process is trimmed that has so many MiB in each second.
+    /// The seconds at which a process is trimmed that has this many MiB in each second.
     fn trims(took: Duration, mebibytes: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let mut schedule = Schedule::new();
         let start = Instant::now();

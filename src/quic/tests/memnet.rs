@@ -22,9 +22,9 @@ use super::Random;
 /// What becomes of datagrams on the way from one address to another.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
-    /// Of a million datagrams, so many are lost.
+    /// Of a million datagrams, this many are lost.
     pub(crate) lost_ppm: u64,
-    /// Of a thousand, so many arrive twice.
+    /// Of a thousand, this many arrive twice.
     pub(crate) twice: u64,
     /// How long each is on its way, and how much longer it may be: later ones overtake it.
     pub(crate) delay: Duration,

@@ -54,7 +54,7 @@ struct Recorder {
     term: AtomicU64,
 }
 
-/// Files grow with the unit, so one in so many of the moments is kept.
+/// Files grow with the unit, so one in this many of the moments is kept.
 fn rarity(unit: u32) -> usize {
     (unit as usize / PAGE).min(8)
 }

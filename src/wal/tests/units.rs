@@ -18,7 +18,7 @@ fn reopen(disk: &MemoryDisk) -> Rig<Memory> {
     try_open(disk, options()).expect("opens")
 }
 
-/// A log with so many syncs of one small entry each.
+/// A log with this many syncs of one small entry each.
 fn written_in(unit: u32, syncs: usize) -> (MemoryDisk, Rig<Memory>) {
     let disk = MemoryDisk::new();
     disk.set_unit(unit);

@@ -100,7 +100,7 @@ fn tiny() -> LogOptions {
     }
 }
 
-/// The power goes after so many operations of the disk, in writes of three terms: each of them
+/// The power goes after this many operations of the disk, in writes of three terms: each of them
 /// synced before the next, or all at once.
 fn cut_after(operations: u64, at_once: bool) -> Cut {
     let batches: [&[usize]; 3] = [&[3000, 50], &[10, 8000, 500], &[6000, 7000]];

@@ -117,7 +117,7 @@ struct Served {
     _dir: tempfile::TempDir,
 }
 
-/// A node with so many sidecars. All of them are node 1 of a cluster of one under the same CA, so one client
+/// A node with this many sidecars. All of them are node 1 of a cluster of one under the same CA, so one client
 /// can call them all, and the number of sidecars tells which one answered.
 async fn served(certs: &GeneratedCerts, sidecars: u64) -> Served {
     let dir = tempfile::tempdir().expect("directory");
@@ -137,7 +137,7 @@ async fn served(certs: &GeneratedCerts, sidecars: u64) -> Served {
     }
 }
 
-/// So many answers came from each node, which is named by how many sidecars it has.
+/// This many answers came from each node, which is named by how many sidecars it has.
 async fn answers(client: &Client, reads: usize) -> BTreeMap<u64, usize> {
     let mut answers = BTreeMap::new();
     for _ in 0..reads {

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A node ends a watch that is behind and unread for 10 s. Only a very busy machine pauses nearly that long here.
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
-/// Registers a service with so many KiB of labels.
+/// Registers a service with this many KiB of labels.
 async fn register(one: &One, id: &str, kib: usize) {
     let mut command = RouterCommand::register_service(id, "transform", "10.0.1.5:8081");
     if let RouterCommand::RegisterService {

@@ -181,7 +181,7 @@ pub(crate) async fn count(client: &Client, read: ReadConsistency) -> Result<u64,
     Ok(u64::from_le_bytes(answer.try_into().expect("a count")))
 }
 
-/// Starts so many calls, each in a task of its own.
+/// Starts this many calls, each in a task of its own.
 pub(crate) fn spawn<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     client: &Client,
     calls: usize,

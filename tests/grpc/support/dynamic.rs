@@ -10,7 +10,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-/// No call that is made here takes so long.
+/// No call that is made here takes this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Messages as they are on the wire.

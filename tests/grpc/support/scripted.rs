@@ -97,7 +97,7 @@ impl Scripted {
         self.frozen[call.node].send_replace(call.connections);
     }
 
-    /// No call comes for so long.
+    /// No call comes for this long.
     pub(crate) async fn assert_quiet(&mut self, time: Duration) {
         let call = tokio::time::timeout(time, self.calls.recv()).await;
         assert_eq!(call.ok().flatten().map(|call| call.path), None);

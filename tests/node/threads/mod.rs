@@ -25,7 +25,7 @@ use crate::common::own_process::in_own_process;
 
 /// How long the tasks of one seed race at least.
 const RACE: Duration = Duration::from_millis(1500);
-/// And until so many entries are acknowledged: a busy machine may have no leader for a while.
+/// And until this many entries are acknowledged: a busy machine may have no leader for a while.
 const ENTRIES: LogIndex = 200;
 
 fn setting(name: &str) -> Option<u64> {

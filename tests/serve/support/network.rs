@@ -29,7 +29,7 @@ pub(crate) type Link = (u64, u64);
 
 #[derive(Default)]
 struct State {
-    /// So many of a thousand datagrams are lost; the sum over all faults that strike the link.
+    /// This many of a thousand datagrams are lost; the sum over all faults that strike the link.
     lost: AtomicU64,
     /// A datagram takes between half of this and all of it.
     delay_ms: AtomicU64,
@@ -133,7 +133,7 @@ impl Wires {
         }
     }
 
-    /// From now on each datagram takes so long: half of a round trip.
+    /// From now on each datagram takes this long: half of a round trip.
     pub(crate) fn delay(&self, time: Duration) {
         let ms = time.as_millis() as u64;
         self.links.latency_ms.store(ms, Ordering::Relaxed);

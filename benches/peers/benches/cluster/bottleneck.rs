@@ -44,7 +44,7 @@ impl Drop for Flow {
     }
 }
 
-/// The percentage of the link that so many bytes take in the span.
+/// The percentage of the link that this many bytes take in the span.
 fn share(bytes: u64) -> f64 {
     bytes as f64 * 800.0 / BITS_PER_SECOND as f64 / SPAN.as_secs_f64()
 }
@@ -124,7 +124,7 @@ pub(crate) async fn compression(folder: &Path) {
     }
 }
 
-/// Measures with queues of so many milliseconds, or with a short and a long one.
+/// Measures with queues of this many milliseconds, or with a short and a long one.
 pub(crate) async fn measure(folder: &Path, queues: &[usize], jumbo: bool) {
     for &ms in if queues.is_empty() {
         &QUEUES_MS

@@ -43,7 +43,7 @@ const THREAD_SIDES: [Named; 3] = [
         Library::Ours(PeerCompression::Lz4, Some(ENOUGH_THREADS)),
     ),
 ];
-/// A slowed thread pauses for up to 10 ms, so it needs so many times the clients to be kept busy.
+/// A slowed thread pauses for up to 10 ms, so it needs this many times the clients to be kept busy.
 const SLOWED_CLIENTS: usize = 3;
 /// What the delay between regions adds in each direction, at most.
 const WANDER: Duration = Duration::from_millis(2);

@@ -8,7 +8,7 @@ use crate::cluster::Setup;
 use crate::forwarder::{Forwarder, Link};
 use crate::namespace::Host;
 
-/// A transport with so many `threads`, or else with those of `PEERS_THREADS`, or else with the default.
+/// A transport with this many `threads`, or else with those of `PEERS_THREADS`, or else with the default.
 pub(crate) fn bind(
     options: TransportOptions,
     threads: Option<usize>,

@@ -9,7 +9,7 @@ use crate::types::Micros;
 
 /// How far ahead of expiry leases are noted. Those that are renewed in time mostly have more left than this.
 const AHEAD_US: Micros = 20_000_000;
-/// A search of all leases takes so many calls, one a second: together less than half of [`AHEAD_US`].
+/// A search of all leases takes this many calls, one a second: together less than half of [`AHEAD_US`].
 const PARTS: usize = 8;
 
 /// Finds expired leases without a pause that grows with the number of all: each call searches a part of them,

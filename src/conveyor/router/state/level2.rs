@@ -8,7 +8,7 @@ use super::{Pairs, RouterState};
 use crate::router::{Id, OrderedMap, Placement};
 use crate::types::{LogIndex, Micros, Term};
 
-/// A sidecar has had a change after so many heartbeats: the answer to the first carries it, and the second shows that
+/// A sidecar has had a change after this many heartbeats: the answer to the first carries it, and the second shows that
 /// the sidecar went on.
 pub(crate) const CONFIRMED: u8 = 2;
 /// A change is in this many answers, unless one of them is proved to have arrived.

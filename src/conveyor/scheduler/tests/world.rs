@@ -151,7 +151,7 @@ impl World {
         response.into_result().is_ok()
     }
 
-    /// Lets the leader act on what has changed. `cut`: it is lost after so many of its commands.
+    /// Lets the leader act on what has changed. `cut`: it is lost after this many of its commands.
     pub(super) fn schedule(&mut self, cut: Option<usize>) {
         let state = self.machine.view();
         self.scheduler.note(&state, &std::mem::take(&mut self.keys));

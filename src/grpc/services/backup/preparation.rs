@@ -14,7 +14,7 @@ use super::errors;
 
 /// How long a start waits, so that a working directory exists when the node is up.
 const START_WAIT: Duration = Duration::from_secs(1);
-/// Until so long after the start, calls wait for a slow directory. Later they fail at once.
+/// Until this long after the start, calls wait for a slow directory. Later they fail at once.
 const CALL_WAIT: Duration = Duration::from_secs(5);
 
 /// The preparation of a directory, which may never end.

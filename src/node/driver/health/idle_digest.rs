@@ -64,7 +64,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 #[cfg(test)]
 #[test]
 fn each_pause_gets_one_digest_unless_digests_are_slow() {
-    // The digests of 100 s, with a write every so many tenths of a second.
+    // The digests of 100 s, with writes that are the given tenths of a second apart.
     let digests = |tenths: u64, took| {
         let mut idle = IdleDigest::default();
         (0..1000)

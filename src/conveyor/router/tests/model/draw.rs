@@ -60,7 +60,7 @@ impl Draw {
         }
     }
 
-    /// True once in so many `times`.
+    /// True once in this many `times`.
     fn rarely(&mut self, times: u64) -> bool {
         self.random.below(times) == 0
     }
