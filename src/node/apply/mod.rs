@@ -6,7 +6,7 @@ pub(crate) mod applier;
 pub(crate) mod apply_time;
 pub(super) mod copy_policy;
 pub(super) mod digests;
-pub(super) mod full_disk;
+pub(crate) mod full_disk;
 mod hidden_copies;
 pub(crate) mod memory;
 mod memory_views;

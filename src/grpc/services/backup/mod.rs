@@ -31,6 +31,7 @@ use crate::backup::{
 };
 use crate::core::Versions;
 use crate::error::ReadError;
+use crate::node::apply::full_disk::names_full_disk;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
@@ -282,8 +283,15 @@ impl<S: 'static> BackupServiceImpl<S> {
         let (disk, empty) = (self.disk(), Arc::clone(&self.empty));
         let (cluster, applied, time_us, digest) = (disk.cluster, cut.id, cut.time_us, cut.digest);
         let check = move |scratch: &mut AnyReplica, written: &mut dyn io::Read| {
-            let counts = read_back(scratch, written, digest)
-                .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?;
+            let counts = read_back(scratch, written, digest).map_err(|why| {
+                // A store without room for the check says nothing about the backup.
+                let kind = if names_full_disk(&why) {
+                    io::ErrorKind::StorageFull
+                } else {
+                    io::ErrorKind::InvalidData
+                };
+                io::Error::new(kind, why)
+            })?;
             Ok(BackupInfo {
                 cluster,
                 applied,
