@@ -22,7 +22,7 @@ use super::frames::{Farewell, SocketAuthority};
 use super::handshake::{CALLS_PER_HANDSHAKE, Security, handshake, step_timeout};
 use super::listener::EdgeListener;
 use super::overload::Overload;
-use super::overload::stream_limit::{Announced, SlowStart};
+use super::overload::stream_limit::Announced;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::Authentication;
 
@@ -38,8 +38,6 @@ pub(crate) struct EdgeIo {
     farewell: Farewell,
     last_read: LastRead,
     pub(super) announced: Announced,
-    slow_start: SlowStart,
-    overload: Arc<Overload>,
     /// Mends the authority of requests on a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
@@ -145,8 +143,6 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                         farewell: Farewell::default(),
                         last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
                         announced: Announced::default(),
-                        slow_start: SlowStart::default(),
-                        overload: Arc::clone(&overload),
                         authority: from.is_none().then(SocketAuthority::new),
                         preface_timeout: Some(Box::pin(async move { step_timeout(&open).await })),
                         from,
@@ -213,8 +209,7 @@ impl AsyncRead for EdgeIo {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let before = buf.filled().len();
-        let this = &mut *self;
-        let polled = (this.slow_start).poll_read(&this.overload, &mut this.stream, cx, buf);
+        let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
         if !read.is_empty() {
             self.farewell.heard_client();

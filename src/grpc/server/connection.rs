@@ -20,10 +20,9 @@ use super::authorize::Roles;
 use super::connection_waker::ConnectionWaker;
 use super::direct::DirectCalls;
 use super::go_away::GoAway;
-use super::overload::delay::MAX_DELAY;
+use super::overload::Overload;
 use super::overload::stream_limit::{OpenCalls, StreamLimit};
 use super::overload::waiting_calls::{NewCall, WaitingCalls};
-use super::overload::{LEAST_SHARE, Overload};
 use super::requests::refusal;
 use super::routed::{OfConnection, RoutedCalls};
 use crate::grpc::identity::Role;
@@ -66,8 +65,6 @@ impl Server {
         let last_read = io.last_read();
         let mut limit = StreamLimit::new(&self.overload, io.announced.clone());
         let mut open_calls = self.overload.meter.open_calls.part(0);
-        // Most of a flood is still unread, so a burst goes on counting for a while after it is answered.
-        let mut burst: Option<(usize, Instant)> = None;
         let is_operator = self
             .roles
             .check(&shared.info.caller, Role::Operator)
@@ -130,11 +127,7 @@ impl Server {
                             in_progress: direct.len() + shared.unanswered_calls(),
                             responding: shared.responding_calls(),
                         };
-                        let open = calls.waiting + calls.in_progress;
-                        burst.take_if(|(size, at)| open > *size || at.elapsed() > MAX_DELAY);
-                        burst =
-                            burst.or_else(|| (open > LEAST_SHARE).then(|| (open, Instant::now())));
-                        open_calls.set(burst.map_or(open, |(size, _)| size));
+                        open_calls.set(calls.waiting + calls.in_progress);
                         let send = || connection.set_initial_window_size(STREAM_WINDOW).is_ok();
                         if !limit.update(calls, context, send) {
                             return Poll::Pending;

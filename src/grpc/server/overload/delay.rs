@@ -23,7 +23,7 @@ pub(crate) const CROWD_CALLS: usize = 3000;
 /// The longest wait that the edge tolerates in a crowd, whose backlog may grow by seconds in each second.
 pub(super) const CROWD_DELAY: Duration = Duration::from_millis(250);
 /// The same at other times. A call usually waits twice, and must end within the default deadline of 5 s.
-pub(crate) const MAX_DELAY: Duration = Duration::from_secs(2);
+pub(super) const MAX_DELAY: Duration = Duration::from_secs(2);
 /// The most that one poll counts. A process that is suspended during a poll is not late because of that.
 const LONGEST_POLL: Duration = Duration::from_millis(100);
 

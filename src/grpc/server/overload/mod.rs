@@ -41,7 +41,7 @@ const DELAY: &str = "conveyor_raft_grpc_delay_seconds";
 const OVERLOADED: &str = "conveyor_raft_grpc_overloaded";
 
 /// With fewer calls to a read or write of a socket, the system calls lower the throughput.
-pub(super) const LEAST_SHARE: usize = 4;
+const LEAST_SHARE: usize = 4;
 /// The calls that a flow may begin in one turn. They share the system calls for their answers.
 const CALLS_PER_TURN: usize = 16;
 /// The usual work of a turn in a flood.

@@ -10,10 +10,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{Context, Poll};
+use std::task::Context;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::Overload;
@@ -53,42 +52,6 @@ impl Announced {
             }
         }
         rewritten
-    }
-}
-
-/// Keeps a connection's first reads in an overload short, and yields after each. The library would read the whole backlog
-/// of one client before the next is told its limit, and the others would go on sending for seconds.
-#[derive(Default)]
-pub(crate) struct SlowStart {
-    /// The short reads of this overload that were filled. The first has 1 KiB, or about a share of calls, and each doubles.
-    reads: u32,
-    must_yield: bool,
-}
-
-impl SlowStart {
-    pub(crate) fn poll_read(
-        &mut self,
-        overload: &Overload,
-        stream: &mut (impl AsyncRead + Unpin),
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        let limit = 1024_usize << self.reads;
-        if !overload.is_on() {
-            *self = Self::default();
-        } else if std::mem::take(&mut self.must_yield) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        } else if limit <= buf.remaining() {
-            let mut part = ReadBuf::new(buf.initialize_unfilled_to(limit));
-            let polled = Pin::new(stream).poll_read(context, &mut part);
-            let read = part.filled().len();
-            buf.advance(read);
-            self.must_yield = read == limit;
-            self.reads += u32::from(self.must_yield);
-            return polled;
-        }
-        Pin::new(stream).poll_read(context, buf)
     }
 }
 
@@ -212,27 +175,6 @@ mod tests {
         sleep(2 * LONG_POLL_AGE).await;
         assert_eq!(wanted(20, 0), share + 30);
         assert_eq!(wanted(2, 0), share + 3);
-    }
-
-    #[tokio::test]
-    async fn only_the_first_reads_of_an_overload_are_short_and_yield() {
-        let overload = Overload::for_tests();
-        let mut slow_start = SlowStart::default();
-        let mut context = Context::from_waker(std::task::Waker::noop());
-        let mut read = |()| {
-            let mut bytes = [0_u8; 4000];
-            let mut buf = ReadBuf::new(&mut bytes);
-            let mut flood: &[u8] = &[7; 5000];
-            let polled = slow_start.poll_read(&overload, &mut flood, &mut context, &mut buf);
-            assert_eq!(polled.is_pending(), buf.filled().is_empty());
-            buf.filled().len()
-        };
-        for _ in 0..2 {
-            assert_eq!(read(()), 4000);
-            overload.make_late();
-            assert_eq!([(); 6].map(&mut read), [1024, 0, 2048, 0, 4000, 4000]);
-            overload.meter.reset();
-        }
     }
 
     #[test]
