@@ -39,12 +39,12 @@ use crate::grpc::server::authorize::Roles;
 use crate::grpc::server::call_stream::{CallStreams, OutcomeMessages};
 use crate::grpc::server::encoded::{AHEAD, EncodedMessages};
 use crate::grpc::server::overload::Overload;
-use crate::grpc::server::overload::command_window::WINDOW_TIME;
 use crate::grpc::server::proposals::{Proposal, Proposals};
 use crate::grpc::services::consistency::{Wanted, at};
 use crate::grpc::services::sessions;
 use crate::grpc::services::watch::{self as watching, Watches};
 use crate::grpc::status::{failure_at, invalid, overloaded, rejected, status, unread};
+use crate::node::handle::intake::BACKLOG_TIME;
 
 type ReadResult<Q> = Result<Response<<Q as ReadRequest>::Answer>, Status>;
 
@@ -200,7 +200,7 @@ impl RouterService {
                     let result = audit::settled(line, outcome);
                     outcomes[item as usize] = propose::outcome(&self.node, item, result);
                 });
-                let _ = tokio::time::timeout(WINDOW_TIME, finished).await;
+                let _ = tokio::time::timeout(BACKLOG_TIME, finished).await;
             }
         }
         // The last answers enlarge the window too.

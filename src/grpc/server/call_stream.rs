@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
 use super::encoded::AHEAD;
-use super::overload::command_window::{CommandWindow, WINDOW_TIME};
+use super::overload::command_window::CommandWindow;
 use super::overload::delay::CROWD_CALLS;
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
@@ -29,6 +29,7 @@ use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
 use crate::grpc::{MAX_STREAM_ITEMS, founding};
 use crate::node::AnyNode;
+use crate::node::handle::intake::BACKLOG_TIME;
 use crate::proto::fields::{FieldWriter, find_entries};
 
 /// The most bytes of the items in flight.
@@ -263,7 +264,7 @@ async fn serve<C: Calls>(
                 end = starter.start(&mut calls, turn, &mut outbox).await.err().map(Err);
             }
             // The block makes a timer only if this branch is polled.
-            () = async { tokio::time::sleep(WINDOW_TIME).await }, if is_held => {}
+            () = async { tokio::time::sleep(BACKLOG_TIME).await }, if is_held => {}
             message = incoming.next(), if may_read => match message.transpose() {
                 Ok(Some(message)) => match PendingItems::new(message) {
                     Ok(message) => starter.message = Some(message),

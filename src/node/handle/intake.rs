@@ -28,7 +28,7 @@ const CALLERS_PER_COMMAND: usize = 8;
 /// With fewer active connections than this, no command waits.
 const MIN_CALLERS: usize = 32;
 /// Calls that can be refused are admitted while no more are in progress than were answered in this time.
-const BACKLOG_TIME: Duration = Duration::from_millis(500);
+pub(crate) const BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// The lowest limit on concurrent calls. It covers a burst or an election.
 const MIN_BACKLOG: usize = 4096;
 

@@ -2,20 +2,18 @@
 //!
 //! Such commands cost the edge little, so they would fill the leader's queue, and a heartbeat would wait behind them all.
 //! Together they get as many places as the cluster has lately answered in a short time, and more while the disk is slow.
-//! While those are taken, each sender gets an equal part. No sender has to wake another.
+//! While those are taken, each sender gets an equal part. No sender has to wake another: one without room asks again
+//! after [`BACKLOG_TIME`], unless an outcome comes first.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::tally::Tally;
 use crate::concurrency::lock;
 use crate::grpc::MAX_STREAM_ITEMS;
-use crate::node::handle::intake::Recent;
+use crate::node::handle::intake::{BACKLOG_TIME, Recent};
 
-/// The window has as many commands as were answered in this time, which is about how long a heartbeat waits for them. A
-/// sender without room asks again after this time, unless an outcome comes first.
-pub(crate) const WINDOW_TIME: Duration = Duration::from_millis(500);
 /// The window of an idle edge. A leader with a tenth of a core must take this many from every node at once, and still
 /// answer its peers within an election timeout.
 const LEAST_WINDOW: usize = 2048;
@@ -38,7 +36,7 @@ impl CommandWindow {
         Self {
             in_flight: Tally::default(),
             senders: Tally::default(),
-            answered: Arc::new(Mutex::new(Recent::new(WINDOW_TIME))),
+            answered: Arc::new(Mutex::new(Recent::new(BACKLOG_TIME))),
             last_sync_ms,
         }
     }
@@ -146,6 +144,9 @@ mod tests {
             fast.room_at(0, now);
         }
         assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now), MAX_STREAM_ITEMS);
-        assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * WINDOW_TIME), 0);
+        assert_eq!(
+            fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * BACKLOG_TIME),
+            0
+        );
     }
 }
