@@ -23,6 +23,7 @@ use tempfile::TempDir;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::advice::has_no_advice;
 use crate::common;
 use crate::common::clusters::{self, Places, patient, until};
 use crate::common::rest::watched;
@@ -55,30 +56,30 @@ fn wait_while(flag: &AtomicBool) {
     }
 }
 
-/// Exports zeros, and imports them into its file. The command `false` cannot be applied.
+/// Exports zeros, and imports them into its file. A command is the length of its padding, and 0 cannot be applied.
 struct Zeros(Arc<Controls>, PathBuf);
 
 impl DiskStateMachine for Zeros {
-    type Command = bool;
+    type Command = u64;
     type Response = ();
     type View = Arc<Controls>;
     const EXPORTS_STREAM: bool = true;
 
-    fn encode(command: &bool, out: &mut Vec<u8>) -> Result<(), CommandError> {
-        out.push(u8::from(*command));
+    fn encode(command: &u64, out: &mut Vec<u8>) -> Result<(), CommandError> {
+        out.extend_from_slice(&vec![0; 1 + *command as usize]);
         Ok(())
     }
 
-    fn decode(payload: &[u8]) -> Result<bool, CommandError> {
-        Ok(payload == [1])
+    fn decode(payload: &[u8]) -> Result<u64, CommandError> {
+        Ok(payload.len() as u64 - 1)
     }
 
     fn records(&self) -> Result<Vec<(u64, Vec<u8>)>> {
         Ok(Vec::new())
     }
 
-    fn apply(&mut self, batch: Batch<'_, bool, ()>) -> Result<()> {
-        batch.run(|_, works| Ok(works.then_some(()).ok_or("a bad command")?))?;
+    fn apply(&mut self, batch: Batch<'_, u64, ()>) -> Result<()> {
+        batch.run(|_, padding| Ok((padding > 0).then_some(()).ok_or("a bad command")?))?;
         Ok(())
     }
 
@@ -203,10 +204,7 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
         .await
         .expect("it joins");
     let nodes = [learner, leader];
-    until("no advice", || {
-        nodes.iter().all(|node| node.status().advice.is_none())
-    })
-    .await;
+    until("no advice", || nodes.iter().all(has_no_advice)).await;
     for node in nodes {
         node.shutdown().await;
     }
@@ -315,7 +313,7 @@ async fn a_backup_names_a_failed_export_and_a_stopped_state_machine() {
     let failed = create(&mut client, "a").await.expect_err("no export");
     assert!(failed.message().contains("a lost table"), "{failed}");
 
-    node.propose(false).await.expect_err("it stops");
+    node.propose(0).await.expect_err("it stops");
     until("the stop", || node.status().failure.is_some()).await;
     let failed = create(&mut client, "unconfirmed-a")
         .await
@@ -370,7 +368,7 @@ async fn a_nearly_full_disk_gives_up_the_log_for_an_absent_member() {
     let added = node.change_members(vec![Change::AddLearner(absent)], Default::default());
     added.await.expect("added");
     for _ in 0..12 {
-        let commands = (0..1_000).map(|_| node.propose(true));
+        let commands = (0..1_000).map(|_| node.propose(1));
         futures_util::future::try_join_all(commands)
             .await
             .expect("applied");
@@ -403,16 +401,15 @@ async fn an_export_that_the_log_outgrows_counts_as_failed() {
     let late = leader.id() % 3 + 1;
     cluster.kill(late).await;
     for _ in 0..2 {
-        leader.propose(true).await.expect("applied");
+        leader.propose(1).await.expect("applied");
     }
     let last = leader.take_snapshot(TIMEOUT).await.expect("synced");
     until("compaction", || leader.status().log_start == last).await;
     controls.holds_export.store(true, SeqCst);
     cluster.restart(late).await;
     until("the export", || controls.exports.load(SeqCst) == 1).await;
-    // Each sync takes at least a page of the log.
-    for _ in 0..(SIZE + 2 * MIB) / 4096 {
-        leader.propose(true).await.expect("applied");
+    for _ in 0..SIZE / MIB + 2 {
+        leader.propose(MIB).await.expect("applied");
     }
     controls.holds_export.store(false, SeqCst);
     says(&leader, "the log grows faster than the export is sent").await;

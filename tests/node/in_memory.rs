@@ -13,6 +13,7 @@ use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMa
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::advice::has_no_advice;
 use crate::common::clusters::until;
 use crate::common::rest::Rest;
 
@@ -400,10 +401,7 @@ async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
         .await
         .expect("finalised");
     new.assert_converged().await;
-    until("no advice", || {
-        new.nodes().iter().all(|it| it.status().advice.is_none())
-    })
-    .await;
+    until("no advice", || new.nodes().iter().all(has_no_advice)).await;
     compact(new.node(3)).await;
     let why = draft.try_restart(3).await.expect_err("refused").to_string();
     assert!(why.contains("another digest"), "{why}");

@@ -15,6 +15,7 @@ use conveyor_raft::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::advice::has_no_advice;
 use crate::common::clusters::{folder, until};
 use crate::common::rest::Rest;
 
@@ -432,7 +433,7 @@ async fn a_store_that_cannot_be_read_ends_the_watch_or_delays_the_timers() {
     })
     .await;
     make("none").await;
-    until("its end", || node.status().advice.is_none()).await;
+    until("its end", || has_no_advice(&node)).await;
 }
 
 #[tokio::test]

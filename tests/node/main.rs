@@ -1,5 +1,6 @@
 //! Nodes embedded in this process, with their log and their transport.
 
+mod advice;
 #[path = "../common/mod.rs"]
 mod common;
 #[cfg(feature = "testing")]

@@ -13,6 +13,7 @@ use conveyor_raft::{
     RestoreError, StateMachine,
 };
 
+use crate::advice::has_no_advice;
 use crate::common::clusters::until;
 use crate::common::rest::Rest;
 
@@ -218,7 +219,7 @@ async fn failed_snapshots_and_timers_show_in_the_status_until_they_work() {
         tokio::join!(node.take_snapshot(TIMEOUT), mend)
             .0
             .expect("taken");
-        until("no advice", || node.status().advice.is_none()).await;
+        until("no advice", || has_no_advice(&node)).await;
     };
     let counting = async {
         let cluster = after(1, "later expired panics").await;

@@ -6,6 +6,7 @@ use conveyor_raft::{NodeEvent, NodeEvents, RaftNode};
 use crate::common::clusters::{Places, folder, leader, patient, until};
 use crate::common::processes::{BINARY, TIMEOUT, stderr, stdout};
 use crate::common::rest::watched;
+use crate::common::wait::eventually;
 use crate::common::waiting_guard;
 use crate::test_cluster::example::Map;
 
@@ -56,14 +57,14 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
         command.args(["status", "--all", "--endpoint", &endpoint]);
         command.output().await.expect("it runs")
     };
-    let all = status().await;
-    assert!(all.status.success(), "{all:?}");
-    let text = stdout(&all);
-    let titles = Vec::from_iter(text.lines().filter(|line| line.starts_with("node")));
-    assert_eq!(
-        titles,
-        [&format!("node 1 at {endpoint}"), "node 2", "node 3"]
-    );
+    // Node 1 waits only a second for the others, which a busy machine can miss.
+    eventually(TIMEOUT, "the status of all through node 1", async || {
+        let all = status().await;
+        let text = stdout(&all);
+        let titles = Vec::from_iter(text.lines().filter(|line| line.starts_with("node")));
+        all.status.success() && titles == [&format!("node 1 at {endpoint}"), "node 2", "node 3"]
+    })
+    .await;
 
     let mut listeners = [nodes[0].events(), nodes[1].events()];
     nodes[2].shutdown().await;
