@@ -23,7 +23,7 @@ use crate::state_machine::StateMachine;
 /// # Exactly once
 impl Client {
     /// Applies a command of the router exactly once, and returns its response. The call repeats the command through
-    /// elections and lost answers, until the deadline. The [module](super) has an example. For your own state machine,
+    /// elections and lost answers, until the deadline. The [module](crate::client) has an example. For your own state machine,
     /// use [`propose_once_to`](Self::propose_once_to).
     ///
     /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. When
