@@ -239,7 +239,7 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
 
 /// As a container whose published port still leads to its old inner address.
 #[test]
-fn a_peer_that_is_listed_by_ip_address_is_dialled_where_it_connects_from_unless_it_is_to_vote() {
+fn a_peer_listed_by_ip_is_dialled_where_it_connects_from_unless_it_is_to_vote() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
     let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
     let published = silent.local_addr().expect("address");

@@ -173,7 +173,7 @@ async fn poll(client: &Client, service: Service, index: u64) -> Result<u64, Clie
 }
 
 #[tokio::test]
-async fn a_long_poll_outlasts_a_restart_and_is_refused_by_a_new_cluster_that_lacks_its_index() {
+async fn a_long_poll_outlasts_a_restart_but_not_a_new_cluster_without_its_index() {
     let _guard = waiting_guard();
     for service in [Service::Router, Service::Machine] {
         let certs = certificates();

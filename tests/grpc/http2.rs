@@ -51,7 +51,7 @@ async fn until_sent_away(client: &SendRequest<Bytes>) {
 }
 
 #[tokio::test]
-async fn a_node_that_is_cut_off_sends_old_and_new_clients_away_and_still_answers_for_itself() {
+async fn a_node_that_is_cut_off_sends_clients_away_but_answers_for_itself() {
     let cluster = cluster(3).await;
     let lone = cluster.leader().await.id() % 3 + 1;
     let edge = edge(cluster.node(lone), None).await;

@@ -188,8 +188,7 @@ async fn write_round(client: &Client, round: u64) -> BTreeMap<String, Setting> {
 }
 
 #[test]
-fn remote_mirrors_equal_the_state_after_killed_leaders_a_restore_and_the_replacement_of_every_node()
-{
+fn remote_mirrors_equal_the_state_after_kills_a_restore_and_replaced_nodes() {
     let service = Service::with_nodes("config_store", 6);
     let _guard = common::real_time_guard();
     let runtime = Runtime::new().expect("a runtime");

@@ -52,7 +52,7 @@ pub(crate) fn example(name: &str) -> String {
 }
 
 #[test]
-fn the_programs_tests_of_pods_reload_shutdown_and_restore_pass_with_the_router_example() {
+fn the_router_example_passes_the_tests_of_pods_reload_shutdown_and_restore() {
     let modules = [
         "pods::",
         "certs::",

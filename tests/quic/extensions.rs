@@ -47,7 +47,7 @@ fn command(place: u64) -> (Forward, Told) {
 }
 
 #[test]
-fn appends_snapshots_and_batches_arrive_unchanged_and_shrink_if_the_sender_compresses() {
+fn compression_shrinks_appends_snapshots_and_batches_without_changing_them() {
     let certs = certs(&[1, 2]);
     for compression in [PeerCompression::None, PeerCompression::Lz4] {
         let two = Node::patient(&certs, 2);

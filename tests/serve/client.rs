@@ -247,7 +247,7 @@ async fn versions(client: &Client) -> (u64, [u64; 3]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_of_a_session_are_applied_once_under_kills_transfers_partitions_and_snapshots() {
+async fn commands_of_a_session_are_applied_once_under_faults_and_snapshots() {
     let _guard = common::real_time_guard();
     let mut site = Site::new(3);
     let wires = Wires::between(&mut site).await;

@@ -329,7 +329,7 @@ impl Hanging {
 /// The cases run together, since a driver counts as hanging only after ten seconds. A node whose state machine hangs
 /// still answers `/metrics` and SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hanging_disk_or_state_machine_makes_a_node_unready_and_a_hanging_driver_not_live() {
+async fn the_probes_report_a_hanging_disk_state_machine_or_driver() {
     let _guard = common::waiting_guard();
     let disk = SmallDisk::ext4();
     if !common::needs("root and mkfs.ext4, for a disk that hangs", disk.is_some()) {

@@ -67,7 +67,7 @@ pub(crate) async fn balancer(site: &Site) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn through_a_port_forward_status_shows_all_and_a_call_for_the_leader_says_why_it_fails() {
+async fn through_a_port_forward_a_command_works_or_says_why_it_fails() {
     let _guard = common::waiting_guard();
     let (site, mut nodes) = start(&[1, 2, 3]);
     let forward = site.endpoint(1);

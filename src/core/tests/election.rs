@@ -244,7 +244,7 @@ fn a_voter_that_just_started_refuses_for_an_election_timeout() {
 }
 
 #[test]
-fn a_voter_that_restarts_with_shorter_timeouts_keeps_its_promise_against_its_own_vote() {
+fn a_voters_promise_binds_its_own_vote_after_a_restart_with_shorter_timeouts() {
     let first_campaign = |voters, told_election_timeout| {
         let recovered = Recovered {
             told_election_timeout,

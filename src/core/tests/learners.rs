@@ -91,7 +91,7 @@ fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
 }
 
 #[test]
-fn a_learner_is_not_promoted_under_repair_or_for_the_answers_of_the_voter_it_replaces() {
+fn a_learner_is_not_promoted_under_repair_or_for_its_predecessors_answers() {
     let mut one = leading();
     let new = info(reborn(3));
     one.change(vec![

@@ -57,7 +57,7 @@ impl Script {
 }
 
 #[test]
-fn a_heartbeat_beyond_the_log_begins_a_repair_that_is_durable_before_the_leader_hears_of_it() {
+fn a_heartbeat_beyond_the_log_stores_a_repair_before_the_leader_is_told() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.tell(1, Message::Heartbeat(heartbeat(3, 2)));
     assert!(!two.core.is_repairing(), "it has entry 2");

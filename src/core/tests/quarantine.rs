@@ -75,7 +75,7 @@ fn an_entry_is_skipped_only_if_a_majority_stopped_at_it() {
 }
 
 #[test]
-fn members_that_stopped_at_an_earlier_entry_count_only_while_older_releases_may_be_among_them() {
+fn members_that_stopped_earlier_count_only_while_they_may_run_older_releases() {
     for (level, applied, counts) in [(1, 0, true), (2, 0, false), (1, 2, false)] {
         let mut one = stopped();
         let (_, configuration) = one.core.configurations.last_mut().expect("one");

@@ -356,7 +356,7 @@ fn a_promotion_waits_for_the_end_of_a_transfer() {
 }
 
 #[test]
-fn only_until_its_leaving_is_committed_a_former_voter_campaigns_without_its_own_vote() {
+fn a_former_voter_campaigns_without_its_vote_until_its_leaving_is_committed() {
     let voter: Shape = [&[1, 2, 3], &[], &[]];
     let joint: Shape = [&[2, 3], &[1, 2, 3], &[]];
     let learner: Shape = [&[2, 3], &[], &[1]];

@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn commands_of_many_callers_wait_for_each_other_in_order_and_those_of_few_never_wait() {
+    async fn commands_wait_for_each_other_in_order_only_if_callers_are_many() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let intake = Intake::new(cluster.leader().await);
         let (calls, waiting): (Vec<_>, Vec<_>) = [1, 31, 32, 32, 32, 32, 1000, 1000]

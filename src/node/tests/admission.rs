@@ -61,7 +61,7 @@ fn outcomes(answers: &mut [Answer]) -> [usize; 3] {
 }
 
 #[test]
-fn of_three_times_what_fits_the_deadline_the_excess_is_refused_before_it_is_appended() {
+fn commands_beyond_what_fits_the_deadline_are_refused_before_they_are_appended() {
     for forwarded in [false, true] {
         let (mut drivers, leader) = measured();
         let propose = |_| {

@@ -88,7 +88,7 @@ impl Drivers {
 }
 
 #[test]
-fn a_leader_with_a_full_disk_transfers_leadership_and_its_priority_does_not_bring_it_back() {
+fn a_leader_with_a_full_disk_gives_up_leadership_despite_its_priority() {
     let (mut drivers, full) = led_with_small_logs();
     update(&mut drivers, full, full, |member| member.priority = 5);
     drivers.set_full(&[full], true);

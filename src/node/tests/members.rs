@@ -473,7 +473,7 @@ fn the_preferred_voter_takes_over_while_commands_flow() {
 }
 
 #[test]
-fn the_preferred_voter_takes_over_in_an_idle_cluster_soon_after_it_has_caught_up_slowly() {
+fn the_preferred_voter_takes_over_an_idle_cluster_soon_after_a_slow_catch_up() {
     let (mut drivers, leader) = led();
     let preferred = leader % 3 + 1;
     update(&mut drivers, leader, preferred, |member| {

@@ -333,7 +333,7 @@ async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_other
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_peer_has_moved_if_it_advertises_the_address_and_until_it_answers_at_the_old_one() {
+async fn a_peer_has_moved_to_its_advertised_address_until_the_old_one_answers() {
     for advertised in [3, 4] {
         let local = LocalNode::new();
         let moved = || local.shared.open_links()[0].moved.load(Ordering::Relaxed);
@@ -392,7 +392,7 @@ fn of_another_ca() -> Credentials {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_too_many_connections_only_a_member_is_admitted_until_its_certificate_is_refused() {
+async fn beyond_the_connection_limit_only_a_member_is_admitted_until_it_is_refused() {
     let local = LocalNode::new();
     local.accept();
     local.configure(2);
@@ -473,7 +473,7 @@ async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_connection_that_is_still_registered_does_not_keep_out_another_incarnation() {
+async fn a_closed_but_registered_connection_does_not_keep_out_another_incarnation() {
     let local = LocalNode::new();
     let two = local.listen(2);
     local.accept();

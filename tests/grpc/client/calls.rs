@@ -214,7 +214,7 @@ async fn every_call_follows_each_new_leader_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_with_an_unknown_outcome_is_not_repeated_and_a_broken_connection_not_reused() {
+async fn an_unknown_outcome_is_not_retried_and_a_broken_connection_not_reused() {
     let failed = proto::ReplicaFailed {
         certainty: Certainty::Unknown.into(),
         ..Default::default()

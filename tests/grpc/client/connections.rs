@@ -251,7 +251,7 @@ async fn late_calls_cost_the_connection_unless_the_node_has_lowered_its_limit() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn under_a_lowered_limit_a_call_takes_the_first_stream_and_is_unary_if_that_is_refused() {
+async fn under_a_lowered_limit_a_call_tries_a_stream_before_it_is_unary() {
     let mut proxied = Proxied::start().await;
     proxied.limit_calls(100).await;
     proxied.limit_calls(8).await;

@@ -164,7 +164,7 @@ impl Load {
 }
 
 #[tokio::test]
-async fn the_history_of_one_clients_callers_is_linearizable_through_frozen_leaders_and_goaways() {
+async fn one_clients_history_is_linearizable_through_frozen_leaders_and_goaways() {
     let cluster = TestCluster::start(3, |_| Machine::default()).await;
     let mut edges = BTreeMap::new();
     for node in cluster.nodes() {

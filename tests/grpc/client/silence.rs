@@ -175,7 +175,7 @@ async fn commands_do_not_return_to_a_dead_leader_that_a_follower_still_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_command_without_a_session_waits_for_its_silent_node_while_later_ones_go_elsewhere() {
+async fn a_sessionless_command_waits_for_its_silent_node_while_later_ones_move_on() {
     let mut nodes = Scripted::start(2);
     let client = nodes.client();
     let (first, mut old) = join!(client.propose(Noop), async {

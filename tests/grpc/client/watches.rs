@@ -277,16 +277,29 @@ struct Large {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_leaves_a_node_that_never_begins_to_answer_and_states_may_have_large_parts() {
+async fn a_watch_leaves_a_node_that_never_begins_to_answer() {
     let mut nodes = Scripted::start(2);
-    let (client, padding) = (nodes.client(), vec![0; 5 << 20]);
-    let (mut watcher, large) = (client.watch(after(3)), Large { padding });
+    let client = nodes.client();
+    let mut watcher = client.watch(after(3));
     tokio::join!(news(&mut watcher), async {
         let silent = nodes.call("Watch").await;
         let mut next = nodes.call("Watch").await;
         assert_ne!(next.node, silent.node);
-        next.send(&large);
         tell(&mut next, progress(LAST));
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn watches_and_states_may_have_large_parts() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let mut watcher = client.watch(after(3));
+    let padding = vec![0; 5 << 20];
+    let large = Large { padding };
+    tokio::join!(news(&mut watcher), async {
+        let mut call = nodes.call("Watch").await;
+        call.send(&large);
+        tell(&mut call, progress(LAST));
     });
     let (state, ()) = tokio::join!(client.state(ReadConsistency::Local), async {
         nodes.call("GetState").await.send(&large);
@@ -332,7 +345,7 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_watch_of_a_machine_that_began_with_the_state_is_reset_when_its_changes_are_gone() {
+async fn compaction_resets_a_machines_watch_only_if_it_began_with_the_state() {
     let mut nodes = Scripted::start(1);
     let mut watcher = nodes.client().watch_machine(WatchOptions::default());
     let events = async {

@@ -178,7 +178,7 @@ async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
 /// The answer to a service's heartbeat has every revocation that precedes it in the log. A second heartbeat that was
 /// already waiting says nothing of that answer, and so releases nothing.
 #[tokio::test]
-async fn a_follower_that_lags_tells_of_a_revocation_and_only_a_later_heartbeat_releases_it() {
+async fn a_revocation_told_by_a_lagging_follower_is_released_by_a_later_heartbeat() {
     let _guard = waiting_guard();
     let (three, faults) = start().await;
     let (leader, follower) = (three.settle().await, three.followers().await[0]);

@@ -134,7 +134,7 @@ fn snapshots_are_at_level_3_only_after_a_command_of_that_level() {
 }
 
 #[test]
-fn only_a_renewal_of_the_owners_registration_that_names_the_revocation_releases_a_partition() {
+fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
     for (wanted, next_owner) in [(r#"{"m2":[1]}"#, Some("m2")), ("{}", None)] {
         let mut checked = Checked::after(BEFORE);
         checked.changes(r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#);
@@ -283,10 +283,9 @@ fn a_partition_stays_with_its_owner_until_that_renews_its_lease_or_leaves() {
 }
 
 #[test]
-fn a_group_with_members_refuses_resets_and_a_recreated_one_starts_above_its_generations() {
+fn a_group_with_members_refuses_resets_and_another_stage() {
     let mut checked = Checked::after(BEFORE);
     let join = r#"{"JoinGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#;
-    let leave = r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#;
     checked.changes(join);
     for line in SAMPLES
         .lines()
@@ -298,7 +297,16 @@ fn a_group_with_members_refuses_resets_and_a_recreated_one_starts_above_its_gene
     }
     let other_stage = r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"t"}}"#;
     assert_eq!(checked.rejects(other_stage), "StageMismatch");
+}
+
+#[test]
+fn a_recreated_group_starts_above_its_earlier_generations() {
+    let mut checked = Checked::after(BEFORE);
+    let join = r#"{"JoinGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#;
+    let leave = r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#;
+    let other_stage = r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"t"}}"#;
     for line in [
+        join,
         leave,
         other_stage,
         leave,

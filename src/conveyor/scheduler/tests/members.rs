@@ -259,7 +259,7 @@ fn run(seed: u64, level3_at: u64, losses_at: u64) -> Result<(), String> {
 }
 
 #[test]
-fn a_partition_moves_only_after_its_owner_was_told_has_left_or_has_lost_its_registration() {
+fn a_partition_moves_only_once_its_owner_is_told_gone_or_unregistered() {
     let seeds =
         std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
     for seed in 0..seeds {

@@ -144,7 +144,7 @@ fn a_stage_placed_across_namespaces_stays_there_until_its_own_offers_a_match() {
 }
 
 #[test]
-fn a_stage_with_a_match_at_home_moves_there_after_the_upgrade_without_a_refused_batch() {
+fn the_upgrade_moves_a_stage_to_its_match_at_home_without_a_refused_batch() {
     let mut world = upgraded("prod");
     world.start("prod/archive-0", [generic("sink")]);
     world.run(40, |world| assert!(sink(world, "prod/k").is_some()));
@@ -212,7 +212,7 @@ fn assignments_of_level_1_keep_their_namespace_too() {
 }
 
 #[test]
-fn groups_and_checkpoints_stay_in_their_namespace_also_after_their_services_are_gone() {
+fn groups_and_checkpoints_keep_their_namespace_after_their_services_are_gone() {
     let mut world = World::new();
     world.apply(RouterCommand::UseLevel3 {});
     for (name, parallelism) in [("dev", 8), ("prod", 2)] {

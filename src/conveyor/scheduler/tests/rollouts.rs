@@ -180,7 +180,7 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
 }
 
 #[test]
-fn a_sinks_restart_is_applied_in_small_batches_and_then_costs_nothing_until_it_is_settled() {
+fn a_sinks_restart_takes_small_batches_and_then_none_until_it_is_settled() {
     let mut world = running();
     (1..50).for_each(|nth| world.register(&format!("shop/orders-{nth}"), vec![generic("source")]));
     pipelines(&mut world, 40, "archive");
