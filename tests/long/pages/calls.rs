@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod calls {
     use std::cell::RefCell;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use conveyor_raft::testing::TestCluster;
     use conveyor_raft::{Change, ChangeOptions};
@@ -12,12 +12,8 @@ mod calls {
 
     type Outcome = Result<(), Box<dyn Error>>;
 
-    async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-        let begun = Instant::now();
-        while !done().await {
-            assert!(begun.elapsed() < Duration::from_secs(60), "{what}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    async fn until(what: &str, done: impl AsyncFnMut() -> bool) {
+        wait::eventually(Duration::from_secs(60), what, done).await;
     }
 
     #[tokio::test]
