@@ -26,9 +26,6 @@ pub(crate) const CASES: [Case; 7] = [
     case(30, 1000, 1024, 1 << 10),
 ];
 
-/// The network threads that give each of four followers one, beside the first and the accepting one.
-pub(crate) const ENOUGH_THREADS: usize = 6;
-
 /// Between regions, without loss.
 pub(crate) const DISTANT: Case = case(30, 0, 1024, 1 << 10);
 

@@ -27,7 +27,7 @@ type Bound = Result<RaftTransport, TransportError>;
 pub(crate) struct Setup {
     addresses: Vec<SocketAddr>,
     bind: Arc<dyn Fn(TransportOptions, EventSink) -> Bound + Send + Sync>,
-    pub(crate) timing: RaftConfig,
+    timing: RaftConfig,
     pub(crate) compression: PeerCompression,
     pub(crate) snapshots: SnapshotOptions,
     padding: u64,
@@ -55,6 +55,7 @@ impl Setup {
     }
 
     /// Gives snapshots this size, and keeps no log before them.
+    #[allow(dead_code, reason = "benches/peers does not use it")]
     pub(crate) fn with_state(mut self, bytes: u64) -> Self {
         self.snapshots.keep_tail_entries = 0;
         self.snapshots.keep_for_peers_entries = 0;
@@ -129,7 +130,7 @@ impl<S: StateMachine> Nodes<S> {
     }
 
     /// Starts the follower after its shutdown.
-    pub(crate) async fn restart_follower(&mut self) {
+    async fn restart_follower(&mut self) {
         let id = self.follower().id();
         self.nodes[id as usize - 1] = self.start_node(id).await;
     }
@@ -169,6 +170,7 @@ impl Nodes {
 
     /// Leaves the follower behind the log's start. Returns the time from the offer of its snapshot until it has
     /// installed it.
+    #[allow(dead_code, reason = "benches/peers does not use it")]
     pub(crate) async fn send_snapshot(&mut self) -> Duration {
         let leader = self.leader().clone();
         self.follower().shutdown().await;

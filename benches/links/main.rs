@@ -24,7 +24,7 @@ mod threads;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use cases::{CASES, Case, DISTANT, ENOUGH_THREADS};
+use cases::{CASES, Case, DISTANT};
 use cluster::{Nodes, Setup};
 use commands::Commands;
 use conveyor_raft::RaftTransport;
@@ -36,6 +36,9 @@ use tokio::runtime::Runtime;
 
 /// The lead and the span of a sample.
 const TIMING: [Duration; 2] = [Duration::from_millis(200), Duration::from_millis(800)];
+
+/// The network threads that give each of four followers one, beside the first and the accepting one.
+const ENOUGH_THREADS: usize = 6;
 
 /// The bytes of UDP in a frame of Ethernet.
 const ETHERNET_PAYLOAD: u16 = 1452;

@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 /// By thread id.
-pub(crate) struct Threads(pub(crate) HashMap<String, Duration>);
+pub(crate) struct Threads(HashMap<String, Duration>);
 
 impl Threads {
     pub(crate) fn now() -> Self {

@@ -6,20 +6,16 @@ use std::time::Duration;
 use conveyor_raft::PeerCompression;
 use tokio::runtime::Runtime;
 
-use crate::cases::{CASES, Case, ENOUGH_THREADS, case};
+use crate::cases::{CASES, Case, case};
 use crate::forwarder::{JUMBO_MTU, Link};
 use crate::openraft_cluster::Parts::{Deployed, Minimal};
 use crate::sides::{Library, Sample, Side};
-use crate::slowed::Slowed;
 
 pub(crate) type Named = (&'static str, Library);
 
 pub(crate) const SIDES: [Named; 4] = [
-    ("conveyor-raft", Library::Ours(PeerCompression::None, None)),
-    (
-        "conveyor-raft, LZ4",
-        Library::Ours(PeerCompression::Lz4, None),
-    ),
+    ("conveyor-raft", Library::Ours(PeerCompression::None)),
+    ("conveyor-raft, LZ4", Library::Ours(PeerCompression::Lz4)),
     (
         "openraft, tonic and raft-log",
         Library::Openraft(Deployed, "cubic"),
@@ -32,19 +28,6 @@ const WITH_BBR: Named = (
     Library::Openraft(Minimal, "bbr"),
 );
 const DISTANT_SIDES: [Named; 4] = [SIDES[0], SIDES[1], SIDES[2], WITH_BBR];
-const THREAD_SIDES: [Named; 3] = [
-    ("one thread", Library::Ours(PeerCompression::None, Some(1))),
-    (
-        "threads",
-        Library::Ours(PeerCompression::None, Some(ENOUGH_THREADS)),
-    ),
-    (
-        "threads, LZ4",
-        Library::Ours(PeerCompression::Lz4, Some(ENOUGH_THREADS)),
-    ),
-];
-/// A slowed thread pauses for up to 10 ms, so it needs this many times the clients to be kept busy.
-const SLOWED_CLIENTS: usize = 3;
 /// What the delay between regions adds in each direction, at most.
 const WANDER: Duration = Duration::from_millis(2);
 /// The lead and the span on a lossy link, where congestion control takes long to settle.
@@ -180,27 +163,6 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
             "/../../docs/benchmarks/network.svg"
         );
         crate::plot::draw(file, &DISTANT_SIDES.map(|it| it.0), &distant).expect("a plot");
-    }
-}
-
-/// One network thread beside several in these rows of the table, or in all at 1 ms: first on the machine as it is, and
-/// then with each thread slowed.
-pub(crate) async fn slowed(servers: &Runtime, folder: &Path, rows: &[usize]) {
-    let chosen = |(row, case): &(usize, Case)| {
-        case.round_trip_ms == 1 && (rows.is_empty() || rows.contains(row))
-    };
-    for (_, mut case) in (1..).zip(CASES).filter(chosen) {
-        case.clients *= SLOWED_CLIENTS;
-        let libraries = THREAD_SIDES.map(|it| (it, Link::of(case)));
-        let timing = [150, 500].map(Duration::from_millis);
-        let mut sides = start(servers, folder, &libraries, case, timing).await;
-        println!("at full speed:");
-        take_samples(&mut sides, case, timing).await;
-        println!("with a tenth of a core for each thread:");
-        let slowed = Slowed::start();
-        take_samples(&mut sides, case, [700, 1500].map(Duration::from_millis)).await;
-        drop(slowed);
-        finish(sides).await;
     }
 }
 

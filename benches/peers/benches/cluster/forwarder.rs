@@ -18,20 +18,17 @@ const MTU: u16 = 1500;
 pub(crate) const JUMBO_MTU: u16 = 9000;
 /// Packets read from a device before the queues are served again.
 const BURST: usize = 16;
-/// The IP protocol number.
-const TCP: u8 = 6;
 /// The shortest sleep behind a bottleneck, which would otherwise cost a wake-up for each packet.
 const TICK: Duration = Duration::from_micros(500);
 
 /// How long a wandering delay stays the same.
 const WANDER_STEP: Duration = Duration::from_millis(500);
-const MOST_HOSTS: usize = 5;
 
 /// What happens to the packets that a host sends.
 #[derive(Clone, Copy)]
 pub(crate) struct Link {
     pub(crate) one_way: Duration,
-    /// The delay wanders between `one_way` and so much more. Packets keep their order.
+    /// The delay wanders between `one_way` and this much more. Packets keep their order.
     pub(crate) wander: Duration,
     pub(crate) lost_ppm: u64,
     pub(crate) mtu: u16,
@@ -95,37 +92,13 @@ impl Link {
     }
 }
 
-#[derive(Clone, Copy, Default)]
-pub(crate) struct Traffic {
-    pub(crate) bytes: u64,
-    pub(crate) lost_bytes: u64,
-}
-
 /// What the forwarder has done since its start.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Totals {
-    pub(crate) tcp: Traffic,
-    pub(crate) udp: Traffic,
-    /// Bytes passed, by host.
-    pub(crate) tcp_to: [u64; MOST_HOSTS],
-    pub(crate) udp_from: [u64; MOST_HOSTS],
+    /// The bytes of the packets that were not lost.
+    pub(crate) bytes: u64,
     /// It includes the receiving host's IP stack, which runs inside the write to its device.
     pub(crate) processor: Duration,
-}
-
-impl Totals {
-    fn count(&mut self, packet: &[u8], from: usize, to: usize, passed: bool) {
-        let (traffic, of_host) = match packet[9] {
-            TCP => (&mut self.tcp, &mut self.tcp_to[to]),
-            _ => (&mut self.udp, &mut self.udp_from[from]),
-        };
-        if passed {
-            traffic.bytes += packet.len() as u64;
-            *of_host += packet.len() as u64;
-        } else {
-            traffic.lost_bytes += packet.len() as u64;
-        }
-    }
 }
 
 pub(crate) struct Forwarder(Arc<Mutex<Totals>>);
@@ -193,8 +166,10 @@ fn forward(
                     let previous = queues[from].back().map(|it| it.0);
                     let arrival =
                         link.arrival(packet.len(), Instant::now() + delay, previous, &mut random);
-                    totals.count(&packet[header..], from, to, arrival.is_some());
-                    queues[from].extend(arrival.map(|at| (at, to, packet.to_vec())));
+                    if let Some(at) = arrival {
+                        totals.bytes += (packet.len() - header) as u64;
+                        queues[from].push_back((at, to, packet.to_vec()));
+                    }
                 }
             }
         }

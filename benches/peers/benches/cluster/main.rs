@@ -20,9 +20,8 @@ mod random;
 #[path = "../../../links/threads.rs"]
 mod threads;
 
-mod bottleneck;
 mod compare;
-mod followers;
+mod compression;
 mod forwarder;
 mod map_row;
 mod namespace;
@@ -38,7 +37,6 @@ mod openraft_synced;
 mod openraft_tcp;
 mod plot;
 mod sides;
-mod slowed;
 mod tls;
 
 use tokio::runtime::Builder;
@@ -64,19 +62,11 @@ fn main() {
     match args.first().map(String::as_str) {
         Some("map") => clients.block_on(map_row::measure(&servers, folder, &numbers)),
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
-        Some("slowed") => clients.block_on(compare::slowed(&servers, folder, &numbers)),
         Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
-        Some("compression") => clients.block_on(bottleneck::compression(folder)),
+        Some("compression") => clients.block_on(compression::measure(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
-        Some("followers") => clients.block_on(followers::measure(folder)),
-        Some("bottleneck") => {
-            let jumbo = args.iter().any(|it| it == "jumbo");
-            clients.block_on(bottleneck::measure(folder, &numbers, jumbo));
-        }
         _ => {
-            eprintln!(
-                "name a part: map, network, slowed, jumbo, bottleneck, compression, followers or loopback"
-            );
+            eprintln!("name a part: map, network, jumbo, compression or loopback");
             std::process::exit(2);
         }
     }

@@ -123,8 +123,8 @@ impl Side {
     async fn start(servers: &Runtime, folder: &Path, library: Library) -> Self {
         let network = Network::new(CASE.nodes, Link::of(CASE));
         let cluster = match library {
-            Library::Ours(compression, threads) => {
-                let mut setup = network.setup_with(threads);
+            Library::Ours(compression) => {
+                let mut setup = network.setup();
                 setup.compression = compression;
                 setup.snapshots.every_entries = INTERVAL;
                 (setup.snapshots.every_bytes, setup.snapshots.times_last) = (0, 0);

@@ -8,21 +8,14 @@ use crate::cluster::Setup;
 use crate::forwarder::{Forwarder, Link};
 use crate::namespace::Host;
 
-/// A transport with this many `threads`, or else with those of `PEERS_THREADS`, or else with the default.
+/// A transport with the threads of `PEERS_THREADS`, or else with the default.
 pub(crate) fn bind(
     options: TransportOptions,
-    threads: Option<usize>,
+
     sink: EventSink,
 ) -> Result<RaftTransport, TransportError> {
-    let set = || {
-        Some(
-            std::env::var("PEERS_THREADS")
-                .ok()?
-                .parse()
-                .expect("a number"),
-        )
-    };
-    match threads.or_else(set) {
+    let threads = std::env::var("PEERS_THREADS").ok();
+    match threads.map(|count| count.parse().expect("a number")) {
         Some(count) => RaftTransport::bind_on_threads(options, Default::default(), count, sink),
         None => RaftTransport::bind(options, sink),
     }
@@ -51,16 +44,11 @@ impl Network {
 
     /// For a node of conveyor-raft on each host.
     pub(crate) fn setup(&self) -> Setup {
-        self.setup_with(None)
-    }
-
-    /// As [`setup`](Self::setup), with the threads of [`bind`].
-    pub(crate) fn setup_with(&self, threads: Option<usize>) -> Setup {
         let hosts = self.hosts.clone();
         let addresses = self.hosts.iter().map(|host| host.address(50052));
         Setup::new(addresses, move |options, sink| {
             let host = &hosts[options.credentials.node() as usize - 1];
-            host.inside(|| bind(options, threads, sink))
+            host.inside(|| bind(options, sink))
         })
     }
 }

@@ -25,8 +25,7 @@ const SAMPLE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Library {
-    /// With its number of network threads, unless that is the default.
-    Ours(PeerCompression, Option<usize>),
+    Ours(PeerCompression),
     /// With the name of the kernel's congestion control.
     Openraft(Parts, &'static str),
 }
@@ -87,10 +86,10 @@ pub(crate) struct Side {
     commits: usize,
 }
 
-fn on_loopback(threads: Option<usize>) -> Setup {
+fn on_loopback() -> Setup {
     let sockets = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a UDP port"));
     let addresses = sockets.map(|it| it.local_addr().expect("its address"));
-    Setup::new(addresses, move |options, sink| bind(options, threads, sink))
+    Setup::new(addresses, bind)
 }
 
 /// Starts openraft on the runtime `servers`, with this congestion control on the hosts.
@@ -124,10 +123,10 @@ impl Side {
     ) -> Self {
         let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
         let cluster = match library {
-            Library::Ours(compression, threads) => {
+            Library::Ours(compression) => {
                 let mut setup = match &network {
-                    Some(network) => network.setup_with(threads),
-                    None => on_loopback(threads),
+                    Some(network) => network.setup(),
+                    None => on_loopback(),
                 };
                 setup.compression = compression;
                 let nodes = Nodes::start(folder, setup).await;
@@ -184,13 +183,10 @@ impl Side {
 
     /// Fails unless every node has everything that was answered.
     pub(crate) async fn finish(self) {
-        if let Some(Totals { tcp, udp, .. }) = self.forwarded() {
+        if let Some(totals) = self.forwarded() {
             // Each command goes to several followers, and may be compressed.
             let least = (self.commits * self.case.bytes / 4) as u64;
-            assert!(
-                tcp.bytes + udp.bytes >= least,
-                "traffic bypassed the forwarder"
-            );
+            assert!(totals.bytes >= least, "traffic bypassed the forwarder");
         }
         match self.cluster {
             Cluster::Ours(it) => it.finish().await,
