@@ -24,7 +24,7 @@ const SAMPLES: usize = 10;
 /// about four commands a key. So even one iteration a sample includes a snapshot, however slow the machine is.
 const COMMANDS: u64 = 5 * KEYS / SAMPLES as u64;
 /// The keys, and the commands, of a run that only shows that the bench works.
-const FEW: u64 = 100;
+const SHORT_RUN_SIZE: u64 = 100;
 /// The partitions of each of the router's sources.
 const PARTITIONS: u64 = 100;
 
@@ -217,7 +217,7 @@ impl<S: Keyed> Load<S> {
 
 fn track_one<S: Keyed>(criterion: &mut Criterion, runtime: &Runtime, name: &str) {
     let (keys, commands) = if short() {
-        (FEW, FEW)
+        (SHORT_RUN_SIZE, SHORT_RUN_SIZE)
     } else {
         (KEYS, COMMANDS)
     };

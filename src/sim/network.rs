@@ -22,7 +22,7 @@ const CLASSES: [Class; 3] = [Class::Control, Class::Data, Class::Bulk];
 const ARCHIVE: usize = 2_000;
 
 /// The additional delay of a slow stream.
-const SLOW: Range<Micros> = 20_000..250_000;
+const SLOW_DELAY: Range<Micros> = 20_000..250_000;
 
 /// A stream: the dialler, the peer, and the class.
 pub(crate) type StreamKey = (NodeId, NodeId, Class);
@@ -389,7 +389,7 @@ impl Links {
         let random = &mut link.random;
         let mut at = now + 1 + random.within(&rates.latency);
         at += if long { random.below(300_000) } else { 0 };
-        at += if slow { random.within(&SLOW) } else { 0 };
+        at += if slow { random.within(&SLOW_DELAY) } else { 0 };
         let again = at + random.below(50_000);
         for (fault, happened) in [
             (FaultKind::Drop, lost),

@@ -29,7 +29,7 @@ const HISTORY: usize = 64 * MIB;
 /// What one caller that does not read may cost: windows of its connection, messages on their way there
 /// at both ends, which are both in this process, and one that is being made.
 const EACH: usize = 8 * MIB;
-const SLOW: usize = 8;
+const SLOW_READERS: usize = 8;
 /// Changes made before a watcher that reads is told of them: 2 MiB, where 4 would be too many.
 const AHEAD: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -162,7 +162,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     // What is kept for all is full: from here on it does not grow.
     change(&one, HISTORY + 8 * MIB).await;
     let mut slow = Vec::new();
-    for _ in 0..SLOW {
+    for _ in 0..SLOW_READERS {
         let channel = one.channel(ClientRole::Reader).await;
         let mut answers = watch(&channel, None).await;
         read_state(&mut answers).await;
@@ -180,8 +180,11 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     let before = allocated();
     let (count, last) = change_with(&one, 40 * MIB, Some(&told)).await;
     let grown = allocated().saturating_sub(before);
-    println!("{SLOW} watchers that do not read cost {} KiB", grown >> 10);
-    assert!(grown < SLOW * EACH, "{} KiB", grown >> 10);
+    println!(
+        "{SLOW_READERS} watchers that do not read cost {} KiB",
+        grown >> 10
+    );
+    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
     let mut router = RouterClient::new(reader.clone());
     let summary = router.summary(SummaryRequest::default()).await;
     assert!(summary.expect("others go on").into_inner().index >= last);
@@ -247,7 +250,7 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     let pair = one.certs.ca.issue_client(ClientRole::Reader, "slow");
     let identity = identity(&one.certs, &pair.expect("client"));
     let mut slow = Vec::new();
-    for _ in 0..SLOW {
+    for _ in 0..SLOW_READERS {
         let options = ClientOptions::new([one.endpoint()], Some(identity.clone()));
         let client = Client::new(options).expect("a client");
         let mut watcher = client.watch(WatchOptions::default());
@@ -262,8 +265,8 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     let before = allocated();
     let (count, last) = change(&one, 40 * MIB).await;
     let grown = allocated().saturating_sub(before);
-    println!("{SLOW} of the client cost {} KiB", grown >> 10);
-    assert!(grown < SLOW * EACH, "{} KiB", grown >> 10);
+    println!("{SLOW_READERS} of the client cost {} KiB", grown >> 10);
+    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
     for (client, mut watcher) in slow {
         client
             .summary(conveyor_raft::node::ReadConsistency::Local)
@@ -291,7 +294,7 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     let at = one.node.applied_index();
     let before = allocated();
     let mut slow = Vec::new();
-    for _ in 0..SLOW {
+    for _ in 0..SLOW_READERS {
         let channel = one.channel(ClientRole::Reader).await;
         let mut router = RouterClient::new(channel.clone());
         let parts = router.get_state(GetStateRequest::default()).await;
@@ -300,8 +303,8 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     // Until as much is on its way as ever is.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let grown = allocated().saturating_sub(before);
-    println!("{SLOW} readers of a state cost {} KiB", grown >> 10);
-    assert!(grown < SLOW * EACH, "{} KiB", grown >> 10);
+    println!("{SLOW_READERS} readers of a state cost {} KiB", grown >> 10);
+    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
     let create = RouterCommand::CreatePipeline {
         pipeline_id: "behind".into(),
         name: String::new(),

@@ -311,7 +311,7 @@ fn a_full_budget_is_reported_as_overload() {
 
 #[test]
 fn system_requests_overtake_blocked_proposals() {
-    // So many that no more are taken; then so large ones that their bytes are all that may be under way.
+    // First the number of proposals in flight reaches its limit, and then their bytes do.
     for (count, len) in [(256, 1), (255, (16 << 10) + 1), (2, 2 << 20)] {
         let (mut one, two) = pair();
         let stuck: Vec<_> = (0..count)

@@ -10,7 +10,7 @@ use crate::types::{LogId, Micros, NodeId};
 
 const SECOND: Micros = 1_000 * MS;
 /// Times of a write and of a round trip. A vote takes two syncs, so a second stands for syncs of 500 ms.
-const SLOW: [(Micros, Micros); 5] = [
+const SLOW_TIMINGS: [(Micros, Micros); 5] = [
     (160 * MS, 2 * MS),
     (SECOND, 2 * MS),
     (MS, 200 * MS),
@@ -42,7 +42,7 @@ fn serving(cores: &mut Cores, within: Micros) -> NodeId {
 
 #[test]
 fn a_leader_is_elected_within_ten_seconds_and_stays() {
-    for slow in SLOW {
+    for slow in SLOW_TIMINGS {
         for seed in 0..24 {
             let mut cores = slowed(seed, slow);
             let old = leader(&cores).expect("led");
@@ -62,7 +62,7 @@ fn a_leader_is_elected_within_ten_seconds_and_stays() {
 
 #[test]
 fn a_transfer_reaches_its_target() {
-    for slow in SLOW {
+    for slow in SLOW_TIMINGS {
         let mut cores = slowed(0, slow);
         cores.run_for(SECOND);
         let old = serving(&mut cores, 10 * SECOND);

@@ -9,7 +9,7 @@ const WINDOW: Duration = Duration::from_secs(2);
 /// Fewer copies are not judged, since a start and its first snapshot cause two or three.
 const FEWEST: u32 = 5;
 /// Copies that are faster on average are not worth a warning.
-const SLOW: Duration = Duration::from_millis(1);
+const SLOW_COPY: Duration = Duration::from_millis(1);
 
 thread_local! {
     /// The applier knows a state only as a `StateMachine`, which has no method for this. It has a thread of its own.
@@ -68,7 +68,7 @@ impl Copies {
         }
         let each = self.took / self.count;
         *self = Self {
-            warned: self.took > window / 3 && each >= SLOW,
+            warned: self.took > window / 3 && each >= SLOW_COPY,
             ..Self::default()
         };
         self.warned.then_some(each)

@@ -9,9 +9,9 @@ pub(super) mod operator;
 #[cfg(feature = "conveyor")]
 pub(super) mod services;
 #[cfg(feature = "conveyor")]
-pub(super) mod tables;
+pub(super) mod stale_followers;
 #[cfg(feature = "conveyor")]
-pub(super) mod trouble;
+pub(super) mod tables;
 #[cfg(feature = "conveyor")]
 pub(super) mod views;
 #[cfg(feature = "conveyor")]

@@ -533,7 +533,7 @@ async fn the_hosts_blocking_tasks_run_while_queries_keep_coming() {
     runtime.shutdown_background();
 }
 
-/// Sends 500 small queries, and behind them so many that block. No other worker can pass on the answers.
+/// Sends 500 small queries, and behind them `blocking` queries that block. No other worker can pass on the answers.
 async fn answer_before_blocking(blocking: u64) {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let (served, runtime) = served_by_one_worker(cluster.leader().await).await;
