@@ -11,7 +11,6 @@ use crate::namespace::Host;
 /// A transport with the threads of `PEERS_THREADS`, or else with the default.
 pub(crate) fn bind(
     options: TransportOptions,
-
     sink: EventSink,
 ) -> Result<RaftTransport, TransportError> {
     let threads = std::env::var("PEERS_THREADS").ok();
