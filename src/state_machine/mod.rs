@@ -420,6 +420,12 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     const ALWAYS_DECODES: bool = false;
 
+    /// Whether `payload` is known to decode to a command of version 1, so that a leader need not decode it for its check.
+    #[doc(hidden)]
+    fn is_known_to_decode(_payload: &[u8]) -> bool {
+        false
+    }
+
     /// Whether encoded responses are equal on all nodes, so that the digest can cover the sessions that store them.
     #[doc(hidden)]
     const COMPARES_SESSIONS: bool = true;

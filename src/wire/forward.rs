@@ -170,14 +170,14 @@ const fn certainty(of: u8) -> u8 {
 /// over the body limit is left out.
 pub(crate) fn encode_reply(
     id: u64,
-    outcome: &ForwardOutcome,
+    outcome: ForwardOutcome,
     limits: &FrameLimits,
     out: &mut BytesMut,
 ) -> Bytes {
     let mut body = BytesMut::new();
-    let (status, index, term) = encode_outcome(outcome, limits, &mut body);
+    let (status, index, term) = encode_outcome(&outcome, limits, &mut body);
     let body = match outcome {
-        ForwardOutcome::Applied { response, .. } if status == status::APPLIED => response.clone(),
+        ForwardOutcome::Applied { response, .. } if status == status::APPLIED => response,
         _ => body.freeze(),
     };
     let part = ReplyPart {

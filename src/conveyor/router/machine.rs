@@ -108,6 +108,10 @@ impl StateMachine for RouterStateMachine {
 
     const ALWAYS_DECODES: bool = true;
 
+    fn is_known_to_decode(payload: &[u8]) -> bool {
+        command::frequent(payload).is_some()
+    }
+
     const TELLS_CHANGES: bool = true;
 
     const DEFERRED_PREFIXES: &'static [&'static str] = &["/offsets/", "/watermarks/"];

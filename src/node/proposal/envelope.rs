@@ -10,8 +10,9 @@
 
 use std::cell::Cell;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
+use super::short_bytes::copy_if_short;
 use crate::config::limits;
 use crate::node::panics::{Panicked, guarded};
 use crate::state_machine::{CommandError, StateMachine};
@@ -175,14 +176,9 @@ pub(crate) fn encode_with(
             why,
         });
     }
-    if payload.len() > SHORT {
+    let Some(exact) = copy_if_short(&payload) else {
         return Ok(Bytes::from(payload));
-    }
-    let mut room = ROOM.take();
-    room.reserve(payload.len());
-    room.extend_from_slice(&payload);
-    let exact = room.split().freeze();
-    ROOM.set(room);
+    };
     DRAFT.set(payload);
     Ok(exact)
 }
@@ -190,13 +186,7 @@ pub(crate) fn encode_with(
 thread_local! {
     /// Buffer in which commands are encoded.
     static DRAFT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
-    /// Short payloads share an allocation, since another thread frees them, for which an allocator may need a lock. One
-    /// that is kept for long keeps the memory of its neighbours.
-    static ROOM: Cell<BytesMut> = Cell::new(BytesMut::with_capacity(8 << 10));
 }
-
-/// Payload bytes up to which a copy costs less than an allocation.
-const SHORT: usize = 1024;
 
 #[cfg(test)]
 mod tests {

@@ -7,6 +7,7 @@ pub(crate) mod ordering;
 pub(crate) mod pending;
 pub(crate) mod pipeline_reply;
 pub(crate) mod proposer;
+pub(crate) mod short_bytes;
 pub(crate) mod system_entry;
 pub(crate) mod trace;
 

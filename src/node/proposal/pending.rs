@@ -20,6 +20,7 @@ use super::trace::Trace;
 use crate::error::ProposeError;
 use crate::network::{ForwardOutcome, ForwardReply};
 use crate::node::proposal::proposer::Proposer;
+use crate::node::proposal::short_bytes::copy_if_short;
 use crate::node::untyped::info::EncodeResponse;
 use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
@@ -195,7 +196,7 @@ fn forward_outcome(id: LogId, outcome: Outcome, encode: EncodeResponse) -> Forwa
         Some(response) => ForwardOutcome::Applied {
             index: id.index,
             term: id.term,
-            response: response.into(),
+            response: copy_if_short(&response).unwrap_or_else(|| response.into()),
         },
         None => ForwardOutcome::AnswerNotKept,
     }

@@ -48,7 +48,7 @@ impl MachineInfo {
                 newest_version,
                 commands: S::COMMANDS,
                 leases: S::LEASES,
-                needed_version: |command| needed_by::<S>(&decode_proposed::<S>(command)?),
+                needed_version: needed_version::<S>,
                 response_kind: |response| S::response_kind(response.typed()),
                 compact_response: compact_response::<S>,
                 response_to_earlier_release: response_to_earlier_release::<S>,
@@ -80,6 +80,13 @@ impl MachineInfo {
         }
         Ok(())
     }
+}
+
+fn needed_version<S: StateMachine>(command: &[u8]) -> Result<u16, CommandError> {
+    if S::is_known_to_decode(command) {
+        return Ok(1);
+    }
+    needed_by::<S>(&decode_proposed::<S>(command)?)
 }
 
 /// A response that has no encoding, or fits no frame, is sent as no bytes.

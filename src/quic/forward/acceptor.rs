@@ -116,7 +116,7 @@ impl Answers {
                 *response = Bytes::new()
             }
         }
-        let body = encode_reply(id, &outcome, &self.limits, &mut batch.tail);
+        let body = encode_reply(id, outcome, &self.limits, &mut batch.tail);
         splice(&body, &mut batch.burst, &mut batch.tail);
         batch.usage.add(budget, len);
         batch.frames += 1;

@@ -65,7 +65,7 @@ fn reply_bytes(outcome: &Of) -> Bytes {
 
 fn limited_reply(id: u64, outcome: &Of, limits: &FrameLimits) -> Bytes {
     let mut out = BytesMut::new();
-    let body = encode_reply(id, outcome, limits, &mut out);
+    let body = encode_reply(id, outcome.clone(), limits, &mut out);
     out.extend_from_slice(&body);
     out.freeze()
 }

@@ -6,6 +6,7 @@
 use prost::Message;
 
 use super::{CommandOutput, Deregistered, KINDS, Outcome, Rejection, RouterResponse};
+use crate::proto::fields::FieldWriter;
 use crate::proto::{Answer, PartitionWatermark};
 use crate::router::GlobalWatermark;
 use crate::router::messages::FromProto;
@@ -43,24 +44,26 @@ struct PeerRejection {
 }
 
 impl RouterResponse {
-    /// Encodes it for a follower.
+    /// Encodes it for a follower, as a [`PeerResponse`].
     pub(crate) fn to_peer(&self) -> Option<Vec<u8>> {
-        let mut message = PeerResponse {
-            index: self.index,
-            term: self.term,
-            time_ms: self.time_ms,
-            duplicate: self.duplicate,
-            unchanged: matches!(self.outcome, Outcome::Unchanged(_)),
-            ..PeerResponse::default()
-        };
+        // The responses to frequent commands fit.
+        let mut bytes = Vec::with_capacity(128);
+        let mut fields = FieldWriter(&mut bytes);
+        fields
+            .number(1, self.index)
+            .number(2, self.term)
+            .number(3, self.time_ms)
+            .number(4, self.duplicate.into())
+            .number(5, matches!(self.outcome, Outcome::Unchanged(_)).into());
         match &self.outcome {
-            Outcome::Applied(output) | Outcome::Unchanged(output) => {
-                message.output = output_number(output)?;
-                message.answer = Some(output.into());
-            }
-            Outcome::Rejected(rejection) => message.rejection = Some(PeerRejection::new(rejection)),
-        }
-        Some(message.encode_to_vec())
+            Outcome::Applied(output) | Outcome::Unchanged(output) => fields
+                .number(6, output_number(output)?.into())
+                .message(7, |answer| output.write(answer.0)),
+            Outcome::Rejected(rejection) => fields.message(8, |message| {
+                PeerRejection::new(rejection).encode_raw(message.0);
+            }),
+        };
+        Some(bytes)
     }
 
     /// Decodes what [`to_peer`](Self::to_peer) returned, or the JSON that a leader of an earlier release sends.

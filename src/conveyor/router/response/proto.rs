@@ -1,13 +1,10 @@
 //! Command outputs in protobuf.
 
-#[cfg(feature = "grpc")]
 use prost::Message;
 
 use super::CommandOutput;
 use crate::proto;
-#[cfg(feature = "grpc")]
 use crate::proto::fields::FieldWriter;
-#[cfg(feature = "grpc")]
 use crate::router::GlobalWatermark;
 use crate::router::messages::ToProto;
 
@@ -57,7 +54,6 @@ outputs! {
     ServiceRenewed { lease_ms: lease_ms groups: groups revision: revision }
 }
 
-#[cfg(feature = "grpc")]
 impl CommandOutput {
     /// Appends it as a [`proto::Answer`]; outputs of frequent commands without that message.
     pub(crate) fn write(&self, out: &mut Vec<u8>) {
@@ -90,7 +86,6 @@ impl CommandOutput {
     }
 }
 
-#[cfg(feature = "grpc")]
 impl GlobalWatermark {
     fn write(self, fields: &mut FieldWriter<'_>) {
         fields
@@ -102,7 +97,7 @@ impl GlobalWatermark {
     }
 }
 
-#[cfg(all(test, feature = "grpc"))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::router::EventTime;
