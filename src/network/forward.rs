@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use smallbox::{SmallBox, smallbox};
 
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
@@ -82,12 +83,24 @@ pub struct Unsent;
 pub type Forwarded = Result<ForwardOutcome, Unsent>;
 
 /// Receives the answer to a [`Forward`]. If it is dropped without one, the outcome is unknown.
-pub struct ForwardReply(Option<Box<dyn FnOnce(Forwarded) + Send>>);
+pub struct ForwardReply(Option<Callback>);
+
+/// It has room for the callbacks of forwarded commands, which therefore need no allocation. It is called only once, but
+/// a `SmallBox` cannot call an `FnOnce`.
+type Callback = SmallBox<dyn FnMut(Forwarded) + Send, [usize; 5]>;
+
+// The callback is never pinned.
+impl Unpin for ForwardReply {}
 
 impl ForwardReply {
     /// `callback` is called once, from any thread; it must not block.
     pub fn new(callback: impl FnOnce(Forwarded) + Send + 'static) -> Self {
-        Self(Some(Box::new(callback)))
+        let mut callback = Some(callback);
+        Self(Some(smallbox!(move |answer| {
+            if let Some(callback) = callback.take() {
+                callback(answer);
+            }
+        })))
     }
 
     /// Answers.
@@ -96,7 +109,7 @@ impl ForwardReply {
     }
 
     fn send(&mut self, answer: Forwarded) {
-        if let Some(callback) = self.0.take() {
+        if let Some(mut callback) = self.0.take() {
             callback(answer);
         }
     }

@@ -41,7 +41,20 @@ impl Chunks {
     }
 
     /// Moves `out.len()` bytes out of the chunks, if there are enough.
+    #[inline]
     pub(super) fn copy(&mut self, out: &mut [u8]) -> bool {
+        match self.chunks.front_mut() {
+            Some(chunk) if chunk.len() > out.len() => {
+                out.copy_from_slice(&chunk[..out.len()]);
+                chunk.advance(out.len());
+                self.len -= out.len();
+                true
+            }
+            _ => self.copy_across_chunks(out),
+        }
+    }
+
+    fn copy_across_chunks(&mut self, out: &mut [u8]) -> bool {
         if self.len < out.len() {
             return false;
         }

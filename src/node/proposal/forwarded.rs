@@ -38,7 +38,8 @@ pub(crate) struct LeaderAnswer {
     pub(crate) ticket: Ticket,
     /// When the proposal was sent, on the driver's clock.
     pub(crate) sent: Micros,
-    pub(crate) proposal: PendingProposal,
+    /// It is boxed, since it is large and passes several queues.
+    pub(crate) proposal: Box<PendingProposal>,
     pub(crate) outcome: ForwardOutcome,
 }
 
@@ -55,7 +56,7 @@ struct Inner {
     sent_count: usize,
     sent_bytes: usize,
     /// Those that wait for the applier, in the order of the log, each with the leader's response.
-    waiting: VecDeque<(PendingProposal, Bytes)>,
+    waiting: VecDeque<(Box<PendingProposal>, Bytes)>,
     /// Bytes of those responses.
     response_bytes: usize,
     /// No deadline of those is earlier.
@@ -223,24 +224,44 @@ impl Inner {
         catch_unwind(|| decode(response)).ok().flatten()
     }
 
-    fn wait(&mut self, proposal: PendingProposal, mut response: Bytes) {
+    fn wait(&mut self, proposal: Box<PendingProposal>, mut response: Bytes) {
         if self.response_bytes + response.len() > MAX_FORWARD_RESPONSE_BYTES {
             response = Bytes::new();
         }
         self.response_bytes += response.len();
         self.next_deadline = self.next_deadline.min(proposal.deadline);
         let index = proposal.id.index;
-        let at = self.waiting.partition_point(|(it, _)| it.id.index < index);
+        let is_earlier = |(other, _): &(Box<PendingProposal>, Bytes)| other.id.index < index;
+        // A leader answers in the order of its log.
+        if self.waiting.back().is_none_or(is_earlier) {
+            return self.waiting.push_back((proposal, response));
+        }
+        let at = self.waiting.partition_point(is_earlier);
         self.waiting.insert(at, (proposal, response));
+    }
+
+    fn take_outcome(&mut self, index: LogIndex) -> Option<Outcome> {
+        // The outcomes are mostly those of consecutive entries.
+        let mut at = index.checked_sub(self.outcomes.front()?.0)? as usize;
+        if self
+            .outcomes
+            .get(at)
+            .is_none_or(|(found, _)| *found != index)
+        {
+            at = self
+                .outcomes
+                .binary_search_by_key(&index, |(found, _)| *found)
+                .ok()?;
+        }
+        self.outcomes[at].1.take()
     }
 
     fn answer_applied(&mut self) {
         let applied = self.applied;
-        let is_applied = |(it, _): &mut (PendingProposal, Bytes)| it.id.index <= applied;
+        let is_applied = |(it, _): &mut (Box<PendingProposal>, Bytes)| it.id.index <= applied;
         while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
             self.response_bytes -= response.len();
-            let found = (self.outcomes).binary_search_by_key(&proposal.id.index, |(at, _)| *at);
-            let own = found.ok().and_then(|at| self.outcomes[at].1.take());
+            let own = self.take_outcome(proposal.id.index);
             let leaders = || self.read(&response).map(Some).ok_or(NO_RESPONSE);
             proposal.answer(own.unwrap_or_else(leaders));
         }
@@ -264,7 +285,7 @@ impl ForwardedProposals {
         self.answered(std::iter::once(LeaderAnswer {
             ticket,
             sent: 0,
-            proposal,
+            proposal: Box::new(proposal),
             outcome,
         }));
     }
@@ -300,7 +321,7 @@ mod tests {
         let named = all.answered(std::iter::once(LeaderAnswer {
             ticket,
             sent: 0,
-            proposal,
+            proposal: Box::new(proposal),
             outcome,
         }));
         assert_eq!(named, Some(LogId::new(1, index)));

@@ -11,7 +11,7 @@ use crate::network::{
 };
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
-use crate::node::inbox::Queues;
+use crate::node::inbox::{Inbox, Queues};
 use crate::node::proposal::forwarded::LeaderAnswer;
 use crate::node::proposal::ordering::new_number;
 use crate::node::proposal::pending::{PendingProposal, Reply};
@@ -23,6 +23,13 @@ use crate::wire::query::{
     ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY,
 };
 
+/// What the answers to one batch of forwarded proposals share.
+struct ReturnPath {
+    inbox: Arc<Inbox>,
+    /// The answer to a proposal that cannot be sent. Its caller may reach the leader where this node does not.
+    refusal: ProposeError,
+}
+
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.
     pub(super) fn forward_or_reject(
@@ -30,8 +37,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         now: Now,
         proposals: impl Iterator<Item = PendingProposal>,
     ) {
-        let error = Arc::new(self.refusal());
-        let leader = match &*error {
+        let path = Arc::new(ReturnPath {
+            inbox: Arc::clone(&self.shared.inbox),
+            refusal: self.refusal(),
+        });
+        let leader = match &path.refusal {
             ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.shared.me.node),
             _ => None,
         };
@@ -45,12 +55,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                         labels,
                         now,
                         leader,
-                        proposal,
-                        &error,
+                        Box::new(proposal),
+                        &path,
                         &mut batch,
                     )
                 }
-                None => proposal.answer(Err(ProposeError::clone(&error))),
+                None => proposal.answer(Err(path.refusal.clone())),
             }
         }
         if let Some(leader) = leader.filter(|_| !batch.is_empty()) {
@@ -153,14 +163,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 }
 
-/// Adds a proposal to the batch for the leader, or refuses it. Its caller gets `error` if it cannot be sent.
+/// Adds a proposal to the batch for the leader, or refuses it.
 fn add_forward(
     shared: &NodeContext,
     labels: &mut Labels,
     now: Now,
     leader: NodeId,
-    mut proposal: PendingProposal,
-    error: &Arc<ProposeError>,
+    mut proposal: Box<PendingProposal>,
+    path: &Arc<ReturnPath>,
     batch: &mut Vec<Forward>,
 ) {
     let left = proposal.deadline.saturating_sub(now.mono);
@@ -191,7 +201,7 @@ fn add_forward(
     if let Some(trace) = &mut proposal.trace {
         trace.forwarding();
     }
-    let (not_leader, inbox) = (Arc::clone(error), Arc::clone(&shared.inbox));
+    let path = Arc::clone(path);
     let forward = Forward {
         line,
         waits: true,
@@ -200,15 +210,15 @@ fn add_forward(
         payload: std::mem::take(&mut proposal.payload),
         patience: Duration::from_micros(left),
         reply: ForwardReply::new(move |answer| {
-            // The caller may reach the leader where this node does not.
-            let unsent = |Unsent| ProposeError::clone(&not_leader).into();
+            let unsent = |Unsent| path.refusal.clone().into();
             let answer = LeaderAnswer {
                 ticket,
                 sent: now.mono,
                 proposal,
                 outcome: answer.unwrap_or_else(unsent),
             };
-            inbox.enqueue(|queues| queues.leader_answers.push(answer));
+            path.inbox
+                .enqueue(|queues| queues.leader_answers.push(answer));
         }),
     };
     batch.push(forward);
