@@ -19,7 +19,7 @@ use crate::concurrency::lock;
 use super::connections::{Connections, Registration};
 use super::frame_limit::FrameLimiter;
 use super::frames::{Farewell, SocketAuthority};
-use super::handshake::{CALLS_PER_HANDSHAKE, Security, handshake, step_timeout};
+use super::handshake::{Security, handshake, step_timeout};
 use super::listener::EdgeListener;
 use super::overload::Overload;
 use super::overload::stream_limit::Announced;
@@ -126,7 +126,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         let connections = connections.clone();
         let meter = &overload.meter;
         // It counts until the timeout of the preface is dropped.
-        let open = meter.open_calls.part(CALLS_PER_HANDSHAKE);
+        let open = overload.handshakes.part(1);
         let overload = Arc::clone(&overload);
         let connection = async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.

@@ -21,7 +21,6 @@ use tonic::{Response, Status};
 
 use super::encoded::AHEAD;
 use super::overload::command_window::CommandWindow;
-use super::overload::delay::CROWD_CALLS;
 use super::overload::turns::{CALL_WORK, Class};
 use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
@@ -235,7 +234,6 @@ async fn serve<C: Calls>(
     // Set once the stream accepts no more items. It is sent after the last outcome, which tells the caller that the
     // items without one were never started.
     let mut end: Option<Result<(), Status>> = None;
-    let mut open_calls = starter.flow.overload.meter.open_calls.part(0);
     loop {
         let in_flight = calls.in_flight();
         let is_idle = in_flight.count == 0;
@@ -243,13 +241,10 @@ async fn serve<C: Calls>(
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
-        let pending = starter.message.as_ref().map(|message| message.items.len());
-        // An import or two, whose commands may only wait for the disk, are no crowd.
-        open_calls.set((in_flight.count + pending.unwrap_or(0)).min(CROWD_CALLS / 4));
         let is_held = starter.is_held(&calls);
         let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
-        let may_read = may_go_on && pending.is_none();
-        let may_start = may_go_on && pending.is_some() && !is_held;
+        let may_read = may_go_on && starter.message.is_none();
+        let may_start = may_go_on && starter.message.is_some() && !is_held;
         let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
         tokio::select! {
             // Outcomes come first, since they make room.
@@ -331,7 +326,8 @@ impl Starter {
         if self.rest_of_turn > 0 {
             return Poll::Ready(Some(self.rest_of_turn));
         }
-        let calls = self.flow.poll_turn(context, 1);
+        let items = self.message.as_ref().map_or(0, |next| next.items.len());
+        let calls = self.flow.poll_turn(context, 1 + items / ITEMS_PER_CALL);
         calls.map(|calls| Some(calls? * ITEMS_PER_CALL))
     }
 

@@ -64,7 +64,6 @@ impl Server {
         let shared = OfConnection::new(io.info());
         let last_read = io.last_read();
         let mut limit = StreamLimit::new(&self.overload, io.announced.clone());
-        let mut open_calls = self.overload.meter.open_calls.part(0);
         let is_operator = self
             .roles
             .check(&shared.info.caller, Role::Operator)
@@ -127,7 +126,6 @@ impl Server {
                             in_progress: direct.len() + shared.unanswered_calls(),
                             responding: shared.responding_calls(),
                         };
-                        open_calls.set(calls.waiting + calls.in_progress);
                         let send = || connection.set_initial_window_size(STREAM_WINDOW).is_ok();
                         if !limit.update(calls, context, send) {
                             return Poll::Pending;

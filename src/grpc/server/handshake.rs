@@ -12,7 +12,6 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
 use super::connections::{Client, Connections, Registration};
 use super::listener::{Accepted, is_own_user};
-use super::overload::delay::CROWD_CALLS;
 use super::overload::tally::Tally;
 use super::overload::turns::Class;
 use super::overload::{Flow, Overload};
@@ -25,8 +24,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same in a crowd. Its connections share the processors, so with the short limit all of them could fail, and come
 /// back together.
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection at those steps counts as this many open calls, since a handshake costs at least as much as they do.
-pub(super) const CALLS_PER_HANDSHAKE: usize = 32;
+/// The connections at those steps that make a crowd.
+const CROWD_HANDSHAKES: usize = 128;
 
 /// How connections are secured.
 pub(crate) enum Security {
@@ -45,9 +44,9 @@ impl Security {
 }
 
 /// Completes when the time for one step of a handshake is over.
-pub(super) async fn step_timeout(open_calls: &Tally) {
+pub(super) async fn step_timeout(handshakes: &Tally) {
     tokio::time::sleep(HANDSHAKE_TIMEOUT).await;
-    if open_calls.total() >= CROWD_CALLS {
+    if handshakes.total() >= CROWD_HANDSHAKES {
         tokio::time::sleep(CROWDED_TIMEOUT - HANDSHAKE_TIMEOUT).await;
     }
 }
@@ -85,7 +84,7 @@ pub(super) async fn handshake(
     let accepted = tokio::select! {
         biased;
         accepted = accept_tls(stream, &acceptor, overload) => accepted,
-        () = step_timeout(&overload.meter.open_calls) => return Err(Some("the TLS handshake took too long".to_owned())),
+        () = step_timeout(&overload.handshakes) => return Err(Some("the TLS handshake took too long".to_owned())),
     };
     let tls = accepted.map_err(|error| {
         let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
@@ -188,7 +187,7 @@ mod tests {
     async fn a_crowd_gets_more_time_for_its_handshakes() {
         for (count, limit) in [(2, HANDSHAKE_TIMEOUT), (128, CROWDED_TIMEOUT)] {
             let begun = tokio::time::Instant::now();
-            step_timeout(&Tally::default().part(count * CALLS_PER_HANDSHAKE)).await;
+            step_timeout(&Tally::default().part(count)).await;
             assert_eq!(begun.elapsed().as_secs(), limit.as_secs());
         }
     }

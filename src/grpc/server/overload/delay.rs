@@ -15,15 +15,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::tally::Tally;
-
-/// The open calls that make a crowd. A few hundred callers that wait for their answers slow down with the node, while a
-/// flood soon reaches this number. It is below the backlog at which the intake begins to refuse commands.
-pub(crate) const CROWD_CALLS: usize = 3000;
-/// The longest wait that the edge tolerates in a crowd, whose backlog may grow by seconds in each second.
-pub(super) const CROWD_DELAY: Duration = Duration::from_millis(250);
-/// The same at other times. A call usually waits twice, and must end within the default deadline of 5 s.
-pub(super) const MAX_DELAY: Duration = Duration::from_secs(2);
+/// The wait beyond which the edge is late. A new client waits about five times, and a probe may have only a second.
+pub(super) const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The most that one poll counts. A process that is suspended during a poll is not late because of that.
 const LONGEST_POLL: Duration = Duration::from_millis(100);
 
@@ -45,8 +38,6 @@ pub(crate) struct Meter {
     /// The real time up to which the clock has used up its allowance, in nanoseconds since `created`.
     used_until: AtomicU64,
     created: Instant,
-    /// The calls and items of streams that have no response yet, and the handshakes by their cost in calls.
-    pub(crate) open_calls: Tally,
     /// The tasks that were woken and have not run since. It is briefly too low while a task is being woken.
     runnable: AtomicIsize,
     /// The longest wait since [`take_longest`](Self::take_longest), in nanoseconds.
@@ -62,7 +53,6 @@ impl Meter {
             worked: AtomicU64::new(0),
             used_until: AtomicU64::new(0),
             created: Instant::now(),
-            open_calls: Tally::default(),
             runnable: AtomicIsize::new(0),
             longest: AtomicU64::new(0),
             is_late: AtomicBool::new(false),
@@ -92,11 +82,6 @@ impl Meter {
         self.worked.fetch_add(counted, Relaxed);
     }
 
-    /// Whether a wait of this length puts calls in danger.
-    pub(super) fn is_too_long(&self, wait: Duration) -> bool {
-        wait > MAX_DELAY || (wait > CROWD_DELAY && self.open_calls.total() >= CROWD_CALLS)
-    }
-
     /// Notes that something has waited from `began` until now.
     pub(super) fn note_wait(&self, began: Reading) {
         let waited = self.since(began);
@@ -105,7 +90,7 @@ impl Meter {
         if nanos > self.longest.load(Relaxed) {
             self.longest.fetch_max(nanos, Relaxed);
         }
-        if self.is_too_long(waited) && !self.is_late() {
+        if waited > MAX_DELAY && !self.is_late() {
             self.is_late.store(true, Relaxed);
             self.became_late.notify_one();
         }
@@ -203,6 +188,10 @@ impl<F: Future> Future for Measured<F> {
         let mut context = Context::from_waker(&this.waker);
         let polled = this.future.as_mut().poll(&mut context);
         meter.add_poll(began, Instant::now());
+        // A task that was woken during a long `block_in_place` enters the runtime's queue only now.
+        if this.relay.woken_at.load(Relaxed) < ENDED {
+            this.relay.woken_at.store(meter.read().0, Relaxed);
+        }
         polled
     }
 }
@@ -237,13 +226,12 @@ mod tests {
             (1, 2, LONGEST_POLL, false),
             (2, 3, LONGEST_POLL, false),
             // The process was suspended.
-            (1, 1, 100 * CROWD_DELAY, false),
+            (1, 1, 100 * MAX_DELAY, false),
             // Only the host has run.
             (1, 0, LONGEST_POLL, false),
         ] {
             let meter = Arc::new(Meter::new(workers));
             let mut task = meter.measure(async {});
-            let _crowd = meter.open_calls.part(CROWD_CALLS);
             let start_of = |poll: u32| meter.created + poll * took;
             (0..polls).for_each(|poll| meter.add_poll(start_of(poll), start_of(poll + 1)));
             poll_once(&mut task);
@@ -252,17 +240,16 @@ mod tests {
     }
 
     #[test]
-    fn only_a_crowd_makes_a_short_wait_too_long() {
-        let meter = Meter::new(1);
-        let verdicts = || [200, 1500, 2100].map(|ms| meter.is_too_long(Duration::from_millis(ms)));
-        let mut gateway = meter.open_calls.part(1000);
-        assert_eq!(verdicts(), [false, false, true]);
-        let others = meter.open_calls.part(2000);
-        assert_eq!(verdicts(), [false, true, true]);
-        gateway.set(999);
-        assert_eq!(verdicts(), [false, false, true]);
-        drop(others);
-        assert_eq!(meter.open_calls.total(), 999);
+    fn a_task_that_is_woken_while_it_blocks_has_not_waited_for_others() {
+        let meter = Arc::new(Meter::new(1));
+        let mut task = meter.measure(std::future::poll_fn(|context| {
+            context.waker().wake_by_ref();
+            meter.add_work(2 * MAX_DELAY);
+            Poll::<()>::Pending
+        }));
+        poll_once(&mut task);
+        poll_once(&mut task);
+        assert!(!meter.is_late());
     }
 
     #[test]

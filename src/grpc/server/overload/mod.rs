@@ -1,12 +1,12 @@
 //! What the edge does while it has more work than processor time.
 //!
-//! The edge is overloaded from the moment at which it is [late](self::delay) until its connections have their whole
-//! limit of calls again. Meanwhile it still reads every connection, so PINGs, cancellations and the renewals of leases
-//! are not held up. Two things change:
+//! The edge is overloaded from the moment at which it is [late](self::delay) until it is so no longer, and its connections
+//! have their whole limit of calls. Meanwhile it still reads every connection, so PINGs, cancellations and the renewals of
+//! leases are not held up. Two things change:
 //!
 //! * New work waits for a [turn](self::turns), which is given only once the work in progress has had its processor time.
 //!   The runtime's queue stays short, and what was begun ends in time.
-//! * The calls that may wait have one *budget*. Each busy connection gets an equal *share* of it, and
+//! * Once calls are in danger, those that may wait get one *budget*. Each busy connection has an equal *share* of it, and
 //!   [is told so](stream_limit). Its other calls wait at the client, where they cost the node nothing.
 
 pub(crate) mod command_window;
@@ -31,7 +31,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument;
 
-use self::delay::{CROWD_CALLS, CROWD_DELAY, MAX_DELAY, Meter};
+use self::delay::{MAX_DELAY, Meter};
 use self::tally::Tally;
 use self::turns::{CALL_WORK, Class, QUIET_CREDIT, Turns, Waiter};
 use crate::concurrency::lock;
@@ -40,6 +40,11 @@ use crate::labels::NodeLabels;
 const DELAY: &str = "conveyor_raft_grpc_delay_seconds";
 const OVERLOADED: &str = "conveyor_raft_grpc_overloaded";
 
+/// The waiting calls that make a crowd. A few hundred callers that wait for their answers slow down with the node, while
+/// a flood soon reaches this number.
+const CROWD_CALLS: usize = 3000;
+/// The wait that puts a call in danger without a crowd. It must end within the default deadline of 5 s.
+const DANGEROUS_DELAY: Duration = Duration::from_secs(2);
 /// With fewer calls to a read or write of a socket, the system calls lower the throughput.
 const LEAST_SHARE: usize = 4;
 /// The calls that a flow may begin in one turn. They share the system calls for their answers.
@@ -64,6 +69,8 @@ pub(crate) struct Overload {
     pub(super) meter: Arc<Meter>,
     /// The calls that wait for a turn on all connections.
     waiting_calls: Tally,
+    /// The connections that have not begun HTTP/2.
+    pub(super) handshakes: Tally,
     /// The work that was begun in turns since the budget was last set.
     begun: AtomicU64,
     /// It changes only under the lock of `waiters`, and is `usual_limit` outside an overload.
@@ -75,10 +82,10 @@ pub(crate) struct Overload {
     overloaded: Gauge,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Waiters {
     turns: Turns,
-    /// The calls that may wait on all connections. There is none while the share rises.
+    /// The calls that may wait on all connections. There is none while calls are in no danger.
     budget: Option<usize>,
 }
 
@@ -91,13 +98,11 @@ impl Overload {
         Arc::new(Self {
             meter: Arc::new(Meter::new(workers as u32)),
             waiting_calls: Tally::default(),
+            handshakes: Tally::default(),
             begun: AtomicU64::new(0),
             share: AtomicUsize::new(max_streams as usize),
             usual_limit: max_streams as usize,
-            waiters: Mutex::new(Waiters {
-                turns: Turns::default(),
-                budget: Some(CROWD_CALLS),
-            }),
+            waiters: Mutex::default(),
             turn_wanted: Notify::new(),
             delay: gauge!(DELAY, &node.with(&[])),
             overloaded: gauge!(OVERLOADED, &node.with(&[])),
@@ -132,7 +137,7 @@ impl Overload {
             // Under the lock, so that no flow begins to wait for a turn that never comes.
             self.meter.reset();
             self.share.store(self.usual_limit, Relaxed);
-            waiters.budget = Some(CROWD_CALLS);
+            waiters.budget = None;
             while waiters.turns.pop().is_some() {}
         }
     }
@@ -146,15 +151,15 @@ impl Overload {
     /// Runs for one overload.
     async fn regulate(&self) {
         let began = Instant::now();
-        let mut next_step = began + CROWD_DELAY;
+        let mut next_step = began + MAX_DELAY;
         let mut last_step = self.meter.read();
         let mut is_logged = false;
         let mut batch = LEAST_BATCH;
         loop {
             let now = Instant::now();
             if now >= next_step {
-                next_step = now + CROWD_DELAY;
-                if self.set_budget(self.meter.since(last_step)) > self.usual_limit {
+                next_step = now + MAX_DELAY;
+                if !self.set_budget(self.meter.since(last_step)) {
                     return;
                 }
                 last_step = self.meter.read();
@@ -183,20 +188,25 @@ impl Overload {
         }
     }
 
-    /// Sets the budget by what the edge has begun while it `worked`, and returns the share. That doubles if twice the
-    /// waiting calls would fit, since only a higher limit shows how many more the clients hold back.
-    fn set_budget(&self, worked: Duration) -> usize {
+    /// Sets the budget by what the edge has begun while it `worked`, and returns whether the overload goes on. The share
+    /// doubles if twice the waiting calls would fit, since only a higher limit shows how many more the clients hold back.
+    fn set_budget(&self, worked: Duration) -> bool {
         let begun = (self.begun.swap(0, Relaxed) / CALL_WORK) as f64;
         let calls_in = |time: Duration| (begun * time.div_duration_f64(worked)) as usize;
-        // Half of it is a backlog that would not make the edge late.
-        let budget = CROWD_CALLS.clamp(calls_in(2 * CROWD_DELAY), calls_in(MAX_DELAY));
-        let is_late = self.meter.is_too_long(self.report_delay());
+        let budget = CROWD_CALLS.clamp(calls_in(2 * MAX_DELAY), calls_in(DANGEROUS_DELAY));
+        let delay = self.report_delay();
         let mut waiters = lock(&self.waiters);
-        waiters.budget = (is_late || self.waiting_calls.total() > budget / 2).then_some(budget);
+        let is_filled = self.is_limiting() && self.waiting_calls.total() > budget / 2;
+        waiters.budget = (is_filled || delay > DANGEROUS_DELAY).then_some(budget);
         if waiters.budget.is_none() {
-            self.share.store(self.share().saturating_mul(2), Relaxed);
+            let doubled = self.share().saturating_mul(2);
+            self.share.store(doubled.min(self.usual_limit), Relaxed);
         }
-        self.share()
+        delay > MAX_DELAY || self.is_limiting()
+    }
+
+    fn is_limiting(&self) -> bool {
+        self.share() < self.usual_limit
     }
 
     /// Returns whether any flow was waiting.
@@ -235,6 +245,8 @@ pub(crate) struct Flow {
     finish: u64,
     /// The work that was charged since its last turn came. `finish` includes it.
     begun: u64,
+    /// What its work is divided by in virtual time. It is at least 1.
+    weight: u64,
     /// Whether it was queued as [busy](Waiter::is_busy). It has a meaning only while `turn` is set.
     is_busy: bool,
     /// Set while it waits. A flow has at most one place in the queue, and dropping this gives that place up.
@@ -248,6 +260,7 @@ impl Flow {
             class,
             finish: 0,
             begun: 0,
+            weight: 1,
             is_busy: false,
             turn: None,
         }
@@ -272,7 +285,7 @@ impl Flow {
                     return Poll::Pending;
                 }
             }
-            self.turn = self.queue(wanted);
+            self.turn = self.queue(wanted, backlog.min(self.overload.share()));
             if self.turn.is_none() {
                 return Poll::Ready(None);
             }
@@ -285,7 +298,7 @@ impl Flow {
         self.charge(CALL_WORK);
     }
 
-    fn queue(&mut self, wanted: u64) -> Option<oneshot::Receiver<()>> {
+    fn queue(&mut self, wanted: u64, backlog: usize) -> Option<oneshot::Receiver<()>> {
         if !self.overload.is_on() {
             return None;
         }
@@ -300,11 +313,16 @@ impl Flow {
             since: self.overload.meter.read(),
             // More calls may arrive until the turn comes.
             work: wanted.max(self.begun),
+            backlog,
             is_busy: self.is_busy,
             turn,
         };
         self.finish = waiters.turns.push(self.class, self.finish, waiter);
+        self.weight = waiters.turns.weight(backlog);
         // The share falls at once. While a new flood is being read, the regulator may not run for seconds.
+        if !self.overload.is_limiting() && self.overload.waiting_calls.total() >= CROWD_CALLS {
+            waiters.budget.get_or_insert(CROWD_CALLS);
+        }
         if let Some(budget) = waiters.budget {
             let share = (budget / waiters.turns.flows().max(1)).max(LEAST_SHARE);
             self.overload.share.fetch_min(share, Relaxed);
@@ -317,7 +335,7 @@ impl Flow {
     /// Counts the work that was begun in a turn.
     pub(super) fn charge(&mut self, work: u64) {
         if self.overload.is_on() {
-            self.finish += work;
+            self.finish += work / self.weight;
             self.begun += work;
             self.overload.begun.fetch_add(work, Relaxed);
         }
@@ -353,12 +371,13 @@ mod tests {
             assert!(flow.poll_turn(&mut context, 64).is_pending());
             flow
         };
+        let _calls = overload.waiting_calls.part(64 * count);
         (0..count).map(waiting).collect()
     }
 
     #[tokio::test]
     async fn the_budget_is_divided_before_the_regulator_runs() {
-        for (flows, share) in [(1, 1024), (6, 500), (300, 10), (3000, 4)] {
+        for (flows, share) in [(6, 1024), (50, 60), (300, 10), (3000, 4)] {
             let overload = Overload::for_tests();
             overload.make_late();
             let _flows = waiting_flows(&overload, flows);
@@ -377,7 +396,7 @@ mod tests {
         ] {
             let overload = Overload::for_tests();
             overload.make_late();
-            overload.report_delay();
+            overload.share.store(100, Relaxed);
             let _waiting = overload.waiting_calls.part(waiting);
             Flow::new(&overload, Class::Fair).charge(rate * CALL_WORK);
             overload.set_budget(Duration::from_secs(1));
@@ -394,15 +413,49 @@ mod tests {
             let mut flows = waiting_flows(&overload, 300);
             let mut turn = async || poll_fn(|context| flows[0].poll_turn(context, 1)).await;
             assert_eq!(turn().await, Some(CALLS_PER_TURN));
-            overload.make_late();
-            sleep(CROWD_DELAY / 2).await;
-            for share in [10, 10, 20, 40, 80, 160, 320, 640] {
+            sleep(MAX_DELAY / 2).await;
+            for share in [10, 20, 40, 80, 160, 320, 640] {
                 assert!(overload.is_on());
                 assert_eq!(overload.share(), share);
-                sleep(CROWD_DELAY).await;
+                sleep(MAX_DELAY).await;
             }
             assert_eq!(turn().await, None);
         }
+    }
+
+    #[tokio::test]
+    async fn without_a_crowd_only_a_dangerous_wait_lowers_the_limits() {
+        for (waited, has_budget) in [(DANGEROUS_DELAY, false), (2 * DANGEROUS_DELAY, true)] {
+            let overload = Overload::for_tests();
+            let _waiting = overload.waiting_calls.part(1000);
+            let began = overload.meter.read();
+            overload.meter.add_work(waited);
+            overload.meter.note_wait(began);
+            assert!(overload.is_on() && overload.set_budget(MAX_DELAY));
+            assert_eq!(lock(&overload.waiters).budget.is_some(), has_budget);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_gateway_gets_many_turns_but_at_most_half_of_the_work() {
+        let overload = Overload::for_tests();
+        overload.make_late();
+        let mut context = Context::from_waker(Waker::noop());
+        let backlogs = [5; 40].into_iter().chain([300]);
+        let new_flow = |backlog: usize| (Flow::new(&overload, Class::Fair), backlog);
+        let mut flows = Vec::from_iter(backlogs.map(new_flow));
+        let mut begun = [0; 2];
+        while begun[0] < 10_000 {
+            for (flow, backlog) in &mut flows {
+                while flow.poll_turn(&mut context, *backlog).is_ready() {
+                    let calls = CALLS_PER_TURN.min(*backlog);
+                    flow.charge(CALL_WORK * calls as u64);
+                    begun[usize::from(*backlog > 5)] += calls;
+                }
+            }
+            drop(lock(&overload.waiters).turns.pop());
+        }
+        assert!((3000..10_000).contains(&begun[1]), "{begun:?}");
     }
 
     #[tokio::test]

@@ -3,7 +3,8 @@
 //! Each [`Class`] has a queue and a part of the work, so that none can starve another:
 //!
 //! * Calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the fewest
-//!   calls is next. A quiet client therefore passes all that flood the node.
+//!   calls is next. A quiet client therefore passes all that flood the node. A flow with many callers, such as a
+//!   gateway, has a higher [weight](Turns::weight).
 //! * Urgent calls have such a queue of their own, and get a larger part.
 //! * TLS handshakes are served newest first. The oldest client is the most likely to give up before its handshake ends.
 
@@ -36,6 +37,8 @@ pub(super) struct Waiter {
     pub(super) since: Reading,
     /// The work that it is expected to begin in its turn.
     pub(super) work: u64,
+    /// Its waiting calls, up to its share.
+    pub(super) backlog: usize,
     /// It wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
     pub(super) is_busy: bool,
     pub(super) turn: oneshot::Sender<()>,
@@ -93,6 +96,13 @@ impl Turns {
         self.urgent.waiters.len() + self.fair.waiters.len()
     }
 
+    /// How many times the average backlog this one is, and at least 1. The weights of all flows therefore add up to at most
+    /// twice their number, and no flow loses more than half of an equal part.
+    pub(super) fn weight(&self, backlog: usize) -> u64 {
+        let all = self.urgent.backlog + self.fair.backlog;
+        (backlog * self.flows() / all.max(1)).max(1) as u64
+    }
+
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
     pub(super) fn oldest_handshake(&mut self) -> Option<Reading> {
         while self.handshakes.front()?.turn.is_closed() {
@@ -109,6 +119,8 @@ struct FairQueue {
     /// The lowest start time that a flow can get. It is `QUIET_CREDIT` behind the flows that never rest.
     earliest: u64,
     arrivals: u64,
+    /// The sum of the backlogs of `waiters`.
+    backlog: usize,
 }
 
 impl FairQueue {
@@ -116,12 +128,14 @@ impl FairQueue {
         let forfeited = if waiter.is_busy { QUIET_CREDIT } else { 0 };
         let start = finish.max(self.earliest + forfeited);
         self.arrivals += 1;
+        self.backlog += waiter.backlog;
         self.waiters.insert((start, self.arrivals), waiter);
         start
     }
 
     fn pop(&mut self) -> Option<Waiter> {
         let ((start, _), waiter) = std::iter::from_fn(|| self.waiters.pop_first())
+            .inspect(|(_, waiter)| self.backlog -= waiter.backlog)
             .find(|(_, waiter)| !waiter.turn.is_closed())?;
         // Time also passes while only new flows are served, since they would otherwise starve the others. A round takes
         // less than a call, so that flows with one call in each round fall behind the quiet ones.
@@ -160,6 +174,7 @@ mod tests {
             let waiter = Waiter {
                 since: Meter::new(1).read(),
                 work: wanted * CALL_WORK,
+                backlog: wanted as usize,
                 is_busy: wanted * CALL_WORK > QUIET_CREDIT,
                 turn,
             };

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::codegen::http::Request;
 
+use super::delay::Reading;
 use super::tally::Tally;
 use super::turns::{CALL_WORK, Class};
 use super::{Flow, Overload};
@@ -102,8 +103,8 @@ impl<'a> WaitingCalls<'a> {
 
 /// Calls that begin in the order of their arrival.
 struct Lane<'a> {
-    /// Each with the time of its arrival.
-    calls: VecDeque<(NewCall, Instant)>,
+    /// Each with the time of its arrival, by the real clock and by the edge's own.
+    calls: VecDeque<(NewCall, Instant, Reading)>,
     /// The length of `calls`, as a part of all waiting calls.
     counted: Tally,
     flow: Flow,
@@ -113,7 +114,7 @@ struct Lane<'a> {
 impl Lane<'_> {
     fn push(&mut self, call: NewCall) {
         // A client replaces the calls that it gives up, which must not pile up until the next turn.
-        while (self.calls.front_mut()).is_some_and(|(oldest, _)| oldest.is_cancelled()) {
+        while (self.calls.front_mut()).is_some_and(|(oldest, ..)| oldest.is_cancelled()) {
             let (cancelled, _) = self.pop().expect("it was just seen");
             self.refuse(cancelled, Status::cancelled(""));
         }
@@ -121,17 +122,19 @@ impl Lane<'_> {
         if has_its_share && self.counted.total() >= MAX_WAITING_CALLS {
             return self.refuse(call, overloaded("the room for calls that wait", 1000));
         }
-        self.calls.push_back((call, Instant::now()));
+        let reading = self.flow.overload.meter.read();
+        self.calls.push_back((call, Instant::now(), reading));
         self.counted.set(self.calls.len());
     }
 
     fn pop(&mut self) -> Option<(NewCall, Instant)> {
-        let oldest = self.calls.pop_front()?;
+        let (oldest, arrival, reading) = self.calls.pop_front()?;
+        self.flow.overload.meter.note_wait(reading);
         self.counted.set(self.calls.len());
         if self.calls.is_empty() {
             self.calls = VecDeque::new();
         }
-        Some(oldest)
+        Some((oldest, arrival))
     }
 
     fn poll_turns(&mut self, context: &mut Context<'_>, begin: &mut impl FnMut(NewCall)) {
