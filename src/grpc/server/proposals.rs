@@ -67,7 +67,7 @@ impl<T> Proposals<T> {
         let waiting = Waiting {
             call,
             bytes: proposal.bytes,
-            is_patient: deadline_class(proposal.options) > 0,
+            is_patient: deadline_class(proposal.options) > 1,
         };
         self.bytes += waiting.bytes;
         self.patient += usize::from(waiting.is_patient);

@@ -38,11 +38,11 @@ pub(crate) const BUDGET: &str = "the room for calls in progress";
 /// The [kind](crate::StateMachine::command_kind) of a command, and its payload.
 pub(crate) type Encoded = (usize, Result<Bytes, CommandError>);
 
-/// Sorts deadlines into four classes, of which the first has the default. A command of a higher class has a *long*
-/// deadline. It may wait at the leader while others pass it, and must not take their room at the edge.
+/// Sorts deadlines into five classes, which do not take each other's room at the edge. The default is in class 1. A
+/// command of a higher class has a *long* deadline, and may wait at the leader while others pass it.
 pub(crate) fn deadline_class(options: ProposeOptions) -> usize {
     let deadline = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-    [6, 12, 24].partition_point(|seconds| deadline > Duration::from_secs(*seconds))
+    [1, 6, 12, 24].partition_point(|seconds| deadline > Duration::from_secs(*seconds))
 }
 
 /// Counts events in the current period and the one before.
@@ -124,7 +124,7 @@ pub(crate) struct Intake<S> {
     pub(crate) callers: Arc<Callers>,
     gathered: Mutex<Gathered>,
     /// Each call that could have been refused holds a clone for its [`deadline_class`] while it is in progress.
-    in_progress: [Arc<()>; 4],
+    in_progress: [Arc<()>; 5],
     /// Those calls that have got their outcome.
     answered: Mutex<Recent>,
 }
@@ -323,7 +323,7 @@ mod tests {
             let admit = || intake.admit(Instant::now(), within(Duration::from_secs(seconds)));
             std::iter::from_fn(admit).collect::<Vec<_>>()
         };
-        let backlogs = [30, 5, 10, 60].map(fill);
+        let backlogs = [30, 1, 5, 60].map(fill);
         let admitted = backlogs.each_ref().map(Vec::len);
         assert_eq!(admitted, [MIN_BACKLOG, MIN_BACKLOG, MIN_BACKLOG, 0]);
     }
