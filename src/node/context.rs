@@ -59,8 +59,8 @@ pub(crate) struct NodeContext {
     /// What pipelines may have on the way to the leader while this node does not lead.
     pub(super) forward_room: Arc<Semaphore>,
     pub(crate) apply_time: ApplyTime,
-    /// The milliseconds that the latest sync of the log took.
-    pub(super) last_sync_ms: Arc<AtomicU64>,
+    /// The commands that may wait for one sync of the log without holding each other up.
+    pub(super) commands_per_sync: Arc<AtomicU64>,
     pub(crate) in_use: InUse,
     pub(crate) digests: StateDigests,
     pub(super) serde_checks: SerdeChecks,
@@ -146,7 +146,7 @@ impl NodeContext {
                 limits::MAX_FORWARDS_IN_FLIGHT,
             ),
             apply_time: ApplyTime::default(),
-            last_sync_ms: Arc::default(),
+            commands_per_sync: Arc::default(),
             in_use,
             digests: StateDigests::default(),
             serde_checks: SerdeChecks::ALL,

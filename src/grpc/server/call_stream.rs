@@ -169,7 +169,7 @@ impl CallStreams {
         let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         Self {
             permits: (node.budgets_in_use()).semaphore("streams of proposals", limit),
-            window: CommandWindow::new(node.last_sync_ms()),
+            window: CommandWindow::new(node.commands_per_sync()),
             node,
             closing,
             overload: Arc::clone(overload),

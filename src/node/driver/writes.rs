@@ -143,9 +143,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let syncs = &self.shared.metrics.log_syncs_took;
             let took = self.without_pauses(took);
             syncs.record(took.as_secs_f64());
-            // It rises in steps, since a single stall must not open the window of commands wide.
-            let highest = 16 * (self.shared.last_sync_ms.load(Relaxed) + 1);
-            (self.shared.last_sync_ms).store(highest.min(took.as_millis() as u64), Relaxed);
+            let room = &self.shared.commands_per_sync;
+            let admission = &self.proposals.admission;
+            room.store(admission.per_sync(took, room.load(Relaxed)), Relaxed);
         }
         match handled {
             Ok(Some(id)) => {

@@ -83,10 +83,10 @@ impl<S> RaftNode<S> {
         (published.term, published.leader)
     }
 
-    /// The milliseconds that the latest sync of the log took.
+    /// The commands that may wait for one sync of the log without holding each other up.
     #[cfg(feature = "grpc")]
-    pub(crate) fn last_sync_ms(&self) -> std::sync::Arc<std::sync::atomic::AtomicU64> {
-        self.shared().last_sync_ms.clone()
+    pub(crate) fn commands_per_sync(&self) -> std::sync::Arc<std::sync::atomic::AtomicU64> {
+        self.shared().commands_per_sync.clone()
     }
 
     /// When the driver is to answer a proposal at the latest.

@@ -17,9 +17,6 @@ use crate::node::handle::intake::{BACKLOG_TIME, Recent};
 /// The window of an idle edge. A leader with a tenth of a core must take this many from every node at once, and still
 /// answer its peers within an election timeout.
 const LEAST_WINDOW: usize = 2048;
-/// Commands that wait for the same sync do not hold each other up, so the window is at least a bandwidth-delay product. At
-/// this rate, a sync of half a second opens it as wide as the leader's queue.
-const COMMANDS_PER_SYNC_MS: usize = 128;
 
 /// The window of an edge, as one stream or batch sees it.
 #[derive(Debug)]
@@ -28,16 +25,16 @@ pub(crate) struct CommandWindow {
     /// The senders that have commands in flight. The own part is 1 or 0.
     senders: Tally,
     answered: Arc<Mutex<Recent>>,
-    last_sync_ms: Arc<AtomicU64>,
+    commands_per_sync: Arc<AtomicU64>,
 }
 
 impl CommandWindow {
-    pub(crate) fn new(last_sync_ms: Arc<AtomicU64>) -> Self {
+    pub(crate) fn new(commands_per_sync: Arc<AtomicU64>) -> Self {
         Self {
             in_flight: Tally::default(),
             senders: Tally::default(),
             answered: Arc::new(Mutex::new(Recent::new(BACKLOG_TIME))),
-            last_sync_ms,
+            commands_per_sync,
         }
     }
 
@@ -47,7 +44,7 @@ impl CommandWindow {
             in_flight: self.in_flight.part(0),
             senders: self.senders.part(0),
             answered: Arc::clone(&self.answered),
-            last_sync_ms: Arc::clone(&self.last_sync_ms),
+            commands_per_sync: Arc::clone(&self.commands_per_sync),
         }
     }
 
@@ -78,7 +75,7 @@ impl CommandWindow {
         if senders == 1 {
             return MAX_STREAM_ITEMS;
         }
-        let syncing = self.last_sync_ms.load(Relaxed) as usize * COMMANDS_PER_SYNC_MS;
+        let syncing = self.commands_per_sync.load(Relaxed) as usize;
         let size = answered.max(LEAST_WINDOW).max(syncing);
         let free = size.saturating_sub(self.in_flight.total());
         let part = (size / senders).max(1);
@@ -122,10 +119,10 @@ mod tests {
 
     #[test]
     fn a_burst_is_not_held_back_while_syncs_are_slow() {
-        let last_sync_ms = Arc::<AtomicU64>::default();
-        let window = CommandWindow::new(Arc::clone(&last_sync_ms));
-        for (sync_ms, of_last_sender) in [(500, 4000), (10, LEAST_WINDOW / 16)] {
-            last_sync_ms.store(sync_ms, Relaxed);
+        let commands_per_sync = Arc::<AtomicU64>::default();
+        let window = CommandWindow::new(Arc::clone(&commands_per_sync));
+        for (commands, of_last_sender) in [(64_000, 4000), (1280, LEAST_WINDOW / 16)] {
+            commands_per_sync.store(commands, Relaxed);
             let mut senders = [(); 16].map(|()| window.join());
             let started = senders.each_mut().map(|sender| sender.reserve(0, 4000));
             assert_eq!(started[15], of_last_sender);

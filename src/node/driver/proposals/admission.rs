@@ -6,6 +6,7 @@
 //! for a while.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use super::passing::{Forecast, Passing};
 use crate::node::apply::apply_time::Work;
@@ -23,6 +24,8 @@ const PERIOD: Micros = 250_000;
 const EVIDENCE: Micros = 100_000;
 /// How often the commands that are held back are checked.
 const CHECK_INTERVAL: Micros = 20_000;
+/// At this rate, a sync of half a second has room for as many commands as the leader's queue.
+const COMMANDS_PER_SYNC_MS: u64 = 128;
 
 /// What the leader knows of its state machine's speed.
 #[derive(Debug, Default)]
@@ -95,6 +98,14 @@ impl Admission {
         (unapplied..).zip(proposals).take_while(passes).count()
     }
 
+    /// The commands that may wait for one sync that `took` this long, and that the state machine can then apply in time.
+    /// The number rises in steps from the `previous` one, since a single stall says little.
+    pub(in crate::node::driver) fn per_sync(&self, took: Duration, previous: u64) -> u64 {
+        let applicable = (2 * HORIZON) as f64 / self.cost.unwrap_or(0.0);
+        let highest = (16 * (previous + COMMANDS_PER_SYNC_MS)).min(applicable as u64);
+        highest.min(took.as_millis() as u64 * COMMANDS_PER_SYNC_MS)
+    }
+
     /// Notes whether commands are held back until the applier is beyond `applied`.
     pub(super) fn set_hold(&mut self, holds: bool, applied: LogIndex) {
         if holds {
@@ -126,5 +137,25 @@ impl Admission {
             cost: hold.costs[0].min(hold.costs[1]),
         };
         hold.passing.check(forecast, queued);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_syncs_make_room_only_if_they_last_and_commands_are_cheap() {
+        for (cost, previous, room) in [(5.0, 64_000, 64_000), (5.0, 0, 2048), (500.0, 64_000, 2000)]
+        {
+            let admission = Admission {
+                cost: Some(cost),
+                ..Admission::default()
+            };
+            assert_eq!(
+                admission.per_sync(Duration::from_millis(500), previous),
+                room
+            );
+        }
     }
 }
