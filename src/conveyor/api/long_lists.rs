@@ -3,7 +3,7 @@
 //! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A short
 //!    list ends here.
 //! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for most of its
-//!    time leaves the thread to the next. In a long queue, every list would otherwise be built just too late.
+//!    time and would be late leaves the thread to the next. In a long queue, every list would otherwise be built too late.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,7 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 use tonic::{Response, Status};
 
+use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
 use crate::in_use::InUse;
 
@@ -85,38 +86,56 @@ impl Effort {
 #[derive(Clone, Debug)]
 pub(crate) struct Lists {
     threads: Arc<Semaphore>,
+    /// How long the latest lists held their threads. One slow list on each thread does not move their median.
+    took: Arc<Mutex<[Duration; 2 * THREADS + 1]>>,
+}
+
+/// The permit for a thread.
+struct Thread {
+    _permit: OwnedSemaphorePermit,
+    since: tokio::time::Instant,
+    lists: Lists,
+}
+
+impl Drop for Thread {
+    fn drop(&mut self) {
+        let mut took = lock(&self.lists.took);
+        took.rotate_right(1);
+        took[0] = self.since.elapsed();
+    }
 }
 
 /// The extension that marks a response as a long list. It passes the thread's permit on to [`EncodeLongLists`].
 #[derive(Clone)]
 struct LongList {
-    _thread: Arc<OwnedSemaphorePermit>,
+    _thread: Arc<Thread>,
 }
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
         Self {
             threads: in_use.semaphore("threads of long lists", THREADS),
+            took: Arc::default(),
         }
     }
 
-    async fn thread(&self, deadline: Option<Instant>) -> Result<OwnedSemaphorePermit, Status> {
+    async fn thread(&self, deadline: Option<Instant>) -> Result<Thread, Status> {
         let arrival = tokio::time::Instant::now();
         let time = deadline.map_or(Duration::MAX, |deadline| deadline - arrival.into_std());
-        let mut permit = Arc::clone(&self.threads).acquire_owned().await;
-        if arrival.elapsed() > time / 2 {
-            // It queues once more. That changes nothing in a burst, but under a steady excess newer lists pass it.
+        let mut permit = Arc::clone(&self.threads).acquire_owned().await.ok();
+        let mut took = *lock(&self.took);
+        took.sort_unstable();
+        // The list also has to be sent, and may take longer than the others.
+        if arrival.elapsed() > time - (2 * took[THREADS]).min(time / 2) {
+            // It gets the permit back unless another list waits.
             drop(permit);
-            permit = Arc::clone(&self.threads).acquire_owned().await;
+            permit = Arc::clone(&self.threads).try_acquire_owned().ok();
         }
-        // The last quarter of its time is for building and sending the list.
-        if arrival.elapsed() <= time / 4 * 3 {
-            return Ok(permit.expect("the semaphore is never closed"));
-        }
-        // It gets the permit back unless another list waits.
-        drop(permit);
-        let again = Arc::clone(&self.threads).try_acquire_owned();
-        again.map_err(|_| overloaded("the threads of long lists", 1000))
+        Ok(Thread {
+            _permit: permit.ok_or_else(|| overloaded("the threads of long lists", 1000))?,
+            since: tokio::time::Instant::now(),
+            lists: self.clone(),
+        })
     }
 
     /// Answers a call with what `build` returns. That runs a second time if the list is long, so it must have no effects.
@@ -268,7 +287,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_list_gives_way_only_after_most_of_its_time_and_to_one_that_waits() {
+    async fn a_list_gives_way_only_if_it_would_be_late_and_another_one_waits() {
         let lists = Lists::new(&InUse::default());
         let minutes = |count| Duration::from_secs(60) * count;
         let within = |count| Some(tokio::time::Instant::now().into_std() + minutes(count));
@@ -277,8 +296,8 @@ mod tests {
         let take = async |deadline| lists.thread(deadline).await.is_ok();
         let (late, in_time, patient, last, ()) = tokio::join!(
             biased;
-            take(within(12)),
-            take(within(15)),
+            take(within(9)),
+            take(within(11)),
             take(None),
             take(within(1)),
             async {
@@ -309,6 +328,24 @@ mod tests {
         let in_time = futures_util::future::join_all(calls).await;
         let in_time = in_time.iter().flatten().count();
         assert!(in_time >= 40, "{in_time} of the 50 that fit");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_whose_lists_need_most_of_their_deadline_are_all_served() {
+        use tokio::time::{Instant, sleep};
+        let lists = Lists::new(&InUse::default());
+        let callers = (0..90).map(async |_| {
+            for _ in 0..3 {
+                let deadline = Instant::now() + Duration::from_secs(5);
+                let _thread = lists
+                    .thread(Some(deadline.into_std()))
+                    .await
+                    .expect("served");
+                sleep(Duration::from_millis(100)).await;
+                assert!(Instant::now() < deadline);
+            }
+        });
+        futures_util::future::join_all(callers).await;
     }
 
     #[tokio::test]
