@@ -191,8 +191,8 @@ impl CommandAttempts<'_> {
         let patience = client.inner.deadline / 2;
         // One round opens a stream and the next uses it, so a short deadline needs short rounds.
         let round = RECHECK_INTERVAL.min(patience / 8);
-        let ticket = limit.ticket();
-        let mut waiting = Box::pin(limit.slot(&ticket));
+        let mut ticket = limit.ticket();
+        let mut waiting = Box::pin(limit.slot(ticket.number));
         let mut _in_progress = None;
         let sent = loop {
             let slot = timeout_at(until.min(Instant::now() + round), &mut waiting).await;
@@ -211,7 +211,7 @@ impl CommandAttempts<'_> {
             let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
             let left = time_left(until);
             // A third of that time is a margin, since the pace varies.
-            if may_stream && left <= patience && !limit.ends_within(&ticket, left * 2 / 3) {
+            if limit.takes_longer(&mut ticket, left * 2 / 3) && left <= patience && may_stream {
                 match self.route(&connection) {
                     Route::Stream(sent) => break sent,
                     Route::Unary(call) => _in_progress = Some(call),

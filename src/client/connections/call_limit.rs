@@ -44,23 +44,26 @@ struct State {
     /// The number of the latest ticket, and of the latest that got a slot. Those between wait, or have given up.
     last_ticket: u64,
     last_served: u64,
-    /// How many tickets got a slot.
-    served: u64,
+    /// How long the latest command held its slot.
+    last_held: Duration,
 }
 
 /// The place of a command in the queue for slots.
 pub(in crate::client) struct Ticket {
-    number: u64,
-    served_before: u64,
-    issued: Instant,
+    pub(in crate::client) number: u64,
+    /// Once `last_served` is beyond this, a command has both begun and ended while this one waited.
+    second_round: u64,
+    /// The shortest time for which such a command was seen to hold its slot.
+    fastest: Option<Duration>,
 }
 
 /// Held by a unary command while it is in progress.
-pub(in crate::client) struct Slot<'a>(&'a CallLimit);
+pub(in crate::client) struct Slot<'a>(&'a CallLimit, Instant);
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
+        state.last_held = self.1.elapsed();
         match state.excess {
             0 => self.0.free.add_permits(1),
             _ => state.excess -= 1,
@@ -84,7 +87,7 @@ impl Default for CallLimit {
 impl CallLimit {
     pub(in crate::client) fn try_slot(&self) -> Option<Slot<'_>> {
         self.free.try_acquire().ok()?.forget();
-        Some(Slot(self))
+        Some(Slot(self, Instant::now()))
     }
 
     pub(in crate::client) fn ticket(&self) -> Ticket {
@@ -92,28 +95,29 @@ impl CallLimit {
         state.last_ticket += 1;
         Ticket {
             number: state.last_ticket,
-            served_before: state.served,
-            issued: Instant::now(),
+            second_round: state.last_served + state.slots as u64,
+            fastest: None,
         }
     }
 
     /// Waits for a slot, in the order of arrival.
-    pub(in crate::client) async fn slot(&self, ticket: &Ticket) -> Slot<'_> {
+    pub(in crate::client) async fn slot(&self, ticket: u64) -> Slot<'_> {
         let permit = self.free.acquire().await;
         permit.expect("the semaphore is never closed").forget();
         let mut state = lock(&self.state);
-        state.last_served = state.last_served.max(ticket.number);
-        state.served += 1;
-        Slot(self)
+        state.last_served = state.last_served.max(ticket);
+        Slot(self, Instant::now())
     }
 
-    /// Whether the ticket's command would end within `time`, at the pace of the queue since it was issued.
-    pub(in crate::client) fn ends_within(&self, ticket: &Ticket, time: Duration) -> bool {
+    /// Whether the ticket's command needs more than `time`, even at the best pace that the queue has shown it. A stall of
+    /// the node shows no pace, and more commands at a time would not help with it.
+    pub(in crate::client) fn takes_longer(&self, ticket: &mut Ticket, time: Duration) -> bool {
         let state = lock(&self.state);
-        let ahead = ticket.number.saturating_sub(state.last_served) + state.slots as u64;
-        let served = state.served - ticket.served_before;
-        u128::from(ahead) * ticket.issued.elapsed().as_micros()
-            < u128::from(served) * time.as_micros()
+        if state.last_served > ticket.second_round {
+            ticket.fastest = Some(state.last_held.min(ticket.fastest.unwrap_or(Duration::MAX)));
+        }
+        let rounds = ticket.number.saturating_sub(state.last_served) / state.slots as u64 + 2;
+        ticket.fastest > Some(time / rounds as u32)
     }
 
     /// The limit while the node is not overloaded, if it has named one above 0.

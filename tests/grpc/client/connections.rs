@@ -459,18 +459,31 @@ async fn at_leader_ends_as_unknown_if_only_its_last_request_was_not_processed() 
     }
 }
 
+/// Lets two rounds of five commands take a second each. Returns the command that waits behind the third, which stays open.
+async fn queue_behind_slow_commands(proxied: &mut Proxied) -> (Commands, Vec<Call>) {
+    proxied.begin_commands(15).detach_all();
+    sleep(MOMENT / 10).await;
+    let command = proxied.begin_commands(1);
+    let mut open = Vec::new();
+    for count in 1..=15 {
+        open.push(proxied.node.call("Propose").await);
+        if count == 5 || count == 10 {
+            sleep(10 * MOMENT).await;
+            for mut call in open.drain(..) {
+                call.send(&MachineProposeResponse::default());
+            }
+        }
+    }
+    (command, open)
+}
+
 #[tokio::test(start_paused = true)]
 async fn commands_without_a_slot_take_a_stream_after_half_of_their_deadline() {
     for is_cut in [false, true] {
         let mut proxied = Proxied::start().await;
         proxied.limit_calls(6).await;
-        let _with_slots = proxied.begin_commands(5);
-        let mut open = Vec::new();
-        for _ in 0..5 {
-            open.push(proxied.node.call("Propose").await);
-        }
-        let command = proxied.begin_commands(1);
-        proxied.node.assert_quiet(24 * MOMENT).await;
+        let (command, _open) = queue_behind_slow_commands(&mut proxied).await;
+        proxied.node.assert_quiet(4 * MOMENT).await;
         let mut stream = proxied.node.call("Submit").await;
         stream.accept_with_founding();
         let mut outcome = CallOutcome::default();
@@ -491,6 +504,14 @@ async fn commands_without_a_slot_take_a_stream_after_half_of_their_deadline() {
 async fn commands_without_a_slot_keep_waiting_under_a_lowered_limit() {
     let mut proxied = Proxied::start().await;
     proxied.limit_calls(100).await;
+    proxied.limit_calls(6).await;
+    let _queued = queue_behind_slow_commands(&mut proxied).await;
+    proxied.node.assert_quiet(25 * MOMENT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_without_a_slot_keep_waiting_while_the_node_stalls() {
+    let mut proxied = Proxied::start().await;
     proxied.limit_calls(6).await;
     let _commands = proxied.begin_commands(10);
     let mut open = Vec::new();
