@@ -63,9 +63,9 @@ impl Client {
     /// Calls the leader, for methods of the generated clients. Another node is tried if the node is not the leader,
     /// refuses calls, or is unreachable. `call` then runs again, so only its last request should change the state.
     ///
-    /// If the connection fails a request, as after a GOAWAY, `call` does not run again. The outcome is then unknown even
-    /// if that request was not processed, since an earlier one may have been. A node's refusal describes only the request
-    /// that it has refused.
+    /// If the connection fails a request, as after a GOAWAY, `call` does not run again. Unless it could not connect at
+    /// all, the outcome is then unknown, since an earlier request may have been processed. A node's refusal describes only
+    /// the request that it has refused.
     ///
     /// # Errors
     /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
@@ -79,8 +79,10 @@ impl Client {
     {
         let leader = &self.inner.leader;
         let until = self.until();
+        let mut is_first = true;
         loop {
             let connection = leader.connection(until).await?;
+            let written = std::mem::take(&mut is_first).then(|| connection.link.bytes_written());
             let called = call(connection.channel());
             let Ok(called) = timeout_at(until + GRACE, called).await else {
                 leader.lost(&connection, NO_ANSWER).await;
@@ -94,7 +96,9 @@ impl Client {
                 }
                 Err(status) if leader.follow_redirect(&connection, &status).await => {}
                 Err(mut status) => {
-                    if is_unprocessed(&status) {
+                    let link = &connection.link;
+                    let has_sent = link.is_connected() || written != Some(link.bytes_written());
+                    if has_sent && is_unprocessed(&status) {
                         // That is true only of the last request, and `call` may have made others. Without its
                         // source, the status does not claim that nothing was applied.
                         status = Status::new(status.code(), status.message());

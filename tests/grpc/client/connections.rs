@@ -545,3 +545,15 @@ async fn commands_whose_slots_come_in_time_take_no_stream() {
     }
     assert!(commands.join_all().await.iter().all(Result::is_ok));
 }
+
+#[tokio::test(start_paused = true)]
+async fn at_leader_ends_as_not_applied_if_it_could_not_connect_at_all() {
+    let mut proxied = Proxied::start().await;
+    std::fs::remove_file(proxied.node.dir.path().join("proxy")).expect("removed");
+    proxied.close_connection();
+    proxied.node.assert_quiet(MOMENT).await;
+    let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
+    let error = proxied.client.at_leader(ask).await.expect_err("not sent");
+    assert!(matches!(error, ClientError::Refused(_)), "{error}");
+    assert_eq!(error.certainty(), Certainty::NotApplied);
+}
