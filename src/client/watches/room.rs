@@ -14,8 +14,9 @@ use crate::client::connections::nodes::Nodes;
 
 /// The most watches on one connection, which is a node's default limit of calls.
 const WATCHES_PER_LINK: u32 = 1024;
-/// The most watchers of a client that have the wide window. Few programs have more, and they take 16 MiB in all.
-pub(in crate::client) const WIDE_WATCHERS: usize = 16;
+/// The most watchers of a client that have the wide window. Half of these places are kept for watchers that receive much,
+/// whose windows together exceed what one TCP connection usually carries in a round trip.
+pub(in crate::client) const WIDE_WATCHERS: usize = 40;
 /// Carries 20 MiB a second at a round trip of 50 ms.
 pub(in crate::client) const WIDE_WINDOW: u32 = 1 << 20;
 /// The default of HTTP/2.

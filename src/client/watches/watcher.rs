@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::read_ahead::ReadAhead;
-use super::room::link_with_room;
+use super::room::{NARROW_WINDOW, WIDE_WATCHERS, link_with_room};
 use crate::client::Client;
 use crate::client::connections::leader::is_final;
 use crate::client::connections::link::Link;
@@ -287,13 +288,29 @@ impl MachineWatcher {
         request
     }
 
+    /// Takes a wide window or gives it up. If that changes anything, the watch continues on another link to its node.
+    fn choose_window(&mut self, is_busy: bool) {
+        let client = &self.client.inner;
+        let was_wide = self.wide.is_some();
+        let free = client.wide_watchers.available_permits() + usize::from(was_wide);
+        if !is_busy && free <= WIDE_WATCHERS / 2 {
+            self.wide = None;
+        } else if !was_wide {
+            self.wide = Arc::clone(&client.wide_watchers).try_acquire_owned().ok();
+        }
+        self.nodes = Arc::clone(match self.wide {
+            Some(_) => &client.wide_watches,
+            None => &client.narrow_watches,
+        });
+        if self.wide.is_some() != was_wide && self.stream.take().is_some() {
+            self.turn = self.turn.wrapping_sub(1);
+        }
+    }
+
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        if self.wide.is_none()
-            && let Ok(permit) = Arc::clone(&self.client.inner.wide_watchers).try_acquire_owned()
-        {
-            self.wide = Some(permit);
-            self.nodes = Arc::clone(&self.client.inner.wide_watches);
+        if self.wide.is_none() {
+            self.choose_window(false);
         }
         let failures = self.failures;
         let count = self.nodes.count();
@@ -427,16 +444,28 @@ impl MachineWatcher {
         self.stranded_since = None;
         match message.event? {
             Event::State(part) => {
+                // A state cannot be resumed, so a large one changes its link before the caller gets its first part.
+                if !part.complete && !self.needs_reset {
+                    self.choose_window(true);
+                    self.stream.as_ref()?;
+                }
                 self.needs_reset = !part.complete;
                 self.seen = part.complete.then_some(part.index);
                 Some(MachineNews::State(part))
             }
             Event::Changes(changes) => {
+                // A node collects changes into larger messages while it waits for the window.
+                if self.wide.is_none() && changes.encoded_len() > NARROW_WINDOW as usize {
+                    self.choose_window(true);
+                }
                 self.received = changes.entries;
                 self.received.reverse();
                 self.pop_news()
             }
             Event::Progress(progress) => {
+                if self.wide.is_some() {
+                    self.choose_window(false);
+                }
                 self.seen = self.seen.max(Some(progress.index));
                 let index = progress.index;
                 Some(MachineNews::Progress { index })

@@ -379,25 +379,76 @@ async fn compaction_resets_a_machines_watch_only_if_it_began_with_the_state() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn only_a_few_paused_watchers_receive_much() {
-    let mut nodes = Scripted::start(1);
-    let client = nodes.client();
+async fn begin_watches(
+    nodes: &mut Scripted,
+    client: &Client,
+    count: usize,
+) -> Vec<(Watcher, Call)> {
     let mut watches = Vec::new();
-    for nth in 0..18 {
-        if nth == 17 {
-            // This leaves its wide window to the next watcher.
-            watches.remove(0);
-        }
+    for _ in 0..count {
         let mut watcher = client.watch(WatchOptions::default());
         let (_, call) = tokio::join!(news(&mut watcher), async {
             let mut call = nodes.call("Watch").await;
-            tell(&mut call, progress(LAST));
+            tell(&mut call, state(5, true));
             call
         });
         watches.push((watcher, call));
     }
-    let mut last = watches.split_off(14);
+    watches
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_further_watcher_changes_its_link_for_as_long_as_it_receives_much() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let _idle = begin_watches(&mut nodes, &client, 20).await;
+    let mut watcher = client.watch_machine(WatchOptions::default());
+    let reading = async {
+        let mut others = Vec::new();
+        while watcher.resume_from() != Some(101) {
+            match watcher.next().await.expect("it goes on") {
+                MachineNews::Changes(_) => {}
+                other => others.push(other),
+            }
+        }
+        others
+    };
+    let (others, _calls) = tokio::join!(reading, async {
+        let mut calls = Vec::new();
+        // Each stream stays open, so only the change of its window makes the watcher call again.
+        for (from, messages) in [
+            (None, vec![state(5, false)]),
+            (None, vec![state(5, true), progress(6)]),
+            (Some(6), vec![changes(&[100; 25_000])]),
+            (Some(100), vec![changes(&[101])]),
+        ] {
+            let mut call = nodes.call("Watch").await;
+            assert_eq!(call.read::<WatchRequest>().await.from, from);
+            for message in messages {
+                tell(&mut call, message);
+            }
+            calls.push(call);
+        }
+        calls
+    });
+    assert!(
+        matches!(
+            others[..],
+            [MachineNews::State(_), MachineNews::Progress { index: 6 }]
+        ),
+        "{others:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_few_paused_watchers_receive_much() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let mut watches = begin_watches(&mut nodes, &client, 21).await;
+    let mut last = watches.split_off(19);
+    // This leaves its wide window to the next watcher.
+    watches.remove(0);
+    last.extend(begin_watches(&mut nodes, &client, 1).await);
     let of_100_kb = changes(&[100; 25_000]);
     for (_, call) in &mut last {
         tell(call, of_100_kb.clone());
