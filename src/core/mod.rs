@@ -211,8 +211,8 @@ pub struct RaftCore {
     acknowledged: LogId,
     commit: LogIndex,
     applied: LogIndex,
-    /// What the store had applied, while it imports the snapshot that ends at `applied`.
-    before_import: Option<LogIndex>,
+    /// Whether the store is importing the snapshot that ends at `applied`.
+    is_importing: bool,
     /// Own entries that are durable.
     durable: LogIndex,
     /// The log equals the current leader's up to here, as checked in this term.
@@ -282,7 +282,7 @@ impl RaftCore {
             acknowledged: LogId::default(),
             commit: applied,
             applied,
-            before_import: None,
+            is_importing: false,
             durable: recovered.last.index,
             verified: 0,
             writes: VecDeque::new(),

@@ -269,6 +269,11 @@ impl Peer {
         self.applied.map_or(0, |(index, _)| index)
     }
 
+    /// A member that has just joined reports the same for a moment.
+    pub(super) fn may_be_importing(&self) -> bool {
+        self.applied == Some((0, ReplicaState::Member))
+    }
+
     /// The snapshot that is being sent to it.
     pub(super) fn snapshot_sent(&self) -> Option<SnapshotMark> {
         match self.progress {

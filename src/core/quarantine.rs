@@ -54,7 +54,8 @@ impl RaftCore {
     /// batch too, so its true index would not tell the leader where it stopped.
     pub(super) fn applied_for_leader(&self) -> LogIndex {
         let before_stop = self.quarantined.map_or(0, |index| index.saturating_sub(1));
-        self.before_import.unwrap_or(self.applied).max(before_stop)
+        let applied = if self.is_importing { 0 } else { self.applied };
+        applied.max(before_stop)
     }
 
     /// Whether a reachable member holds the entry at which this leader has stopped, and has neither applied it nor
@@ -85,15 +86,18 @@ impl RaftCore {
             .others
             .iter()
             .filter_map(|who| self.active_peer(now, *who));
-        if reachable.any(|peer| peer.applied.is_some_and(|(applied, _)| applied >= *index)) {
+        if reachable
+            .clone()
+            .any(|peer| peer.applied.is_some_and(|(applied, _)| applied >= *index))
+        {
             return Some(
                 "a member has applied that entry, so the others can too: mend them, or remove that member first",
             );
         }
-        // An importing member reports its old index, although its snapshot may hold the entry.
-        if self.is_stop_pending_at_a_peer(now) {
+        // The snapshot of such a member may hold the entry.
+        if reachable.any(|peer| peer.may_be_importing() && peer.match_index >= *index) {
             return Some(
-                "a member may yet apply or import that entry: try again once it has stopped too, or shut it down",
+                "a member may be importing that entry: try again once it has finished, or shut it down",
             );
         }
         let exact = Versions::unpack(self.feature_level()).level >= TELLS_STOP;

@@ -148,7 +148,7 @@ fn a_preferred_voter_that_stalls_during_its_backoff_steps_down_at_once() {
 #[test]
 fn an_importing_leader_leads_until_a_voter_has_applied_its_export() {
     let mut one = leading();
-    one.core.begin_import(one.now, 1);
+    one.core.begin_import(one.now);
     assert_eq!(next_target(&mut one, 10 * T_MAX, [2, 2]), None);
     assert!(one.core.is_leader());
     assert_eq!(next_target(&mut one, HEARTBEAT, [3, 2]), Some(2));
@@ -165,14 +165,14 @@ fn an_importing_leader_leads_until_a_voter_has_applied_its_export() {
 fn an_importing_follower_is_a_member_that_avoids_the_lead() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.feed(Input::Applied { index: 2 });
-    two.core.begin_import(two.now, 1);
-    for (index, imports) in [(1, true), (2, false)] {
+    two.core.begin_import(two.now);
+    for (index, told, imports) in [(1, 0, true), (2, 2, false)] {
         two.feed(Input::Applied { index });
         two.tell(1, Message::Heartbeat(heartbeat(3, 0)));
         let Some((_, Message::HeartbeatReply(reply), _)) = two.sends().pop() else {
             panic!("no reply");
         };
-        assert_eq!((reply.applied, reply.state), (index, ReplicaState::Member));
+        assert_eq!((reply.applied, reply.state), (told, ReplicaState::Member));
         assert_eq!(two.core.deadline() > two.now + 4 * T_MAX, imports);
         assert_eq!(two.core.fitness(two.now).declines, imports);
         let request = TimeoutNow {

@@ -135,8 +135,9 @@ fn an_entry_that_a_member_may_be_importing_is_not_skipped() {
     let mut one = stopped();
     one.is(2, ReplicaState::Quarantined);
     one.acked(3);
-    one.is(3, ReplicaState::Member);
+    one.has_applied(3, ReplicaState::Member, 0);
     assert!(matches!(one.skip(2), Some(ChangeError::Invalid(_))));
-    one.is(3, ReplicaState::Quarantined);
+    // One that is only slow does not keep the cluster down.
+    one.has_applied(3, ReplicaState::Member, 1);
     assert_eq!(one.skip(2), None);
 }

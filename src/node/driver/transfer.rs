@@ -7,14 +7,19 @@ use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::TransferReply;
-use crate::types::NodeId;
+use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
+
+/// How long a requested transfer waits for its target to finish an import. That is enough for about a gigabyte.
+const IMPORT_WAIT: Micros = 60_000_000;
 
 /// The present leadership transfer, if any.
 #[derive(Default)]
 pub(super) struct Transfer {
     /// The caller of the present leadership transfer.
     pub(super) caller: Option<TransferReply>,
+    /// The target that the caller has asked for, and the latest start, until the transfer is passed to the core.
+    requested: Option<(Option<NodeId>, Micros)>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
 }
@@ -66,7 +71,22 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         self.transfer.caller = Some(reply);
-        self.step(now, Input::HandOver { to }, Cause::Other);
+        self.transfer.requested = Some((to, now.mono + IMPORT_WAIT));
+        self.drive_requested_transfer(now);
+    }
+
+    /// Begins a requested transfer unless its target is importing, and would refuse. Commands go on meanwhile.
+    pub(super) fn drive_requested_transfer(&mut self, now: Now) {
+        let Some((to, latest)) = self.transfer.requested.take() else {
+            return;
+        };
+        let may_wait = self.shared.machine.on_disk && now.mono < latest;
+        if may_wait && self.core.target_may_be_importing(now.mono, to) {
+            self.transfer.caller.take_if(|caller| caller.is_closed());
+            self.transfer.requested = self.transfer.caller.as_ref().map(|_| (to, latest));
+        } else if self.transfer.caller.is_some() {
+            self.step(now, Input::HandOver { to }, Cause::Other);
+        }
     }
 
     /// Transfers leadership first, so that the others need not wait for their election timeouts.

@@ -219,11 +219,22 @@ fn a_pause_is_no_stall_of_the_disk_and_hides_none() {
 }
 
 #[test]
-fn a_node_that_imports_gets_the_lead_only_afterwards() {
+fn a_preferred_voter_that_imports_gets_the_lead_afterwards() {
+    lead_after_import(false);
+}
+
+#[test]
+fn a_requested_transfer_waits_for_the_import_of_its_target() {
+    lead_after_import(true);
+}
+
+fn lead_after_import(is_requested: bool) {
     let (mut drivers, leader) = cluster(3, false);
     let absent = leader % 3 + 1;
     drivers.hub.isolate(absent, true);
-    prefer(&drivers, absent);
+    if !is_requested {
+        prefer(&drivers, absent);
+    }
     load(&mut drivers, 1, Trouble::Apply, &[]);
     drivers.run(15 * SECOND, |_| false);
     let shared = &drivers.node(leader).shared;
@@ -236,6 +247,13 @@ fn a_node_that_imports_gets_the_lead_only_afterwards() {
     let leads = |drivers: &Cluster| drivers.leader() == Some(absent);
     assert!(!drivers.run(10 * SECOND, leads));
     assert_eq!(drivers.node(absent).driver.snapshot_counters().installed, 1);
+    let (reply, _outcome) = oneshot::channel();
+    if is_requested {
+        let to = Some(absent);
+        let inbox = &drivers.node(leader).shared.inbox;
+        inbox.request(Request::Transfer { to, reply });
+        assert!(!drivers.run(2 * SECOND, leads));
+    }
     drivers.node_mut(absent).next_work = 0;
     assert!(drivers.run(4 * SECOND, leads));
 }

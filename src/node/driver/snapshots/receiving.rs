@@ -257,8 +257,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Some(whole) = whole.filter(|_| self.shared.machine.on_disk) {
             snapshots.store.durable = Some((last, whole.time_us));
             snapshots.receiving.imports.push((Some(id), whole));
-            self.core
-                .begin_import(now.mono, self.shared.applied_index());
+            self.core.begin_import(now.mono);
             // The file is not kept for peers.
             return self.feed(now, Input::Snapshot(SnapshotInput::Stored(None)));
         }
