@@ -19,6 +19,6 @@ pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHea
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
 pub(crate) use receive::{NoRoom, Offered, Receiver, Taken};
-pub(crate) use reserve::{SMALL_COPY, Size, check_reserve, no_room, reserve, takes_reserve};
+pub(crate) use reserve::{Size, check_reserve, no_room, reserve, takes_reserve};
 pub use verify::{VerifyError, verify};
 pub(crate) use window::ChunkWindow;

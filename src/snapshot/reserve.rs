@@ -14,7 +14,7 @@ const MIN_RESERVE: u64 = 16 * MIB;
 /// The largest reserve: a default segment for the log, and as much again for the store.
 const MAX_RESERVE: u64 = 128 * MIB;
 /// A copy below this size is never stopped, since it takes no more than a large command does.
-pub(crate) const SMALL_COPY: u64 = MIB;
+const SMALL_COPY: u64 = MIB;
 
 /// The bytes that a large copy leaves free on this disk. A file system without a limit reports a size of 0.
 pub(crate) fn reserve(room: DiskRoom) -> u64 {

@@ -381,7 +381,7 @@ async fn a_nearly_full_disk_gives_up_the_log_for_an_absent_member() {
 }
 
 #[tokio::test]
-async fn an_export_that_the_log_outgrows_counts_as_failed() {
+async fn an_export_that_the_log_outgrows_is_made_again_without_a_failure() {
     let controls = Arc::new(Controls::default());
     let snapshots = SnapshotOptions {
         every_bytes: MIB,
@@ -412,5 +412,10 @@ async fn an_export_that_the_log_outgrows_counts_as_failed() {
         leader.propose(MIB).await.expect("applied");
     }
     controls.holds_export.store(false, SeqCst);
-    says(&leader, "the log grows faster than the export is sent").await;
+    until("the next export", || {
+        let advice = leader.status().advice.unwrap_or_default();
+        assert!(!advice.contains("could not be exported"), "{advice}");
+        controls.exports.load(SeqCst) > 1
+    })
+    .await;
 }

@@ -16,7 +16,7 @@ use crate::node::apply::store::StoreCut;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::status::Retried;
-use crate::snapshot::{Backoff, Export, SMALL_COPY, no_room, takes_reserve};
+use crate::snapshot::{Backoff, Export, no_room, takes_reserve};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 
@@ -108,12 +108,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let store = &mut self.snapshots.store;
         #[cfg(feature = "grpc")]
         (self.shared.footprint).set_exporting(store.exporting.is_some());
-        if !peers(&self.core).any(|(node, _)| self.core.needs_snapshot(node)) {
-            store.failures = Backoff::default();
-        }
         let needed =
             live_peers(&self.core, now.mono).any(|(node, _)| self.core.needs_snapshot(node));
         if !needed {
+            store.failures = Backoff::default();
             self.shared.clear_failure(Retried::Export);
         }
         let Some(exporting) = &mut store.exporting else {
@@ -146,9 +144,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let recipients = &mut store.recipients;
         recipients.postpone_if_still(&self.core, now.mono, size, options.chunk_bytes);
         let all_wait = !recipients.is_empty() && !recipients.any_ready(now.mono);
-        if outgrown && needed && !all_wait && size >= SMALL_COPY {
-            self.postpone_export(now, "the log grows faster than the export is sent");
-        } else if outgrown || unneeded || all_wait || exporting.after < start {
+        if outgrown || unneeded || all_wait || exporting.after < start {
             self.end_export(now);
         }
     }
