@@ -8,8 +8,8 @@ use crate::state_machine::StoreError;
 /// The wordings of the C libraries, of `io::ErrorKind` and of SQLite. Neither redb nor SQLite gives an `io::Error` as
 /// the source of its own, and a panic has only a text.
 const WORDINGS: [&str; 4] = [
-    "no space left",
-    "quota exceeded",
+    "no space left on device",
+    "disk quota exceeded",
     "no storage space",
     "disk is full",
 ];
@@ -56,6 +56,7 @@ mod tests {
         assert!(is_full(io::Error::from(Errno::DQUOT).to_string().into()));
         assert!(is_full(redb::StorageError::Io(Errno::NOSPC.into()).into()));
         assert!(is_full(Wrapped(Errno::NOSPC.into()).into()));
+        assert!(!is_full("tenant quota exceeded".into()));
         assert!(!is_full(Wrapped(Errno::IO.into()).into()));
     }
 }

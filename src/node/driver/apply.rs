@@ -177,7 +177,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // An entry that does not decode is almost always that of a newer program.
         let is_unread = self.shared.stopped_unread.load(Ordering::SeqCst);
         let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
-        let (remedy, skip_if) = if !is_unread && names_full_disk(reason) {
+        let is_full = self.shared.machine.on_disk && names_full_disk(reason);
+        let (remedy, skip_if) = if !is_unread && is_full {
             (
                 MAKE_ROOM,
                 has_retried.then_some("If the command can never fit"),
