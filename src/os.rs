@@ -60,6 +60,23 @@ pub(crate) fn file_system(dir: &File) -> io::Result<Option<u64>> {
     }
 }
 
+/// The free bytes that this process can write to the file system of `dir`. For root, they include what ext4 reserves.
+pub(crate) fn usable_bytes(dir: &File) -> Option<u64> {
+    let disk = rustix::fs::fstatvfs(dir).ok()?;
+    // The root of a user namespace may be another user outside it.
+    let maps_root = |map: String| map.split_whitespace().take(2).eq(["0", "0"]);
+    let mut blocks = disk.f_bavail;
+    if rustix::process::geteuid().is_root()
+        && matches!(file_system(dir), Ok(Some(EXT4)))
+        && std::fs::read_to_string("/proc/self/uid_map").is_ok_and(maps_root)
+    {
+        // `ext4_set_resv_clusters` keeps these for the file system itself.
+        let own = (disk.f_blocks / 50).min(4096);
+        blocks = blocks.max(disk.f_bfree.saturating_sub(own));
+    }
+    Some(blocks.saturating_mul(disk.f_frsize))
+}
+
 /// The size of a physical block of the device that holds `dir`, if it is known.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn physical_block(dir: &File) -> Option<u32> {

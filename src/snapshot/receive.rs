@@ -189,7 +189,7 @@ impl<F: Files> Receiver<F> {
         let removed = self.current.take().map_or(0, |part| part.len);
         let no_room = NoRoom {
             why: format!("it has {}, and {why}", Size(current.offered.sum.len)),
-            free: self.files().disk_room().map(|room| room.free + removed),
+            free: self.files().usable_room().map(|room| room.free + removed),
         };
         self.forget_others()?;
         Err(io::Error::new(StorageFull, no_room))

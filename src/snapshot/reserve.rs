@@ -35,7 +35,7 @@ pub(crate) fn takes_reserve(room: DiskRoom, taken: u64) -> bool {
 /// # Errors
 /// `StorageFull` if the copy must stop.
 pub(crate) fn check_reserve(files: &impl Files, taken: u64) -> io::Result<()> {
-    match files.disk_room() {
+    match files.usable_room() {
         Some(room) if takes_reserve(room, taken) => Err(no_room(files, room, taken)),
         _ => Ok(()),
     }

@@ -246,6 +246,14 @@ impl Files for DirFiles {
         })
     }
 
+    fn usable_room(&self) -> Option<DiskRoom> {
+        let free = os::usable_bytes(&self.dir)?;
+        Some(DiskRoom {
+            free,
+            ..self.disk_room()?
+        })
+    }
+
     fn replaced(&self, segment: &str) -> Option<String> {
         if is_replaced(&self.path, &self.dir) {
             return Some(self.place());

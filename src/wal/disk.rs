@@ -16,6 +16,11 @@ impl<M: Medium> LogStorage<M> {
         self.disk.room
     }
 
+    /// The latest [`Files::usable_room`].
+    pub(crate) fn usable_room(&self) -> Option<DiskRoom> {
+        self.disk.usable
+    }
+
     /// Looks at the disk if it is time to. On a lane, since a disk that hangs blocks `statfs` too.
     pub(super) fn look_at_disk(&mut self, now: Micros) {
         if !M::Files::TELLS_ROOM || self.disk.looking || now < self.disk.next_look {
@@ -28,6 +33,7 @@ impl<M: Medium> LogStorage<M> {
         let task = move || {
             MediumEvent(Event::Disk {
                 room: files.disk_room(),
+                usable: files.usable_room(),
                 replaced: files.replaced(&segment.unwrap_or_default()),
             })
         };
@@ -38,10 +44,12 @@ impl<M: Medium> LogStorage<M> {
     pub(super) fn looked_at_disk(
         &mut self,
         room: Option<DiskRoom>,
+        usable: Option<DiskRoom>,
         replaced: Option<String>,
     ) -> Result<(), LogFailure> {
         self.disk.looking = false;
         self.disk.room = room.or(self.disk.room);
+        self.disk.usable = usable.or(self.disk.usable);
         match replaced {
             Some(path) => Err(self.fail(gone(&path))),
             None => Ok(()),

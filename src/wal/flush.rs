@@ -160,7 +160,11 @@ impl<M: Medium> LogStorage<M> {
                 Ok(None)
             }
             Event::Trimmed(result) => self.trimmed(result).map(|()| None),
-            Event::Disk { room, replaced } => self.looked_at_disk(room, replaced).map(|()| None),
+            Event::Disk {
+                room,
+                usable,
+                replaced,
+            } => self.looked_at_disk(room, usable, replaced).map(|()| None),
             Event::Unmapped | Event::Fetched => Ok(None),
         }
     }

@@ -68,6 +68,10 @@ pub trait Files: Send + Sync + 'static {
     fn disk_room(&self) -> Option<DiskRoom> {
         None
     }
+    /// As [`disk_room`](Self::disk_room), but with any reserved space that this process may use.
+    fn usable_room(&self) -> Option<DiskRoom> {
+        self.disk_room()
+    }
     /// The path of the directory, of META or of `segment`, if it no longer leads to what is open: then it
     /// was deleted, moved or replaced.
     fn replaced(&self, _segment: &str) -> Option<String> {
@@ -142,6 +146,7 @@ pub(super) enum Event {
     /// A regular look at the disk.
     Disk {
         room: Option<DiskRoom>,
+        usable: Option<DiskRoom>,
         /// See [`Files::replaced`].
         replaced: Option<String>,
     },

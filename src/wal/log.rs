@@ -180,6 +180,7 @@ pub(super) struct Disk {
     /// How long the last sync of log data took; taken by the first query.
     pub(super) sync_took: Option<Duration>,
     pub(super) room: Option<DiskRoom>,
+    pub(super) usable: Option<DiskRoom>,
     /// When to look at it again.
     pub(super) next_look: Micros,
     pub(super) looking: bool,

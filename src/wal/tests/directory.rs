@@ -28,8 +28,12 @@ fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), Op
 fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec<MediumEvent> {
     // The lane keeps its order.
     let end = || {
-        let (room, replaced) = (None, None);
-        MediumEvent(Event::Disk { room, replaced })
+        let (room, usable, replaced) = (None, None);
+        MediumEvent(Event::Disk {
+            room,
+            usable,
+            replaced,
+        })
     };
     (log.medium).submit(Lane::Prepare, Duration::ZERO, Box::new(end));
     let events = events.iter();

@@ -76,10 +76,11 @@ impl Disk {
         let disk = self.clone();
         let is_needed = self.holds(&self.log.dir) || self.holds(&self.log.dir.join(STORE));
         // Only the free space shows what a temporary store takes.
-        let before = self.free().filter(|_| self.log.on_disk).unwrap_or(0);
+        let before = self.usable_room().filter(|_| self.log.on_disk);
+        let before = before.map_or(0, |room| room.free);
         move |written| {
             !is_needed
-                || disk.room().is_none_or(|room| {
+                || disk.usable_room().is_none_or(|room| {
                     let taken = written.max(before.saturating_sub(room.free));
                     !takes_reserve(room, present.saturating_add(taken))
                 })
@@ -218,6 +219,14 @@ impl Disk {
 
     pub(super) fn free(&self) -> Option<u64> {
         self.room().map(|room| room.free)
+    }
+
+    fn usable_room(&self) -> Option<DiskRoom> {
+        let free = crate::os::usable_bytes(&fs::File::open(self.store.dir()).ok()?)?;
+        Some(DiskRoom {
+            free,
+            ..self.room()?
+        })
     }
 
     fn room(&self) -> Option<DiskRoom> {

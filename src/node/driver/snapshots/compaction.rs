@@ -111,7 +111,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether one more segment would reach into the disk's reserve.
     fn is_nearly_full(&self) -> bool {
         let segment = self.log.segment_bytes();
-        let room = self.log.disk_room().filter(|room| room.size > 0);
+        let room = self.log.usable_room().filter(|room| room.size > 0);
         self.log.disk_full() || room.is_some_and(|room| room.free < reserve(room) + segment)
     }
 }

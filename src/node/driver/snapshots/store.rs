@@ -97,7 +97,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// The free bytes of the log's disk, as of about a second ago.
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        self.log.disk_room().map(|room| room.free)
+        self.log.usable_room().map(|room| room.free)
     }
 
     /// Begins an export when a peer can take one, and ends it when none can.
@@ -124,7 +124,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         let size = export.snapshot.sum.len;
-        if let Some((room, before)) = self.log.disk_room().zip(exporting.free_before) {
+        if let Some((room, before)) = self.log.usable_room().zip(exporting.free_before) {
             // Beside any file, an export costs what the log and the store grow by while it is held.
             let taken = before.saturating_sub(room.free);
             if takes_reserve(room, taken) {
