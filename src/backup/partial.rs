@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
+use crate::os::removal::LargeFile;
 use crate::os::steps::SyncSteps;
 use crate::wal::leads_to;
 
@@ -63,10 +64,24 @@ pub(super) fn create_locked(path: &Path) -> io::Result<File> {
 pub(super) struct Partial {
     pub(super) file: File,
     pub(super) path: PathBuf,
+    /// The name must go while `file` holds the lock, and the blocks only after `file` is closed. So this comes last.
+    pub(super) blocks: Blocks,
+}
+
+/// Frees a removed file in steps when it is dropped. A finished backup has another name by then, and stays whole.
+#[derive(Debug, Default)]
+pub(super) struct Blocks(Option<LargeFile>);
+
+impl Drop for Blocks {
+    fn drop(&mut self) {
+        // After an error, the rest is freed at once.
+        let _ = self.0.take().map(|file| file.free(|| false));
+    }
 }
 
 impl Drop for Partial {
     fn drop(&mut self) {
+        self.blocks.0 = LargeFile::open(&self.path);
         // If this fails, the next open of the directory removes the file.
         let _ = fs::remove_file(&self.path);
     }

@@ -14,7 +14,7 @@ use super::format::{BackupInfo, Body, HEAD_LEN, Head};
 use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
-use super::partial::{PACKING, PARTIAL, Partial, SteppedWriter, create_locked};
+use super::partial::{Blocks, PACKING, PARTIAL, Partial, SteppedWriter, create_locked};
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
 use super::verify::{Verified, invalid, verify_for};
@@ -191,7 +191,11 @@ impl BackupStore {
         }
         let path = self.path(id, suffix);
         match create_locked(&path) {
-            Ok(file) => Ok(Partial { file, path }),
+            Ok(file) => Ok(Partial {
+                file,
+                path,
+                blocks: Blocks::default(),
+            }),
             Err(error) => Err(self.explain(id, &path, error)),
         }
     }
