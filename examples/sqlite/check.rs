@@ -5,7 +5,9 @@ const VERBS: &str = "create alter drop insert replace update delete with";
 /// Words that would end the node's transaction, reach its records, or give each node another result.
 const REFUSED: &str = "rollback deferred raft temp temporary random randomblob changes total_changes \
     last_insert_rowid current_date current_time current_timestamp sqlite_version sqlite_source_id fts5_source_id \
-    sqlite_compileoption_get sqlite_compileoption_used dbstat rootpage";
+    sqlite_compileoption_get sqlite_compileoption_used dbstat";
+/// The words after which a name with a parenthesis is a table with its columns, and no function.
+const BEFORE_TABLES: &str = "into table exists references view";
 const DATE_FUNCTIONS: &str = "date time datetime julianday unixepoch strftime timediff";
 /// The time values that read the node's clock, and the modifiers that read its time zone.
 const CLOCK_VALUES: &str = "now subsec subsecond";
@@ -26,14 +28,22 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
     if !matches!(tokens.first(), Some(Word(verb)) if among(VERBS, verb)) {
         return Some(format!("must begin with one of: {VERBS}"));
     }
+    let follows = |at: usize, words| matches!(tokens[..at], [.., Word(word)] if among(words, word));
+    let reads_schema = sql.contains("sqlite_schema") || sql.contains("sqlite_master");
     (0..tokens.len()).find_map(|at| match &tokens[at..] {
-        [Word(word), ..] if among(REFUSED, word) || word.starts_with("pragma_") => {
+        [Word(word), ..]
+            if among(REFUSED, word)
+                || (word.starts_with("pragma_") && follows(at, "from join main"))
+                || (*word == "rootpage" && reads_schema) =>
+        {
             Some(format!("must not use {word}"))
         }
         // From a column, it could reach a date function later.
         [Text("now"), ..] => Some("must not use 'now'".into()),
         [Word(name), Symbol('('), rest @ ..]
-            if among(DATE_FUNCTIONS, name) && reads_clock(name, rest) =>
+            if among(DATE_FUNCTIONS, name)
+                && !follows(at, BEFORE_TABLES)
+                && reads_clock(name, rest) =>
         {
             Some(format!(
                 "{name}() must not use the clock or the time zone of a node"

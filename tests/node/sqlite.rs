@@ -107,6 +107,7 @@ fn only_expressions_that_depend_on_the_node_are_refused() {
         "/* it's */ random()",
         "-- it's\n random()",
         "sqlite_version()",
+        "(SELECT rootpage FROM sqlite_schema)",
         "(SELECT file FROM pragma_database_list)",
     ] {
         assert!(!passes(value), "{value}");
@@ -116,10 +117,29 @@ fn only_expressions_that_depend_on_the_node_are_refused() {
         "date(v, '+' || k || ' days')",
         "strftime('%Y', 0, 'unixepoch')",
         "date || time || 'UTC'",
+        "pragma_id + rootpage",
         "'it''s unixepoch() für dich'",
     ] {
         assert!(passes(value), "{value}");
     }
+    let into_table = "INSERT INTO time (id, utc) VALUES (1, 2)".to_owned();
+    Sqlite::encode(&into_table, &mut Vec::new()).expect("no function");
+}
+
+#[test]
+fn a_database_with_a_lagging_text_index_is_imported_without_a_second_copy() {
+    let dirs = [folder(), folder()];
+    let [from, mut to] = dirs
+        .each_ref()
+        .map(|dir| Sqlite::open(dir.path()).expect("opens"));
+    let fill = "CREATE TABLE t (v); CREATE VIRTUAL TABLE words USING fts4(content=t, v);
+        INSERT INTO t VALUES ('unindexed'), (zeroblob(1000000))";
+    from.0.execute_batch(fill).expect("filled");
+    let mut bytes = Vec::new();
+    Sqlite::export_stream(&from.view().expect("a view"), &mut bytes).expect("exported");
+    to.import(&mut &bytes[..]).expect("imported");
+    let len = |name| dirs[1].path().join(name).metadata().expect("a file").len();
+    assert!(len("db") > 1_000_000 && len("db-wal") < 100_000);
 }
 
 #[tokio::test]
