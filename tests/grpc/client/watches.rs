@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conveyor_raft::client::{MachineNews, WatchFailure, WatchNews, Watcher};
+use conveyor_raft::client::{Client, MachineNews, WatchFailure, WatchNews, Watcher};
 use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
