@@ -1,8 +1,9 @@
 //! The disk space that a node's log and snapshots may come to need.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Cluster;
 use crate::snapshot::SnapshotOptions;
@@ -10,6 +11,8 @@ use crate::wal::LogOptions;
 
 /// The directory of a server's store, within its data directory.
 pub(crate) const STORE: &str = "store";
+/// A store with more files is not measured, since that would slow down its syncs.
+const MAX_STORE_FILES: usize = 64;
 
 /// A data directory, and what decides its size.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +24,8 @@ pub(crate) struct Footprint {
     snapshots: SnapshotOptions,
     /// Whether a peer needs an export of the store.
     exporting: Arc<AtomicBool>,
+    /// The size of the store at its last sync, or 0 if that is not known.
+    store_bytes: Arc<AtomicU64>,
 }
 
 impl Footprint {
@@ -36,11 +41,23 @@ impl Footprint {
             on_disk,
             snapshots: snapshots.clone(),
             exporting: Arc::default(),
+            store_bytes: Arc::default(),
         }
     }
 
     pub(super) fn set_exporting(&self, exporting: bool) {
         self.exporting.store(exporting, Ordering::Relaxed);
+    }
+
+    /// This blocks. Only a store in the usual directory is found.
+    pub(super) fn measure_store(&self) {
+        let bytes = size_of_files(&self.dir.join(STORE)).filter(|_| self.on_disk);
+        self.store_bytes
+            .store(bytes.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    pub(super) fn store_bytes(&self) -> Option<u64> {
+        Some(self.store_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
     /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.
@@ -55,6 +72,15 @@ impl Footprint {
         let next = snapshot + 2 * self.segment_bytes;
         peak.saturating_sub(used).max(next)
     }
+}
+
+/// The size of a directory that holds only a few plain files.
+fn size_of_files(dir: &Path) -> Option<u64> {
+    let sizes = fs::read_dir(dir).ok()?.enumerate().map(|(nth, entry)| {
+        let metadata = entry.ok()?.metadata().ok()?;
+        (metadata.is_file() && nth < MAX_STORE_FILES).then_some(metadata.len())
+    });
+    sizes.sum()
 }
 
 #[cfg(test)]

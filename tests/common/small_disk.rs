@@ -38,11 +38,19 @@ impl SmallDisk {
 
     /// ext4 on a file, with 13 MiB left; `None` as above, or without `mkfs.ext4`.
     pub(crate) fn ext4() -> Option<Self> {
+        Self::ext4_reserving(5)
+    }
+
+    /// The same with this percentage of its 128 MiB left for root in addition.
+    pub(crate) fn ext4_reserving(percent: u8) -> Option<Self> {
         let at = folder();
         let image = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a file");
         image.as_file().set_len(128 * MIB).expect("sized");
-        let made = run("mkfs.ext4", &["-q", "-F"], &[image.path()])
-            && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
+        let made = run(
+            "mkfs.ext4",
+            &["-q", "-F", "-m", &percent.to_string()],
+            &[image.path()],
+        ) && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
         if !made {
             return None;
         }

@@ -339,12 +339,27 @@ async fn an_automatic_backup_above_its_limit_ends_there_and_is_tried_ever_more_r
 }
 
 #[tokio::test]
-async fn a_nearly_full_disk_gives_up_the_log_for_an_absent_member() {
+async fn the_log_for_an_absent_member_leaves_most_of_the_free_space() {
+    keeps_log_until(|disk| leave(disk, 36)).await;
+}
+
+#[tokio::test]
+async fn the_log_for_an_absent_member_is_no_larger_than_the_store() {
+    keeps_log_until(|disk| {
+        let dir = disk.path().join("data/store");
+        fs::create_dir(&dir).expect("created");
+        fs::write(dir.join("data"), [0; 4096]).expect("written");
+    })
+    .await;
+}
+
+/// Checks that a node keeps about 3 MiB of log for an absent member, and gives a part of it up after `change`.
+async fn keeps_log_until(change: impl FnOnce(&SmallDisk)) {
     let Some(disk) = small_disk() else {
         return;
     };
     let _guard = common::waiting_guard();
-    disk.grow();
+    leave(&disk, 1024);
     let places = Places::growing(1, 2);
     let log = LogOptions {
         segment_bytes: 8 * MIB,
@@ -368,14 +383,16 @@ async fn a_nearly_full_disk_gives_up_the_log_for_an_absent_member() {
     let added = node.change_members(vec![Change::AddLearner(absent)], Default::default());
     added.await.expect("added");
     for _ in 0..12 {
-        let commands = (0..1_000).map(|_| node.propose(1));
+        let commands = (0..1_000).map(|_| node.propose(220));
         futures_util::future::try_join_all(commands)
             .await
             .expect("applied");
     }
     node.take_snapshot(TIMEOUT).await.expect("synced");
     assert_eq!(node.status().log_start.index, 0);
-    leave(&disk, 20);
+    change(&disk);
+    node.propose(1).await.expect("applied");
+    node.take_snapshot(TIMEOUT).await.expect("synced");
     until("compaction", || node.status().log_start.index > 0).await;
     node.shutdown().await;
 }
@@ -418,4 +435,23 @@ async fn an_export_that_the_log_outgrows_is_made_again_without_a_failure() {
         controls.exports.load(SeqCst) > 1
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_by_root_uses_the_space_that_is_reserved_for_root() {
+    let disk = SmallDisk::ext4_reserving(50);
+    common::needs(
+        "root and mkfs.ext4, to mount a small file system",
+        disk.is_some(),
+    );
+    let Some(disk) = disk else { return };
+    let _guard = common::waiting_guard();
+    // The log takes all that other users may have.
+    let cluster = Places::new(1).cluster_in(disk.path().join("data"), 1);
+    let node = start(1, cluster, &Arc::default()).await;
+    node.wait_applied(2, TIMEOUT).await.expect("it leads");
+    let (_edge, mut client) = serve(&node, BackupOptions::new(disk.path().join("backups"))).await;
+    create(&mut client, "a").await.expect("made");
+    drop(client);
+    node.shutdown().await;
 }

@@ -11,6 +11,8 @@ use crate::wal::Medium;
 const STEP_BYTES: u64 = 8 << 20;
 /// Election timeouts after which a silent peer does not delay compaction any more.
 const SILENCE: Micros = 10;
+/// The log for absent members takes at most the free space divided by this, since the store and backups need it more.
+const FREE_DIVISOR: u64 = 16;
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Raises the log's start. The tail behind the newest snapshot is for peers that lag a little, or have just received a
@@ -102,10 +104,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if options.keep_for_peers_entries != defaults.keep_for_peers_entries {
             start = start.max(newest.saturating_sub(options.keep_for_peers_entries));
         }
-        start.max(
-            self.log
-                .start_within(self.log.last().index, options.max_log_bytes(0)),
-        )
+        let room = self.log.usable_room().filter(|room| room.size > 0);
+        let most = room.map_or(u64::MAX, |room| room.free / FREE_DIVISOR);
+        let most = most.min(options.max_log_bytes(0));
+        // It is quicker to copy a small store than to apply a longer log.
+        #[cfg(feature = "grpc")]
+        let most = most.min(self.shared.footprint.store_bytes().unwrap_or(u64::MAX));
+        start.max(self.log.start_within(self.log.last().index, most))
     }
 
     /// Whether one more segment would reach into the disk's reserve.
