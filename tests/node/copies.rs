@@ -439,6 +439,10 @@ async fn an_export_that_the_log_outgrows_is_made_again_without_a_failure() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_by_root_uses_the_space_that_is_reserved_for_root() {
+    // The portable form does not know the type of a file system.
+    if option_env!("CONVEYOR_PORTABLE").is_some() {
+        return;
+    }
     let disk = SmallDisk::ext4_reserving(50);
     common::needs(
         "root and mkfs.ext4, to mount a small file system",

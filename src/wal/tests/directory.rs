@@ -28,11 +28,10 @@ fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), Op
 fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec<MediumEvent> {
     // The lane keeps its order.
     let end = || {
-        let (room, usable, replaced) = (None, None);
         MediumEvent(Event::Disk {
-            room,
-            usable,
-            replaced,
+            room: None,
+            usable: None,
+            replaced: None,
         })
     };
     (log.medium).submit(Lane::Prepare, Duration::ZERO, Box::new(end));
