@@ -347,7 +347,8 @@ fn most_levels(bytes: &[u8]) -> usize {
         within(0x80..=0x9f) + within(0xc7..=0xc9) + within(0xd4..=0xdf)
     };
     let count = |chunk: &[u8]| usize::from(chunk.iter().map(begins_level).sum::<u8>());
-    bytes.chunks(128).map(count).sum()
+    let with_markers = bytes.chunks(128).filter(|chunk| !chunk.is_ascii());
+    with_markers.map(count).sum()
 }
 
 /// Decodes a response, or the answer to a query.
