@@ -1,5 +1,7 @@
 //! The QUIC transport: links between nodes, certificates, bad peers and bad networks.
 
+#[cfg(feature = "grpc")]
+mod allocations;
 mod certs;
 #[path = "../common/mod.rs"]
 mod common;
