@@ -157,9 +157,9 @@ struct Inner {
     forward: bool,
     nodes: Arc<Nodes>,
     /// Connections for watches, so that a slow watcher does not block commands.
-    wide_watches: Arc<Nodes>,
-    narrow_watches: Arc<Nodes>,
-    /// A permit for each watcher that may use `wide_watches`.
+    /// The first have narrow windows, and the second wide ones.
+    watches: [Arc<Nodes>; 2],
+    /// A permit for each watcher that has a wide window.
     wide_watchers: Arc<Semaphore>,
     leader: Leader,
     /// The task of [`Client::follow_members`], which ends when this is dropped.
@@ -196,8 +196,8 @@ impl Client {
                 keep_sessions: options.keep_sessions,
                 forward: options.forward,
                 leader: Leader::new(Arc::clone(&nodes), !options.forward, in_use.clone()),
-                wide_watches: nodes.with_own_links(Some(watches::room::WIDE_WINDOW)),
-                narrow_watches: nodes.with_own_links(Some(watches::room::NARROW_WINDOW)),
+                watches: [watches::room::NARROW_WINDOW, watches::room::WIDE_WINDOW]
+                    .map(|window| nodes.with_own_links(Some(window))),
                 wide_watchers: Arc::new(Semaphore::new(watches::room::WIDE_WATCHERS)),
                 nodes,
                 poller: OnceLock::new(),

@@ -47,8 +47,25 @@ struct WatchStream {
     ahead: ReadAhead,
     link: Link,
     _room: Arc<()>,
+    /// The permit for its wide window, if it has one.
+    wide: Option<OwnedSemaphorePermit>,
+    /// The latest message was a part of a state that goes on.
+    is_within_state: bool,
     /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
     founding: Option<Incarnation>,
+}
+
+impl WatchStream {
+    /// Keeps a message. Returns whether it calls for a wide window, and another stream could begin in its place.
+    fn receive(&mut self, message: MachineWatchResponse) -> bool {
+        let was_within_state = self.is_within_state;
+        self.is_within_state = matches!(&message.event, Some(Event::State(part)) if !part.complete);
+        // A node collects changes into larger messages while it waits for the window.
+        let is_much = || self.is_within_state || message.encoded_len() > NARROW_WINDOW as usize;
+        let needs_wide = self.wide.is_none() && !was_within_state && is_much();
+        self.ahead.push(message);
+        needs_wide
+    }
 }
 
 /// An event of a [`MachineWatcher`]. [`decode_value`](crate::state_machine::decode_value) reads the values of a serde
@@ -92,9 +109,8 @@ pub enum WatchFailure {
 #[derive(Debug)]
 pub struct MachineWatcher {
     client: Client,
-    /// The links with wide windows if it has the permit for them, and otherwise those with narrow ones.
+    /// The links with wide windows or those with narrow ones, whichever its stream or its attempt uses.
     nodes: Arc<Nodes>,
-    wide: Option<OwnedSemaphorePermit>,
     /// The path of the gRPC method.
     method: &'static str,
     options: WatchOptions,
@@ -181,11 +197,10 @@ impl MachineWatcher {
             WatchFrom::State => None,
             WatchFrom::After(index) => Some(index),
         };
-        let nodes = &client.inner.narrow_watches;
+        let [nodes, _] = &client.inner.watches;
         Self {
             client: client.clone(),
             nodes: Arc::clone(nodes),
-            wide: None,
             method,
             options,
             resets_if_compacted: false,
@@ -223,6 +238,12 @@ impl MachineWatcher {
                 }
                 continue;
             };
+            // A narrow stream rests until a wide one has opened, and goes on if that fails.
+            if let Some(Ok(Ok(wide))) = self.attempt.join_next().await {
+                *stream = wide;
+                self.nodes = self.links(true);
+                continue;
+            }
             if let Some(message) = stream.ahead.pop() {
                 let founding = stream.founding;
                 let seen_before = self.seen.unwrap_or(0);
@@ -239,7 +260,13 @@ impl MachineWatcher {
             let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
             self.waits_since = None;
             match message {
-                Ok(Some(message)) => stream.ahead.push(message),
+                Ok(Some(message)) => {
+                    if stream.receive(message)
+                        && let Some(permit) = self.wide_permit(0)
+                    {
+                        self.connect(Some(permit), None);
+                    }
+                }
                 Ok(None) => self.stream = None,
                 Err(status) => self.lost(&status)?,
             }
@@ -288,38 +315,33 @@ impl MachineWatcher {
         request
     }
 
-    /// Takes a wide window or gives it up. If that changes anything, the watch continues on another link to its node.
-    fn choose_window(&mut self, is_busy: bool) {
-        let client = &self.client.inner;
-        let was_wide = self.wide.is_some();
-        let free = client.wide_watchers.available_permits() + usize::from(was_wide);
-        if !is_busy && free <= WIDE_WATCHERS / 2 {
-            self.wide = None;
-        } else if !was_wide {
-            self.wide = Arc::clone(&client.wide_watchers).try_acquire_owned().ok();
-        }
-        self.nodes = Arc::clone(match self.wide {
-            Some(_) => &client.wide_watches,
-            None => &client.narrow_watches,
-        });
-        if self.wide.is_some() != was_wide && self.stream.take().is_some() {
-            self.turn = self.turn.wrapping_sub(1);
-        }
+    /// A permit for a wide window, if more than `spared` are free.
+    fn wide_permit(&self, spared: usize) -> Option<OwnedSemaphorePermit> {
+        let permits = &self.client.inner.wide_watchers;
+        let permit = Arc::clone(permits).try_acquire_owned().ok();
+        permit.filter(|_| permits.available_permits() >= spared)
     }
 
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        if self.wide.is_none() {
-            self.choose_window(false);
-        }
+        let wide = self.wide_permit(WIDE_WATCHERS / 2);
+        self.nodes = self.links(wide.is_some());
         let failures = self.failures;
         let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
         self.endpoint = self.nodes.nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
+        self.connect(wide, pause);
+    }
+
+    fn links(&self, is_wide: bool) -> Arc<Nodes> {
+        Arc::clone(&self.client.inner.watches[usize::from(is_wide)])
+    }
+
+    fn connect(&mut self, wide: Option<OwnedSemaphorePermit>, pause: Option<Duration>) {
         let request = self.request();
-        let nodes = Arc::clone(&self.nodes);
+        let nodes = self.links(wide.is_some());
         let endpoint = self.endpoint.clone();
         let method = self.method;
         let ahead = if self.was_too_slow {
@@ -341,6 +363,8 @@ impl MachineWatcher {
                 ahead,
                 link,
                 _room: room,
+                wide,
+                is_within_state: false,
             })
         });
     }
@@ -444,28 +468,16 @@ impl MachineWatcher {
         self.stranded_since = None;
         match message.event? {
             Event::State(part) => {
-                // A state cannot be resumed, so a large one changes its link before the caller gets its first part.
-                if !part.complete && !self.needs_reset {
-                    self.choose_window(true);
-                    self.stream.as_ref()?;
-                }
                 self.needs_reset = !part.complete;
                 self.seen = part.complete.then_some(part.index);
                 Some(MachineNews::State(part))
             }
             Event::Changes(changes) => {
-                // A node collects changes into larger messages while it waits for the window.
-                if self.wide.is_none() && changes.encoded_len() > NARROW_WINDOW as usize {
-                    self.choose_window(true);
-                }
                 self.received = changes.entries;
                 self.received.reverse();
                 self.pop_news()
             }
             Event::Progress(progress) => {
-                if self.wide.is_some() {
-                    self.choose_window(false);
-                }
                 self.seen = self.seen.max(Some(progress.index));
                 let index = progress.index;
                 Some(MachineNews::Progress { index })

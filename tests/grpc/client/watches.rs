@@ -398,46 +398,38 @@ async fn begin_watches(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_further_watcher_changes_its_link_for_as_long_as_it_receives_much() {
+async fn a_further_watcher_moves_to_a_wide_link_before_a_large_state() {
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
     let _idle = begin_watches(&mut nodes, &client, 20).await;
-    let mut watcher = client.watch_machine(WatchOptions::default());
-    let reading = async {
-        let mut others = Vec::new();
-        while watcher.resume_from() != Some(101) {
-            match watcher.next().await.expect("it goes on") {
-                MachineNews::Changes(_) => {}
-                other => others.push(other),
-            }
-        }
-        others
-    };
-    let (others, _calls) = tokio::join!(reading, async {
-        let mut calls = Vec::new();
-        // Each stream stays open, so only the change of its window makes the watcher call again.
-        for (from, messages) in [
-            (None, vec![state(5, false)]),
-            (None, vec![state(5, true), progress(6)]),
-            (Some(6), vec![changes(&[100; 25_000])]),
-            (Some(100), vec![changes(&[101])]),
-        ] {
-            let mut call = nodes.call("Watch").await;
-            assert_eq!(call.read::<WatchRequest>().await.from, from);
-            for message in messages {
-                tell(&mut call, message);
-            }
-            calls.push(call);
-        }
-        calls
+    let mut watcher = client.watch(WatchOptions::default());
+    let (_, _calls) = tokio::join!(news(&mut watcher), async {
+        let mut narrow = nodes.call("Watch").await;
+        tell(&mut narrow, state(5, false));
+        let mut wide = nodes.call("Watch").await;
+        tell(&mut wide, state(6, true));
+        [narrow, wide]
     });
-    assert!(
-        matches!(
-            others[..],
-            [MachineNews::State(_), MachineNews::Progress { index: 6 }]
-        ),
-        "{others:?}"
+    assert_eq!(
+        watcher.resume_from(),
+        Some(6),
+        "only the second state arrives"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_further_watcher_keeps_its_stream_if_a_wide_one_is_refused() {
+    let mut nodes = Scripted::start(1);
+    let client = nodes.client();
+    let mut watches = begin_watches(&mut nodes, &client, 21).await;
+    let (watcher, narrow) = &mut watches[20];
+    tell(narrow, changes(&[100; 25_000]));
+    tokio::join!(news(watcher), async {
+        let mut wide = nodes.call("Watch").await;
+        assert_eq!(wide.read::<WatchRequest>().await.from, Some(5));
+        wide.fail(compacted(7));
+    });
+    assert_eq!(watcher.resume_from(), Some(100));
 }
 
 #[tokio::test(start_paused = true)]
