@@ -645,6 +645,7 @@ impl<S> RaftNode<S> {
 
     /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
+    /// If the member's store is importing a snapshot, the transfer begins after that, or times out after 5 s.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {

@@ -7,19 +7,16 @@ use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
 use crate::node::inbox::TransferReply;
-use crate::types::{Micros, NodeId};
+use crate::types::NodeId;
 use crate::wal::Medium;
-
-/// How long a requested transfer waits for its target to finish an import. That is enough for about a gigabyte.
-const IMPORT_WAIT: Micros = 60_000_000;
 
 /// The present leadership transfer, if any.
 #[derive(Default)]
 pub(super) struct Transfer {
     /// The caller of the present leadership transfer.
     pub(super) caller: Option<TransferReply>,
-    /// The target that the caller has asked for, and the latest start, until the transfer is passed to the core.
-    requested: Option<(Option<NodeId>, Micros)>,
+    /// The target that the caller has asked for, until the transfer is passed to the core.
+    pub(super) requested: Option<Option<NodeId>>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
 }
@@ -57,6 +54,10 @@ impl Transfer {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
+        // One that waits for an import must not keep this node from leaving.
+        if self.transfer.requested.take().is_some() {
+            self.transfer.fail(TransferError::UnderWay);
+        }
         // A failed core would not answer.
         let refused = if self.core.failed() {
             Some(TransferError::Stopped)
@@ -71,19 +72,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         self.transfer.caller = Some(reply);
-        self.transfer.requested = Some((to, now.mono + IMPORT_WAIT));
+        self.transfer.requested = Some(to);
         self.drive_requested_transfer(now);
     }
 
     /// Begins a requested transfer unless its target is importing, and would refuse. Commands go on meanwhile.
     pub(super) fn drive_requested_transfer(&mut self, now: Now) {
-        let Some((to, latest)) = self.transfer.requested.take() else {
+        let Some(to) = self.transfer.requested.take() else {
             return;
         };
-        let may_wait = self.shared.machine.on_disk && now.mono < latest;
-        if may_wait && self.core.target_may_be_importing(now.mono, to) {
+        if self.shared.machine.on_disk && self.core.target_may_be_importing(now.mono, to) {
             self.transfer.caller.take_if(|caller| caller.is_closed());
-            self.transfer.requested = self.transfer.caller.as_ref().map(|_| (to, latest));
+            self.transfer.requested = self.transfer.caller.as_ref().map(|_| to);
         } else if self.transfer.caller.is_some() {
             self.step(now, Input::HandOver { to }, Cause::Other);
         }
