@@ -33,7 +33,7 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
     (0..tokens.len()).find_map(|at| match &tokens[at..] {
         [Word(word), ..]
             if among(REFUSED, word)
-                || (word.starts_with("pragma_") && follows(at, "from join main"))
+                || word.strip_prefix("pragma_").is_some_and(is_pragma)
                 || (*word == "rootpage" && reads_schema) =>
         {
             Some(format!("must not use {word}"))
@@ -55,6 +55,14 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
 
 pub(super) fn returns_rows(sql: &str) -> bool {
     tokens(&sql.to_lowercase()).contains(&Word("returning"))
+}
+
+/// Whether SQLite has a pragma of this name, which a statement could read as a table.
+fn is_pragma(name: &str) -> bool {
+    let sql = "SELECT 1 FROM pragma_pragma_list WHERE name = ?";
+    let db = rusqlite::Connection::open_in_memory();
+    db.and_then(|db| db.prepare(sql)?.exists([name]))
+        .unwrap_or(true)
 }
 
 fn among(list: &str, word: &str) -> bool {

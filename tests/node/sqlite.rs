@@ -108,7 +108,7 @@ fn only_expressions_that_depend_on_the_node_are_refused() {
         "-- it's\n random()",
         "sqlite_version()",
         "(SELECT rootpage FROM sqlite_schema)",
-        "(SELECT file FROM pragma_database_list)",
+        "(SELECT file FROM t, pragma_database_list)",
     ] {
         assert!(!passes(value), "{value}");
     }
