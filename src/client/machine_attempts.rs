@@ -210,8 +210,8 @@ impl CommandAttempts<'_> {
             // An overloaded node has lowered its limit in order to get fewer commands.
             let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
             let left = time_left(until);
-            // A third of that time is a margin, since the pace varies.
-            if limit.takes_longer(&mut ticket, left * 2 / 3) && left <= patience && may_stream {
+            // A sixth of that time is a margin, since the pace varies.
+            if limit.takes_longer(&mut ticket, left * 5 / 6) && left <= patience && may_stream {
                 match self.route(&connection) {
                     Route::Stream(sent) => break sent,
                     Route::Unary(call) => _in_progress = Some(call),
