@@ -93,7 +93,7 @@ impl Overload {
     /// `max_streams` is the usual limit of a connection. The edge's tasks must run on the current runtime.
     pub(crate) fn new(node: NodeLabels, max_streams: u32) -> Arc<Self> {
         describe_gauge!(DELAY, "longest recent wait of a call for other calls");
-        describe_gauge!(OVERLOADED, "1 while calls take turns and wait at clients");
+        describe_gauge!(OVERLOADED, "1 while calls take turns");
         let workers = Handle::current().metrics().num_workers();
         Arc::new(Self {
             meter: Arc::new(Meter::new(workers as u32)),
@@ -166,7 +166,7 @@ impl Overload {
                 if !is_logged && now >= began + LOGGED_AFTER {
                     is_logged = true;
                     tracing::warn!(
-                        "the client edge is overloaded, so calls take turns and wait at their clients: give the node \
+                        "the client edge is overloaded, so calls take turns and may wait at their clients: give the node \
                          more processor time, or send it fewer calls"
                     );
                 }
