@@ -16,7 +16,6 @@ use tempfile::TempDir;
 
 use super::rest::watched;
 use super::test_tier::by_tier;
-use super::wait::eventually;
 
 /// Enough for a loaded machine; a healthy one needs a fraction.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -146,7 +145,11 @@ impl Places {
 
 /// Waits until `reached` is true.
 pub(crate) async fn until(what: &str, mut reached: impl FnMut() -> bool) {
-    eventually(TIMEOUT, what, async || reached()).await;
+    let begun = Instant::now();
+    while !reached() {
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 /// Waits until one of the nodes leads.
