@@ -278,7 +278,9 @@ impl Flow {
                 if Pin::new(turn).poll(context).is_ready() {
                     self.turn = None;
                     self.begun = 0;
-                    return Poll::Ready(Some(CALLS_PER_TURN));
+                    // A flow has only one turn in a batch, so its weight also makes that turn longer.
+                    let turns = (self.weight as usize).min(LEAST_BATCH);
+                    return Poll::Ready(Some(turns * CALLS_PER_TURN));
                 }
                 // A flow whose backlog has grown gives up the place that it got as a quiet one.
                 if self.is_busy || wanted <= QUIET_CREDIT {
@@ -447,15 +449,15 @@ mod tests {
         let mut begun = [0; 2];
         while begun[0] < 10_000 {
             for (flow, backlog) in &mut flows {
-                while flow.poll_turn(&mut context, *backlog).is_ready() {
-                    let calls = CALLS_PER_TURN.min(*backlog);
+                while let Poll::Ready(Some(most)) = flow.poll_turn(&mut context, *backlog) {
+                    let calls = most.min(*backlog);
                     flow.charge(CALL_WORK * calls as u64);
                     begun[usize::from(*backlog > 5)] += calls;
                 }
             }
-            drop(lock(&overload.waiters).turns.pop());
+            overload.give_turns(LEAST_BATCH);
         }
-        assert!((3000..10_000).contains(&begun[1]), "{begun:?}");
+        assert!((4000..10_000).contains(&begun[1]), "{begun:?}");
     }
 
     #[tokio::test]
