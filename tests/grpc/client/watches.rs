@@ -389,7 +389,7 @@ async fn begin_watches(
         let mut watcher = client.watch(WatchOptions::default());
         let (_, call) = tokio::join!(news(&mut watcher), async {
             let mut call = nodes.call("Watch").await;
-            tell(&mut call, state(5, true));
+            tell(&mut call, progress(LAST));
             call
         });
         watches.push((watcher, call));
@@ -403,18 +403,15 @@ async fn a_further_watcher_moves_to_a_wide_link_before_a_large_state() {
     let client = nodes.client();
     let _idle = begin_watches(&mut nodes, &client, 20).await;
     let mut watcher = client.watch(WatchOptions::default());
-    let (_, _calls) = tokio::join!(news(&mut watcher), async {
+    let (events, _calls) = tokio::join!(news(&mut watcher), async {
         let mut narrow = nodes.call("Watch").await;
         tell(&mut narrow, state(5, false));
         let mut wide = nodes.call("Watch").await;
         tell(&mut wide, state(6, true));
+        tell(&mut wide, progress(LAST));
         [narrow, wide]
     });
-    assert_eq!(
-        watcher.resume_from(),
-        Some(6),
-        "only the second state arrives"
-    );
+    assert_eq!(events, ["state 6"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -424,12 +421,13 @@ async fn a_further_watcher_keeps_its_stream_if_a_wide_one_is_refused() {
     let mut watches = begin_watches(&mut nodes, &client, 21).await;
     let (watcher, narrow) = &mut watches[20];
     tell(narrow, changes(&[100; 25_000]));
-    tokio::join!(news(watcher), async {
+    tell(narrow, progress(LAST));
+    let (events, ()) = tokio::join!(news(watcher), async {
         let mut wide = nodes.call("Watch").await;
-        assert_eq!(wide.read::<WatchRequest>().await.from, Some(5));
+        assert_eq!(wide.read::<WatchRequest>().await.from, Some(LAST));
         wide.fail(compacted(7));
     });
-    assert_eq!(watcher.resume_from(), Some(100));
+    assert_eq!(events.len(), 25_000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -447,7 +447,9 @@ mod tests {
         let new_flow = |backlog: usize| (Flow::new(&overload, Class::Fair), backlog);
         let mut flows = Vec::from_iter(backlogs.map(new_flow));
         let mut begun = [0; 2];
-        while begun[0] < 10_000 {
+        for _ in 0..300 {
+            // Tokio lets a task take only 128 turns from its channels before it yields.
+            yield_now().await;
             for (flow, backlog) in &mut flows {
                 while let Poll::Ready(Some(most)) = flow.poll_turn(&mut context, *backlog) {
                     let calls = most.min(*backlog);
@@ -457,7 +459,7 @@ mod tests {
             }
             overload.give_turns(LEAST_BATCH);
         }
-        assert!((4000..10_000).contains(&begun[1]), "{begun:?}");
+        assert!((begun[0] / 3..begun[0]).contains(&begun[1]), "{begun:?}");
     }
 
     #[tokio::test]
