@@ -100,6 +100,7 @@ impl Server {
                 return Poll::Ready(Ok(()));
             }
             let mut admitted = None;
+            let mut is_reading = false;
             loop {
                 // Before the connection is polled, so that their answers leave in this turn.
                 let mut own = waker.muted(|| {
@@ -108,7 +109,10 @@ impl Server {
                     if let Some(call) = admitted.take() {
                         begin(call);
                     }
-                    waiting.poll_turns(context, begin);
+                    // The connection's weight depends on all the calls that have arrived.
+                    if !is_reading {
+                        waiting.poll_turns(context, begin);
+                    }
                     direct.poll(context);
                 });
                 match connection.poll_accept(&mut own) {
@@ -118,8 +122,10 @@ impl Server {
                             Some(refusal) => _ = respond.send_response(refusal, true),
                             None => admitted = waiting.admit(NewCall { request, respond }),
                         }
+                        is_reading = waiting.len() > 0;
                     }
                     Poll::Ready(None) => return Poll::Ready(Ok::<_, h2::Error>(())),
+                    Poll::Pending if is_reading => is_reading = false,
                     Poll::Pending => {
                         let calls = OpenCalls {
                             waiting: waiting.len(),

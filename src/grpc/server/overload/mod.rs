@@ -196,8 +196,10 @@ impl Overload {
         let budget = CROWD_CALLS.clamp(calls_in(2 * MAX_DELAY), calls_in(DANGEROUS_DELAY));
         let delay = self.report_delay();
         let mut waiters = lock(&self.waiters);
-        let is_filled = self.is_limiting() && self.waiting_calls.total() > budget / 2;
-        waiters.budget = (is_filled || delay > DANGEROUS_DELAY).then_some(budget);
+        let waiting = self.waiting_calls.total();
+        let is_filled = self.is_limiting() && waiting > budget / 2;
+        let is_dangerous = delay > DANGEROUS_DELAY && (self.is_limiting() || waiting > budget);
+        waiters.budget = (is_filled || is_dangerous).then_some(budget);
         if waiters.budget.is_none() {
             let doubled = self.share().saturating_mul(2);
             self.share.store(doubled.min(self.usual_limit), Relaxed);
@@ -273,11 +275,13 @@ impl Flow {
         backlog: usize,
     ) -> Poll<Option<usize>> {
         let wanted = CALL_WORK * backlog.min(CALLS_PER_TURN) as u64;
+        let backlog = backlog.min(self.overload.share());
         loop {
             if let Some(turn) = &mut self.turn {
                 if Pin::new(turn).poll(context).is_ready() {
                     self.turn = None;
                     self.begun = 0;
+                    self.weight = lock(&self.overload.waiters).turns.weight(backlog);
                     // A flow has only one turn in a batch, so its weight also makes that turn longer.
                     let turns = (self.weight as usize).min(LEAST_BATCH);
                     return Poll::Ready(Some(turns * CALLS_PER_TURN));
@@ -287,7 +291,7 @@ impl Flow {
                     return Poll::Pending;
                 }
             }
-            self.turn = self.queue(wanted, backlog.min(self.overload.share()));
+            self.turn = self.queue(wanted, backlog);
             if self.turn.is_none() {
                 return Poll::Ready(None);
             }
@@ -320,7 +324,6 @@ impl Flow {
             turn,
         };
         self.finish = waiters.turns.push(self.class, self.finish, waiter);
-        self.weight = waiters.turns.weight(backlog);
         // The share falls at once. While a new flood is being read, the regulator may not run for seconds.
         if !self.overload.is_limiting() && self.overload.waiting_calls.total() >= CROWD_CALLS {
             waiters.budget.get_or_insert(CROWD_CALLS);

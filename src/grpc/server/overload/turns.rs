@@ -4,7 +4,7 @@
 //!
 //! * Calls and the items of streams are served by start-time fair queueing: the flow that has lately begun the fewest
 //!   calls is next. A quiet client therefore passes all that flood the node. A flow with many callers, such as a
-//!   gateway, has a higher [weight](Turns::weight).
+//!   gateway, has a higher [weight](FairQueue::weight).
 //! * Urgent calls have such a queue of their own, and get a larger part.
 //! * TLS handshakes are served newest first. The oldest client is the most likely to give up before its handshake ends.
 
@@ -96,11 +96,9 @@ impl Turns {
         self.urgent.waiters.len() + self.fair.waiters.len()
     }
 
-    /// How many times the average backlog this one is, and at least 1. The weights of all flows therefore add up to at most
-    /// twice their number, and no flow loses more than half of an equal part.
+    /// The weight of a flow that has its turn.
     pub(super) fn weight(&self, backlog: usize) -> u64 {
-        let all = self.urgent.backlog + self.fair.backlog;
-        (backlog * self.flows() / all.max(1)).max(1) as u64
+        self.fair.weight(backlog)
     }
 
     /// Since when the oldest handshake waits. It forgets older ones whose clients have left.
@@ -124,9 +122,15 @@ struct FairQueue {
 }
 
 impl FairQueue {
+    /// How many times the average backlog that of a further flow is, and at least 1. The weights of all flows therefore add
+    /// up to at most twice their number, and no flow loses more than half of an equal part.
+    fn weight(&self, backlog: usize) -> u64 {
+        (backlog * (self.waiters.len() + 1) / (self.backlog + backlog).max(1)).max(1) as u64
+    }
+
     fn push(&mut self, finish: u64, waiter: Waiter) -> u64 {
         let forfeited = if waiter.is_busy { QUIET_CREDIT } else { 0 };
-        let start = finish.max(self.earliest + forfeited);
+        let start = finish.max(self.earliest + forfeited / self.weight(waiter.backlog));
         self.arrivals += 1;
         self.backlog += waiter.backlog;
         self.waiters.insert((start, self.arrivals), waiter);
