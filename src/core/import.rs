@@ -5,7 +5,7 @@
 //! applied nothing, so that it is not chosen as a successor. It still reports `Member`, since `Quarantined` counts towards
 //! a skip.
 
-use super::RaftCore;
+use super::{RaftCore, ReplicaState};
 use crate::types::{LogIndex, Micros, NodeId};
 
 impl RaftCore {
@@ -20,10 +20,14 @@ impl RaftCore {
         self.is_importing.then_some(self.applied)
     }
 
-    /// Whether the voter that a requested transfer would go to may be importing.
-    pub(crate) fn target_may_be_importing(&self, now: Micros, to: Option<NodeId>) -> bool {
+    /// Whether the voter that a requested transfer would go to has yet to apply what only a snapshot holds.
+    pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: Option<NodeId>) -> bool {
         let target = self.best_voter(now, |node, _| to.is_none_or(|to| to == node));
-        self.is_leader() && target.is_some_and(|(_, peer)| peer.may_be_importing())
+        let start = self.log_start().index;
+        self.is_leader()
+            && target.is_some_and(|(_, peer)| {
+                peer.state == Some(ReplicaState::Member) && peer.applied_index() < start
+            })
     }
 
     pub(super) fn on_applied(&mut self, index: LogIndex) {

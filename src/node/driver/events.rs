@@ -44,11 +44,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.shared.emit(NodeEvent::ChangeRefused { why });
                 self.membership.fail_change(why);
             }
-            Event::HandOverFailed { why } => {
-                self.transfer.begun = false;
-                self.shared.emit(NodeEvent::HandOverFailed { why });
-                self.transfer.fail(why);
-            }
+            Event::HandOverFailed { why } => self.transfer_failed(now, why),
             Event::Truncated { from } => {
                 // Another leader's entries replace these, and may be committed in the same step.
                 self.shared.pending.abandon_after(from - 1);

@@ -15,8 +15,10 @@ use crate::wal::Medium;
 pub(super) struct Transfer {
     /// The caller of the present leadership transfer.
     pub(super) caller: Option<TransferReply>,
-    /// The target that the caller has asked for, until the transfer is passed to the core.
-    pub(super) requested: Option<Option<NodeId>>,
+    /// The target that the caller has asked for.
+    to: Option<NodeId>,
+    /// The target has refused while it imports, and is asked again after that. Commands go on meanwhile.
+    pub(super) awaits_import: bool,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
 }
@@ -55,7 +57,7 @@ impl Transfer {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
         // One that waits for an import must not keep this node from leaving.
-        if self.transfer.requested.take().is_some() {
+        if std::mem::take(&mut self.transfer.awaits_import) {
             self.transfer.fail(TransferError::UnderWay);
         }
         // A failed core would not answer.
@@ -72,20 +74,30 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         self.transfer.caller = Some(reply);
-        self.transfer.requested = Some(to);
-        self.drive_requested_transfer(now);
+        self.transfer.to = to;
+        self.step(now, Input::HandOver { to }, Cause::Other);
     }
 
-    /// Begins a requested transfer unless its target is importing, and would refuse. Commands go on meanwhile.
+    pub(super) fn transfer_failed(&mut self, now: Now, why: TransferError) {
+        self.transfer.begun = false;
+        self.shared.emit(NodeEvent::HandOverFailed { why });
+        self.transfer.awaits_import = why == TransferError::Refused
+            && self.shared.machine.on_disk
+            && self.core.target_lacks_snapshot(now.mono, self.transfer.to);
+        if !self.transfer.awaits_import {
+            self.transfer.fail(why);
+        }
+    }
+
+    /// Repeats a transfer once its target has finished its import, if the caller still waits.
     pub(super) fn drive_requested_transfer(&mut self, now: Now) {
-        let Some(to) = self.transfer.requested.take() else {
-            return;
-        };
-        if self.shared.machine.on_disk && self.core.target_may_be_importing(now.mono, to) {
+        let to = self.transfer.to;
+        if self.transfer.awaits_import && !self.core.target_lacks_snapshot(now.mono, to) {
+            self.transfer.awaits_import = false;
             self.transfer.caller.take_if(|caller| caller.is_closed());
-            self.transfer.requested = self.transfer.caller.as_ref().map(|_| to);
-        } else if self.transfer.caller.is_some() {
-            self.step(now, Input::HandOver { to }, Cause::Other);
+            if self.transfer.caller.is_some() {
+                self.step(now, Input::HandOver { to }, Cause::Other);
+            }
         }
     }
 
