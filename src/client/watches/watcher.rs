@@ -48,7 +48,9 @@ struct WatchStream {
     link: Link,
     _room: Arc<()>,
     /// The permit for its wide window, if it has one.
-    wide: Option<OwnedSemaphorePermit>,
+    _wide: Option<OwnedSemaphorePermit>,
+    /// It is narrow, and no wide stream was tried in its place. Each attempt holds up its messages.
+    may_widen: bool,
     /// The latest message was a part of a state that goes on.
     is_within_state: bool,
     /// The founding of the node's cluster. A node of a release before 0.1.7 names none.
@@ -62,7 +64,7 @@ impl WatchStream {
         self.is_within_state = matches!(&message.event, Some(Event::State(part)) if !part.complete);
         // A node collects changes into larger messages while it waits for the window.
         let is_much = || self.is_within_state || message.encoded_len() > NARROW_WINDOW as usize;
-        let needs_wide = self.wide.is_none() && !was_within_state && is_much();
+        let needs_wide = self.may_widen && !was_within_state && is_much();
         self.ahead.push(message);
         needs_wide
     }
@@ -148,6 +150,13 @@ pub struct MachineWatcher {
 }
 
 impl Client {
+    /// A permit for a wide window, if more than `spared` are free.
+    fn wide_permit(&self, spared: usize) -> Option<OwnedSemaphorePermit> {
+        let permits = &self.inner.wide_watchers;
+        let permit = Arc::clone(permits).try_acquire_owned().ok();
+        permit.filter(|_| permits.available_permits() >= spared)
+    }
+
     /// Watches the records of your own state machine, at any node. Its host has to call `serve_watches` on its
     /// `ServerBuilder` or `EdgeBuilder`.
     ///
@@ -262,8 +271,9 @@ impl MachineWatcher {
             match message {
                 Ok(Some(message)) => {
                     if stream.receive(message)
-                        && let Some(permit) = self.wide_permit(0)
+                        && let Some(permit) = self.client.wide_permit(0)
                     {
+                        stream.may_widen = false;
                         self.connect(Some(permit), None);
                     }
                 }
@@ -315,16 +325,9 @@ impl MachineWatcher {
         request
     }
 
-    /// A permit for a wide window, if more than `spared` are free.
-    fn wide_permit(&self, spared: usize) -> Option<OwnedSemaphorePermit> {
-        let permits = &self.client.inner.wide_watchers;
-        let permit = Arc::clone(permits).try_acquire_owned().ok();
-        permit.filter(|_| permits.available_permits() >= spared)
-    }
-
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        let wide = self.wide_permit(WIDE_WATCHERS / 2);
+        let wide = self.client.wide_permit(WIDE_WATCHERS / 2);
         self.nodes = self.links(wide.is_some());
         let failures = self.failures;
         let count = self.nodes.count();
@@ -363,7 +366,8 @@ impl MachineWatcher {
                 ahead,
                 link,
                 _room: room,
-                wide,
+                may_widen: wide.is_none(),
+                _wide: wide,
                 is_within_state: false,
             })
         });

@@ -421,13 +421,15 @@ async fn a_further_watcher_keeps_its_stream_if_a_wide_one_is_refused() {
     let mut watches = begin_watches(&mut nodes, &client, 21).await;
     let (watcher, narrow) = &mut watches[20];
     tell(narrow, changes(&[100; 25_000]));
+    tell(narrow, changes(&[101; 25_000]));
     tell(narrow, progress(LAST));
     let (events, ()) = tokio::join!(news(watcher), async {
         let mut wide = nodes.call("Watch").await;
         assert_eq!(wide.read::<WatchRequest>().await.from, Some(LAST));
         wide.fail(compacted(7));
     });
-    assert_eq!(events.len(), 25_000);
+    assert_eq!(events.len(), 50_000);
+    nodes.assert_quiet(Duration::from_millis(100)).await;
 }
 
 #[tokio::test(start_paused = true)]
