@@ -92,7 +92,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Repeats a transfer once its target has finished its import, if the caller still waits.
     pub(super) fn drive_requested_transfer(&mut self, now: Now) {
         let to = self.transfer.to;
-        if self.transfer.awaits_import && !self.core.target_lacks_snapshot(now.mono, to) {
+        if self.transfer.awaits_import
+            && !self.transfer.begun
+            && !self.core.target_lacks_snapshot(now.mono, to)
+        {
             self.transfer.awaits_import = false;
             self.transfer.caller.take_if(|caller| caller.is_closed());
             if self.transfer.caller.is_some() {
