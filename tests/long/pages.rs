@@ -65,7 +65,7 @@ fn build(dir: &Path) {
     let mut shop = machine.replace(&opening, &(opening.clone() + &methods.concat()));
     shop += &(items.concat() + include_str!("pages/calls.rs"));
     let wait = include_str!("../common/wait.rs");
-    shop += &format!("#[cfg(test)]\nmod wait {{\n{wait}}}\n");
+    shop += &format!("#[cfg(test)]\n#[allow(dead_code)]\nmod wait {{\n{wait}}}\n");
     // The client is another program, with imports of its own.
     let client = blocks(CLIENT, "rust").concat() + include_str!("pages/client.rs");
     shop += &format!("mod client_page {{\nuse super::Shop;\n{client}}}\n");
