@@ -75,27 +75,43 @@ const CODES: [&str; 17] = [
     "UNAUTHENTICATED",
 ];
 
-/// The metrics of a method. Counters are registered with their first call, as most codes never occur.
-struct MethodMetrics {
+/// The series of a method. Each is registered when it is first needed, as most codes never occur.
+pub(crate) struct MethodEntry {
     name: String,
     node: NodeLabels,
-    duration: Histogram,
+    duration: OnceLock<Histogram>,
     codes: [OnceLock<Counter>; CODES.len()],
 }
 
-impl MethodMetrics {
-    fn new(node: NodeLabels, name: String) -> Self {
-        let method = Self {
-            duration: histogram!(DURATION, &node.with(&[("method", &name)])),
-            codes: std::array::from_fn(|_| OnceLock::new()),
-            name,
+impl MethodEntry {
+    /// The series under which every listener counts the calls to `path`.
+    pub(crate) fn of_path(node: NodeLabels, path: &str) -> Arc<Self> {
+        Arc::new(Self {
+            name: label(path).to_owned(),
             node,
-        };
-        // An alert on an increase needs the value before the first failure.
-        for code in [Code::Internal, Code::DataLoss] {
-            method.add(code, 0);
+            duration: OnceLock::new(),
+            codes: Default::default(),
+        })
+    }
+
+    /// Registers the series that a method in use always has, and returns that of the duration.
+    fn register(&self) -> &Histogram {
+        self.duration.get_or_init(|| {
+            // An alert on an increase needs the value before the first failure.
+            for code in [Code::Internal, Code::DataLoss] {
+                self.add(code, 0);
+            }
+            histogram!(DURATION, &self.node.with(&[("method", &self.name)]))
+        })
+    }
+
+    pub(crate) fn begin(self: &Arc<Self>) -> Call {
+        self.register();
+        Call {
+            method: Arc::clone(self),
+            begun: Instant::now(),
+            ended: false,
         }
-        method
     }
 
     fn add(&self, code: Code, calls: u64) {
@@ -108,41 +124,6 @@ impl MethodMetrics {
             counter!(REQUESTS, &labels)
         };
         counter.get_or_init(make).increment(calls);
-    }
-}
-
-/// A method that may be called. Its series are registered when they are first needed.
-pub(crate) struct MethodEntry {
-    node: NodeLabels,
-    name: String,
-    metrics: OnceLock<Arc<MethodMetrics>>,
-}
-
-impl MethodEntry {
-    fn new(node: NodeLabels, name: &str) -> Arc<Self> {
-        Arc::new(Self {
-            node,
-            name: name.to_owned(),
-            metrics: OnceLock::new(),
-        })
-    }
-
-    /// The series under which every listener counts the calls to `path`.
-    pub(crate) fn of_path(node: NodeLabels, path: &str) -> Arc<Self> {
-        Self::new(node, label(path))
-    }
-
-    fn metrics(&self) -> &Arc<MethodMetrics> {
-        let register = || Arc::new(MethodMetrics::new(self.node, self.name.clone()));
-        self.metrics.get_or_init(register)
-    }
-
-    pub(crate) fn begin(&self) -> Call {
-        Call {
-            method: Arc::clone(self.metrics()),
-            begun: Instant::now(),
-            ended: false,
-        }
     }
 }
 
@@ -161,14 +142,14 @@ impl CallMetrics {
     pub(crate) fn new(node: NodeLabels) -> Self {
         describe_counter!(REQUESTS, "calls that have ended, by method and code");
         describe_histogram!(DURATION, "seconds until the answer of a call began");
-        let entry = |path: &String| (label(path).to_owned(), MethodEntry::new(node, label(path)));
+        let entry = |path: &String| (label(path).to_owned(), MethodEntry::of_path(node, path));
         let mut methods: HashMap<_, _> = paths(OPTIONAL).iter().map(entry).collect();
         for (name, method) in paths(&SERVICES).iter().map(entry) {
-            method.metrics();
+            method.register();
             methods.insert(name, method);
         }
-        let other = MethodEntry::new(node, OTHER);
-        other.metrics();
+        let other = MethodEntry::of_path(node, OTHER);
+        other.register();
         Self { methods, other }
     }
 
@@ -180,7 +161,7 @@ impl CallMetrics {
 
 /// A call in progress. Dropped before its end, it counts as cancelled.
 pub(crate) struct Call {
-    method: Arc<MethodMetrics>,
+    method: Arc<MethodEntry>,
     begun: Instant,
     ended: bool,
 }
@@ -188,7 +169,7 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn began_to_answer(&self) {
         let took = self.begun.elapsed();
-        self.method.duration.record(took.as_secs_f64());
+        self.method.register().record(took.as_secs_f64());
     }
 
     pub(crate) fn end(&mut self, code: Code) {

@@ -93,7 +93,7 @@ impl Shared {
     pub(super) fn admit<I: Message + Default>(
         &self,
         encoded: &[u8],
-        method: &MethodEntry,
+        method: &Arc<MethodEntry>,
         outbox: &mut Outbox,
     ) -> Option<I> {
         let limit = self.max_message;
