@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use tonic::Status;
 
-use super::connections::leader::{Connection, Leader, is_final};
+use super::connections::leader::{Connection, Leader};
 use super::error::ClientError;
 use super::retry::{Attempt, Attempted};
 use crate::error::unknown_text;
+use crate::grpc::details::is_final;
 use crate::grpc::{certainty, detail};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{

@@ -19,7 +19,7 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::Client;
-use super::connections::leader::{Connection, OlderNodes, is_final};
+use super::connections::leader::{Connection, OlderNodes};
 use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
@@ -32,6 +32,7 @@ use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::concurrency::lock;
+use crate::grpc::details::is_final;
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;

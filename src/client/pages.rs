@@ -7,10 +7,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::Client;
-use super::connections::leader::is_final;
 use super::error::ClientError;
 use super::reads::read_options;
 use super::retry::{NO_ANSWER, answer_by, pause, request, time_left};
+use crate::grpc::details::is_final;
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{self, ListAnswer, ListRequest, PageRequest, ReadAnswer, ReadRequest};

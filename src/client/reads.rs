@@ -8,13 +8,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use super::Client;
-use super::connections::leader::is_final;
 use super::connections::link::{Link, NODE_TIMEOUT};
 use super::connections::nodes::{Nodes, no_answer};
 use super::error::ClientError;
 use super::retry::{Attempt, Attempted, GRACE, NO_ANSWER, answer_by, retry, time_left};
 use super::sessions::position::request_with_founding;
 use crate::concurrency::lock;
+use crate::grpc::details::is_final;
 use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use crate::proto::{self, Certainty};
 
 #[cfg(feature = "grpc")]
-pub(crate) use encoding::{RetryDelay, RetryInfo, any, with_detail, with_details};
+pub(crate) use encoding::{RetryInfo, any, with_detail, with_details};
 
 /// The messages of google.rpc and google.protobuf that carry details.
 #[derive(Clone, PartialEq, Message)]
@@ -64,18 +64,22 @@ pub fn certainty(status: &Status) -> Certainty {
     if let Some(certainty) = stated.find(|stated| *stated != Certainty::Unspecified) {
         return certainty;
     }
-    let refused = matches!(
+    if is_final(status) || is_unprocessed(status) {
+        Certainty::NotApplied
+    } else {
+        Certainty::Unknown
+    }
+}
+
+/// Whether the code refuses the caller or the request, so that another attempt or node would give the same result.
+pub(crate) fn is_final(status: &Status) -> bool {
+    matches!(
         status.code(),
         Code::Unauthenticated
             | Code::PermissionDenied
             | Code::Unimplemented
             | Code::InvalidArgument
-    );
-    if refused || is_unprocessed(status) {
-        Certainty::NotApplied
-    } else {
-        Certainty::Unknown
-    }
+    )
 }
 
 /// Whether the request was never sent, or the server has promised not to process it (RFC 9113, section 8.7).
@@ -123,15 +127,7 @@ mod encoding {
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct RetryInfo {
         #[prost(message, optional, tag = "1")]
-        pub(crate) retry_delay: Option<RetryDelay>,
-    }
-
-    #[derive(Clone, PartialEq, Message)]
-    pub(crate) struct RetryDelay {
-        #[prost(int64, tag = "1")]
-        pub(crate) seconds: i64,
-        #[prost(int32, tag = "2")]
-        pub(crate) nanos: i32,
+        pub(crate) retry_delay: Option<prost_types::Duration>,
     }
 
     pub(crate) fn any<M: Message>(name: &str, message: &M) -> Any {

@@ -7,6 +7,8 @@ pub(super) const PREFACE: usize = 24;
 pub(super) const HEAD: usize = 9;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const GOAWAY: u8 = 7;
+/// The identifier of the setting (RFC 9113, section 6.5.2).
+pub(crate) const MAX_CONCURRENT_STREAMS: u8 = 3;
 
 /// A part of a frame.
 #[derive(Debug, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use crate::proto::{
     Rejected, ReplicaFailed, RoleRequired, SessionRefused, Unsupported,
 };
 
-use super::details::{RetryDelay, RetryInfo, any, with_detail, with_details};
+use super::details::{RetryInfo, any, with_detail, with_details};
 use super::identity::Role;
 use super::refusal_size::shorten_text;
 
@@ -241,7 +241,7 @@ pub(crate) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status
 }
 
 fn overloaded_status(detail: &Overloaded) -> Status {
-    let delay = RetryDelay {
+    let delay = prost_types::Duration {
         seconds: (detail.retry_after_ms / 1000) as i64,
         nanos: (detail.retry_after_ms % 1000) as i32 * 1_000_000,
     };

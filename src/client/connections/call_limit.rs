@@ -13,11 +13,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::concurrency::lock;
-use crate::grpc::frames::{Frames, Piece, SETTINGS};
+use crate::grpc::frames::{Frames, MAX_CONCURRENT_STREAMS, Piece, SETTINGS};
 
 /// A setting has an identifier of two bytes, and a value of four.
 const SETTING_LEN: usize = 6;
-const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
 /// The slots of an endpoint that names no limit, or a higher one.
 const MAX_SLOTS: usize = 1 << 20;
 /// How long a limit still counts as lowered after it was raised. Calls that have waited under it may be late until their
@@ -191,10 +190,8 @@ impl SettingsReader {
         if self.setting.len() < SETTING_LEN {
             return;
         }
-        if let Some(value) = self.setting.strip_prefix(&MAX_CONCURRENT_STREAMS)
-            && let Ok(value) = value.try_into()
-        {
-            self.limit.set(u32::from_be_bytes(value));
+        if let [0, MAX_CONCURRENT_STREAMS, a, b, c, d] = self.setting[..] {
+            self.limit.set(u32::from_be_bytes([a, b, c, d]));
         }
         self.setting.clear();
     }

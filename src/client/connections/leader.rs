@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::Nodes;
@@ -19,6 +19,7 @@ use crate::client::streams::call_stream::{CallStream, StreamOutcome};
 use crate::client::streams::items::RouterOutcomes;
 use crate::concurrency::lock;
 use crate::grpc::PROPOSE_STREAM;
+use crate::grpc::details::is_final;
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
 
@@ -347,17 +348,6 @@ fn pause(failures: u32, hinted: bool) -> Duration {
     }
 }
 
-/// Whether another attempt or another node would give the same result.
-pub(in crate::client) fn is_final(status: &Status) -> bool {
-    matches!(
-        status.code(),
-        Code::Unauthenticated
-            | Code::PermissionDenied
-            | Code::Unimplemented
-            | Code::InvalidArgument
-    )
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -431,7 +421,9 @@ mod tests {
 
     #[test]
     fn only_refusals_of_the_caller_or_the_request_are_final() {
-        use Code::{InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+        use tonic::Code::{
+            self, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented,
+        };
         let codes = (0..=16).map(Code::from_i32);
         let found: Vec<_> = codes
             .filter(|code| is_final(&Status::new(*code, "")))

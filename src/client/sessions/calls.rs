@@ -10,11 +10,12 @@ use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::position::request_with_founding;
-use crate::client::connections::leader::{OlderNodes, is_final};
+use crate::client::connections::leader::OlderNodes;
 use crate::client::error::ClientError;
 use crate::client::hedge::OpenAttempts;
 use crate::client::retry::{Attempt, Attempted, answer_by, retry};
 use crate::client::{Client, Inner};
+use crate::grpc::details::is_final;
 use crate::grpc::{detail, founding};
 use crate::node::handle::session_pool::SessionId;
 use crate::proto::{OpenSessionRequest, OpenSessionResponse, Overloaded, SessionRefused};

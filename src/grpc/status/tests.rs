@@ -61,7 +61,7 @@ fn commands_that_never_entered_the_log_are_reported_so() {
     let retry = RetryInfo::decode(all.details[1].value.as_slice()).expect("RetryInfo");
     assert_eq!(
         retry.retry_delay,
-        Some(RetryDelay {
+        Some(prost_types::Duration {
             seconds: 1,
             nanos: 250_000_000
         })

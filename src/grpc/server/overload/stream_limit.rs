@@ -16,10 +16,8 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::Overload;
-use crate::grpc::frames::{Frames, Piece, SETTINGS};
+use crate::grpc::frames::{Frames, MAX_CONCURRENT_STREAMS, Piece, SETTINGS};
 
-/// The identifier of the setting (RFC 9113, section 6.5.2).
-const MAX_CONCURRENT_STREAMS: u8 = 3;
 /// Calls that stay in progress for this long wait for something other than the edge, as long polls do.
 const LONG_POLL_AGE: Duration = Duration::from_millis(500);
 
