@@ -45,7 +45,7 @@ use super::server::hosted::Hosted;
 use super::server::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::server::metrics::CallMetrics;
 use super::server::overload::Overload;
-use super::server::requests::{V1Alpha, accepting};
+use super::server::requests::{accepting, from_v1alpha};
 use super::server::routed::RoutedCalls;
 use super::server::tonic_errors;
 use super::server::trust::Trust;
@@ -477,7 +477,7 @@ impl EdgeBuilder {
         if let Some(server) = backup.clone().map(BackupServer::new) {
             routes = routes.add_service(accepting!(server, limits.max_message_bytes));
         } else {
-            routes = routes.add_service(tonic_errors::NoBackups);
+            routes = tonic_errors::refuse_backups(routes);
         }
         let cluster = Arc::new(ClusterService {
             node: node.clone(),
@@ -615,7 +615,10 @@ fn reflect(
         .map_err(|error| EdgeError::Reflection(error.to_string()))?;
     let service = accepting!(service, limits.max_message_bytes);
     let service = InterceptedService::new(service, require(roles, Role::Reader));
-    Ok(Routes::new(V1Alpha(service.clone())).add_service(service))
+    let v1alpha = tower::util::MapRequest::new(service.clone(), from_v1alpha);
+    let path = "/grpc.reflection.v1alpha.ServerReflection/{*method}";
+    let router = Routes::new(service).into_axum_router();
+    Ok(router.route_service(path, v1alpha).into())
 }
 
 /// Starts the background tasks.

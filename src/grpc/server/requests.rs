@@ -1,12 +1,8 @@
 //! The forms of requests that the edge accepts besides the usual one, and those that it refuses.
 
-use std::task::{Context, Poll};
-
 use tonic::Status;
-use tonic::codegen::Service;
 use tonic::codegen::http::header::{ALLOW, CONTENT_TYPE};
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
-use tonic::server::NamedService;
 
 const REFLECTION_V1: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 
@@ -31,30 +27,13 @@ pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<()>> {
     Some(response)
 }
 
-/// The reflection service under its earlier name, which is the only one that many clients know. Both versions have one
-/// method and the same messages.
-#[derive(Clone)]
-pub(crate) struct V1Alpha<S>(pub(crate) S);
-
-impl<S> NamedService for V1Alpha<S> {
-    const NAME: &'static str = "grpc.reflection.v1alpha.ServerReflection";
-}
-
-impl<S: Service<Request<B>>, B> Service<Request<B>> for V1Alpha<S> {
-    type Response = S::Response;
-    type Error = S::Error;
-    type Future = S::Future;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.0.poll_ready(context)
+/// Renames a call of the reflection service under its earlier name, which is the only one that many clients know. Both
+/// versions have one method and the same messages.
+pub(crate) fn from_v1alpha<B>(mut request: Request<B>) -> Request<B> {
+    if request.uri().path().ends_with("/ServerReflectionInfo") {
+        *request.uri_mut() = Uri::from_static(REFLECTION_V1);
     }
-
-    fn call(&mut self, mut request: Request<B>) -> S::Future {
-        if request.uri().path().ends_with("/ServerReflectionInfo") {
-            *request.uri_mut() = Uri::from_static(REFLECTION_V1);
-        }
-        self.0.call(request)
-    }
+    request
 }
 
 /// Lets a generated server accept compressed requests, and limits the size of a request before and after

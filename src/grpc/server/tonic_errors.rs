@@ -1,14 +1,11 @@
 //! Adds typed details to errors that tonic returns before or while a service reads the request.
 
-use std::convert::Infallible;
-use std::future::{Ready, ready};
-use std::task::{Context, Poll};
+use std::future::ready;
 
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
-use tonic::server::NamedService;
+use tonic::codegen::http::Response;
+use tonic::service::Routes;
 use tonic::{Code, Status};
-use tower::Service;
 
 use crate::grpc::status::{invalid, unsupported};
 use crate::proto::backup_server;
@@ -57,27 +54,12 @@ pub(crate) fn with_details(status: Status) -> Status {
 }
 
 /// Stands in for the service `Backup` of a node without a directory for backups, so that its refusal names the cure.
-#[derive(Clone)]
-pub(crate) struct NoBackups;
-
-impl NamedService for NoBackups {
-    const NAME: &str = backup_server::SERVICE_NAME;
-}
-
-impl Service<Request<Body>> for NoBackups {
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Ready<Result<Response<Body>, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Request<Body>) -> Self::Future {
-        let why = "this node has no directory for backups: set [backup] dir (in a program, EdgeOptions::backup) and \
-                   restart it, or ask a node that has one";
-        ready(Ok(unsupported(why).into_http()))
-    }
+pub(crate) fn refuse_backups(routes: Routes) -> Routes {
+    let why = "this node has no directory for backups: set [backup] dir (in a program, EdgeOptions::backup) and \
+               restart it, or ask a node that has one";
+    let refusal = tower::service_fn(move |_| ready(Ok(unsupported(why).into_http::<Body>())));
+    let path = format!("/{}/{{*method}}", backup_server::SERVICE_NAME);
+    Routes::from(routes.into_axum_router().route_service(&path, refusal))
 }
 
 #[cfg(test)]
