@@ -32,17 +32,16 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// A client connection with its caller.
 pub(crate) struct EdgeIo {
     stream: Box<dyn Stream>,
-    caller: Arc<Authentication>,
+    pub(super) info: ConnectInfo,
     /// Cuts the connection if it floods the server with control frames.
     frames: FrameLimiter,
     farewell: Farewell,
-    last_read: LastRead,
+    pub(super) last_read: LastRead,
     pub(super) announced: Announced,
     /// Mends the authority of requests on a unix socket.
     authority: Option<SocketAuthority>,
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
     preface_timeout: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-    from: Option<SocketAddr>,
     refusals: Arc<RefusalLog>,
     registration: Registration,
     /// Counts against the limit of connections.
@@ -69,30 +68,7 @@ pub(crate) fn connection_of<T>(request: &tonic::Request<T>) -> Option<u64> {
 }
 
 /// When a connection last received anything.
-#[derive(Clone)]
-pub(super) struct LastRead(Arc<Mutex<tokio::time::Instant>>);
-
-impl LastRead {
-    pub(crate) fn get(&self) -> tokio::time::Instant {
-        *lock(&self.0)
-    }
-}
-
-impl EdgeIo {
-    /// Numbers the connection, so it is called only once.
-    pub(super) fn info(&self) -> ConnectInfo {
-        static SERIAL: AtomicU64 = AtomicU64::new(0);
-        ConnectInfo {
-            serial: SERIAL.fetch_add(1, Ordering::Relaxed),
-            caller: self.caller.clone(),
-            from: self.from,
-        }
-    }
-
-    pub(super) fn last_read(&self) -> LastRead {
-        self.last_read.clone()
-    }
-}
+pub(super) type LastRead = Arc<Mutex<tokio::time::Instant>>;
 
 /// Accepts connections for ever. Each gets a task, which runs `serve` after the handshake.
 pub(crate) async fn accept<F: Future<Output = ()> + Send>(
@@ -103,6 +79,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
     overload: Arc<Overload>,
     serve: impl FnOnce(EdgeIo) -> F + Clone + Send + 'static,
 ) {
+    static SERIAL: AtomicU64 = AtomicU64::new(0);
     let security = Arc::new(security);
     let refusals = Arc::new(RefusalLog::default());
     loop {
@@ -138,14 +115,17 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                     }
                     let io = EdgeIo {
                         stream,
-                        caller: Arc::new(caller),
+                        info: ConnectInfo {
+                            caller: Arc::new(caller),
+                            from,
+                            serial: SERIAL.fetch_add(1, Ordering::Relaxed),
+                        },
                         frames: FrameLimiter::new(Instant::now()),
                         farewell: Farewell::default(),
-                        last_read: LastRead(Arc::new(tokio::time::Instant::now().into())),
+                        last_read: Arc::new(tokio::time::Instant::now().into()),
                         announced: Announced::default(),
                         authority: from.is_none().then(SocketAuthority::new),
                         preface_timeout: Some(Box::pin(async move { step_timeout(&open).await })),
-                        from,
                         refusals,
                         registration,
                         _permit: permit,
@@ -213,14 +193,14 @@ impl AsyncRead for EdgeIo {
         let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
         if !read.is_empty() {
             self.farewell.heard_client();
-            *lock(&self.last_read.0) = tokio::time::Instant::now();
+            *lock(&self.last_read) = tokio::time::Instant::now();
         }
         if let Some(authority) = &mut self.authority {
             authority.mend(read);
         }
         if !self.frames.received(read, Instant::now) {
             let why = "connection cut: too many HTTP/2 control frames";
-            self.refusals.log(self.from, why);
+            self.refusals.log(self.info.from, why);
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         if self.frames.has_begun() {
@@ -232,7 +212,7 @@ impl AsyncRead for EdgeIo {
             // A future that has completed must not be polled again.
             self.preface_timeout = None;
             self.refusals
-                .log(self.from, "the HTTP/2 preface took too long");
+                .log(self.info.from, "the HTTP/2 preface took too long");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled
@@ -251,7 +231,7 @@ impl AsyncWrite for EdgeIo {
             self.frames.sent(*bytes);
             if let Some(why) = self.farewell.sent(&buf[..*bytes]) {
                 let why = format!("connection ended: {why}");
-                self.refusals.log(self.from, &why);
+                self.refusals.log(self.info.from, &why);
             }
         }
         polled

@@ -25,6 +25,7 @@ use super::overload::stream_limit::{OpenCalls, StreamLimit};
 use super::overload::waiting_calls::{NewCall, WaitingCalls};
 use super::requests::refusal;
 use super::routed::{OfConnection, RoutedCalls};
+use crate::concurrency::lock;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
 use crate::node::handle::intake::{Callers, Counted};
@@ -61,8 +62,8 @@ pub(crate) struct Server {
 impl Server {
     /// Serves a connection until it ends. Once the client is sent away, only the calls in progress go on.
     pub(crate) async fn serve(&self, io: EdgeIo) {
-        let shared = OfConnection::new(io.info());
-        let last_read = io.last_read();
+        let shared = OfConnection::new(io.info.clone());
+        let last_read = Arc::clone(&io.last_read);
         let mut limit = StreamLimit::new(&self.overload, io.announced.clone());
         let is_operator = self
             .roles
@@ -235,7 +236,7 @@ impl KeepAlive {
     fn has_failed(&mut self, context: &mut Context<'_>) -> bool {
         while self.timer.as_mut().poll(context).is_ready() {
             let now = Instant::now();
-            let last_read = self.last_read.get();
+            let last_read = *lock(&self.last_read);
             if self.pinged.take().is_some_and(|pinged| last_read < pinged) {
                 return true;
             }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use rustls_pki_types::CertificateDer;
 use tokio::sync::oneshot;
@@ -30,13 +30,9 @@ pub(crate) struct Client {
 }
 
 impl Connections {
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        lock(&self.0)
-    }
-
     pub(super) fn add(self: &Arc<Self>, client: Option<Client>) -> Registration {
         let (alive, end) = oneshot::channel();
-        let mut connections = self.lock();
+        let mut connections = lock(&self.0);
         let number = connections.next;
         connections.next += 1;
         if !connections.closed {
@@ -50,12 +46,12 @@ impl Connections {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().live.len()
+        lock(&self.0).live.len()
     }
 
     /// Ends the connections whose client is not `wanted`. Returns how many stay, and how many ended.
     pub(super) fn retain(&self, wanted: impl Fn(&Client) -> bool) -> (usize, usize) {
-        let mut connections = self.lock();
+        let mut connections = lock(&self.0);
         let before = connections.live.len();
         let live = &mut connections.live;
         live.retain(|_, (client, _)| client.as_ref().is_none_or(&wanted));
@@ -64,7 +60,7 @@ impl Connections {
 
     /// Ends all connections, present and future.
     pub(crate) fn end(&self) {
-        let mut connections = self.lock();
+        let mut connections = lock(&self.0);
         connections.closed = true;
         connections.live.clear();
     }
@@ -79,6 +75,6 @@ pub(super) struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.connections.lock().live.remove(&self.number);
+        lock(&self.connections.0).live.remove(&self.number);
     }
 }
