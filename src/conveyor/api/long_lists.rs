@@ -106,10 +106,7 @@ impl Drop for Thread {
 }
 
 /// The extension that marks a response as a long list. It passes the thread's permit on to [`EncodeLongLists`].
-#[derive(Clone)]
-struct LongList {
-    _thread: Arc<Thread>,
-}
+type LongList = Arc<Thread>;
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
@@ -147,9 +144,7 @@ impl Lists {
         if let Some(short) = attempt_short(&build) {
             return Ok(Response::new(short));
         }
-        let long = LongList {
-            _thread: Arc::new(self.thread(deadline).await?),
-        };
+        let long = LongList::new(self.thread(deadline).await?);
         // The thread holds the permit, because it goes on if the call is cancelled.
         let built = spawn_blocking(move || {
             let mut response = Response::new(build(&Effort::unlimited()));

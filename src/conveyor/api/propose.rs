@@ -197,7 +197,10 @@ pub(super) async fn command(
 }
 
 pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterCommand, CommandError> {
-    let command = command.ok_or_else(|| shape("command", "is missing"))?;
+    let command = command.ok_or_else(|| ShapeError {
+        field: "command".to_owned(),
+        why: "is missing".to_owned(),
+    })?;
     Ok(RouterCommand::try_from(command)?)
 }
 
@@ -220,13 +223,6 @@ pub(super) fn allow(
 /// The command's position in its session, if it has one.
 pub(super) fn in_session(at: Option<proto::InSession>) -> Result<Option<InSession>, CommandError> {
     sessions::position(at).map_err(CommandError::Shape)
-}
-
-fn shape(field: &str, why: &str) -> CommandError {
-    CommandError::Shape(ShapeError {
-        field: field.to_owned(),
-        why: why.to_owned(),
-    })
 }
 
 /// The outcome of item `item`.
