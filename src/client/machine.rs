@@ -152,7 +152,7 @@ impl Client {
                 until,
             };
             let timeout_ms = timeout_ms(Instant::now(), until);
-            (link.streams.queries).route(call, |item| {
+            link.queries.route(call, |item| {
                 write_query(item, query, options, timeout_ms, founding)
             })
         });

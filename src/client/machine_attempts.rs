@@ -244,7 +244,7 @@ impl CommandAttempts<'_> {
         };
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
-        let lane = &connection.link.streams.commands;
+        let lane = &connection.link.commands;
         lane.route(call, |item| {
             fields.write_machine(item, bytes, *version, founding)
         })

@@ -20,9 +20,12 @@ use tonic::transport::Channel;
 
 use super::call_limit::{CallLimit, SettingsReader};
 use super::ping_limit::{GoAwayReader, PingLimit};
-use crate::client::streams::machine::MachineStreams;
+use crate::client::streams::machine::Lane;
 use crate::concurrency::lock;
-use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, Stream, connect_with};
+use crate::grpc::{
+    ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, READ_STREAM, SUBMIT_STREAM, Stream,
+    connect_with,
+};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{MembershipRequest, MembershipResponse};
 
@@ -38,7 +41,8 @@ pub(in crate::client) struct Link {
     /// Every call clones its link, and a clone of the channel itself costs more.
     pub(in crate::client) channel: Arc<Channel>,
     activity: Arc<Activity>,
-    pub(in crate::client) streams: MachineStreams,
+    pub(in crate::client) commands: Arc<Lane>,
+    pub(in crate::client) queries: Arc<Lane>,
 }
 
 #[derive(Debug, Default)]
@@ -102,7 +106,8 @@ impl Link {
         activity.greeted.notified().await;
         Ok(Self {
             channel: Arc::new(channel),
-            streams: MachineStreams::new(&activity.call_limit),
+            commands: Lane::new(SUBMIT_STREAM, &activity.call_limit),
+            queries: Lane::new(READ_STREAM, &activity.call_limit),
             activity,
         })
     }
@@ -114,7 +119,8 @@ impl Link {
         Self {
             channel: Arc::new(lazy.expect("a URL").connect_lazy()),
             activity: Arc::default(),
-            streams: MachineStreams::new(&Arc::default()),
+            commands: Lane::new(SUBMIT_STREAM, &Arc::default()),
+            queries: Lane::new(READ_STREAM, &Arc::default()),
         }
     }
 

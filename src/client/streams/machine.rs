@@ -23,7 +23,7 @@ use super::call_stream::{CallStream, SentCall};
 use super::items::{MachineAnswer, MachineOutcomes};
 use crate::client::connections::call_limit::CallLimit;
 use crate::concurrency::lock;
-use crate::grpc::{MAX_STREAM_ITEMS, READ_STREAM, SUBMIT_STREAM};
+use crate::grpc::MAX_STREAM_ITEMS;
 use crate::in_use::InUse;
 use crate::proto::fields::FieldWriter;
 
@@ -37,23 +37,6 @@ const ITEM_OVERHEAD: usize = 128;
 const MAX_PAYLOAD: usize = 64 << 10;
 
 pub(in crate::client) type MachineResult = Result<MachineAnswer, Status>;
-
-/// The streams of one link.
-#[derive(Clone, Debug)]
-pub(in crate::client) struct MachineStreams {
-    pub(in crate::client) commands: Arc<Lane>,
-    pub(in crate::client) queries: Arc<Lane>,
-}
-
-impl MachineStreams {
-    /// Call it on the runtime that serves the link's connection.
-    pub(in crate::client) fn new(call_limit: &Arc<CallLimit>) -> Self {
-        Self {
-            commands: Lane::new(SUBMIT_STREAM, call_limit),
-            queries: Lane::new(READ_STREAM, call_limit),
-        }
-    }
-}
 
 /// The successive streams of one method.
 #[derive(Debug)]
@@ -70,8 +53,8 @@ struct State {
     current: Option<Current>,
     /// The last stream that reached the end of its lifetime was accepted, and did not break.
     is_supported: bool,
-    /// The unary calls in progress.
-    unary: usize,
+    /// Each unary call in progress holds a clone.
+    unary: Arc<()>,
 }
 
 impl State {
@@ -115,20 +98,12 @@ pub(in crate::client) struct NewCall<'a> {
 pub(in crate::client) enum Route {
     Stream(SentCall<MachineResult>),
     /// Nothing was sent. The caller makes a unary call, and keeps this until that ends.
-    Unary(UnaryCall),
-}
-
-/// Counts a unary call as in progress.
-pub(in crate::client) struct UnaryCall(Arc<Lane>);
-
-impl Drop for UnaryCall {
-    fn drop(&mut self) {
-        lock(&self.0.state).unary -= 1;
-    }
+    Unary(Arc<()>),
 }
 
 impl Lane {
-    fn new(path: &'static str, call_limit: &Arc<CallLimit>) -> Arc<Self> {
+    /// Call it on the runtime that serves the link's connection.
+    pub(in crate::client) fn new(path: &'static str, call_limit: &Arc<CallLimit>) -> Arc<Self> {
         Arc::new(Self {
             path,
             runtime: Handle::current(),
@@ -147,8 +122,7 @@ impl Lane {
         if let Some(stream) = self.stream_for(&mut state, &call) {
             return Route::Stream(stream.send(write, call.overdue, call.until));
         }
-        state.unary += 1;
-        Route::Unary(UnaryCall(Arc::clone(self)))
+        Route::Unary(Arc::clone(&state.unary))
     }
 
     fn stream_for<'s>(
@@ -163,7 +137,7 @@ impl Lane {
         // The timer does not run while its runtime rests, and the node may have given up the stream since.
         state.retire_if_old();
         match &state.current {
-            None if state.unary == 0 => return None,
+            None if Arc::strong_count(&state.unary) == 1 => return None,
             // A stream that was refused or broke stays for its lifetime, which keeps the tries apart.
             Some(current) if !current.stream.is_open() => return None,
             Some(current) if current.has_room(bytes) => {}
@@ -236,7 +210,7 @@ mod tests {
             let _entered = of_link.enter();
             Link::unused("http://127.0.0.1:1")
         };
-        let lane = &link.streams.commands;
+        let lane = &link.commands;
         let in_use = InUse::default();
         let route = || route_a_call(&link, lane, &in_use);
         let is_open = || {
@@ -259,7 +233,7 @@ mod tests {
         let of_link = idle_runtime();
         let _entered = of_link.enter();
         let link = Link::unused("http://127.0.0.1:1");
-        let lane = &link.streams.queries;
+        let lane = &link.queries;
         lock(&lane.state).is_supported = true;
         let in_use = InUse::default();
         let route = || route_a_call(&link, lane, &in_use);
