@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::retry::request;
+use super::retry::{request, time_left};
 use super::{Client, ClientError};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_status::Answer;
@@ -70,8 +70,7 @@ impl Client {
             async move { Ok(cluster.membership(request).await?.into_inner()) }
         });
         let (membership, first) = asked.await?;
-        let left = until.saturating_duration_since(Instant::now());
-        let timeout = left.min(self.inner.deadline / 2);
+        let timeout = time_left(until).min(self.inner.deadline / 2);
         let mut asked = JoinSet::new();
         for member in membership.in_force.iter().flat_map(|it| &it.members) {
             let mut member = member.clone();
@@ -102,11 +101,8 @@ impl Client {
         }
         let ask = async {
             let mut cluster = ClusterClient::new(nodes.link(endpoint).await.ok()?.channel());
-            let left = until.saturating_duration_since(Instant::now());
-            cluster
-                .status_of_all(request(StatusOfAllRequest {}, left))
-                .await
-                .ok()
+            let request = request(StatusOfAllRequest {}, time_left(until));
+            cluster.status_of_all(request).await.ok()
         };
         let relayed = tokio::time::timeout_at(until, ask)
             .await

@@ -20,7 +20,7 @@ const FALLBACK_FOR: Duration = Duration::from_secs(10);
 /// After this many polls without a leader, the client's cluster counts as gone.
 const GONE_AFTER_POLLS: u32 = 5;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::client) struct Members {
     given: Vec<String>,
     /// Set once the client follows the members. Other clients take no lock here.

@@ -32,7 +32,7 @@ const NO_MEMBER: &str = "it is no member of this client's cluster";
 /// Receives the result of a dial.
 type Dial = watch::Receiver<Option<Result<Link, String>>>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::client) struct Nodes {
     pub(in crate::client) members: Arc<Members>,
     identity: Option<EdgeIdentity>,
@@ -57,15 +57,7 @@ impl Nodes {
         Self {
             members: Arc::new(Members::new(endpoints)),
             identity,
-            renewal: Arc::default(),
-            call_window: None,
-            links: Mutex::default(),
-            dials: Mutex::default(),
-            ping_limits: Arc::default(),
-            silent: Mutex::default(),
-            overtaken: Mutex::default(),
-            next: AtomicUsize::new(0),
-            not_accepted: Mutex::default(),
+            ..Self::default()
         }
     }
 
