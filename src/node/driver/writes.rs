@@ -143,9 +143,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let syncs = &self.shared.metrics.log_syncs_took;
             let took = self.without_pauses(took);
             syncs.record(took.as_secs_f64());
-            let room = &self.shared.commands_per_sync;
-            let admission = &self.proposals.admission;
-            room.store(admission.per_sync(took, room.load(Relaxed)), Relaxed);
+            let unapplied = (self.core.last().index).saturating_sub(self.shared.applied_index());
+            let room = self.proposals.admission.per_sync(took, unapplied);
+            self.shared.commands_per_sync.store(room, Relaxed);
         }
         match handled {
             Ok(Some(id)) => {

@@ -38,6 +38,8 @@ pub(in crate::node::driver) struct Admission {
     recent: [u64; 2],
     period_end: Micros,
     hold: Option<Hold>,
+    /// The milliseconds that a sync of the log takes. It rises in steps, since a single stall says little.
+    sync_ms: u64,
 }
 
 /// A time during which commands are held back.
@@ -99,11 +101,12 @@ impl Admission {
     }
 
     /// The commands that may wait for one sync that `took` this long, and that the state machine can then apply in time.
-    /// The number rises in steps from the `previous` one, since a single stall says little.
-    pub(in crate::node::driver) fn per_sync(&self, took: Duration, previous: u64) -> u64 {
-        let applicable = (2 * HORIZON) as f64 / self.cost.unwrap_or(0.0);
-        let highest = (16 * (previous + COMMANDS_PER_SYNC_MS)).min(applicable as u64);
-        highest.min(took.as_millis() as u64 * COMMANDS_PER_SYNC_MS)
+    pub(in crate::node::driver) fn per_sync(&mut self, took: Duration, unapplied: u64) -> u64 {
+        self.sync_ms = (took.as_millis() as u64).min(16 * (self.sync_ms + 1));
+        // The cost is that of a burst's own commands only once the burst is beyond its first window.
+        let cost = self.cost.filter(|_| unapplied > 4 * FIRST_WINDOW);
+        let applicable = cost.map_or(0.0, |cost| (2 * HORIZON) as f64 / cost);
+        (self.sync_ms * COMMANDS_PER_SYNC_MS).min(applicable as u64)
     }
 
     /// Notes whether commands are held back until the applier is beyond `applied`.
@@ -146,16 +149,17 @@ mod tests {
 
     #[test]
     fn slow_syncs_make_room_only_if_they_last_and_commands_are_cheap() {
-        for (cost, previous, room) in [(5.0, 64_000, 64_000), (5.0, 0, 2048), (500.0, 64_000, 2000)]
-        {
-            let admission = Admission {
+        for (cost, unapplied, rooms) in [
+            (5.0, 500, [2048, 34_816, 64_000]),
+            (5.0, 100, [0; 3]),
+            (500.0, 500, [2000; 3]),
+        ] {
+            let mut admission = Admission {
                 cost: Some(cost),
                 ..Admission::default()
             };
-            assert_eq!(
-                admission.per_sync(Duration::from_millis(500), previous),
-                room
-            );
+            let syncs = [Duration::from_millis(500); 3];
+            assert_eq!(syncs.map(|took| admission.per_sync(took, unapplied)), rooms);
         }
     }
 }
