@@ -281,7 +281,8 @@ fn a_flawed_machine_is_found_and_the_failure_shrinks() {
             ..options(seed)
         })
     });
-    let busy = plans.filter(|plan| plan.strikes() > 20);
+    // Spare nodes could get the three sound machines, and leave a flawed majority to outvote a sound member.
+    let busy = plans.filter(|plan| plan.strikes() > 20 && plan.spares == 0);
     // Only the first restart matters, which three runs find out.
     let mut strikes = [(FaultKind::Kill, Target::Node(1)); 12];
     strikes[..3].fill((FaultKind::Isolate, Target::Node(2)));
