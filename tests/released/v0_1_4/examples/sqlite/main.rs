@@ -1,4 +1,7 @@
 //! A replicated SQL database. `examples/sqlite/README.md` shows how to run it.
+// This file is the same in both releases.
+#[path = "../../../v0_1_2/examples/sqlite/store.rs"]
+#[allow(clippy::duplicate_mod)]
 mod store;
 
 use std::process::ExitCode;
