@@ -55,6 +55,15 @@ impl Latency {
             .max(self.lacks_since.map_or(0, |since| now - since))
     }
 
+    /// The longest recent time for an entry. Until the first one is acknowledged, that is the time it has taken so far.
+    pub(super) fn store_time_so_far(&self, now: Micros) -> Micros {
+        if self.measured_at == 0 {
+            self.lag(now)
+        } else {
+            self.store_time
+        }
+    }
+
     /// Time in which the peer does not answer says nothing about its disk. The entry is timed anew once it answers.
     pub(super) fn skip_entry(&mut self) {
         if self.lacks_since.take().is_some() {

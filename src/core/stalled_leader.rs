@@ -73,7 +73,8 @@ impl RaftCore {
     /// is still better than one that hangs.
     pub(super) fn has_better_disk(&self, now: Micros, peer: &Peer) -> bool {
         let waited = self.stall_limit() + now.saturating_sub(self.stall_reported_at);
-        let faster = waited >= (BETTER_FACTOR * peer.latency.store_time).min(2 * MAX_STRETCH);
+        let took = peer.latency.store_time_so_far(now);
+        let faster = waited >= (BETTER_FACTOR * took).min(2 * MAX_STRETCH);
         peer.match_index > self.durable && peer.progress == Progress::Replicate && faster
     }
 }

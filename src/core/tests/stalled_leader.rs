@@ -122,6 +122,22 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
 }
 
 #[test]
+fn a_disk_that_has_not_been_timed_yet_does_not_count_as_fast() {
+    let mut one = leading();
+    one.feed(Input::Propose { count: 2 });
+    one.settle();
+    go_on(&mut one, T_MAX, |_| ());
+    // The entry that is being timed is the second one.
+    for node in [2, 3] {
+        let append = *one.appends_to(node).last().expect("an append");
+        one.tell(node, Message::AppendAck(matched(node, append, 4)));
+    }
+    assert_eq!((one.core.durable(), one.core.commit()), (3, 4));
+    one.feed(Input::DiskStalls(true));
+    assert!(one.core.is_leader() && !one.core.is_transferring());
+}
+
+#[test]
 fn a_leader_whose_disk_is_only_slower_than_the_others_stays() {
     let mut one = leading();
     one.feed(Input::Propose { count: 1 });
