@@ -1,7 +1,7 @@
 //! A replica whose store on disk is importing a snapshot.
 //!
 //! Its log already continues from the snapshot, so it could win an election, but it answers no command until the import
-//! ends. It therefore campaigns later, refuses transfers, and hands over if it wins. It tells its leader that it has
+//! ends. It therefore campaigns later, and hands over if it wins. It tells its leader that it has
 //! applied nothing, so that it is not chosen as a successor. It still reports `Member`, since `Quarantined` counts towards
 //! a skip.
 
@@ -20,9 +20,9 @@ impl RaftCore {
         self.is_importing.then_some(self.applied)
     }
 
-    /// Whether the voter that a requested transfer would go to has yet to apply what only a snapshot holds.
-    pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: Option<NodeId>) -> bool {
-        let target = self.best_voter(now, |node, _| to.is_none_or(|to| to == node));
+    /// Whether this is a voter that a transfer could go to, and that has yet to apply what only a snapshot holds.
+    pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: NodeId) -> bool {
+        let target = self.best_voter(now, |node, _| node == to);
         let start = self.log_start().index;
         self.is_leader()
             && target.is_some_and(|(_, peer)| {

@@ -28,13 +28,9 @@ impl RaftCore {
         self.quarantined
     }
 
-    /// Whether the state machine has stopped or is importing, so that this replica could answer no command.
-    pub(super) fn cannot_apply(&self) -> bool {
-        self.quarantined.is_some() || self.importing().is_some()
-    }
-
+    /// A replica whose state machine has stopped or is importing could answer no command, so others campaign first.
     pub(super) fn campaign_delay(&self) -> Micros {
-        if self.cannot_apply() {
+        if self.quarantined.is_some() || self.importing().is_some() {
             EXTRA_TIMEOUTS * self.settings.election_timeout_max
         } else {
             0

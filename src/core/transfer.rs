@@ -210,7 +210,7 @@ impl RaftCore {
         }
         let accepted = request.target == self.me.incarnation
             && self.may_campaign()
-            && !self.cannot_apply()
+            && self.quarantined.is_none()
             && self.log.last() == request.last;
         let accepted = accepted && !self.out_of_room;
         if accepted {

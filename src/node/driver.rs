@@ -221,7 +221,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             .drain(..)
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
-        self.drive_requested_transfer(now);
+        self.release_import_waiters(now);
         self.check_health(now);
         self.raise_version_if_sole_member(now);
         self.decode_proposals(now, &mut queues.proposals);

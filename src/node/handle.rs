@@ -645,7 +645,9 @@ impl<S> RaftNode<S> {
 
     /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
-    /// If the member's store is importing a snapshot, the transfer begins after that, or times out after 5 s.
+    ///
+    /// If the store of `to` is importing a snapshot, this first waits up to 5 s for that, while commands go on. A member
+    /// that still imports then takes the lead, but passes it on to a voter that can answer commands.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
@@ -658,10 +660,22 @@ impl<S> RaftNode<S> {
     /// # Errors
     /// See [`TransferError`]. Except after `Stopped`, this node still leads if it can.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        self.await_import(to, DEFAULT_DEADLINE).await;
         self.transfer_within(to, DEFAULT_DEADLINE).await
     }
 
-    /// [`transfer_leadership`](Self::transfer_leadership) with a deadline.
+    /// Gives the target of a transfer this time to finish an import, during which it would not keep the lead.
+    pub(crate) async fn await_import(&self, to: Option<NodeId>, timeout: Duration) {
+        if let Some(to) = to.filter(|_| self.shared().machine.on_disk) {
+            let (waiter, ended) = oneshot::channel();
+            self.shared()
+                .inbox
+                .request(Request::AwaitImport(to, waiter));
+            let _ = tokio::time::timeout(timeout, ended).await;
+        }
+    }
+
+    /// Transfers leadership at once, with a deadline.
     pub(crate) async fn transfer_within(
         &self,
         to: Option<NodeId>,

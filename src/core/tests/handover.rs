@@ -175,14 +175,21 @@ fn an_importing_follower_is_a_member_that_avoids_the_lead() {
         assert_eq!((reply.applied, reply.state), (told, ReplicaState::Member));
         assert_eq!(two.core.deadline() > two.now + 4 * T_MAX, imports);
         assert_eq!(two.core.fitness(two.now).declines, imports);
-        let request = TimeoutNow {
-            term: 3,
-            target: replica(2).incarnation,
-            last: two.core.last(),
-        };
-        two.tell(1, Message::TimeoutNow(request));
-        assert_eq!(two.core.term() == 3, imports, "only then does it refuse");
     }
+}
+
+#[test]
+fn an_importing_follower_accepts_a_transfer() {
+    let mut two = Script::new(2, 3, &[1, 2], 2);
+    two.core.begin_import(two.now);
+    two.tell(1, Message::Heartbeat(heartbeat(3, 0)));
+    let request = TimeoutNow {
+        term: 3,
+        target: replica(2).incarnation,
+        last: two.core.last(),
+    };
+    two.tell(1, Message::TimeoutNow(request));
+    assert_eq!(two.core.term(), 4);
 }
 
 #[test]

@@ -116,6 +116,8 @@ impl Cluster for ClusterService {
         }
         let target = to.map_or("any voter".to_owned(), |to| format!("node {to}"));
         let audit = origin.audit("TransferLeadership", &target);
+        // The rest of the time is for the transfer.
+        self.node.await_import(to, deadline.left() * 3 / 4).await;
         let result = match self.node.transfer_within(to, deadline.left()).await {
             Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
             Err(TransferError::Stopped) => Err(gone(&self.node)),

@@ -44,7 +44,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.shared.emit(NodeEvent::ChangeRefused { why });
                 self.membership.fail_change(why);
             }
-            Event::HandOverFailed { why } => self.transfer_failed(now, why),
+            Event::HandOverFailed { why } => self.transfer_failed(why),
             Event::Truncated { from } => {
                 // Another leader's entries replace these, and may be committed in the same step.
                 self.shared.pending.abandon_after(from - 1);
@@ -107,6 +107,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 changes,
                 reply,
             } => self.change(now, expected, changes, reply.into()),
+            Request::AwaitImport(node, waiter) => self.transfer.import_waiters.push((node, waiter)),
             Request::Finalize(target) => self.finalize_upgrade(now, target),
             Request::Discovered(peers) => self.discovered(peers),
             Request::Transfer { to, reply } => self.start_transfer(now, to, reply),

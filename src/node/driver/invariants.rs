@@ -257,8 +257,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let dispatched = self.applying.dispatched <= core.commit()
             && (self.applying.backlog.back())
                 .is_none_or(|(last, _)| *last == self.applying.dispatched);
-        let is_passed_on = self.transfer.caller.is_some() && !self.transfer.awaits_import;
-        let awaited = self.transfer.begun || is_passed_on;
+        let awaited = self.transfer.begun || self.transfer.caller.is_some();
         let transfer = !core.is_leader() || !awaited || core.is_transferring();
         let queued = self
             .proposals

@@ -1,5 +1,7 @@
 //! Leadership transfer, on request and on a clean shutdown.
 
+use tokio::sync::oneshot;
+
 use super::{Cause, Driver, Now};
 use crate::core::{Input, RaftCore};
 use crate::error::TransferError;
@@ -15,10 +17,8 @@ use crate::wal::Medium;
 pub(super) struct Transfer {
     /// The caller of the present leadership transfer.
     pub(super) caller: Option<TransferReply>,
-    /// The target that the caller has asked for.
-    to: Option<NodeId>,
-    /// The target has refused while it imports, and is asked again after that. Commands go on meanwhile.
-    pub(super) awaits_import: bool,
+    /// The callers that wait for the import of their targets before they ask for a transfer.
+    pub(super) import_waiters: Vec<(NodeId, oneshot::Sender<()>)>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
 }
@@ -56,10 +56,6 @@ impl Transfer {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn start_transfer(&mut self, now: Now, to: Option<NodeId>, reply: TransferReply) {
-        // One that waits for an import must not keep this node from leaving.
-        if std::mem::take(&mut self.transfer.awaits_import) {
-            self.transfer.fail(TransferError::UnderWay);
-        }
         // A failed core would not answer.
         let refused = if self.core.failed() {
             Some(TransferError::Stopped)
@@ -74,34 +70,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         self.transfer.caller = Some(reply);
-        self.transfer.to = to;
         self.step(now, Input::HandOver { to }, Cause::Other);
     }
 
-    pub(super) fn transfer_failed(&mut self, now: Now, why: TransferError) {
+    pub(super) fn transfer_failed(&mut self, why: TransferError) {
         self.transfer.begun = false;
         self.shared.emit(NodeEvent::HandOverFailed { why });
-        self.transfer.awaits_import = why == TransferError::Refused
-            && self.shared.machine.on_disk
-            && self.core.target_lacks_snapshot(now.mono, self.transfer.to);
-        if !self.transfer.awaits_import {
-            self.transfer.fail(why);
-        }
+        self.transfer.fail(why);
     }
 
-    /// Repeats a transfer once its target has finished its import, if the caller still waits.
-    pub(super) fn drive_requested_transfer(&mut self, now: Now) {
-        let to = self.transfer.to;
-        if self.transfer.awaits_import
-            && !self.transfer.begun
-            && !self.core.target_lacks_snapshot(now.mono, to)
-        {
-            self.transfer.awaits_import = false;
-            self.transfer.caller.take_if(|caller| caller.is_closed());
-            if self.transfer.caller.is_some() {
-                self.step(now, Input::HandOver { to }, Cause::Other);
-            }
-        }
+    pub(super) fn release_import_waiters(&mut self, now: Now) {
+        self.transfer.import_waiters.retain(|(to, waiter)| {
+            !waiter.is_closed() && self.core.target_lacks_snapshot(now.mono, *to)
+        });
     }
 
     /// Transfers leadership first, so that the others need not wait for their election timeouts.

@@ -1,6 +1,6 @@
 //! A node finds out that it is slow, blames the right cause, and gives up the lead.
 
-use tokio::sync::oneshot;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use super::drivers::Drivers;
 use crate::core::{Change, SLOW_COOLDOWN};
@@ -220,19 +220,48 @@ fn a_pause_is_no_stall_of_the_disk_and_hides_none() {
 
 #[test]
 fn a_preferred_voter_that_imports_gets_the_lead_afterwards() {
-    lead_after_import(false);
+    let (mut drivers, _, importer) = with_importer(true);
+    drivers.node_mut(importer).next_work = 0;
+    assert!(drivers.run(4 * SECOND, |it| it.leader() == Some(importer)));
 }
 
 #[test]
-fn a_requested_transfer_waits_for_the_import_of_its_target() {
-    lead_after_import(true);
+fn the_wait_for_an_import_ends_with_it() {
+    let (mut drivers, leader, importer) = with_importer(false);
+    let [mut importing, mut ready] = [importer, importer % 3 + 1].map(|node| {
+        let (waiter, ended) = oneshot::channel();
+        let inbox = &drivers.node(leader).shared.inbox;
+        inbox.request(Request::AwaitImport(node, waiter));
+        ended
+    });
+    drivers.run(MILLI, |_| false);
+    assert_eq!(ready.try_recv(), Err(TryRecvError::Closed));
+    drivers.run(2 * SECOND, |_| false);
+    assert_eq!(importing.try_recv(), Err(TryRecvError::Empty));
+    drivers.node_mut(importer).next_work = 0;
+    drivers.run(SECOND, |_| false);
+    assert_eq!(importing.try_recv(), Err(TryRecvError::Closed));
 }
 
-fn lead_after_import(is_requested: bool) {
+#[test]
+fn a_transfer_to_an_importing_voter_succeeds_and_the_lead_moves_on() {
+    let (mut drivers, leader, importer) = with_importer(false);
+    let (reply, mut outcome) = oneshot::channel();
+    let to = Some(importer);
+    let inbox = &drivers.node(leader).shared.inbox;
+    inbox.request(Request::Transfer { to, reply });
+    drivers.run(SECOND / 2, |_| false);
+    assert_eq!(outcome.try_recv(), Ok(Ok(importer)));
+    assert!(drivers.leader().is_some_and(|node| node != importer));
+    drivers.node_mut(importer).next_work = 0;
+}
+
+/// A cluster, its leader, and a voter whose import stands still.
+fn with_importer(is_preferred: bool) -> (Cluster, NodeId, NodeId) {
     let (mut drivers, leader) = cluster(3, false);
     let absent = leader % 3 + 1;
     drivers.hub.isolate(absent, true);
-    if !is_requested {
+    if is_preferred {
         prefer(&drivers, absent);
     }
     load(&mut drivers, 1, Trouble::Apply, &[]);
@@ -247,13 +276,5 @@ fn lead_after_import(is_requested: bool) {
     let leads = |drivers: &Cluster| drivers.leader() == Some(absent);
     assert!(!drivers.run(10 * SECOND, leads));
     assert_eq!(drivers.node(absent).driver.snapshot_counters().installed, 1);
-    let (reply, _outcome) = oneshot::channel();
-    if is_requested {
-        let to = Some(absent);
-        let inbox = &drivers.node(leader).shared.inbox;
-        inbox.request(Request::Transfer { to, reply });
-        assert!(!drivers.run(2 * SECOND, leads));
-    }
-    drivers.node_mut(absent).next_work = 0;
-    assert!(drivers.run(4 * SECOND, leads));
+    (drivers, leader, absent)
 }
