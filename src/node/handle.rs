@@ -274,6 +274,12 @@ impl<S> RaftNode<S> {
         self.shared().status()
     }
 
+    /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an operator.
+    /// Like the [status](Self::status), it never waits.
+    pub fn copy_progress(&self) -> Option<String> {
+        self.shared().published().copy_progress.clone()
+    }
+
     /// Returns a function that lists what is in use of each budget of this node, its transport and its client edge.
     /// Once the node is idle, nothing is. Each call waits for the driver's turn; the function does not keep the
     /// node open.

@@ -59,7 +59,7 @@ pub struct NodeStatus {
     pub log_time_us: Micros,
     /// The other members; while the node has no configuration, the other nodes of its settings.
     pub peers: Vec<PeerStatus>,
-    /// What an operator has to do, if anything. It also has the progress of a store's export or import.
+    /// What an operator has to do, if anything.
     pub advice: Option<String>,
     /// Why the replica has failed, if it has.
     pub failure: Option<String>,
@@ -208,8 +208,9 @@ pub(crate) struct PublishedStatus {
     pub(crate) fitness: Fitness,
     /// Sentences about members that make no progress, which the status adds to the advice.
     pub(crate) stalls: Vec<String>,
-    /// Sentences about exports and imports, which the status adds too.
-    pub(crate) copies: Vec<String>,
+    /// Sentences about exports that cannot go on, which the status adds too.
+    pub(crate) copy_troubles: Vec<String>,
+    pub(crate) copy_progress: Option<String>,
     /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
     pub(crate) retried: BTreeMap<Retried, String>,
     /// What the checks of a serde state have found, which is advice too.
@@ -242,7 +243,11 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let all = self.advice.iter().chain(&self.copies).chain(&self.stalls);
+        let all = self
+            .advice
+            .iter()
+            .chain(&self.copy_troubles)
+            .chain(&self.stalls);
         let all: Vec<_> = all
             .chain(&self.slow)
             .chain(self.retried.values())

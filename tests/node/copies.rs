@@ -154,6 +154,27 @@ async fn says(node: &Node, text: &str) -> String {
     advice
 }
 
+/// The node shows this progress, and so do the commands that ask it.
+async fn shows(node: &Node, text: &str) {
+    until(text, || {
+        node.copy_progress().is_some_and(|it| it.contains(text))
+    })
+    .await;
+    #[cfg(feature = "cli")]
+    {
+        let dir = clusters::folder();
+        let ((edge, _sockets), _) = serve(node, BackupOptions::new(dir.path())).await;
+        let endpoint = edge.address().to_string();
+        for command in ["status", "status --all", "status -o json", "top --once"] {
+            let mut run = tokio::process::Command::new(env!("CARGO_BIN_EXE_conveyor-raft"));
+            run.args(command.split(' ')).args(["--endpoint", &endpoint]);
+            let output = run.output().await.expect("runs");
+            let printed = String::from_utf8_lossy(&output.stdout).replace("\n  ", " ");
+            assert!(printed.contains(text), "{command}: {output:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     let Some((sending, receiving)) = small_disk().zip(small_disk()) else {
@@ -181,7 +202,7 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     until("no part", || !has_file(&first_dir, "snap-")).await;
     controls.holds_export.store(true, SeqCst);
     sending.grow();
-    says(&leader, "exporting its store for node 2: 3.0 MiB so far").await;
+    shows(&leader, "exporting its store for node 2: 3.0 MiB so far").await;
     controls.holds_export.store(false, SeqCst);
 
     let full = format!("{} is too full", second_dir.display());
@@ -193,11 +214,12 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     .await;
     controls.holds_import.store(true, SeqCst);
     receiving.grow();
-    says(
+    shows(
         &learner,
         "importing an export: it has read 3.0 MiB of 6.0 MiB (50 %)",
     )
     .await;
+    until("no advice", || has_no_advice(&learner)).await;
     controls.holds_import.store(false, SeqCst);
     learner
         .wait_applied(last.index, TIMEOUT)

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use conveyor_raft::client::{ClientError, ClientOptions};
-use conveyor_raft::grpc::{ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
+use conveyor_raft::grpc::{
+    COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail,
+};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
@@ -90,6 +92,15 @@ pub(crate) struct Reached {
     pub(crate) endpoint: String,
     pub(crate) channel: Channel,
     pub(crate) view: MembershipResponse,
+}
+
+/// The status of a node, with what its message has no field for.
+#[derive(Serialize)]
+pub(crate) struct FullStatus {
+    #[serde(flatten)]
+    pub(crate) status: StatusResponse,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) copy_progress: Option<String>,
 }
 
 impl Client {
@@ -331,8 +342,18 @@ impl Client {
     }
 
     pub(crate) async fn status(&self, node: Channel) -> Result<StatusResponse, Failure> {
+        Ok(self.full_status(node).await?.status)
+    }
+
+    pub(crate) async fn full_status(&self, node: Channel) -> Result<FullStatus, Failure> {
         let request = self.request(StatusRequest {});
-        read(ClusterClient::new(node).status(request).await)
+        let response = ClusterClient::new(node).status(request).await;
+        let response = response.map_err(|status| unread(&status))?;
+        let progress = response.metadata().get(COPY_PROGRESS);
+        Ok(FullStatus {
+            copy_progress: progress.and_then(|it| it.to_str().ok().map(str::to_owned)),
+            status: response.into_inner(),
+        })
     }
 
     /// Has a node ask all members for their status.

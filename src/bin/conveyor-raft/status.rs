@@ -5,8 +5,9 @@ use std::fmt::Write as _;
 use clap::Args;
 use conveyor_raft::client::MemberStatus;
 use conveyor_raft::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
+use futures_util::future::join_all;
 
-use crate::client::{Client, ClientArgs, failure};
+use crate::client::{Client, ClientArgs, FullStatus, failure};
 use crate::failure::{Exit, Failure};
 use crate::output::{count, note, say, table};
 use crate::split;
@@ -44,8 +45,8 @@ pub(crate) async fn run(args: StatusArgs) -> Result<(), Failure> {
 }
 
 async fn of_endpoints(client: &Client, links: bool) -> Result<(), Failure> {
-    let ask = async |node| client.status(node).await;
-    let show = |endpoint: &str, status: &StatusResponse| print(endpoint, status, links);
+    let ask = async |node| client.full_status(node).await;
+    let show = |endpoint: &str, status: &FullStatus| print(endpoint, status, links);
     client.ask_each("status", ask, show).await
 }
 
@@ -57,14 +58,19 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         note!("node {node} has no members yet; this is the status of the endpoints:");
         return of_endpoints(client, links).await;
     }
+    let progress = join_all(all.nodes.iter().map(|it| copy_progress(client, it))).await;
     if are_out_of_reach(&all.nodes) {
         relay(client, &mut all.nodes).await;
     }
     let mut silent = Vec::new();
-    for member in &all.nodes {
-        match &member.status {
+    for (member, copy_progress) in all.nodes.into_iter().zip(progress) {
+        match member.status {
             Ok(status) => {
-                client.print(&**status, |status| print(&member.endpoint, status, links))?
+                let full = FullStatus {
+                    status: *status,
+                    copy_progress,
+                };
+                client.print(&full, |full| print(&member.endpoint, full, links))?
             }
             Err(why) => {
                 note!("{}: {why}", node_at(member.node_id, &member.endpoint));
@@ -78,6 +84,17 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         let silent = silent.join(", ");
         Err(Failure::new(format!("no status from node {silent}")).with(Exit::Unavailable))
     }
+}
+
+/// Asks a member that has answered at its own endpoint once more, since the library's result has no metadata.
+async fn copy_progress(client: &Client, member: &MemberStatus) -> Option<String> {
+    if member.status.is_err() || member.endpoint.is_empty() {
+        return None;
+    }
+    let channel = client.channel(&member.endpoint).await.ok()?;
+    let full = client.full_status(channel).await.ok()?;
+    full.copy_progress
+        .filter(|_| full.status.node_id == member.node_id)
 }
 
 /// Whether no member answers at an address of its own. One that several members publish is a balancer's.
@@ -177,7 +194,8 @@ fn print_peer(peer: &PeerStatus, links: bool) {
     }
 }
 
-fn print(endpoint: &str, status: &StatusResponse, links: bool) {
+fn print(endpoint: &str, full: &FullStatus, links: bool) {
+    let status = &full.status;
     let leader = match status.leader_id {
         0 => "none known".to_owned(),
         id => node_at(id, &status.leader_endpoint),
@@ -239,6 +257,9 @@ fn print(endpoint: &str, status: &StatusResponse, links: bool) {
     }
     if status.stopping {
         say!("  stopping");
+    }
+    if let Some(progress) = &full.copy_progress {
+        say!("  copy        {progress}");
     }
     for note in status.advice.iter().chain(&status.failure) {
         say!("  note        {note}");

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use crate::client::{Client, ClientArgs};
+use crate::client::{Client, ClientArgs, FullStatus};
 use crate::failure::{Exit, Failure};
 use crate::fleet::pipelines;
 use crate::output::{self, CLEAR, note, say};
@@ -115,6 +115,7 @@ async fn count_pipelines(
 /// The status of a node, and when it was received.
 struct Seen {
     status: StatusResponse,
+    copy_progress: Option<String>,
     at: Instant,
 }
 
@@ -157,6 +158,8 @@ struct Row {
     /// Milliseconds since the leader last heard from the node.
     heard_ms: Option<u64>,
     note: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    copy_progress: Option<String>,
 }
 
 impl View {
@@ -233,9 +236,12 @@ impl View {
         for (endpoint, answer) in asking.join_all().await {
             let node = self.nodes.entry(endpoint).or_default();
             match answer {
-                Ok((channel, status)) => {
-                    let at = Instant::now();
-                    node.before = node.now.replace(Seen { status, at });
+                Ok((channel, full)) => {
+                    node.before = node.now.replace(Seen {
+                        status: full.status,
+                        copy_progress: full.copy_progress,
+                        at: Instant::now(),
+                    });
                     (node.channel, node.silent) = (Some(channel), None);
                 }
                 Err(failure) => {
@@ -280,7 +286,7 @@ impl View {
         text += &table(&rows, wide);
         text += &versions(&rows);
         for row in &rows {
-            if let Some(note) = &row.note {
+            for note in row.copy_progress.iter().chain(&row.note) {
                 text += &note_lines(&format!("{}: {note}", row.endpoint));
             }
         }
@@ -370,13 +376,13 @@ async fn ask(
     client: Client,
     endpoint: String,
     channel: Option<Channel>,
-) -> (String, Result<(Channel, StatusResponse), Failure>) {
+) -> (String, Result<(Channel, FullStatus), Failure>) {
     let asking = async {
         let channel = match channel {
             Some(channel) => channel,
             None => client.channel(&endpoint).await?,
         };
-        let status = client.status(channel.clone()).await?;
+        let status = client.full_status(channel.clone()).await?;
         Ok((channel, status))
     };
     let answer = asking.await;
@@ -385,7 +391,12 @@ async fn ask(
 
 fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
     let endpoint = endpoint.to_owned();
-    let Some(Seen { status, at }) = &node.now else {
+    let Some(Seen {
+        status,
+        copy_progress,
+        at,
+    }) = &node.now
+    else {
         return Row {
             endpoint,
             role: "silent".to_owned(),
@@ -427,6 +438,7 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         snapshot_index: status.snapshot_index,
         heard_ms: peer.and_then(|peer| peer.last_contact_ms),
         note: notes.into_iter().flatten().next(),
+        copy_progress: copy_progress.clone(),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::proto::{
 };
 
 use super::membership;
+use crate::grpc::COPY_PROGRESS;
 use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::details::with_detail;
 use crate::grpc::identity::Role;
@@ -44,7 +45,12 @@ impl Cluster for ClusterService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
-        Ok(Response::new(self.node.status_proto(DIGEST_TIMEOUT).await))
+        let mut response = Response::new(self.node.status_proto(DIGEST_TIMEOUT).await);
+        // The released message cannot gain a field.
+        if let Some(progress) = self.node.copy_progress().and_then(|it| it.parse().ok()) {
+            response.metadata_mut().insert(COPY_PROGRESS, progress);
+        }
+        Ok(response)
     }
 
     async fn status_of_all(

@@ -271,7 +271,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.snapshots
                     .incoming
                     .update(now.mono, self.log.last().index, free);
-                self.shared.published().copies = self.snapshots.report(now.mono);
+                let mut published = self.shared.published();
+                published.copy_troubles = self.snapshots.copy_troubles(now.mono);
+                published.copy_progress = self.snapshots.copy_progress(now.mono);
             }
             self.compact(now);
         }

@@ -117,6 +117,14 @@ impl Transfer {
         assert!(!advice.contains("has acknowledged"), "{advice}");
     }
 
+    #[track_caller]
+    fn assert_progress(&self, node: NodeId, start: &str) {
+        let published = self.drivers.node(node).shared.published().clone();
+        let progress = published.copy_progress.unwrap_or_default();
+        assert!(progress.starts_with(start), "{progress}");
+        assert!(published.copy_troubles.is_empty() && published.stalls.is_empty());
+    }
+
     /// Takes all nodes down, since they would not come to rest in time.
     fn abandon(mut self) {
         self.drivers.nodes.clear();
@@ -231,11 +239,11 @@ fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
 #[test]
 fn a_transfer_that_stands_still_gives_up_its_export_and_is_tried_ever_more_rarely() {
     let mut transfer = Transfer::begin(1, 0);
-    transfer.assert_advice(
+    transfer.assert_progress(
         transfer.leader,
         "node 2 is receiving an export: 64 bytes of",
     );
-    transfer.assert_advice(
+    transfer.assert_progress(
         transfer.learner,
         "this node is receiving an export: 64 bytes of",
     );
@@ -286,7 +294,7 @@ fn an_export_that_keeps_failing_is_tried_ever_more_rarely() {
         let inbox = &transfer.drivers.node(transfer.leader).shared.inbox;
         inbox.enqueue(|queues| queues.snapshots.push(event));
         assert!(!transfer.exports_after(pause - 1).contains(&true));
-        transfer.assert_advice(transfer.leader, "node 2 waits for an export");
+        transfer.assert_progress(transfer.leader, "node 2 waits for an export");
         assert_eq!(transfer.exports_after(2).last(), Some(&true));
     }
     transfer.abandon();

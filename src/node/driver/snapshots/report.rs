@@ -1,4 +1,6 @@
-//! The sentences of the status about exports and imports. They have no semicolon, which separates the parts of advice.
+//! What a node says about exports and imports. Only troubles are advice, since programs take advice for a fault.
+//!
+//! The sentences have no semicolon, which separates them.
 
 use std::sync::atomic::Ordering;
 
@@ -7,22 +9,24 @@ use super::recipients::Recipient;
 use crate::snapshot::Size;
 use crate::types::{Micros, NodeId};
 
-/// Copies are shown once they have lasted for this time, so that a quick one leaves the advice empty.
-const REPORT_DELAY: Micros = 1_000_000;
-
 impl Snapshots {
-    /// The followers about which [`report`](Self::report) says why they get no entries.
+    /// The followers about which these sentences say why they get no entries.
     pub(in crate::node::driver) fn export_recipients(&self) -> Vec<NodeId> {
         Vec::from_iter(self.store.recipients.iter().map(|(node, _)| *node))
     }
 
-    pub(super) fn report(&mut self, now: Micros) -> Vec<String> {
+    pub(super) fn copy_troubles(&self, now: Micros) -> Vec<String> {
         let recipients = self.store.recipients.iter();
-        let sent = recipients.map(|(node, recipient)| self.describe(now, *node, recipient));
-        let mut sentences = Vec::from_iter(sent);
-        if let Some(why) = &self.incoming.refusal {
-            sentences.push(format!("this node has no room for an export: {why}"));
-        }
+        let sent = recipients.filter_map(|(node, recipient)| trouble(now, *node, recipient));
+        let refusal = self.incoming.refusal.iter();
+        let own = refusal.map(|why| format!("this node has no room for an export: {why}"));
+        sent.chain(own).collect()
+    }
+
+    pub(super) fn copy_progress(&self, now: Micros) -> Option<String> {
+        let recipients = self.store.recipients.iter();
+        let healthy = recipients.filter(|(node, it)| trouble(now, **node, it).is_none());
+        let mut sentences = Vec::from_iter(healthy.map(|(node, it)| self.describe(*node, it)));
         if let Some(arrival) = &self.incoming.arrival {
             let progress = progress(arrival.received, arrival.size);
             sentences.push(format!("this node is receiving an export: {progress}"));
@@ -33,22 +37,11 @@ impl Snapshots {
                 "this node is importing an export: it has read {progress}"
             ));
         }
-        if sentences.is_empty() {
-            self.store.copying_since = None;
-        } else if now < *self.store.copying_since.get_or_insert(now) + REPORT_DELAY {
-            sentences.clear();
-        }
-        sentences
+        (!sentences.is_empty()).then(|| sentences.join("; "))
     }
 
-    fn describe(&self, now: Micros, node: NodeId, recipient: &Recipient) -> String {
-        if let Some((why, _)) = &recipient.refusal {
-            format!("node {node} has no room for an export: {why}")
-        } else if !recipient.is_ready(now) {
-            format!(
-                "node {node} makes no progress with its export, so check its status, its disk and its connections"
-            )
-        } else if let Some(export) = self.store.export() {
+    fn describe(&self, node: NodeId, recipient: &Recipient) -> String {
+        if let Some(export) = self.store.export() {
             let progress = progress(recipient.received, export.snapshot.sum.len);
             format!("node {node} is receiving an export: {progress}")
         } else if let Some(exporting) = &self.store.exporting {
@@ -58,6 +51,15 @@ impl Snapshots {
             format!("node {node} waits for an export of this node's store")
         }
     }
+}
+
+fn trouble(now: Micros, node: NodeId, recipient: &Recipient) -> Option<String> {
+    if let Some((why, _)) = &recipient.refusal {
+        return Some(format!("node {node} has no room for an export: {why}"));
+    }
+    let remedy = "check its status, its disk and its connections";
+    (!recipient.is_ready(now))
+        .then(|| format!("node {node} makes no progress with its export, so {remedy}"))
 }
 
 fn progress(done: u64, size: u64) -> String {

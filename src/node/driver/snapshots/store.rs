@@ -34,8 +34,6 @@ pub(super) struct StoreSnapshots {
     pub(super) recipients: Recipients,
     /// Counts the exports that have failed at this node since no peer needed one.
     failures: Backoff,
-    /// Since when there has been an export or import to report.
-    pub(super) copying_since: Option<Micros>,
 }
 
 /// An export, from its request on.
