@@ -159,7 +159,7 @@ struct Inner {
     /// Connections for watches, so that a slow watcher does not block commands.
     /// The first have narrow windows, and the second wide ones.
     watches: [Arc<Nodes>; 2],
-    /// A permit for each watcher that has a wide window.
+    /// The places for watchers with a wide window.
     wide_watchers: Arc<Semaphore>,
     leader: Leader,
     /// The task of [`Client::follow_members`], which ends when this is dropped.

@@ -75,6 +75,8 @@ struct Times {
     called: Option<Instant>,
     /// Since when the connection has been open. A channel replaces a lost connection by itself.
     opened: Option<Instant>,
+    /// The shortest measured wait for the node, either for its first bytes or for the start of a watch.
+    round_trip: Option<Duration>,
     /// The number of connections so far. One that was asked to go away may outlast the start of the next.
     connections: u64,
     /// The connection must not be replaced any more.
@@ -158,6 +160,16 @@ impl Link {
         let watches = Arc::strong_count(&room) - 1;
         let limit = self.call_limit().highest().unwrap_or(most).min(most);
         (watches <= limit as usize).then_some(room)
+    }
+
+    pub(in crate::client) fn round_trip(&self) -> Option<Duration> {
+        lock(&self.activity.times).round_trip
+    }
+
+    /// Notes how long the node took to begin a response.
+    pub(in crate::client) fn note_round_trip(&self, took: Duration) {
+        let mut times = lock(&self.activity.times);
+        times.round_trip = Some(times.round_trip.map_or(took, |least| least.min(took)));
     }
 
     /// Keeps the channel from making calls on another connection than the present one. Returns since when that has been
@@ -336,6 +348,7 @@ impl AsyncRead for ObservedStream {
                 times.is_going_away |= this.go_aways.has_seen_any;
             }
             if times.heard.replace(Instant::now()).is_none() {
+                times.round_trip = times.opened.map(|opened| opened.elapsed());
                 this.activity.greeted.notify_one();
             }
         }

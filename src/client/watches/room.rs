@@ -5,22 +5,25 @@
 //! until another one ends, which a watch never does, so further watches get another connection.
 //!
 //! A watch's window is both what it receives in a round trip, and the memory that it takes while its caller pauses. So
-//! only a few watchers get a wide one. All calls of a connection have the same window, so the others have their own links.
+//! only a few watchers get a wide one, besides those that receive much from a distant node. All calls of a connection have
+//! the same window, so the others have their own links.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::client::connections::link::Link;
 use crate::client::connections::nodes::Nodes;
 
 /// The most watches on one connection, which is a node's default limit of calls.
 const WATCHES_PER_LINK: u32 = 1024;
-/// The most watchers of a client that have the wide window. Half of these places are kept for watchers that receive much,
-/// whose windows together exceed what one TCP connection usually carries in a round trip.
+/// The places of a client for watchers with the wide window. Half of them are kept for watchers that receive much.
 pub(in crate::client) const WIDE_WATCHERS: usize = 40;
 /// Carries 20 MiB a second at a round trip of 50 ms.
 pub(in crate::client) const WIDE_WINDOW: u32 = 1 << 20;
 /// The default of HTTP/2.
 pub(in crate::client) const NARROW_WINDOW: u32 = 65_535;
+/// Beyond this round trip, the narrow window carries less than 12 MiB a second.
+pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
 
 /// A link to `endpoint`, and room on it for one watch.
 pub(super) async fn link_with_room(

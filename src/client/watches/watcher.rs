@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::read_ahead::ReadAhead;
-use super::room::{NARROW_WINDOW, WIDE_WATCHERS, link_with_room};
+use super::room::{LONG_ROUND_TRIP, NARROW_WINDOW, WIDE_WATCHERS, link_with_room};
 use crate::client::Client;
 use crate::client::connections::link::Link;
 use crate::client::connections::nodes::Nodes;
@@ -47,8 +47,8 @@ struct WatchStream {
     ahead: ReadAhead,
     link: Link,
     _room: Arc<()>,
-    /// The permit for its wide window, if it has one.
-    _wide: Option<OwnedSemaphorePermit>,
+    /// Its place among the wide watchers, if it has one.
+    _permit: Option<OwnedSemaphorePermit>,
     /// It is narrow, and no wide stream was tried in its place. Each attempt holds up its messages.
     may_widen: bool,
     /// The latest message was a part of a state that goes on.
@@ -270,11 +270,12 @@ impl MachineWatcher {
             self.waits_since = None;
             match message {
                 Ok(Some(message)) => {
-                    if stream.receive(message)
-                        && let Some(permit) = self.client.wide_permit(0)
-                    {
-                        stream.may_widen = false;
-                        self.connect(Some(permit), None);
+                    if stream.receive(message) {
+                        let permit = self.client.wide_permit(0);
+                        if permit.is_some() || stream.link.round_trip() > Some(LONG_ROUND_TRIP) {
+                            stream.may_widen = false;
+                            self.connect(true, permit, None);
+                        }
                     }
                 }
                 Ok(None) => self.stream = None,
@@ -327,24 +328,29 @@ impl MachineWatcher {
 
     /// Starts to connect to the next node, after a pause if all have failed.
     fn start_attempt(&mut self) {
-        let wide = self.client.wide_permit(WIDE_WATCHERS / 2);
-        self.nodes = self.links(wide.is_some());
+        let permit = self.client.wide_permit(WIDE_WATCHERS / 2);
+        self.nodes = self.links(permit.is_some());
         let failures = self.failures;
         let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
             .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
         self.endpoint = self.nodes.nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
-        self.connect(wide, pause);
+        self.connect(permit.is_some(), permit, pause);
     }
 
     fn links(&self, is_wide: bool) -> Arc<Nodes> {
         Arc::clone(&self.client.inner.watches[usize::from(is_wide)])
     }
 
-    fn connect(&mut self, wide: Option<OwnedSemaphorePermit>, pause: Option<Duration>) {
+    fn connect(
+        &mut self,
+        is_wide: bool,
+        permit: Option<OwnedSemaphorePermit>,
+        pause: Option<Duration>,
+    ) {
         let request = self.request();
-        let nodes = self.links(wide.is_some());
+        let nodes = self.links(is_wide);
         let endpoint = self.endpoint.clone();
         let method = self.method;
         let ahead = if self.was_too_slow {
@@ -359,15 +365,17 @@ impl MachineWatcher {
             let linked = link_with_room(&nodes, &endpoint).await;
             let (link, room) = linked.map_err(Status::unavailable)?;
             let call = call_watch(link.channel(), method, request);
-            let response = await_node(&nodes, &endpoint, &link, Instant::now(), call).await?;
+            let began = Instant::now();
+            let response = await_node(&nodes, &endpoint, &link, began, call).await?;
+            link.note_round_trip(began.elapsed());
             Ok(WatchStream {
                 founding: founding::read(response.metadata()),
                 messages: response.into_inner(),
                 ahead,
                 link,
                 _room: room,
-                may_widen: wide.is_none(),
-                _wide: wide,
+                may_widen: !is_wide,
+                _permit: permit,
                 is_within_state: false,
             })
         });

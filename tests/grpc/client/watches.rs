@@ -398,7 +398,41 @@ async fn begin_watches(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_further_watcher_moves_to_a_wide_link_before_a_large_state() {
+async fn further_watchers_widen_for_a_large_state_and_all_do_if_the_node_is_distant() {
+    for (delay_ms, widened) in [(0, 20), (50, 22)] {
+        let mut nodes = Scripted::start(1);
+        let client = nodes.client();
+        let mut watches = begin_watches(&mut nodes, &client, 20).await;
+        for nth in 0..22 {
+            let mut watcher = client.watch(WatchOptions::default());
+            nodes.freeze(0, delay_ms > 0);
+            let (_, mut call) = tokio::join!(news(&mut watcher), async {
+                if delay_ms > 0 {
+                    tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                }
+                nodes.freeze(0, false);
+                let mut call = nodes.call("Watch").await;
+                tell(&mut call, state(5, false));
+                if nth < widened {
+                    call = nodes.call("Watch").await;
+                }
+                tell(&mut call, state(5, true));
+                tell(&mut call, progress(LAST));
+                call
+            });
+            // Only a wide window lets a paused watcher receive this.
+            tell(&mut call, changes(&[100; 25_000]));
+            nodes.assert_quiet(Duration::from_millis(100)).await;
+            nodes.freeze(0, true);
+            let received = tokio::time::timeout(Duration::from_millis(20), watcher.next()).await;
+            assert_eq!(received.is_ok(), nth < widened, "{nth} at {delay_ms} ms");
+            watches.push((watcher, call));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watcher_that_widens_returns_nothing_of_its_first_state() {
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
     let _idle = begin_watches(&mut nodes, &client, 20).await;
