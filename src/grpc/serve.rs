@@ -45,7 +45,7 @@ use super::server::hosted::Hosted;
 use super::server::listener::{EdgeAddress, EdgeListener, UnixSocket};
 use super::server::metrics::CallMetrics;
 use super::server::overload::Overload;
-use super::server::requests::{accepting, from_v1alpha};
+use super::server::requests::{accepting, from_v1alpha, route_of};
 use super::server::routed::RoutedCalls;
 use super::server::tonic_errors;
 use super::server::trust::Trust;
@@ -616,9 +616,9 @@ fn reflect(
     let service = accepting!(service, limits.max_message_bytes);
     let service = InterceptedService::new(service, require(roles, Role::Reader));
     let v1alpha = tower::util::MapRequest::new(service.clone(), from_v1alpha);
-    let path = "/grpc.reflection.v1alpha.ServerReflection/{*method}";
+    let path = route_of("grpc.reflection.v1alpha.ServerReflection");
     let router = Routes::new(service).into_axum_router();
-    Ok(router.route_service(path, v1alpha).into())
+    Ok(router.route_service(&path, v1alpha).into())
 }
 
 /// Starts the background tasks.

@@ -16,6 +16,7 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
 use super::authorize::Roles;
+use super::requests::route_of;
 use super::tonic_errors::Verbatim;
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeError;
@@ -85,7 +86,7 @@ impl Hosted {
             };
             let service = InterceptedService::new(service, check)
                 .map_request(|request: Request<_>| request.map(Body::new));
-            router = router.route_service(&format!("/{name}/{{*method}}"), service);
+            router = router.route_service(&route_of(&name), service);
         }
         Ok(router.into())
     }

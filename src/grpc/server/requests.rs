@@ -36,6 +36,11 @@ pub(crate) fn from_v1alpha<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
+/// The route for all methods of a service.
+pub(crate) fn route_of(service: &str) -> String {
+    format!("/{service}/{{*method}}")
+}
+
 /// Lets a generated server accept compressed requests, and limits the size of a request before and after
 /// decompression. The generated servers share no trait for that.
 macro_rules! accepting {

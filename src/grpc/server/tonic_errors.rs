@@ -7,6 +7,7 @@ use tonic::codegen::http::Response;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
+use super::requests::route_of;
 use crate::grpc::status::{invalid, unsupported};
 use crate::proto::backup_server;
 
@@ -58,7 +59,7 @@ pub(crate) fn refuse_backups(routes: Routes) -> Routes {
     let why = "this node has no directory for backups: set [backup] dir (in a program, EdgeOptions::backup) and \
                restart it, or ask a node that has one";
     let refusal = tower::service_fn(move |_| ready(Ok(unsupported(why).into_http::<Body>())));
-    let path = format!("/{}/{{*method}}", backup_server::SERVICE_NAME);
+    let path = route_of(backup_server::SERVICE_NAME);
     Routes::from(routes.into_axum_router().route_service(&path, refusal))
 }
 
