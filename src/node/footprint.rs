@@ -1,7 +1,7 @@
 //! The disk space that a node's log and snapshots may come to need.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,7 +11,7 @@ use crate::wal::LogOptions;
 
 /// The directory of a server's store, within its data directory.
 pub(crate) const STORE: &str = "store";
-/// A store with more files is not measured, since that would slow down its syncs.
+/// A store with more files counts as large, since measuring them all would slow down its syncs.
 const MAX_STORE_FILES: usize = 64;
 
 /// A data directory, and what decides its size.
@@ -51,7 +51,7 @@ impl Footprint {
 
     /// This blocks. Only a store in the usual directory is found.
     pub(super) fn measure_store(&self) {
-        let bytes = size_of_files(&self.dir.join(STORE)).filter(|_| self.on_disk);
+        let bytes = size_of_files(self.dir.join(STORE)).filter(|_| self.on_disk);
         self.store_bytes
             .store(bytes.unwrap_or(0), Ordering::Relaxed);
     }
@@ -74,13 +74,40 @@ impl Footprint {
     }
 }
 
-/// The size of a directory that holds only a few plain files.
-fn size_of_files(dir: &Path) -> Option<u64> {
-    let sizes = fs::read_dir(dir).ok()?.enumerate().map(|(nth, entry)| {
-        let metadata = entry.ok()?.metadata().ok()?;
-        (metadata.is_file() && nth < MAX_STORE_FILES).then_some(metadata.len())
-    });
-    sizes.sum()
+/// The size of a directory of plain files and further directories.
+fn size_of_files(dir: PathBuf) -> Option<u64> {
+    let mut dirs = vec![dir];
+    let (mut files, mut bytes) = (0, 0);
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).ok()?.flatten() {
+            files += 1;
+            match entry.metadata() {
+                _ if files > MAX_STORE_FILES => return Some(u64::MAX),
+                Ok(metadata) if metadata.is_dir() => dirs.push(entry.path()),
+                Ok(metadata) if metadata.is_file() => bytes += metadata.len(),
+                Ok(_) => return None,
+                // The store has just removed it.
+                Err(_) => {}
+            }
+        }
+    }
+    Some(bytes)
+}
+
+#[cfg(test)]
+#[test]
+fn a_store_is_measured_with_its_directories_unless_it_has_links_or_many_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let size = || size_of_files(dir.path().to_owned());
+    let write = |name: &str| fs::write(dir.path().join(name), [0; 10]).expect("written");
+    fs::create_dir(dir.path().join("tables")).expect("created");
+    write("head");
+    write("tables/1");
+    assert_eq!(size(), Some(20));
+    std::os::unix::fs::symlink("elsewhere", dir.path().join("tables/2")).expect("linked");
+    assert_eq!(size(), None);
+    (0..MAX_STORE_FILES).for_each(|nth| write(&nth.to_string()));
+    assert_eq!(size(), Some(u64::MAX));
 }
 
 #[cfg(test)]

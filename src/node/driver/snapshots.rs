@@ -10,6 +10,7 @@ mod incoming;
 mod invariants;
 mod receiving;
 mod recipients;
+mod replay_time;
 mod report;
 mod sending;
 mod store;

@@ -1,8 +1,11 @@
 //! The log that nodes with a store keep for an absent member.
 
+use std::time::Duration;
+
 use tokio::sync::oneshot;
 
 use super::drivers::Drivers;
+use crate::node::apply::apply_time::Work;
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
 use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
@@ -83,5 +86,19 @@ fn a_tail_that_is_set_holds_during_an_absence() {
     for edit in edits {
         let (mut drivers, absent) = after_an_absence(edit);
         assert_eq!(exports_at_return(&mut drivers, absent), 1);
+    }
+}
+
+#[test]
+fn a_store_of_unknown_size_is_copied_if_its_log_takes_long_to_apply() {
+    for (seconds, exports) in [(4, 0), (6, 1)] {
+        let (mut drivers, absent) = after_an_absence(|_| ());
+        let leader = drivers.node(drivers.leader().expect("a leader"));
+        leader.shared.apply_time.add(Work {
+            entries: 13_000,
+            took: Duration::from_secs(seconds),
+        });
+        drivers.run(SECOND, |_| false);
+        assert_eq!(exports_at_return(&mut drivers, absent), exports);
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::core::{Input, PeerProgress, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
+use crate::node::apply::apply_time::Work;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::snapshot::{SnapshotOptions, reserve};
 use crate::types::{LogId, LogIndex, Micros, NodeId};
@@ -107,10 +108,31 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let room = self.log.usable_room().filter(|room| room.size > 0);
         let most = room.map_or(u64::MAX, |room| room.free / FREE_DIVISOR);
         let most = most.min(options.max_log_bytes(0));
-        // It is quicker to copy a small store than to apply a longer log.
+        // It is quicker to copy a small store than to apply a longer log, and a store of unknown size may be small.
+        let within = |bytes| self.log.start_within(self.log.last().index, bytes);
+        let store = &self.snapshots.store;
+        let worthwhile = match self.store_bytes() {
+            Some(bytes) => within(bytes),
+            None => within(store.export_bytes).min(store.replay_time.start()),
+        };
+        start.max(within(most)).max(worthwhile)
+    }
+
+    fn store_bytes(&self) -> Option<u64> {
         #[cfg(feature = "grpc")]
-        let most = most.min(self.shared.footprint.store_bytes().unwrap_or(u64::MAX));
-        start.max(self.log.start_within(self.log.last().index, most))
+        return self.shared.footprint.store_bytes();
+        #[cfg(not(feature = "grpc"))]
+        None
+    }
+
+    pub(in crate::node::driver) fn note_apply_time(
+        &mut self,
+        work: Option<Work>,
+        applied: LogIndex,
+    ) {
+        if let Some(work) = work {
+            self.snapshots.store.replay_time.add(work.took, applied);
+        }
     }
 
     /// Whether one more segment would reach into the disk's reserve.

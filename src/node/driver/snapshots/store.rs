@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicU64;
 
 use super::compaction::{live_peers, peers};
 use super::recipients::Recipients;
+use super::replay_time::ReplayTime;
 use super::{Snapshots, Taking};
 use crate::core::{Input, RaftCore, SnapshotInput};
 use crate::network::RaftNetwork;
@@ -31,6 +32,7 @@ pub(super) struct StoreSnapshots {
     pub(super) exporting: Option<Exporting>,
     /// The size of the latest export.
     pub(super) export_bytes: u64,
+    pub(super) replay_time: ReplayTime,
     pub(super) recipients: Recipients,
     /// Counts the exports that have failed at this node since no peer needed one.
     failures: Backoff,
