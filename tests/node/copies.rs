@@ -219,7 +219,8 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
         "importing an export: it has read 3.0 MiB of 6.0 MiB (50 %)",
     )
     .await;
-    until("no advice", || has_no_advice(&learner)).await;
+    let advice = learner.status().advice.unwrap_or_default();
+    assert!(!advice.contains("importing"), "{advice}");
     controls.holds_import.store(false, SeqCst);
     learner
         .wait_applied(last.index, TIMEOUT)

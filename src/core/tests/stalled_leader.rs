@@ -132,6 +132,7 @@ fn a_disk_that_has_not_been_timed_yet_does_not_count_as_fast() {
         let append = *one.appends_to(node).last().expect("an append");
         one.tell(node, Message::AppendAck(matched(node, append, 4)));
     }
+    one.settle();
     assert_eq!((one.core.durable(), one.core.commit()), (3, 4));
     one.feed(Input::DiskStalls(true));
     assert!(one.core.is_leader() && !one.core.is_transferring());

@@ -403,15 +403,15 @@ async fn further_watchers_widen_for_a_large_state_and_all_do_if_the_node_is_dist
         let mut nodes = Scripted::start(1);
         let client = nodes.client();
         let mut watches = begin_watches(&mut nodes, &client, 20).await;
+        let delay = || tokio::time::sleep(Duration::from_millis(delay_ms));
         for nth in 0..22 {
             let mut watcher = client.watch(WatchOptions::default());
             nodes.freeze(0, delay_ms > 0);
             let (_, mut call) = tokio::join!(news(&mut watcher), async {
-                if delay_ms > 0 {
-                    tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-                }
+                delay().await;
                 nodes.freeze(0, false);
                 let mut call = nodes.call("Watch").await;
+                delay().await;
                 tell(&mut call, state(5, false));
                 if nth < widened {
                     call = nodes.call("Watch").await;
