@@ -1,6 +1,6 @@
 //! Proposals from the inbox into the log: which are appended, which wait and which are refused.
 
-mod admission;
+pub(super) mod admission;
 pub(super) mod decoding;
 mod forwarding;
 mod ordering_labels;

@@ -1,9 +1,11 @@
 //! Writes to the log, and what follows once they are durable.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::proposals::admission::share_of_budgets;
 use super::{Cause, Driver, Now};
 use crate::core::{AppendSource, Input, Message, Persist};
 use crate::entry::EntryBatch;
@@ -137,15 +139,29 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         Some(index)
     }
 
+    /// Tells the client edge how many commands may wait for a sync that takes this long.
+    fn publish_room_per_sync(&mut self, took: Duration) {
+        let (applied, last) = (self.shared.applied_index(), self.core.last().index);
+        let unapplied = last.saturating_sub(applied);
+        let mut room = self.proposals.admission.per_sync(took, unapplied);
+        if room > 0 {
+            let entry_bytes = self.log.stored_bytes(applied, last) / unapplied;
+            let nodes = self
+                .core
+                .configuration()
+                .map_or(1, |all| all.members().count());
+            room = room.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
+        }
+        self.shared.commands_per_sync.store(room, Relaxed);
+    }
+
     pub(super) fn log_event(&mut self, now: Now, event: MediumEvent) {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
             let syncs = &self.shared.metrics.log_syncs_took;
             let took = self.without_pauses(took);
             syncs.record(took.as_secs_f64());
-            let unapplied = (self.core.last().index).saturating_sub(self.shared.applied_index());
-            let room = self.proposals.admission.per_sync(took, unapplied);
-            self.shared.commands_per_sync.store(room, Relaxed);
+            self.publish_room_per_sync(took);
         }
         match handled {
             Ok(Some(id)) => {

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::passing::{Forecast, Passing};
+use crate::config::Budgets;
 use crate::node::apply::apply_time::Work;
 use crate::node::proposal::pending::PendingProposal;
 use crate::types::{LogIndex, Micros};
@@ -143,9 +144,30 @@ impl Admission {
     }
 }
 
+/// The commands of this size that the edge of each node can have in flight before the leader's budgets refuse any.
+pub(in crate::node::driver) fn share_of_budgets(
+    budgets: &Budgets,
+    entry_bytes: u64,
+    nodes: usize,
+) -> u64 {
+    // The leader sheds commands from half of its uncommitted bytes on.
+    let by_bytes = budgets.uncommitted_bytes as u64 / 2 / entry_bytes.max(1);
+    // Even a single edge leaves half, since new senders may overdraw its window.
+    by_bytes.min(budgets.queued as u64) / nodes.max(2) as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_room_for_slow_syncs_stays_within_the_budgets() {
+        let mut budgets = Budgets::default();
+        assert_eq!(share_of_budgets(&budgets, 128, 1), 32_768);
+        assert_eq!(share_of_budgets(&budgets, 4096, 1), 4096);
+        budgets.queued = 9000;
+        assert_eq!(share_of_budgets(&budgets, 128, 3), 3000);
+    }
 
     #[test]
     fn slow_syncs_make_room_only_if_they_last_and_commands_are_cheap() {
