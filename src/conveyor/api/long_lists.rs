@@ -2,8 +2,8 @@
 //!
 //! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A short
 //!    list ends here.
-//! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for most of its
-//!    time and would be late leaves the thread to the next. In a long queue, every list would otherwise be built too late.
+//! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for so long
+//!    that it would be late leaves the thread to the next. In a long queue, every list would otherwise be built too late.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
@@ -123,7 +123,9 @@ impl Lists {
         let mut took = *lock(&self.took);
         took.sort_unstable();
         // The list also has to be sent, and may take longer than the others.
-        if arrival.elapsed() > time - (2 * took[THREADS]).min(time / 2) {
+        let needed = (time / 2).clamp(took[THREADS] * 5 / 4, took[THREADS] * 2);
+        // The first lists of a burst are always built, which corrects an outdated median.
+        if arrival.elapsed() > time.saturating_sub(needed).max(time / 8) {
             // It gets the permit back unless another list waits.
             drop(permit);
             permit = Arc::clone(&self.threads).try_acquire_owned().ok();
@@ -311,18 +313,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn under_a_steady_excess_the_threads_build_lists_that_are_in_time() {
         use tokio::time::{Instant, sleep};
-        let lists = Lists::new(&InUse::default());
         let ms = Duration::from_millis;
-        let calls = (0..200).map(async |nth: u64| {
-            sleep(ms(50 * nth)).await;
-            let deadline = Instant::now() + ms(1000);
-            let _thread = lists.thread(Some(deadline.into_std())).await.ok()?;
-            sleep(ms(400)).await;
-            (Instant::now() <= deadline).then_some(())
-        });
-        let in_time = futures_util::future::join_all(calls).await;
-        let in_time = in_time.iter().flatten().count();
-        assert!(in_time >= 40, "{in_time} of the 50 that fit");
+        for (took, least) in [(400, 40), (600, 27)] {
+            let lists = Lists::new(&InUse::default());
+            let calls = (0..200).map(async |nth: u64| {
+                sleep(ms(50 * nth)).await;
+                let deadline = Instant::now() + ms(1000);
+                let _thread = lists.thread(Some(deadline.into_std())).await.ok()?;
+                sleep(ms(took)).await;
+                (Instant::now() <= deadline).then_some(())
+            });
+            let in_time = futures_util::future::join_all(calls).await;
+            let in_time = in_time.iter().flatten().count();
+            assert!(in_time >= least, "{in_time} lists of {took} ms");
+        }
     }
 
     #[tokio::test(start_paused = true)]
