@@ -127,6 +127,11 @@ pub(super) fn deduct(headers: &mut HeaderMap, waited: Duration) -> bool {
     left > 0
 }
 
+/// Whether a call that has `waited` still has more time than a usual one starts with.
+pub(super) fn has_time_to_spare(headers: &HeaderMap, waited: Duration) -> bool {
+    timeout(headers).is_some_and(|timeout| timeout > waited + DEFAULT)
+}
+
 /// The status of a call that has outlasted its timeout.
 pub(super) fn expired() -> Status {
     deadline_passed(
@@ -165,6 +170,15 @@ fn parse(text: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_call_that_is_far_from_its_deadline_has_time_to_spare() {
+        let mut headers = HeaderMap::new();
+        assert!(!has_time_to_spare(&headers, Duration::ZERO));
+        headers.insert(&GRPC_TIMEOUT, "60S".parse().expect("ASCII"));
+        assert!(has_time_to_spare(&headers, Duration::from_secs(54)));
+        assert!(!has_time_to_spare(&headers, Duration::from_secs(56)));
+    }
 
     #[test]
     fn timeouts_are_parsed_as_in_the_grpc_protocol() {

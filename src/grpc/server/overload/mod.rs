@@ -48,7 +48,7 @@ const DANGEROUS_DELAY: Duration = Duration::from_secs(2);
 /// With fewer calls to a read or write of a socket, the system calls lower the throughput.
 const LEAST_SHARE: usize = 4;
 /// The calls that a flow may begin in one turn. They share the system calls for their answers.
-const CALLS_PER_TURN: usize = 16;
+pub(super) const CALLS_PER_TURN: usize = 16;
 /// The usual work of a turn in a flood.
 const USUAL_TURN: u64 = CALLS_PER_TURN as u64 / 2 * CALL_WORK;
 /// The usual turns whose work is given out at a time, for each worker. Between two such batches the runtime polls its

@@ -14,7 +14,7 @@ use tonic::codegen::http::Request;
 use super::delay::Reading;
 use super::tally::Tally;
 use super::turns::{CALL_WORK, Class};
-use super::{Flow, Overload};
+use super::{CALLS_PER_TURN, Flow, Overload};
 use crate::grpc::deadline;
 use crate::grpc::server::routed::RoutedCalls;
 use crate::grpc::status::{deadline_passed, overloaded};
@@ -137,9 +137,21 @@ impl Lane<'_> {
         Some((oldest, arrival))
     }
 
+    /// Calls with time to spare, such as those of an import, give their connection no higher weight.
+    fn backlog(&self) -> usize {
+        let can_wait = |(oldest, arrival, _): &(NewCall, Instant, Reading)| {
+            deadline::has_time_to_spare(oldest.request.headers(), arrival.elapsed())
+        };
+        if self.calls.len() > CALLS_PER_TURN && self.calls.front().is_some_and(can_wait) {
+            CALLS_PER_TURN
+        } else {
+            self.calls.len()
+        }
+    }
+
     fn poll_turns(&mut self, context: &mut Context<'_>, begin: &mut impl FnMut(NewCall)) {
         while !self.calls.is_empty()
-            && let Poll::Ready(most) = self.flow.poll_turn(context, self.calls.len())
+            && let Poll::Ready(most) = self.flow.poll_turn(context, self.backlog())
         {
             let mut begun = 0;
             while most.is_none_or(|most| begun < most)
