@@ -282,8 +282,9 @@ impl Flow {
                     self.turn = None;
                     self.begun = 0;
                     self.weight = lock(&self.overload.waiters).turns.weight(backlog);
-                    // A flow has only one turn in a batch, so its weight also makes that turn longer.
-                    let turns = (self.weight as usize).min(LEAST_BATCH);
+                    // A flow has only one turn in a batch, so its weight also makes that turn longer. Quiet clients
+                    // wait for it, so it holds at most the usual work of a batch.
+                    let turns = (self.weight as usize).min(LEAST_BATCH / 2);
                     return Poll::Ready(Some(turns * CALLS_PER_TURN));
                 }
                 // A flow whose backlog has grown gives up the place that it got as a quiet one.
