@@ -116,16 +116,25 @@ impl Lists {
         }
     }
 
+    /// How long a list with this much `time` can wait. It also has to be sent, and may take longer than the others.
+    fn longest_wait(&self, time: Duration) -> Duration {
+        let mut took = *lock(&self.took);
+        let latest = took[0];
+        took.sort_unstable();
+        // Only lists that are still slow shorten the wait to under half.
+        let certain = latest.min(took[THREADS]);
+        if certain > time / 2 {
+            time.saturating_sub(certain * 5 / 4)
+        } else {
+            time - (2 * took[THREADS]).min(time / 2)
+        }
+    }
+
     async fn thread(&self, deadline: Option<Instant>) -> Result<Thread, Status> {
         let arrival = tokio::time::Instant::now();
         let time = deadline.map_or(Duration::MAX, |deadline| deadline - arrival.into_std());
         let mut permit = Arc::clone(&self.threads).acquire_owned().await.ok();
-        let mut took = *lock(&self.took);
-        took.sort_unstable();
-        // The list also has to be sent, and may take longer than the others.
-        let needed = (time / 2).clamp(took[THREADS] * 5 / 4, took[THREADS] * 2);
-        // The first lists of a burst are always built, which corrects an outdated median.
-        if arrival.elapsed() > time.saturating_sub(needed).max(time / 8) {
+        if arrival.elapsed() > self.longest_wait(time) {
             // It gets the permit back unless another list waits.
             drop(permit);
             permit = Arc::clone(&self.threads).try_acquire_owned().ok();
@@ -345,6 +354,16 @@ mod tests {
             }
         });
         futures_util::future::join_all(callers).await;
+    }
+
+    #[test]
+    fn one_quick_list_outweighs_the_slow_ones_before_it() {
+        let lists = Lists::new(&InUse::default());
+        let ms = Duration::from_millis;
+        for (latest, wait) in [(800, 0), (150, 500)] {
+            *lock(&lists.took) = [latest, 900, 900, 900, 900].map(ms);
+            assert_eq!(lists.longest_wait(ms(1000)), ms(wait));
+        }
     }
 
     #[tokio::test]
