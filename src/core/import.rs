@@ -20,9 +20,9 @@ impl RaftCore {
         self.is_importing.then_some(self.applied)
     }
 
-    /// Whether this is a voter that a transfer could go to, and that has yet to apply what only a snapshot holds.
-    pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: NodeId) -> bool {
-        let target = self.best_voter(now, |node, _| node == to);
+    /// Whether the voter that a requested transfer would go to has yet to apply what only a snapshot holds.
+    pub(crate) fn target_lacks_snapshot(&self, now: Micros, to: Option<NodeId>) -> bool {
+        let target = self.best_voter(now, |node, _| to.is_none_or(|to| to == node));
         let start = self.log_start().index;
         self.is_leader()
             && target.is_some_and(|(_, peer)| {

@@ -652,7 +652,7 @@ impl<S> RaftNode<S> {
     /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
     ///
-    /// If the store of `to` is importing a snapshot, this first waits up to 5 s for that, while commands go on. A member
+    /// If the target's store is importing a snapshot, this first waits up to 5 s for that, while commands go on. A member
     /// that still imports then takes the lead, but passes it on to a voter that can answer commands.
     ///
     /// ```
@@ -672,7 +672,7 @@ impl<S> RaftNode<S> {
 
     /// Gives the target of a transfer this time to finish an import, during which it would not keep the lead.
     pub(crate) async fn await_import(&self, to: Option<NodeId>, timeout: Duration) {
-        if let Some(to) = to.filter(|_| self.shared().machine.on_disk) {
+        if self.shared().machine.on_disk {
             let (waiter, ended) = oneshot::channel();
             self.shared()
                 .inbox

@@ -53,8 +53,8 @@ pub(crate) enum Request {
         to: Option<NodeId>,
         reply: TransferReply,
     },
-    /// Keep the sender for as long as this node leads, and this voter receives or imports a snapshot.
-    AwaitImport(NodeId, oneshot::Sender<()>),
+    /// Keep the sender for as long as this node leads, and the target of a transfer receives or imports a snapshot.
+    AwaitImport(Option<NodeId>, oneshot::Sender<()>),
     /// Have the leader raise the cluster to these versions despite a hold.
     Finalize(Versions),
     /// Send a query to this member.

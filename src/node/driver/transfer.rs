@@ -18,7 +18,7 @@ pub(super) struct Transfer {
     /// The caller of the present leadership transfer.
     pub(super) caller: Option<TransferReply>,
     /// The callers that wait for the import of their targets before they ask for a transfer.
-    pub(super) import_waiters: Vec<(NodeId, oneshot::Sender<()>)>,
+    pub(super) import_waiters: Vec<(Option<NodeId>, oneshot::Sender<()>)>,
     /// A leadership transfer has begun, requested or not, and the new leader is not known yet.
     pub(super) begun: bool,
 }

@@ -231,7 +231,7 @@ fn the_wait_for_an_import_ends_with_it() {
     let [mut importing, mut ready] = [importer, importer % 3 + 1].map(|node| {
         let (waiter, ended) = oneshot::channel();
         let inbox = &drivers.node(leader).shared.inbox;
-        inbox.request(Request::AwaitImport(node, waiter));
+        inbox.request(Request::AwaitImport(Some(node), waiter));
         ended
     });
     drivers.run(MILLI, |_| false);
