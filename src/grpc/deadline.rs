@@ -129,7 +129,7 @@ pub(super) fn deduct(headers: &mut HeaderMap, waited: Duration) -> bool {
 
 /// Whether a call that has `waited` still has more time than a usual one starts with.
 pub(super) fn has_time_to_spare(headers: &HeaderMap, waited: Duration) -> bool {
-    timeout(headers).is_some_and(|timeout| timeout > waited + DEFAULT)
+    timeout(headers).is_none_or(|timeout| timeout > waited + DEFAULT)
 }
 
 /// The status of a call that has outlasted its timeout.
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn only_a_call_that_is_far_from_its_deadline_has_time_to_spare() {
         let mut headers = HeaderMap::new();
-        assert!(!has_time_to_spare(&headers, Duration::ZERO));
+        assert!(has_time_to_spare(&headers, Duration::ZERO));
         headers.insert(&GRPC_TIMEOUT, "60S".parse().expect("ASCII"));
         assert!(has_time_to_spare(&headers, Duration::from_secs(54)));
         assert!(!has_time_to_spare(&headers, Duration::from_secs(56)));

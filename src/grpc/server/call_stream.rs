@@ -22,7 +22,7 @@ use tonic::{Response, Status};
 use super::encoded::AHEAD;
 use super::overload::command_window::CommandWindow;
 use super::overload::turns::{CALL_WORK, Class};
-use super::overload::{CALLS_PER_TURN, Flow, Overload};
+use super::overload::{Flow, Overload};
 use super::tonic_errors::with_details;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::status::{invalid, overloaded, stopping};
@@ -327,9 +327,7 @@ impl Starter {
             return Poll::Ready(Some(self.rest_of_turn));
         }
         let items = self.message.as_ref().map_or(0, |next| next.items.len());
-        // A large message is no sign of many callers, so it gives the stream no higher weight.
-        let backlog = CALLS_PER_TURN.min(1 + items / ITEMS_PER_CALL);
-        let calls = self.flow.poll_turn(context, backlog);
+        let calls = self.flow.poll_turn(context, 1 + items / ITEMS_PER_CALL);
         calls.map(|calls| Some(calls? * ITEMS_PER_CALL))
     }
 

@@ -48,7 +48,7 @@ const DANGEROUS_DELAY: Duration = Duration::from_secs(2);
 /// With fewer calls to a read or write of a socket, the system calls lower the throughput.
 const LEAST_SHARE: usize = 4;
 /// The calls that a flow may begin in one turn. They share the system calls for their answers.
-pub(super) const CALLS_PER_TURN: usize = 16;
+const CALLS_PER_TURN: usize = 16;
 /// The usual work of a turn in a flood.
 const USUAL_TURN: u64 = CALLS_PER_TURN as u64 / 2 * CALL_WORK;
 /// The usual turns whose work is given out at a time, for each worker. Between two such batches the runtime polls its
@@ -249,6 +249,8 @@ pub(crate) struct Flow {
     begun: u64,
     /// What its work is divided by in virtual time. It is at least 1.
     weight: u64,
+    /// Whether a large backlog raises that weight. It does not for streams and for calls that can wait, such as imports.
+    is_weighted: bool,
     /// Whether it was queued as [busy](Waiter::is_busy). It has a meaning only while `turn` is set.
     is_busy: bool,
     /// Set while it waits. A flow has at most one place in the queue, and dropping this gives that place up.
@@ -263,6 +265,7 @@ impl Flow {
             finish: 0,
             begun: 0,
             weight: 1,
+            is_weighted: false,
             is_busy: false,
             turn: None,
         }
@@ -281,7 +284,11 @@ impl Flow {
                 if Pin::new(turn).poll(context).is_ready() {
                     self.turn = None;
                     self.begun = 0;
-                    self.weight = lock(&self.overload.waiters).turns.weight(backlog);
+                    self.weight = if self.is_weighted {
+                        lock(&self.overload.waiters).turns.weight(backlog)
+                    } else {
+                        1
+                    };
                     // A flow has only one turn in a batch, so its weight also makes that turn longer. Quiet clients
                     // wait for it, so it holds at most the usual work of a batch.
                     let turns = (self.weight as usize).min(LEAST_BATCH / 2);
@@ -444,12 +451,31 @@ mod tests {
 
     #[tokio::test]
     async fn a_gateway_gets_many_turns_but_at_most_half_of_the_work() {
+        let [others, gateway] = begun_beside_a_backlog(true).await;
+        assert!(
+            (others / 3..others).contains(&gateway),
+            "{gateway} beside {others}"
+        );
+    }
+
+    #[tokio::test]
+    async fn an_import_gets_an_equal_part() {
+        let [others, import] = begun_beside_a_backlog(false).await;
+        assert!(
+            (others / 50..others / 30).contains(&import),
+            "{import} beside {others}"
+        );
+    }
+
+    /// The calls that 40 flows with a small backlog begin, and those of one with a large backlog.
+    async fn begun_beside_a_backlog(is_weighted: bool) -> [usize; 2] {
         let overload = Overload::for_tests();
         overload.make_late();
         let mut context = Context::from_waker(Waker::noop());
         let backlogs = [5; 40].into_iter().chain([300]);
         let new_flow = |backlog: usize| (Flow::new(&overload, Class::Fair), backlog);
         let mut flows = Vec::from_iter(backlogs.map(new_flow));
+        flows[40].0.is_weighted = is_weighted;
         let mut begun = [0; 2];
         for _ in 0..300 {
             // Tokio lets a task take only 128 turns from its channels before it yields.
@@ -463,7 +489,7 @@ mod tests {
             }
             overload.give_turns(LEAST_BATCH);
         }
-        assert!((begun[0] / 3..begun[0]).contains(&begun[1]), "{begun:?}");
+        begun
     }
 
     #[tokio::test]

@@ -14,7 +14,7 @@ use tonic::codegen::http::Request;
 use super::delay::Reading;
 use super::tally::Tally;
 use super::turns::{CALL_WORK, Class};
-use super::{CALLS_PER_TURN, Flow, Overload};
+use super::{Flow, Overload};
 use crate::grpc::deadline;
 use crate::grpc::server::routed::RoutedCalls;
 use crate::grpc::status::{deadline_passed, overloaded};
@@ -137,21 +137,13 @@ impl Lane<'_> {
         Some((oldest, arrival))
     }
 
-    /// Calls with time to spare, such as those of an import, give their connection no higher weight.
-    fn backlog(&self) -> usize {
-        let can_wait = |(oldest, arrival, _): &(NewCall, Instant, Reading)| {
-            deadline::has_time_to_spare(oldest.request.headers(), arrival.elapsed())
-        };
-        if self.calls.len() > CALLS_PER_TURN && self.calls.front().is_some_and(can_wait) {
-            CALLS_PER_TURN
-        } else {
-            self.calls.len()
-        }
-    }
-
     fn poll_turns(&mut self, context: &mut Context<'_>, begin: &mut impl FnMut(NewCall)) {
+        if let Some((oldest, arrival, _)) = self.calls.front() {
+            let headers = oldest.request.headers();
+            self.flow.is_weighted = !deadline::has_time_to_spare(headers, arrival.elapsed());
+        }
         while !self.calls.is_empty()
-            && let Poll::Ready(most) = self.flow.poll_turn(context, self.backlog())
+            && let Poll::Ready(most) = self.flow.poll_turn(context, self.calls.len())
         {
             let mut begun = 0;
             while most.is_none_or(|most| begun < most)
