@@ -41,7 +41,7 @@ pub(super) struct Health {
     pub(super) progress: Progress,
     pub(super) pause: Pause,
     /// When the disk last completed a write.
-    disk_answered_at: Micros,
+    pub(super) disk_answered_at: Micros,
     /// The sum of the pauses since then in which a write was waiting.
     paused_in_write: Paused,
     /// A write has been waiting for the disk for an election timeout.
@@ -73,6 +73,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.request_idle_digest(now);
         self.compare_serde_states(now);
         self.check_room(elapsed);
+        self.end_room_per_sync(now);
         self.ask_successors(now);
         self.ask_leader_for_room(now);
         self.check_progress(now, elapsed);

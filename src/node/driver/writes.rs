@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::proposals::admission::share_of_budgets;
-use super::{Cause, Driver, Now};
+use super::{Cause, Driver, Now, STATUS_INTERVAL};
 use crate::core::{AppendSource, Input, Message, Persist};
 use crate::entry::EntryBatch;
 use crate::network::RaftNetwork;
@@ -153,6 +153,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             room = room.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
         }
         self.shared.commands_per_sync.store(room, Relaxed);
+    }
+
+    /// Takes that room back after a burst, since the commands of the next one may be larger or more costly.
+    pub(super) fn end_room_per_sync(&self, now: Now) {
+        let is_idle = self.shared.applied_index() >= self.core.last().index;
+        if is_idle && now.mono > self.health.disk_answered_at + STATUS_INTERVAL {
+            self.shared.commands_per_sync.store(0, Relaxed);
+        }
     }
 
     pub(super) fn log_event(&mut self, now: Now, event: MediumEvent) {
