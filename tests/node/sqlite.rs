@@ -160,6 +160,23 @@ async fn a_statement_that_returns_rows_succeeds_exactly_if_it_takes_effect() {
     assert_eq!(all, "[Integer(1)]\n[Integer(2)]\n");
 }
 
+#[tokio::test]
+async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
+    let dir = folder();
+    let cluster = start(1, dir.path()).await;
+    write(&cluster, "INSERT INTO t VALUES (0, 0) RETURNING k").await;
+    let node = cluster.node(1);
+    let inserts = (1..=100).map(|k| {
+        let duplicate = if k % 10 == 0 { ", (0, 0)" } else { "" };
+        node.propose(format!("INSERT OR FAIL INTO t VALUES ({k}, 0){duplicate}"))
+    });
+    for (k, response) in (1..).zip(futures_util::future::join_all(inserts).await) {
+        assert_eq!(response.expect("applied").is_err(), k % 10 == 0);
+    }
+    let kept = rows(&cluster, "SELECT count(*), sum(k) FROM t").await;
+    assert_eq!(kept, "[Integer(91), Integer(4500)]\n");
+}
+
 #[test]
 fn entries_from_before_the_upgrade_apply_as_they_did() {
     let dir = folder();
