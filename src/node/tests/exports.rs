@@ -299,3 +299,28 @@ fn an_export_that_keeps_failing_is_tried_ever_more_rarely() {
     }
     transfer.abandon();
 }
+
+#[test]
+fn an_export_that_fails_at_once_keeps_its_short_pause() {
+    let mut transfer = Transfer::begin(1, 0);
+    let leader = transfer.leader;
+    transfer.drivers.node_mut(leader).next_work = Micros::MAX;
+    let exports = |drivers: &Drivers<Store>| {
+        let progress = drivers
+            .node(leader)
+            .shared
+            .published()
+            .copy_progress
+            .clone();
+        progress.is_some_and(|text| text.contains("is exporting"))
+    };
+    for _ in 0..3 {
+        let event = SnapshotEvent::StreamFailed("told to".into());
+        let inbox = &transfer.drivers.node(leader).shared.inbox;
+        inbox.enqueue(|queues| queues.snapshots.push(event));
+        transfer.drivers.run(9 * SECOND, |_| false);
+        assert!(!exports(&transfer.drivers));
+        assert!(transfer.drivers.run(2 * SECOND, exports));
+    }
+    transfer.abandon();
+}

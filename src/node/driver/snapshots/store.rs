@@ -2,7 +2,7 @@
 //! snapshot gets an [`Export`] of a view.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::compaction::{live_peers, peers};
 use super::recipients::Recipients;
@@ -23,6 +23,9 @@ use crate::wal::Medium;
 
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
 const LINGER: Micros = 60_000_000;
+/// An export that fails within this time and these bytes costs too little to be worth a longer pause.
+const CHEAP_TIME: Micros = 1_000_000;
+const CHEAP_BYTES: u64 = 1 << 20;
 
 /// Tracks the syncs and exports of a store on disk.
 #[derive(Default)]
@@ -44,6 +47,7 @@ pub(super) struct Exporting {
     pub(super) after: LogIndex,
     /// Bytes of the entries since, as they are sent: without the padding that they have in the log.
     pub(super) bytes_since: u64,
+    began: Micros,
     /// When a peer last needed it.
     needed: Micros,
     /// The bytes that the store has exported so far.
@@ -51,6 +55,13 @@ pub(super) struct Exporting {
     /// The free bytes of the disk when it began.
     free_before: Option<u64>,
     ready: Option<Arc<Export>>,
+}
+
+impl Exporting {
+    fn has_cost_little(&self, now: Micros) -> bool {
+        let read = self.read.load(Ordering::Relaxed);
+        self.ready.is_none() && read < CHEAP_BYTES && now < self.began + CHEAP_TIME
+    }
 }
 
 impl StoreSnapshots {
@@ -161,6 +172,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             store.exporting = Some(Exporting {
                 after: applied,
                 bytes_since: 0,
+                began: now.mono,
                 needed: now.mono,
                 read: Arc::default(),
                 free_before: free,
@@ -187,10 +199,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The store itself still works. To fail here would let one joining node stop each leader in turn.
     pub(super) fn postpone_export(&mut self, now: Now, why: &str) {
         let store = &mut self.snapshots.store;
-        let free = store
-            .exporting
-            .as_ref()
-            .and_then(|failed| failed.free_before);
+        let failed = store.exporting.as_ref();
+        if failed.is_some_and(|failed| failed.has_cost_little(now.mono)) {
+            store.failures = Backoff::default();
+        }
+        let free = failed.and_then(|failed| failed.free_before);
         let again_in_s = store.failures.fail(now.mono, free) / 1_000_000;
         let node = self.shared.me.node;
         tracing::error!(
