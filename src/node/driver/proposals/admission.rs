@@ -150,8 +150,8 @@ pub(in crate::node::driver) fn share_of_budgets(
     entry_bytes: u64,
     nodes: usize,
 ) -> u64 {
-    // The leader sheds commands from half of its uncommitted bytes on.
-    let by_bytes = budgets.uncommitted_bytes as u64 / 2 / entry_bytes.max(1);
+    // The leader sheds commands from half of its uncommitted bytes on, and a window grows from this room with its answers.
+    let by_bytes = budgets.uncommitted_bytes as u64 / 8 / entry_bytes.max(1);
     // Even a single edge leaves half, since new senders may overdraw its window.
     by_bytes.min(budgets.queued as u64) / nodes.max(2) as u64
 }
@@ -164,7 +164,7 @@ mod tests {
     fn the_room_for_slow_syncs_stays_within_the_budgets() {
         let mut budgets = Budgets::default();
         assert_eq!(share_of_budgets(&budgets, 128, 1), 32_768);
-        assert_eq!(share_of_budgets(&budgets, 4096, 1), 4096);
+        assert_eq!(share_of_budgets(&budgets, 4096, 1), 1024);
         budgets.queued = 9000;
         assert_eq!(share_of_budgets(&budgets, 128, 3), 3000);
     }
