@@ -54,7 +54,8 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
 }
 
 pub(super) fn returns_rows(sql: &str) -> bool {
-    tokens(&sql.to_lowercase()).contains(&Word("returning"))
+    let sql = sql.to_lowercase();
+    sql.contains("returning") && tokens(&sql).contains(&Word("returning"))
 }
 
 /// Whether SQLite has a pragma of this name, which a statement could read as a table.
@@ -66,7 +67,8 @@ fn is_pragma(name: &str) -> bool {
 }
 
 fn among(list: &str, word: &str) -> bool {
-    list.split(' ').any(|listed| listed == word)
+    // The search is much quicker than the split, and rules out most words.
+    word.len() > 1 && list.contains(word) && list.split(' ').any(|listed| listed == word)
 }
 
 /// Whether a call of a date function depends on the node. Without a time value, it takes the present time.
