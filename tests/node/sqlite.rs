@@ -175,6 +175,13 @@ async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
     }
     let kept = rows(&cluster, "SELECT count(*), sum(k) FROM t").await;
     assert_eq!(kept, "[Integer(91), Integer(4500)]\n");
+
+    let statements = [
+        "DELETE FROM t WHERE 'A' LIKE 'a'",
+        "DELETE FROM t; PRAGMA case_sensitive_like = ON",
+    ];
+    futures_util::future::join_all(statements.map(|sql| node.propose(sql.into()))).await;
+    assert_eq!(rows(&cluster, "SELECT k FROM t").await, "");
 }
 
 #[test]
