@@ -24,7 +24,7 @@ use crate::wal::Medium;
 /// How long an export is kept for a peer that is silent, or while another node leads, so that its transfer can resume.
 const LINGER: Micros = 60_000_000;
 /// An export that fails within this time and these bytes costs too little to be worth a longer pause.
-const CHEAP_TIME: Micros = 1_000_000;
+const CHEAP_TIME: Micros = 250_000;
 const CHEAP_BYTES: u64 = 1 << 20;
 
 /// Tracks the syncs and exports of a store on disk.
