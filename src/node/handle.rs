@@ -698,6 +698,7 @@ impl<S> RaftNode<S> {
     /// Prepares for [`shutdown`](Self::shutdown) while clients are still served: the node reports itself as
     /// [leaving](NodeStatus::leaving), so that load balancers take it out, and transfers leadership if it leads.
     /// Returns the new leader. Later proposals are refused with that leader's ID instead of a closed connection.
+    /// If the only successor is importing a snapshot, this first waits up to 5 s for that.
     ///
     /// # Errors
     /// See [`TransferError`]: it leads until it is shut down.
