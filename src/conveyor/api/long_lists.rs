@@ -124,7 +124,7 @@ impl Lists {
         // Only lists that are still slow shorten the wait to under half.
         let certain = latest.min(took[THREADS]);
         if certain > time / 2 {
-            time.saturating_sub(certain * 5 / 4).max(time / 8)
+            time.saturating_sub(certain * 5 / 4)
         } else {
             time - (2 * took[THREADS]).min(time / 2)
         }
@@ -360,7 +360,7 @@ mod tests {
     fn one_quick_list_outweighs_the_slow_ones_before_it() {
         let lists = Lists::new(&InUse::default());
         let ms = Duration::from_millis;
-        for (latest, wait) in [(800, 125), (150, 500)] {
+        for (latest, wait) in [(800, 0), (150, 500)] {
             *lock(&lists.took) = [latest, 900, 900, 900, 900].map(ms);
             assert_eq!(lists.longest_wait(ms(1000)), ms(wait));
         }
