@@ -12,6 +12,7 @@ const DATE_FUNCTIONS: &str = "date time datetime julianday unixepoch strftime ti
 /// The time values that read the node's clock, and the modifiers that read its time zone.
 const CLOCK_VALUES: &str = "now subsec subsecond";
 const ZONE_MODIFIERS: &str = "localtime utc";
+pub(super) const NO_PRAGMA: &str = "must not have a pragma after a semicolon";
 
 #[derive(Clone, Copy, PartialEq)]
 enum Token<'a> {
@@ -25,8 +26,12 @@ enum Token<'a> {
 pub(super) fn refusal(sql: &str) -> Option<String> {
     let sql = sql.to_lowercase();
     let tokens = tokens(&sql);
-    if !matches!(tokens.first(), Some(Word(verb)) if among(VERBS, verb)) {
+    let first = tokens.iter().find(|token| **token != Symbol(';'));
+    if !matches!(first, Some(Word(verb)) if among(VERBS, verb)) {
         return Some(format!("must begin with one of: {VERBS}"));
+    }
+    if has_pragma(&sql) {
+        return Some(NO_PRAGMA.into());
     }
     let follows = |at: usize, words| matches!(tokens[..at], [.., Word(word)] if among(words, word));
     let reads_schema = sql.contains("sqlite_schema") || sql.contains("sqlite_master");
@@ -51,6 +56,13 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
         }
         _ => None,
     })
+}
+
+/// A command of several statements fails. But SQLite has parsed them by then, which puts a pragma into effect until the
+/// node restarts, also after `EXPLAIN`.
+pub(super) fn has_pragma(sql: &str) -> bool {
+    let begins = |pair: &[Token]| matches!(pair, [Symbol(';'), Word("pragma" | "explain")]);
+    sql.contains(';') && tokens(&sql.to_lowercase()).windows(2).any(begins)
 }
 
 pub(super) fn returns_rows(sql: &str) -> bool {
@@ -118,7 +130,7 @@ fn tokens(mut sql: &str) -> Vec<Token<'_>> {
                 sql = sql.trim_start_matches(is_word);
                 tokens.push(Word(&start[..start.len() - sql.len()]));
             }
-            '(' | ')' | ',' => tokens.push(Symbol(first)),
+            '(' | ')' | ',' | ';' => tokens.push(Symbol(first)),
             _ => {}
         }
     }

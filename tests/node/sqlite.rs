@@ -65,6 +65,8 @@ async fn bad_statements_are_refused_and_stop_no_node() {
     for sql in [
         "COMMIT",
         "DROP TABLE raft",
+        "DELETE FROM t; /* then */ Pragma foreign_keys = OFF",
+        "DELETE FROM t;; EXPLAIN PRAGMA case_sensitive_like = ON",
         "INSERT OR ROLLBACK INTO t VALUES (1, 1)",
         "INSERT INTO t VALUES (2, Random())",
         "INSERT INTO t VALUES (2, date('now'))",
@@ -118,6 +120,7 @@ fn only_expressions_that_depend_on_the_node_are_refused() {
         "strftime('%Y', 0, 'unixepoch')",
         "date || time || 'UTC'",
         "pragma_id + rootpage",
+        "pragma || '; pragma';",
         "'it''s unixepoch() für dich'",
     ] {
         assert!(passes(value), "{value}");
@@ -175,32 +178,44 @@ async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
     }
     let kept = rows(&cluster, "SELECT count(*), sum(k) FROM t").await;
     assert_eq!(kept, "[Integer(91), Integer(4500)]\n");
+}
 
-    let statements = [
-        "DELETE FROM t WHERE 'A' LIKE 'a'",
-        "DELETE FROM t; PRAGMA case_sensitive_like = ON",
-    ];
-    futures_util::future::join_all(statements.map(|sql| node.propose(sql.into()))).await;
-    assert_eq!(rows(&cluster, "SELECT k FROM t").await, "");
+/// Applies a statement that is already in the log, and returns whether it succeeded.
+fn apply_logged(store: &mut OnDisk<Sqlite>, sql: &str) -> bool {
+    let context = ApplyContext {
+        index: 1,
+        term: 1,
+        time_us: 0,
+    };
+    let command = Sqlite::decode(sql.as_bytes()).expect("decoded");
+    store.apply(&context, command).is_ok()
+}
+
+#[test]
+fn the_pragma_of_an_older_client_has_no_effect_after_the_upgrade() {
+    let dir = folder();
+    let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
+    for (sql, succeeds) in [
+        (&*Sqlite::upgrade(2).expect("a statement"), true),
+        ("CREATE TABLE t (v CHECK (v > 0))", true),
+        ("DELETE FROM t; PRAGMA ignore_check_constraints = ON", false),
+        ("INSERT INTO t VALUES (0)", false),
+    ] {
+        assert_eq!(apply_logged(&mut store, sql), succeeds, "{sql}");
+    }
 }
 
 #[test]
 fn entries_from_before_the_upgrade_apply_as_they_did() {
     let dir = folder();
     let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
-    let context = ApplyContext {
-        index: 1,
-        term: 1,
-        time_us: 0,
-    };
     for (sql, succeeds) in [
         (CREATE, true),
         ("INSERT INTO t VALUES (1, unixepoch())", true),
         ("INSERT INTO t VALUES (2, 2) RETURNING k", false),
         ("INSERT OR FAIL INTO t VALUES (3, 3), (1, 1)", false),
     ] {
-        let command = Sqlite::decode(sql.as_bytes()).expect("decoded");
-        assert_eq!(store.apply(&context, command).is_ok(), succeeds, "{sql}");
+        assert_eq!(apply_logged(&mut store, sql), succeeds, "{sql}");
     }
     let count = query(&store.view(), "SELECT count(*) FROM t");
     assert_eq!(count.expect("valid"), "[Integer(3)]\n");
