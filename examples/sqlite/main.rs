@@ -8,7 +8,9 @@ use conveyor_raft::{OnDisk, ReadConsistency, grpc::Status, server::ServerBuilder
 use store::{Result, Sqlite, query};
 
 fn server() -> ServerBuilder<OnDisk<Sqlite>> {
-    ServerBuilder::on_disk(Sqlite::open).queries(|view, sql| {
+    // A cluster that an earlier program has founded can go back to it until an operator finalises the upgrade.
+    let server = ServerBuilder::on_disk(Sqlite::open).node_options(|node| node.hold_upgrades(true));
+    server.queries(|view, sql| {
         let rows = query(view, &String::from_utf8_lossy(sql)).map(String::into_bytes);
         rows.map_err(|error| Status::invalid_argument(error.to_string()))
     })

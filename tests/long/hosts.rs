@@ -234,3 +234,19 @@ fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
         },
     );
 }
+
+#[test]
+fn the_sqlite_example_holds_upgrades_but_begins_at_its_newest_version() {
+    let service = Service::new("sqlite");
+    let _guard = common::real_time_guard();
+    let _nodes = service.start("new", false);
+    let mut read = service.command(&service.program, "read unix:1.sock");
+    assert_eq!(
+        succeeded(read.arg("PRAGMA user_version").output()),
+        "[Integer(2)]\n"
+    );
+    let mut status = service.command(BINARY, "upgrade status -o json -e unix:1.sock");
+    let status: serde_json::Value =
+        serde_json::from_str(&succeeded(status.output())).expect("JSON");
+    assert_eq!(status["members"][0]["holds_upgrades"], true, "{status}");
+}

@@ -167,7 +167,7 @@ async fn a_statement_that_returns_rows_succeeds_exactly_if_it_takes_effect() {
 async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
     let dir = folder();
     let cluster = start(1, dir.path()).await;
-    write(&cluster, "INSERT INTO t VALUES (0, 0) RETURNING k").await;
+    write(&cluster, "INSERT INTO t VALUES (0, 0)").await;
     let node = cluster.node(1);
     let inserts = (1..=100).map(|k| {
         let duplicate = if k % 10 == 0 { ", (0, 0)" } else { "" };
@@ -206,13 +206,15 @@ fn the_pragma_of_an_older_client_has_no_effect_after_the_upgrade() {
 }
 
 #[test]
-fn entries_from_before_the_upgrade_apply_as_they_did() {
+fn entries_from_before_the_upgrade_leave_the_rows_that_they_always_did() {
     let dir = folder();
     let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
     for (sql, succeeds) in [
         (CREATE, true),
         ("INSERT INTO t VALUES (1, unixepoch())", true),
-        ("INSERT INTO t VALUES (2, 2) RETURNING k", false),
+        ("INSERT INTO t VALUES (2, 2) RETURNING k", true),
+        ("CREATE TABLE child (k REFERENCES t)", true),
+        ("INSERT INTO child VALUES (9) RETURNING k", false),
         ("INSERT OR FAIL INTO t VALUES (3, 3), (1, 1)", false),
     ] {
         assert_eq!(apply_logged(&mut store, sql), succeeds, "{sql}");
