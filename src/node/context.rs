@@ -243,6 +243,14 @@ impl NodeContext {
         }
     }
 
+    /// Measures a server's store, if that is on the log's disk. This blocks.
+    pub(super) fn store_bytes_beside_log(&self) -> Option<u64> {
+        #[cfg(feature = "grpc")]
+        return self.footprint.store_bytes_beside_log();
+        #[cfg(not(feature = "grpc"))]
+        None
+    }
+
     pub(crate) fn set_sessions(&self, count: usize) {
         self.sessions.store(count as u64, Ordering::Relaxed);
     }

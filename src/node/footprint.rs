@@ -1,6 +1,7 @@
 //! The disk space that a node's log and snapshots may come to need.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,6 +59,15 @@ impl Footprint {
 
     pub(super) fn store_bytes(&self) -> Option<u64> {
         Some(self.store_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    }
+
+    /// Measures the store now, unless it is on another disk than the log. This blocks.
+    pub(super) fn store_bytes_beside_log(&self) -> Option<u64> {
+        let store = self.dir.join(STORE);
+        if store.metadata().ok()?.dev() != self.dir.metadata().ok()?.dev() {
+            return None;
+        }
+        size_of_files(store)
     }
 
     /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.

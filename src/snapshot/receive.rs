@@ -5,12 +5,15 @@ use std::io;
 
 use super::file::{self, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
 use super::folder::{SnapshotFolder, StoredSnapshot, name_of, partial_of};
-use super::reserve::{Size, check_reserve};
+use super::reserve::{Size, may_take_reserve, no_room, takes_reserve};
 use crate::types::LogId;
-use crate::wal::Files;
+use crate::wal::{DiskRoom, Files};
 
 /// Bytes after which the file is synced: a single sync of a large one would delay the log's for seconds.
 const SYNC_EVERY: u64 = 8 << 20;
+
+/// Measures the node's store, if that is known to be on the log's disk.
+pub(crate) type StoreBytes = dyn Fn() -> Option<u64> + Send;
 
 /// A snapshot offered by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,8 +158,8 @@ impl<F: Files> Receiver<F> {
         Ok(Some(self.state()))
     }
 
-    /// As [`chunk`](Self::chunk), for the export of a store, which must leave the disk's reserve. The snapshot of a
-    /// state in memory need not, since it frees the log.
+    /// As [`chunk`](Self::chunk), for the export of a store, which leaves the disk's reserve unless it
+    /// [may take it](may_take_reserve). The snapshot of a state in memory always may, since it frees the log.
     ///
     /// # Errors
     /// Those of the files. If the disk is too full, the error holds a [`NoRoom`].
@@ -166,15 +169,21 @@ impl<F: Files> Receiver<F> {
         offset: u64,
         crc: u32,
         bytes: &[u8],
+        store_bytes: &StoreBytes,
     ) -> io::Result<Option<Taken>> {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         let Some(current) = self.current.filter(|part| part.offered.sum.id() == id) else {
             return Ok(None);
         };
         let taken = current.len + self.other.map_or(0, |other| other.len);
-        let why = match check_reserve(self.files(), taken) {
-            Err(error) => error.to_string(),
-            Ok(()) => match self.chunk(id, offset, crc, bytes) {
+        let len = current.offered.sum.len;
+        let must_stop = |room: &DiskRoom| {
+            takes_reserve(*room, taken)
+                && !may_take_reserve(*room, len, len - current.len, store_bytes)
+        };
+        let why = match self.files().usable_room().filter(must_stop) {
+            Some(room) => no_room(self.files(), room, taken).to_string(),
+            None => match self.chunk(id, offset, crc, bytes) {
                 Err(error) if matches!(error.kind(), StorageFull | QuotaExceeded) => {
                     format!("the disk of {} is full: {error}", self.files().place())
                 }
@@ -184,11 +193,11 @@ impl<F: Files> Receiver<F> {
         if self.other.take().is_some() {
             // The part from an earlier leader gives way first.
             self.forget_others()?;
-            return self.chunk_of_export(id, offset, crc, bytes);
+            return self.chunk_of_export(id, offset, crc, bytes, store_bytes);
         }
         let removed = self.current.take().map_or(0, |part| part.len);
         let no_room = NoRoom {
-            why: format!("it has {}, and {why}", Size(current.offered.sum.len)),
+            why: format!("it has {}, and {why}", Size(len)),
             free: self.files().usable_room().map(|room| room.free + removed),
         };
         self.forget_others()?;

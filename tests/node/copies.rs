@@ -144,6 +144,23 @@ async fn start(id: u64, cluster: Cluster, controls: &Arc<Controls>) -> Node {
     watched(node.await.expect("starts"))
 }
 
+/// Starts node 1 as a leader whose next member needs an export.
+async fn start_compacted(places: &Places, dir: PathBuf, controls: &Arc<Controls>) -> Node {
+    let cluster = places.cluster_in(dir, 1).listen(places.address(1));
+    let leader = start(1, cluster, controls).await;
+    leader.wait_applied(2, TIMEOUT).await.expect("it leads");
+    let last = leader.take_snapshot(TIMEOUT).await.expect("synced");
+    until("compaction", || leader.status().log_start == last).await;
+    leader
+}
+
+async fn join(places: &Places, dir: PathBuf, controls: &Arc<Controls>) -> Node {
+    let credentials = places.certs.credentials(2).expect("credentials");
+    let members = [(1, places.address(1).to_string())];
+    let cluster = Cluster::joining(dir, credentials, places.address(2), members);
+    start(2, cluster, controls).await
+}
+
 async fn says(node: &Node, text: &str) -> String {
     let mut advice = String::new();
     until(text, || {
@@ -188,15 +205,9 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
         leave(disk, 7);
         disk.path().join("data")
     });
-    let cluster = places.cluster_in(first_dir.clone(), 1);
-    let leader = start(1, cluster.listen(places.address(1)), &controls).await;
-    leader.wait_applied(2, TIMEOUT).await.expect("it leads");
-    let last = leader.take_snapshot(TIMEOUT).await.expect("synced");
-    until("compaction", || leader.status().log_start == last).await;
-    let credentials = places.certs.credentials(2).expect("credentials");
-    let members = [(1, places.address(1).to_string())];
-    let cluster = Cluster::joining(second_dir.clone(), credentials, places.address(2), members);
-    let learner = start(2, cluster, &controls).await;
+    let leader = start_compacted(&places, first_dir.clone(), &controls).await;
+    let last = leader.status().log_start;
+    let learner = join(&places, second_dir.clone(), &controls).await;
 
     says(&leader, &format!("{} is too full", first_dir.display())).await;
     until("no part", || !has_file(&first_dir, "snap-")).await;
@@ -230,6 +241,36 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     until("no advice", || nodes.iter().all(has_no_advice)).await;
     for node in nodes {
         node.shutdown().await;
+    }
+}
+
+#[tokio::test]
+async fn a_receiver_takes_the_reserve_unless_its_store_would_have_to_grow_there() {
+    let _guard = common::waiting_guard();
+    for (store_bytes, joins) in [(None, true), (Some(SIZE), true), (Some(0), false)] {
+        let Some(disk) = small_disk() else { return };
+        let controls = Arc::new(Controls::default());
+        let places = Places::growing(1, 2);
+        let leader = start_compacted(&places, places.dir(1), &controls).await;
+        controls.holds_export.store(true, SeqCst);
+        leave(&disk, 9);
+        let dir = disk.path().join("data");
+        let learner = join(&places, dir.clone(), &controls).await;
+        if let Some(bytes) = store_bytes {
+            fs::create_dir(dir.join("store")).expect("created");
+            let file = File::create(dir.join("store/db")).expect("created");
+            file.set_len(bytes).expect("sized");
+        }
+        controls.holds_export.store(false, SeqCst);
+        if !joins {
+            says(&learner, "is too full").await;
+            disk.grow();
+        }
+        let joined = learner.wait_applied(leader.applied_index(), TIMEOUT);
+        joined.await.expect("it joins");
+        for node in [learner, leader] {
+            node.shutdown().await;
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::node::findings::Finding;
 use crate::snapshot::{
     Export, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead,
-    SnapshotSum, StoredSnapshot, Taken, check_reserve,
+    SnapshotSum, StoreBytes, StoredSnapshot, Taken, check_reserve,
 };
 use crate::state_machine::{Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
@@ -172,8 +172,8 @@ pub(crate) struct Snapshotter<F> {
     /// The number of streams that were exported.
     streams: u64,
     read_back: Option<ReadBack>,
-    /// Whether received snapshots are exports of a store.
-    on_disk: bool,
+    /// Is set if received snapshots are exports of a store.
+    store_bytes: Option<Box<StoreBytes>>,
 }
 
 impl<F: Files> Snapshotter<F> {
@@ -185,7 +185,7 @@ impl<F: Files> Snapshotter<F> {
             pace,
             streams: 0,
             read_back: Some(ReadBack::new(Memory::now)),
-            on_disk: false,
+            store_bytes: None,
         }
     }
 
@@ -195,9 +195,10 @@ impl<F: Files> Snapshotter<F> {
         self
     }
 
-    /// Sets whether the state is a store on disk, which it is not by default.
-    pub(crate) fn on_disk(self, on_disk: bool) -> Self {
-        Self { on_disk, ..self }
+    /// Treats received snapshots as exports of a store on disk.
+    pub(crate) fn for_store(mut self, store_bytes: Box<StoreBytes>) -> Self {
+        self.store_bytes = Some(store_bytes);
+        self
     }
 
     pub(crate) fn push(&mut self, job: SnapshotJob) {
@@ -311,9 +312,14 @@ impl<F: Files> Snapshotter<F> {
                     // It was answered before. A second answer would make the peer send every further chunk twice.
                     return None;
                 }
-                let taken = if self.on_disk {
-                    self.receiver
-                        .chunk_of_export(chunk.id, chunk.offset, chunk.crc, &bytes)
+                let taken = if let Some(store_bytes) = &self.store_bytes {
+                    self.receiver.chunk_of_export(
+                        chunk.id,
+                        chunk.offset,
+                        chunk.crc,
+                        &bytes,
+                        store_bytes,
+                    )
                 } else {
                     self.receiver
                         .chunk(chunk.id, chunk.offset, chunk.crc, &bytes)

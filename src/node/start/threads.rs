@@ -87,9 +87,12 @@ pub(super) fn start_snapshotters<F: Files>(
         let (jobs, queue) = mpsc::channel();
         let shared = Arc::clone(shared);
         let state_bytes = Arc::clone(&state_bytes);
-        let mut snapshotter = Snapshotter::new(folder.clone(), pace)
-            .reading_back(shared.serde_checks.read_back)
-            .on_disk(shared.machine.on_disk);
+        let mut snapshotter =
+            Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
+        if shared.machine.on_disk {
+            let shared = Arc::clone(&shared);
+            snapshotter = snapshotter.for_store(Box::new(move || shared.store_bytes_beside_log()));
+        }
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {
             let _cluster = shared.labels().span().entered();
