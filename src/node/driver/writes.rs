@@ -145,7 +145,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let unapplied = last.saturating_sub(applied);
         let mut room = self.proposals.admission.per_sync(took, unapplied);
         if room > 0 {
-            let entry_bytes = self.log.stored_bytes(applied, last) / unapplied;
+            let entry_bytes = self.log.stored_bytes(applied, last) / unapplied.max(1);
             let nodes = self
                 .core
                 .configuration()

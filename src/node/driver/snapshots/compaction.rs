@@ -130,7 +130,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         work: Option<Work>,
         applied: LogIndex,
     ) {
-        if let Some(work) = work {
+        if let Some(work) = work.filter(|_| self.shared.machine.on_disk) {
             self.snapshots.store.replay_time.add(work.took, applied);
         }
     }
