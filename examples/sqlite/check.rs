@@ -65,6 +65,10 @@ pub(super) fn has_pragma(sql: &str) -> bool {
     sql.contains(';') && tokens(&sql.to_lowercase()).windows(2).any(begins)
 }
 
+pub(super) fn returns_rows(sql: &str) -> bool {
+    tokens(&sql.to_lowercase()).contains(&Word("returning"))
+}
+
 /// Whether SQLite has a pragma of this name, which a statement could read as a table.
 fn is_pragma(name: &str) -> bool {
     let sql = "SELECT 1 FROM pragma_pragma_list WHERE name = ?";

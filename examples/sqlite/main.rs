@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use conveyor_raft::client::{Client, ClientOptions};
 use conveyor_raft::{OnDisk, ReadConsistency, grpc::Status, server::ServerBuilder};
-use store::{Result, Sqlite, query};
+use store::{Result, Sqlite, outcome, query};
 
 fn server() -> ServerBuilder<OnDisk<Sqlite>> {
     // A cluster that an earlier program has founded can go back to it until an operator finalises the upgrade.
@@ -23,7 +23,8 @@ async fn main() -> Result<ExitCode> {
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["write", endpoint, sql] => {
             let (client, sql) = (client(endpoint)?, sql.into());
-            client.propose_to::<OnDisk<Sqlite>>(&sql).await??;
+            let response = client.propose_to::<OnDisk<Sqlite>>(&sql).await?;
+            outcome(&sql, response)?;
         }
         ["read", endpoint, sql] => {
             let client = client(endpoint)?;

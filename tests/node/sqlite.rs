@@ -11,7 +11,7 @@ use conveyor_raft::testing::{TestCluster, check_store};
 use conveyor_raft::{
     ApplyContext, DiskStateMachine, OnDisk, ProposeError, RaftNode, ReadConsistency, StateMachine,
 };
-use store::{Sqlite, query};
+use store::{Sqlite, outcome, query};
 
 use crate::common::clusters::{folder, until};
 use crate::common::rest::Rest;
@@ -180,15 +180,15 @@ async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
     assert_eq!(kept, "[Integer(91), Integer(4500)]\n");
 }
 
-/// Applies a statement that is already in the log, and returns whether it succeeded.
-fn apply_logged(store: &mut OnDisk<Sqlite>, sql: &str) -> bool {
+/// Applies a statement that is already in the log.
+fn apply_logged(store: &mut OnDisk<Sqlite>, sql: &str) -> Result<(), String> {
     let context = ApplyContext {
         index: 1,
         term: 1,
         time_us: 0,
     };
     let command = Sqlite::decode(sql.as_bytes()).expect("decoded");
-    store.apply(&context, command).is_ok()
+    store.apply(&context, command)
 }
 
 #[test]
@@ -201,26 +201,38 @@ fn the_pragma_of_an_older_client_has_no_effect_after_the_upgrade() {
         ("DELETE FROM t; PRAGMA ignore_check_constraints = ON", false),
         ("INSERT INTO t VALUES (0)", false),
     ] {
-        assert_eq!(apply_logged(&mut store, sql), succeeds, "{sql}");
+        assert_eq!(apply_logged(&mut store, sql).is_ok(), succeeds, "{sql}");
     }
 }
 
 #[test]
-fn entries_from_before_the_upgrade_leave_the_rows_that_they_always_did() {
+fn entries_from_before_the_upgrade_apply_as_they_did() {
     let dir = folder();
     let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
     for (sql, succeeds) in [
         (CREATE, true),
         ("INSERT INTO t VALUES (1, unixepoch())", true),
-        ("INSERT INTO t VALUES (2, 2) RETURNING k", true),
-        ("CREATE TABLE child (k REFERENCES t)", true),
-        ("INSERT INTO child VALUES (9) RETURNING k", false),
+        ("INSERT INTO t VALUES (2, 2) RETURNING k", false),
         ("INSERT OR FAIL INTO t VALUES (3, 3), (1, 1)", false),
     ] {
-        assert_eq!(apply_logged(&mut store, sql), succeeds, "{sql}");
+        assert_eq!(apply_logged(&mut store, sql).is_ok(), succeeds, "{sql}");
     }
     let count = query(&store.view(), "SELECT count(*) FROM t");
     assert_eq!(count.expect("valid"), "[Integer(3)]\n");
+    for (sql, succeeds) in [
+        ("CREATE TABLE child (k REFERENCES t)", true),
+        ("INSERT INTO child VALUES (1) RETURNING k", true),
+        ("INSERT INTO child VALUES (9) RETURNING k", false),
+        ("WITH n AS (SELECT 1) SELECT * FROM n", false),
+    ] {
+        assert_eq!(
+            outcome(sql, apply_logged(&mut store, sql)).is_ok(),
+            succeeds,
+            "{sql}"
+        );
+    }
+    let children = query(&store.view(), "SELECT k FROM child");
+    assert_eq!(children.expect("valid"), "[Integer(1)]\n");
 }
 
 #[tokio::test]
