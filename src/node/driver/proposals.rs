@@ -302,15 +302,22 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         bytes <= self.room()
     }
 
-    /// Proposals that do not fit wait until the log has prepared more room. If the disk is full or too much is
-    /// uncommitted they are refused instead, so that they do not pile up in memory.
+    /// Proposals that do not fit wait until the log has prepared more room. If the disk is full, or much is
+    /// uncommitted and they exceed the rest of that budget, they are refused instead, so that they do not pile up in memory.
     pub(super) fn shed_proposals(&mut self) {
-        let much = self.proposals.uncommitted_bytes >= self.shared.budgets.uncommitted_bytes / 2;
+        let (used, limit) = (
+            self.proposals.uncommitted_bytes,
+            self.shared.budgets.uncommitted_bytes,
+        );
+        let much = used >= limit / 2;
+        let waiting = self.proposals.queued.len();
+        let exceed_budget =
+            || self.proposals.fitting(waiting, limit.saturating_sub(used)) < waiting;
         let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,
             _ if self.shared.store_is_failing() => Budget::STORE,
             (_, true) if much => Budget::STALLED_DISK,
-            _ if much => Budget::UNCOMMITTED,
+            _ if much && exceed_budget() => Budget::UNCOMMITTED,
             _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,
             _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
             _ => return,

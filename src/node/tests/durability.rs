@@ -7,7 +7,7 @@ use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
 use crate::entry::EntryBatch;
-use crate::error::{ProposeError, ReadError};
+use crate::error::{Budget, ProposeError, ReadError};
 use crate::node::inbox::ReadWaiter;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::{MemoryDisk, SyncPolicy};
@@ -355,6 +355,39 @@ fn uncommitted_bytes_are_limited() {
         refused < 80 - budget / 2,
         "up to the budget, proposals are taken"
     );
+}
+
+#[test]
+fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
+    for (mebibytes, all_succeed) in [(60, true), (70, false)] {
+        let (mut drivers, leader) = led();
+        for node in 1..=3 {
+            drivers.node_mut(node).disk_stalls = node != leader;
+        }
+        let large = "x".repeat(1 << 20);
+        let mut answers = Vec::new();
+        for nth in 0..mebibytes {
+            drivers.node_mut(leader).room_stalls = nth > 34;
+            answers.push(drivers.propose(leader, &large));
+            drivers.run(1_000, |_| false);
+        }
+        for node in 1..=3 {
+            let node = drivers.node_mut(node);
+            (node.disk_stalls, node.room_stalls) = (false, false);
+        }
+        drivers.run(3 * SECOND, |_| false);
+        let outcomes = answers
+            .iter_mut()
+            .map(|answer| answer.try_recv().expect("answered"));
+        let errors = Vec::from_iter(outcomes.filter_map(Result::err));
+        assert_eq!(errors.is_empty(), all_succeed, "{errors:?}");
+        assert!(
+            errors
+                .iter()
+                .all(|error| *error == Budget::UNCOMMITTED.used_up()),
+            "{errors:?}"
+        );
+    }
 }
 
 /// A refusal names the stalled disk, and not the budget or deadline that runs out because of it.

@@ -150,7 +150,7 @@ pub(in crate::node::driver) fn share_of_budgets(
     entry_bytes: u64,
     nodes: usize,
 ) -> u64 {
-    // The leader sheds commands from half of its uncommitted bytes on, and a window grows from this room with its answers.
+    // The leader may shed commands from half of its uncommitted bytes on, and a window grows from this room with its answers.
     let by_bytes = budgets.uncommitted_bytes as u64 / 8 / entry_bytes.max(1);
     // Even a single edge leaves half, since new senders may overdraw its window.
     by_bytes.min(budgets.queued as u64) / nodes.max(2) as u64
