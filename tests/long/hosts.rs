@@ -242,7 +242,10 @@ fn the_sqlite_example_holds_upgrades_but_begins_at_its_newest_version() {
     let _nodes = service.start("new", false);
     let mut read = service.command(&service.program, "read unix:1.sock");
     assert_eq!(
-        succeeded(read.arg("PRAGMA user_version").output()),
+        succeeded(
+            read.arg("SELECT 2 FROM pragma_table_info('raft') WHERE name = 'version_2'")
+                .output()
+        ),
         "[Integer(2)]\n"
     );
     let mut status = service.command(BINARY, "upgrade status -o json -e unix:1.sock");

@@ -206,6 +206,26 @@ fn the_pragma_of_an_older_client_has_no_effect_after_the_upgrade() {
 }
 
 #[test]
+fn the_upgrade_survives_the_sync_of_an_older_program_and_an_export() {
+    let dirs = [folder(), folder()];
+    let [from, mut to] = dirs
+        .each_ref()
+        .map(|dir| Sqlite::open(dir.path()).expect("opens"));
+    let upgrade = Sqlite::upgrade(2).expect("a statement");
+    let history = format!("{CREATE}; {upgrade}; PRAGMA user_version = 0");
+    from.0.execute_batch(&history).expect("executed");
+    let mut bytes = Vec::new();
+    Sqlite::export_stream(&from.view().expect("a view"), &mut bytes).expect("exported");
+    to.import(&mut &bytes[..]).expect("imported");
+    for store in [from, to] {
+        let mut store = OnDisk::new(store).expect("a view");
+        apply_logged(&mut store, "INSERT OR FAIL INTO t VALUES (1, 1), (1, 1)")
+            .expect_err("a duplicate");
+        assert_eq!(query(&store.view(), "SELECT k FROM t").expect("valid"), "");
+    }
+}
+
+#[test]
 fn entries_from_before_the_upgrade_apply_as_they_did() {
     let dir = folder();
     let mut store = OnDisk::new(Sqlite::open(dir.path()).expect("opens")).expect("a view");
@@ -225,6 +245,7 @@ fn entries_from_before_the_upgrade_apply_as_they_did() {
         ("INSERT INTO child VALUES (9) RETURNING k", false),
         ("WITH n AS (SELECT 1) SELECT * FROM n", false),
     ] {
+        assert_eq!(Sqlite::command_version(&sql.into()), 1);
         assert_eq!(
             outcome(sql, apply_logged(&mut store, sql)).is_ok(),
             succeeds,
