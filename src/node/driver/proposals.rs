@@ -310,14 +310,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.shared.budgets.uncommitted_bytes,
         );
         let much = used >= limit / 2;
-        let waiting = self.proposals.queued.len();
-        let exceed_budget =
-            || self.proposals.fitting(waiting, limit.saturating_sub(used)) < waiting;
+        // The first stands for all, since a sum over a long queue would slow down every turn.
+        let queued = &self.proposals.queued;
+        let waiting = queued.front().map_or(0, PendingProposal::frame_len) * queued.len();
         let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,
             _ if self.shared.store_is_failing() => Budget::STORE,
             (_, true) if much => Budget::STALLED_DISK,
-            _ if much && exceed_budget() => Budget::UNCOMMITTED,
+            _ if much && used + waiting > limit => Budget::UNCOMMITTED,
             _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,
             _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
             _ => return,
