@@ -63,6 +63,7 @@ impl DiskStateMachine for Map {
     type Command = Put;
     type Response = bool; // Whether the key is new.
     type View = View;
+    const IMPORT_NEEDS_ROOM: bool = true;
 
     fn encode(Put(key, value): &Put, out: &mut Vec<u8>) -> Result<(), CommandError> {
         write_pair(key, value, out);

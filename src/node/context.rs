@@ -243,12 +243,13 @@ impl NodeContext {
         }
     }
 
-    /// Measures a server's store, if that is on the log's disk. This blocks.
-    pub(super) fn store_bytes_beside_log(&self) -> Option<u64> {
+    /// Whether the store is known to grow by an import. This blocks.
+    pub(super) fn import_needs_room(&self) -> bool {
         #[cfg(feature = "grpc")]
-        return self.footprint.store_bytes_beside_log();
-        #[cfg(not(feature = "grpc"))]
-        None
+        if self.footprint.has_empty_store(self.applied_index()) {
+            return true;
+        }
+        self.machine.import_needs_room
     }
 
     pub(crate) fn set_sessions(&self, count: usize) {

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Cluster;
 use crate::snapshot::SnapshotOptions;
+use crate::types::LogIndex;
 use crate::wal::LogOptions;
 
 /// The directory of a server's store, within its data directory.
@@ -61,13 +62,10 @@ impl Footprint {
         Some(self.store_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    /// Measures the store now, unless it is on another disk than the log. This blocks.
-    pub(super) fn store_bytes_beside_log(&self) -> Option<u64> {
-        let store = self.dir.join(STORE);
-        if store.metadata().ok()?.dev() != self.dir.metadata().ok()?.dev() {
-            return None;
-        }
-        size_of_files(store)
+    /// Whether the log's disk has a store in the usual directory that has `applied` nothing yet. This blocks.
+    pub(super) fn has_empty_store(&self, applied: LogIndex) -> bool {
+        let device = |dir: &Path| Some(dir.metadata().ok()?.dev());
+        applied == 0 && device(&self.dir.join(STORE)) == device(&self.dir)
     }
 
     /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.
@@ -133,4 +131,22 @@ fn the_size_of_a_store_counts_only_during_an_export() {
     assert_eq!(reserve(&footprint), 64 + 16 + 32);
     footprint.clone().set_exporting(true);
     assert_eq!(reserve(&footprint), 400 + 100 + 100 + 32);
+}
+
+#[cfg(test)]
+#[test]
+fn only_the_store_of_a_new_member_on_the_same_disk_counts_as_empty() {
+    for (target, applied, is_empty) in [(".", 0, true), (".", 7, false), ("/dev", 0, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        std::os::unix::fs::symlink(target, dir.path().join(STORE)).expect("linked");
+        let footprint = Footprint {
+            dir: dir.path().to_owned(),
+            ..Footprint::default()
+        };
+        assert_eq!(
+            footprint.has_empty_store(applied),
+            is_empty,
+            "{target} {applied}"
+        );
+    }
 }

@@ -18,7 +18,7 @@ pub(crate) use export::Export;
 pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};
 pub use options::SnapshotOptions;
-pub(crate) use receive::{NoRoom, Offered, Receiver, StoreBytes, Taken};
+pub(crate) use receive::{ImportNeedsRoom, NoRoom, Offered, Receiver, Taken};
 pub(crate) use reserve::{Size, check_reserve, no_room, reserve, takes_reserve};
 pub use verify::{VerifyError, verify};
 pub(crate) use window::ChunkWindow;

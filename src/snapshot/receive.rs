@@ -5,15 +5,15 @@ use std::io;
 
 use super::file::{self, Pace, SnapshotFile, SnapshotHead, SnapshotSum};
 use super::folder::{SnapshotFolder, StoredSnapshot, name_of, partial_of};
-use super::reserve::{Size, may_take_reserve, no_room, takes_reserve};
+use super::reserve::{Size, fits, no_room, takes_reserve};
 use crate::types::LogId;
 use crate::wal::{DiskRoom, Files};
 
 /// Bytes after which the file is synced: a single sync of a large one would delay the log's for seconds.
 const SYNC_EVERY: u64 = 8 << 20;
 
-/// Measures the node's store, if that is known to be on the log's disk.
-pub(crate) type StoreBytes = dyn Fn() -> Option<u64> + Send;
+/// Tells whether an import is known to need room beside its export. It may block.
+pub(crate) type ImportNeedsRoom = dyn Fn() -> bool + Send;
 
 /// A snapshot offered by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,8 +158,11 @@ impl<F: Files> Receiver<F> {
         Ok(Some(self.state()))
     }
 
-    /// As [`chunk`](Self::chunk), for the export of a store, which leaves the disk's reserve unless it
-    /// [may take it](may_take_reserve). The snapshot of a state in memory always may, since it frees the log.
+    /// As [`chunk`](Self::chunk), for the export of a store, which must leave the disk's reserve. The snapshot of a
+    /// state in memory need not, since it frees the log.
+    ///
+    /// This node gets no entries meanwhile, so only the import could need the reserve. A store may import in place or on
+    /// another disk, so an export that fits goes on unless the `import_needs_room`.
     ///
     /// # Errors
     /// Those of the files. If the disk is too full, the error holds a [`NoRoom`].
@@ -169,7 +172,7 @@ impl<F: Files> Receiver<F> {
         offset: u64,
         crc: u32,
         bytes: &[u8],
-        store_bytes: &StoreBytes,
+        import_needs_room: &ImportNeedsRoom,
     ) -> io::Result<Option<Taken>> {
         use io::ErrorKind::{QuotaExceeded, StorageFull};
         let Some(current) = self.current.filter(|part| part.offered.sum.id() == id) else {
@@ -178,8 +181,7 @@ impl<F: Files> Receiver<F> {
         let taken = current.len + self.other.map_or(0, |other| other.len);
         let len = current.offered.sum.len;
         let must_stop = |room: &DiskRoom| {
-            takes_reserve(*room, taken)
-                && !may_take_reserve(*room, len, len - current.len, store_bytes)
+            takes_reserve(*room, taken) && (!fits(*room, len - current.len) || import_needs_room())
         };
         let why = match self.files().usable_room().filter(must_stop) {
             Some(room) => no_room(self.files(), room, taken).to_string(),
@@ -193,7 +195,7 @@ impl<F: Files> Receiver<F> {
         if self.other.take().is_some() {
             // The part from an earlier leader gives way first.
             self.forget_others()?;
-            return self.chunk_of_export(id, offset, crc, bytes, store_bytes);
+            return self.chunk_of_export(id, offset, crc, bytes, import_needs_room);
         }
         let removed = self.current.take().map_or(0, |part| part.len);
         let no_room = NoRoom {

@@ -1,6 +1,6 @@
 //! The free space that a copy of the state leaves to the store and the log.
 //!
-//! Only measured space stops a copy. The size of a copy says little in advance, since stores and file systems may compress.
+//! Only measured space counts. The size of a copy says little in advance, since stores and file systems may compress.
 
 use std::{fmt, io};
 
@@ -30,19 +30,9 @@ pub(crate) fn takes_reserve(room: DiskRoom, taken: u64) -> bool {
     taken >= SMALL_COPY && room.free < reserve(room).min(taken)
 }
 
-/// Whether the `rest` of a received export of `len` bytes may take the reserve. Its size is exact, and its node gets no
-/// entries meanwhile, so only the import could need that room.
-///
-/// A store may import in place or on another disk. So the reserve holds only if the export does not fit, or if
-/// `store_bytes` finds a store on this disk that could not grow to the export's size.
-pub(super) fn may_take_reserve(
-    room: DiskRoom,
-    len: u64,
-    rest: u64,
-    store_bytes: impl FnOnce() -> Option<u64>,
-) -> bool {
-    let left = room.free.saturating_sub(rest);
-    left >= SMALL_COPY && store_bytes().is_none_or(|store| store.saturating_add(left) >= len)
+/// Whether the `rest` of a copy fits if it takes the reserve, and still leaves room for a large command.
+pub(super) fn fits(room: DiskRoom, rest: u64) -> bool {
+    room.free.saturating_sub(rest) >= SMALL_COPY
 }
 
 /// Looks at the disk of a copy that has `taken` these bytes.
@@ -103,27 +93,4 @@ fn a_copy_stops_at_the_reserve_or_at_half_of_what_was_free() {
         SMALL_COPY - 1
     ));
     assert!(!takes_reserve(DiskRoom { free: 0, size: 0 }, u64::MAX));
-}
-
-#[cfg(test)]
-#[test]
-fn a_received_export_takes_the_reserve_only_if_it_fits_and_its_import_may() {
-    let room = DiskRoom {
-        free: 15 * MIB,
-        size: 150 * MIB,
-    };
-    for (rest, store, may) in [
-        (5, Some(50), true),
-        (5, Some(49), false),
-        (14, None, true),
-        (15, None, false),
-        (15, Some(100), false),
-    ] {
-        let store_bytes = || store.map(|mebibytes| mebibytes * MIB);
-        assert_eq!(
-            may_take_reserve(room, 60 * MIB, rest * MIB, store_bytes),
-            may,
-            "{rest} {store:?}"
-        );
-    }
 }

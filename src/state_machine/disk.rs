@@ -46,6 +46,10 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// With `false`, readers wait for the new state. They get no view if the import fails or a shutdown ends it.
     const KEEPS_VIEW_DURING_IMPORT: bool = true;
 
+    /// Set this if [`import`](Self::import) writes the new state beside the old one, on the disk of the data directory.
+    /// A node then waits for room rather than let a received export take that disk's reserve.
+    const IMPORT_NEEDS_ROOM: bool = false;
+
     /// Whether the store implements [`export_stream`](Self::export_stream) in place of [`export`](Self::export).
     const EXPORTS_STREAM: bool = false;
 
@@ -450,6 +454,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     const ON_DISK: bool = true;
     const SHARES_VIEWS: bool = D::SHARES_VIEWS;
     const KEEPS_VIEW_DURING_IMPORT: bool = D::KEEPS_VIEW_DURING_IMPORT;
+    const IMPORT_NEEDS_ROOM: bool = D::IMPORT_NEEDS_ROOM;
     const TELLS_CHANGES: bool = D::TELLS_CHANGES;
     const VERSIONS: RangeInclusive<u16> = D::VERSIONS;
 

@@ -470,6 +470,10 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     const KEEPS_VIEW_DURING_IMPORT: bool = true;
 
+    /// As [`DiskStateMachine::IMPORT_NEEDS_ROOM`].
+    #[doc(hidden)]
+    const IMPORT_NEEDS_ROOM: bool = false;
+
     /// As [`view`](Self::view), with the error of an [`OnDisk`] whose store cannot open one.
     #[doc(hidden)]
     fn open_view(&self) -> Result<Arc<Self::View>, StoreError> {

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const SIZE: u64 = 6 * MIB;
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
-type Node = RaftNode<OnDisk<Zeros>>;
+type Node<const GROWS: bool = false> = RaftNode<OnDisk<Zeros<GROWS>>>;
 
 /// What a test shares with its stores.
 #[derive(Default)]
@@ -57,13 +57,14 @@ fn wait_while(flag: &AtomicBool) {
 }
 
 /// Exports zeros, and imports them into its file. A command is the length of its padding, and 0 cannot be applied.
-struct Zeros(Arc<Controls>, PathBuf);
+struct Zeros<const GROWS: bool = false>(Arc<Controls>, PathBuf);
 
-impl DiskStateMachine for Zeros {
+impl<const GROWS: bool> DiskStateMachine for Zeros<GROWS> {
     type Command = u64;
     type Response = ();
     type View = Arc<Controls>;
     const EXPORTS_STREAM: bool = true;
+    const IMPORT_NEEDS_ROOM: bool = GROWS;
 
     fn encode(command: &u64, out: &mut Vec<u8>) -> Result<(), CommandError> {
         out.extend_from_slice(&vec![0; 1 + *command as usize]);
@@ -115,7 +116,7 @@ impl DiskStateMachine for Zeros {
     }
 }
 
-fn store(controls: &Arc<Controls>) -> OnDisk<Zeros> {
+fn store<const GROWS: bool>(controls: &Arc<Controls>) -> OnDisk<Zeros<GROWS>> {
     OnDisk::new(Zeros(Arc::clone(controls), "/dev/null".into())).expect("a view")
 }
 
@@ -130,7 +131,11 @@ fn leave(disk: &SmallDisk, mebibytes: u64) {
     assert!(disk.remount(&format!("size={}m", 16 + mebibytes)));
 }
 
-async fn start(id: u64, cluster: Cluster, controls: &Arc<Controls>) -> Node {
+async fn start<const GROWS: bool>(
+    id: u64,
+    cluster: Cluster,
+    controls: &Arc<Controls>,
+) -> Node<GROWS> {
     let log = LogOptions {
         segment_bytes: 8 * MIB,
         ..LogOptions::default()
@@ -154,14 +159,18 @@ async fn start_compacted(places: &Places, dir: PathBuf, controls: &Arc<Controls>
     leader
 }
 
-async fn join(places: &Places, dir: PathBuf, controls: &Arc<Controls>) -> Node {
+async fn join<const GROWS: bool>(
+    places: &Places,
+    dir: PathBuf,
+    controls: &Arc<Controls>,
+) -> Node<GROWS> {
     let credentials = places.certs.credentials(2).expect("credentials");
     let members = [(1, places.address(1).to_string())];
     let cluster = Cluster::joining(dir, credentials, places.address(2), members);
     start(2, cluster, controls).await
 }
 
-async fn says(node: &Node, text: &str) -> String {
+async fn says<const GROWS: bool>(node: &Node<GROWS>, text: &str) -> String {
     let mut advice = String::new();
     until(text, || {
         advice = node.status().advice.unwrap_or_default();
@@ -244,39 +253,45 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     }
 }
 
-#[tokio::test]
-async fn a_receiver_takes_the_reserve_unless_its_store_would_have_to_grow_there() {
-    let _guard = common::waiting_guard();
-    for (store_bytes, joins) in [(None, true), (Some(SIZE), true), (Some(0), false)] {
-        let Some(disk) = small_disk() else { return };
-        let controls = Arc::new(Controls::default());
-        let places = Places::growing(1, 2);
-        let leader = start_compacted(&places, places.dir(1), &controls).await;
-        controls.holds_export.store(true, SeqCst);
-        leave(&disk, 9);
-        let dir = disk.path().join("data");
-        let learner = join(&places, dir.clone(), &controls).await;
-        if let Some(bytes) = store_bytes {
-            fs::create_dir(dir.join("store")).expect("created");
-            let file = File::create(dir.join("store/db")).expect("created");
-            file.set_len(bytes).expect("sized");
-        }
-        controls.holds_export.store(false, SeqCst);
-        if !joins {
-            says(&learner, "is too full").await;
-            disk.grow();
-        }
-        let joined = learner.wait_applied(leader.applied_index(), TIMEOUT);
-        joined.await.expect("it joins");
-        for node in [learner, leader] {
-            node.shutdown().await;
-        }
+/// A new member gets an export that fits only by taking the reserve.
+async fn join_on_a_tight_disk<const GROWS: bool>(has_store_there: bool, waits: bool) {
+    let Some(disk) = small_disk() else { return };
+    let controls = Arc::new(Controls::default());
+    let places = Places::growing(1, 2);
+    let leader = start_compacted(&places, places.dir(1), &controls).await;
+    controls.holds_export.store(true, SeqCst);
+    leave(&disk, 9);
+    let dir = disk.path().join("data");
+    let learner = join::<GROWS>(&places, dir.clone(), &controls).await;
+    if has_store_there {
+        fs::create_dir(dir.join("store")).expect("created");
     }
+    controls.holds_export.store(false, SeqCst);
+    if waits {
+        says(&learner, "is too full").await;
+        disk.grow();
+    }
+    let joined = learner.wait_applied(leader.applied_index(), TIMEOUT);
+    joined.await.expect("it joins");
+    learner.shutdown().await;
+    leader.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_receiver_takes_the_reserve_unless_its_import_needs_room() {
+    let _guard = common::waiting_guard();
+    join_on_a_tight_disk::<false>(false, false).await;
+    join_on_a_tight_disk::<false>(true, true).await;
+    join_on_a_tight_disk::<true>(false, true).await;
 }
 
 async fn serve(node: &Node, backup: BackupOptions) -> ((Edge, TempDir), BackupClient<Channel>) {
     let dir = backup.dir.clone();
-    let empty = move || OnDisk::scratch(&dir, |dir| Ok(Zeros(Arc::default(), dir.join("data"))));
+    let empty = move || {
+        OnDisk::scratch(&dir, |dir| {
+            Ok(Zeros::<false>(Arc::default(), dir.join("data")))
+        })
+    };
     let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix {
         role: Role::Operator,
     });
@@ -434,7 +449,7 @@ async fn keeps_log_until(change: impl FnOnce(&SmallDisk)) {
         .listen(places.address(1));
     let node = clusters::builder(patient(1))
         .log(log)
-        .start(store(&Arc::default()), cluster);
+        .start(store::<false>(&Arc::default()), cluster);
     let node = watched(node.await.expect("starts"));
     node.wait_applied(2, TIMEOUT).await.expect("it leads");
     let mut absent = MemberInfo {
@@ -477,7 +492,7 @@ async fn an_export_that_the_log_outgrows_is_made_again_without_a_failure() {
         clusters::builder(patient(config.node_id)).snapshots(snapshots.clone())
     };
     let shared = Arc::clone(&controls);
-    let mut cluster = TestCluster::start_with(3, builder, move |_| store(&shared)).await;
+    let mut cluster = TestCluster::start_with(3, builder, move |_| store::<false>(&shared)).await;
     let leader = cluster.leader().await;
     let late = leader.id() % 3 + 1;
     cluster.kill(late).await;

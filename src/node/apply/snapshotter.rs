@@ -18,8 +18,8 @@ use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::node::findings::Finding;
 use crate::snapshot::{
-    Export, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead,
-    SnapshotSum, StoreBytes, StoredSnapshot, Taken, check_reserve,
+    Export, ImportNeedsRoom, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder,
+    SnapshotHead, SnapshotSum, StoredSnapshot, Taken, check_reserve,
 };
 use crate::state_machine::{Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
@@ -173,7 +173,7 @@ pub(crate) struct Snapshotter<F> {
     streams: u64,
     read_back: Option<ReadBack>,
     /// Is set if received snapshots are exports of a store.
-    store_bytes: Option<Box<StoreBytes>>,
+    import_needs_room: Option<Box<ImportNeedsRoom>>,
 }
 
 impl<F: Files> Snapshotter<F> {
@@ -185,7 +185,7 @@ impl<F: Files> Snapshotter<F> {
             pace,
             streams: 0,
             read_back: Some(ReadBack::new(Memory::now)),
-            store_bytes: None,
+            import_needs_room: None,
         }
     }
 
@@ -196,8 +196,8 @@ impl<F: Files> Snapshotter<F> {
     }
 
     /// Treats received snapshots as exports of a store on disk.
-    pub(crate) fn for_store(mut self, store_bytes: Box<StoreBytes>) -> Self {
-        self.store_bytes = Some(store_bytes);
+    pub(crate) fn for_store(mut self, import_needs_room: Box<ImportNeedsRoom>) -> Self {
+        self.import_needs_room = Some(import_needs_room);
         self
     }
 
@@ -312,13 +312,13 @@ impl<F: Files> Snapshotter<F> {
                     // It was answered before. A second answer would make the peer send every further chunk twice.
                     return None;
                 }
-                let taken = if let Some(store_bytes) = &self.store_bytes {
+                let taken = if let Some(import_needs_room) = &self.import_needs_room {
                     self.receiver.chunk_of_export(
                         chunk.id,
                         chunk.offset,
                         chunk.crc,
                         &bytes,
-                        store_bytes,
+                        import_needs_room,
                     )
                 } else {
                     self.receiver

@@ -91,7 +91,7 @@ pub(super) fn start_snapshotters<F: Files>(
             Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
         if shared.machine.on_disk {
             let shared = Arc::clone(&shared);
-            snapshotter = snapshotter.for_store(Box::new(move || shared.store_bytes_beside_log()));
+            snapshotter = snapshotter.for_store(Box::new(move || shared.import_needs_room()));
         }
         let name = format!("raft-{}-{what}", shared.me.node);
         let run = move || {

@@ -17,6 +17,7 @@ pub(crate) type EncodeResponse = fn(&AnyResponse) -> Option<Vec<u8>>;
 #[derive(Debug)]
 pub(crate) struct MachineInfo {
     pub(crate) on_disk: bool,
+    pub(crate) import_needs_room: bool,
     pub(crate) compares_sessions: bool,
     pub(crate) digest_tag: u128,
     oldest_version: u16,
@@ -42,6 +43,7 @@ impl MachineInfo {
             );
             Self {
                 on_disk: S::ON_DISK,
+                import_needs_room: S::IMPORT_NEEDS_ROOM,
                 compares_sessions: S::COMPARES_SESSIONS,
                 digest_tag: S::DIGEST_TAG,
                 oldest_version,
