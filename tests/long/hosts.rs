@@ -239,6 +239,7 @@ fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
 fn the_sqlite_example_holds_upgrades_but_begins_at_its_newest_version() {
     let service = Service::new("sqlite");
     let _guard = common::real_time_guard();
+    service.operate("certs secret --out secret");
     let _nodes = service.start("new", false);
     let mut read = service.command(&service.program, "read unix:1.sock");
     assert_eq!(
