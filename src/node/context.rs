@@ -243,11 +243,12 @@ impl NodeContext {
         }
     }
 
-    /// Whether the store is known to grow by an import. This blocks.
+    /// Whether an import is known to need room on the log's disk. This blocks.
     pub(super) fn import_needs_room(&self) -> bool {
         #[cfg(feature = "grpc")]
-        if self.footprint.has_empty_store(self.applied_index()) {
-            return true;
+        if let Some(shares_disk) = self.footprint.store_shares_disk() {
+            // An empty store has to grow.
+            return shares_disk && (self.machine.import_needs_room || self.applied_index() == 0);
         }
         self.machine.import_needs_room
     }

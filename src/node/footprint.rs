@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Cluster;
 use crate::snapshot::SnapshotOptions;
-use crate::types::LogIndex;
 use crate::wal::LogOptions;
 
 /// The directory of a server's store, within its data directory.
@@ -62,10 +61,10 @@ impl Footprint {
         Some(self.store_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    /// Whether the log's disk has a store in the usual directory that has `applied` nothing yet. This blocks.
-    pub(super) fn has_empty_store(&self, applied: LogIndex) -> bool {
+    /// Whether the store is on the log's disk, if it is in the usual directory. This blocks.
+    pub(super) fn store_shares_disk(&self) -> Option<bool> {
         let device = |dir: &Path| Some(dir.metadata().ok()?.dev());
-        applied == 0 && device(&self.dir.join(STORE)) == device(&self.dir)
+        Some(device(&self.dir.join(STORE))? == device(&self.dir)?)
     }
 
     /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.
@@ -131,22 +130,4 @@ fn the_size_of_a_store_counts_only_during_an_export() {
     assert_eq!(reserve(&footprint), 64 + 16 + 32);
     footprint.clone().set_exporting(true);
     assert_eq!(reserve(&footprint), 400 + 100 + 100 + 32);
-}
-
-#[cfg(test)]
-#[test]
-fn only_the_store_of_a_new_member_on_the_same_disk_counts_as_empty() {
-    for (target, applied, is_empty) in [(".", 0, true), (".", 7, false), ("/dev", 0, false)] {
-        let dir = tempfile::tempdir().expect("a directory");
-        std::os::unix::fs::symlink(target, dir.path().join(STORE)).expect("linked");
-        let footprint = Footprint {
-            dir: dir.path().to_owned(),
-            ..Footprint::default()
-        };
-        assert_eq!(
-            footprint.has_empty_store(applied),
-            is_empty,
-            "{target} {applied}"
-        );
-    }
 }

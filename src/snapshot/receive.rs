@@ -158,8 +158,8 @@ impl<F: Files> Receiver<F> {
         Ok(Some(self.state()))
     }
 
-    /// As [`chunk`](Self::chunk), for the export of a store, which must leave the disk's reserve. The snapshot of a
-    /// state in memory need not, since it frees the log.
+    /// As [`chunk`](Self::chunk), for the export of a store, which may have to leave the disk's reserve. The snapshot
+    /// of a state in memory need not, since it frees the log.
     ///
     /// This node gets no entries meanwhile, so only the import could need the reserve. A store may import in place or on
     /// another disk, so an export that fits goes on unless the `import_needs_room`.

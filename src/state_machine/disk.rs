@@ -47,7 +47,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     const KEEPS_VIEW_DURING_IMPORT: bool = true;
 
     /// Set this if [`import`](Self::import) writes the new state beside the old one, on the disk of the data directory.
-    /// A node then waits for room rather than let a received export take that disk's reserve.
+    /// A node then waits for room rather than let a received export take that disk's reserve. The import itself can
+    /// still fill the disk. A store in `DATA_DIR/store` that is mounted from another disk is not affected.
     const IMPORT_NEEDS_ROOM: bool = false;
 
     /// Whether the store implements [`export_stream`](Self::export_stream) in place of [`export`](Self::export).

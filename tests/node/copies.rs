@@ -253,8 +253,8 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     }
 }
 
-/// A new member gets an export that fits only by taking the reserve.
-async fn join_on_a_tight_disk<const GROWS: bool>(has_store_there: bool, waits: bool) {
+/// A new member gets an export that fits only by taking the reserve. Its `DATA_DIR/store` leads to `store_dir`.
+async fn join_on_a_tight_disk<const GROWS: bool>(store_dir: Option<&str>, waits: bool) {
     let Some(disk) = small_disk() else { return };
     let controls = Arc::new(Controls::default());
     let places = Places::growing(1, 2);
@@ -263,8 +263,8 @@ async fn join_on_a_tight_disk<const GROWS: bool>(has_store_there: bool, waits: b
     leave(&disk, 9);
     let dir = disk.path().join("data");
     let learner = join::<GROWS>(&places, dir.clone(), &controls).await;
-    if has_store_there {
-        fs::create_dir(dir.join("store")).expect("created");
+    if let Some(store_dir) = store_dir {
+        std::os::unix::fs::symlink(store_dir, dir.join("store")).expect("linked");
     }
     controls.holds_export.store(false, SeqCst);
     if waits {
@@ -280,9 +280,11 @@ async fn join_on_a_tight_disk<const GROWS: bool>(has_store_there: bool, waits: b
 #[tokio::test]
 async fn a_receiver_takes_the_reserve_unless_its_import_needs_room() {
     let _guard = common::waiting_guard();
-    join_on_a_tight_disk::<false>(false, false).await;
-    join_on_a_tight_disk::<false>(true, true).await;
-    join_on_a_tight_disk::<true>(false, true).await;
+    join_on_a_tight_disk::<false>(None, false).await;
+    join_on_a_tight_disk::<false>(Some(".."), true).await;
+    join_on_a_tight_disk::<true>(None, true).await;
+    let other_disk = clusters::folder();
+    join_on_a_tight_disk::<true>(other_disk.path().to_str(), false).await;
 }
 
 async fn serve(node: &Node, backup: BackupOptions) -> ((Edge, TempDir), BackupClient<Channel>) {
