@@ -303,7 +303,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Proposals that do not fit wait until the log has prepared more room. If the disk is full, or much is
-    /// uncommitted and they exceed the rest of that budget, they are refused instead, so that they do not pile up in memory.
+    /// uncommitted and they seem to exceed the rest of that budget, they are refused instead, so that they do not pile up
+    /// in memory.
     pub(super) fn shed_proposals(&mut self) {
         let (used, limit) = (
             self.proposals.uncommitted_bytes,
@@ -312,12 +313,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;
-        let waiting = queued.front().map_or(0, PendingProposal::frame_len) * queued.len();
+        let each = queued.front().map_or(0, PendingProposal::frame_len);
+        let exceed_budget = each.saturating_mul(queued.len()) > limit.saturating_sub(used);
         let budget = match (self.log.disk_full(), self.health.disk_stalls) {
             (true, _) => Budget::DISK,
             _ if self.shared.store_is_failing() => Budget::STORE,
             (_, true) if much => Budget::STALLED_DISK,
-            _ if much && used + waiting > limit => Budget::UNCOMMITTED,
+            _ if much && exceed_budget => Budget::UNCOMMITTED,
             _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,
             _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
             _ => return,
