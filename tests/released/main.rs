@@ -26,6 +26,7 @@ mod v0_1_4;
 mod v0_1_5;
 mod v0_1_6;
 mod v0_1_7;
+mod v0_1_9;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]

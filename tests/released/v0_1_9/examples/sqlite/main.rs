@@ -1,0 +1,37 @@
+//! A replicated SQL database. `examples/sqlite/README.md` shows how to run it.
+mod store;
+
+use std::process::ExitCode;
+
+use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::{OnDisk, ReadConsistency, grpc::Status, server::ServerBuilder};
+use store::{Result, Sqlite, outcome, query};
+
+fn server() -> ServerBuilder<OnDisk<Sqlite>> {
+    // A cluster that an earlier program has founded can go back to it until an operator finalises the upgrade.
+    let server = ServerBuilder::on_disk(Sqlite::open).node_options(|node| node.hold_upgrades(true));
+    server.queries(|view, sql| {
+        let rows = query(view, &String::from_utf8_lossy(sql)).map(String::into_bytes);
+        rows.map_err(|error| Status::invalid_argument(error.to_string()))
+    })
+}
+
+#[tokio::main]
+async fn main() -> Result<ExitCode> {
+    let args: Vec<_> = std::env::args().skip(1).collect();
+    let client = |endpoint: &str| Client::new(ClientOptions::new([endpoint.to_owned()], None));
+    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["write", endpoint, sql] => {
+            let (client, sql) = (client(endpoint)?, sql.into());
+            let response = client.propose_to::<OnDisk<Sqlite>>(&sql).await?;
+            outcome(&sql, response)?;
+        }
+        ["read", endpoint, sql] => {
+            let client = client(endpoint)?;
+            let rows = client.query(sql, ReadConsistency::default()).await?;
+            print!("{}", String::from_utf8(rows.answer)?);
+        }
+        _ => return Ok(server().run()),
+    }
+    Ok(ExitCode::SUCCESS)
+}
