@@ -284,6 +284,54 @@ async fn a_statement_that_finds_the_database_full_is_applied_once_there_is_room(
     assert_eq!(rows(&cluster, "SELECT k FROM t").await, "[Integer(1)]\n");
 }
 
+/// The generated column fails for the first row of `docs`. The last row of each table has a mark.
+fn database_with_a_failing_expression() -> (tempfile::TempDir, Vec<u8>) {
+    let dir = folder();
+    let store = Sqlite::open(dir.path()).expect("opens");
+    let fill = r#"CREATE TABLE "1" (k INTEGER PRIMARY KEY, v); INSERT INTO "1" VALUES (1, 'mark 1');
+        CREATE TABLE "the ""docs""" (k INTEGER PRIMARY KEY, v TEXT);
+        INSERT INTO "the ""docs""" VALUES (1, ''), (2, 'mark 2');
+        ALTER TABLE "the ""docs""" ADD COLUMN kind TEXT AS (json_extract(v, '$.kind'));
+        CREATE TABLE later (k INTEGER PRIMARY KEY, v); INSERT INTO later VALUES (1, 'mark 3')"#;
+    store.0.execute_batch(fill).expect("filled");
+    drop(store);
+    let bytes = std::fs::read(dir.path().join("db")).expect("read");
+    (dir, bytes)
+}
+
+#[test]
+fn a_generated_column_that_fails_for_a_row_is_no_damage() {
+    let (dir, bytes) = database_with_a_failing_expression();
+    let mut store = Sqlite::open(dir.path()).expect("opens");
+    Sqlite::export_stream(&store.view().expect("a view"), &mut Vec::new()).expect("exported");
+    store.import(&mut &bytes[..]).expect("imported");
+}
+
+#[test]
+fn a_generated_column_that_fails_hides_no_damage() {
+    let (dir, sound) = database_with_a_failing_expression();
+    let mut store = Sqlite::open(dir.path()).expect("opens");
+    let mut last_page = sound.clone();
+    last_page[sound.len() - 4096..].fill(0xff);
+    let rows = [b"mark 1", b"mark 2", b"mark 3"].map(|mark| {
+        let at = sound.windows(6).position(|bytes| bytes == mark);
+        let mut bytes = sound.clone();
+        // The row's header now gives the text more bytes than the row has.
+        bytes[at.expect("the mark") - 1] = 0x7f;
+        bytes
+    });
+    for damaged in rows.into_iter().chain([last_page]) {
+        let why = store
+            .import(&mut &damaged[..])
+            .expect_err("refused")
+            .to_string();
+        assert!(
+            why.contains("is damaged") || why.contains("is malformed"),
+            "{why}"
+        );
+    }
+}
+
 #[test]
 fn a_damaged_database_is_neither_exported_nor_imported() {
     let dir = folder();
