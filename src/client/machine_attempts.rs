@@ -32,7 +32,7 @@ use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::concurrency::lock;
-use crate::grpc::details::is_final;
+use crate::grpc::details::{is_final, is_refused_as};
 use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
@@ -317,7 +317,7 @@ impl CommandAttempts<'_> {
             let request = marked(request, is_from_json);
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
-                Err(status) if status.code() != Code::Unimplemented || plain => {
+                Err(status) if plain || !is_refused_as(&status, Code::Unimplemented) => {
                     leader.after_failure(&to, status).await
                 }
                 Err(status) if session.is_some() => leader.go_around(&to, &older, &status).await,

@@ -33,7 +33,7 @@
 //! # Retries
 //! | call | retried |
 //! |---|---|
-//! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable, or HTTP/2 has refused the call |
+//! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable, or a GOAWAY has excluded the call |
 //! | command of [`Client::propose_once`] or of a [`Session`] | also when its outcome is unknown |
 //! | read | always |
 //! | [watch](Client::watch) | continues at another node |
@@ -59,6 +59,7 @@
 //!
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
+mod at_leader;
 mod connections;
 mod error;
 mod failures;

@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
-use tonic::transport::Channel;
 
 use super::Client;
 use super::connections::leader::{Connection, ProposeStream};
@@ -13,14 +11,11 @@ use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::failures::final_result;
 use super::hedge::OpenAttempts;
-use super::retry::{
-    Attempt, Attempted, GRACE, NO_ANSWER, error_after_attempts, retry, why_unanswered,
-};
+use super::retry::{Attempt, Attempted, GRACE, error_after_attempts, retry};
 use super::sessions::position::{Command, Position};
 use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, timeout_ms};
 use crate::error::{SessionRefusal, unknown_text};
-use crate::grpc::details::is_unprocessed;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
@@ -58,59 +53,6 @@ impl Client {
         command
             .replicate(self, None, self.until(), &mut unknown)
             .await
-    }
-
-    /// Calls the leader, for methods of the generated clients. Another node is tried if the node is not the leader,
-    /// refuses calls, or is unreachable. `call` then runs again, so only its last request should change the state.
-    ///
-    /// If the connection fails a request, as after a GOAWAY, `call` does not run again. Unless it could not connect at
-    /// all, the outcome is then unknown, since an earlier request may have been processed. A node's refusal describes only
-    /// the request that it has refused.
-    ///
-    /// # Errors
-    /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
-    /// that no node accepted the call before the deadline.
-    pub async fn at_leader<T, F>(
-        &self,
-        mut call: impl FnMut(Channel) -> F,
-    ) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<T, Status>>,
-    {
-        let leader = &self.inner.leader;
-        let until = self.until();
-        let mut is_first = true;
-        loop {
-            let connection = leader.connection(until).await?;
-            let written = std::mem::take(&mut is_first).then(|| connection.link.bytes_written());
-            let called = call(connection.channel());
-            let Ok(called) = timeout_at(until + GRACE, called).await else {
-                leader.lost(&connection, NO_ANSWER).await;
-                let why = why_unanswered(NO_ANSWER.to_owned(), until);
-                return Err(ClientError::Unknown { why });
-            };
-            match called {
-                Ok(answer) => {
-                    leader.served();
-                    return Ok(answer);
-                }
-                Err(status) if leader.follow_redirect(&connection, &status).await => {}
-                Err(mut status) => {
-                    let link = &connection.link;
-                    let has_sent = link.is_connected() || written != Some(link.bytes_written());
-                    if has_sent && is_unprocessed(&status) {
-                        // That is true only of the last request, and `call` may have made others. Without its
-                        // source, the status does not claim that nothing was applied.
-                        status = Status::new(status.code(), status.message());
-                    }
-                    if status.details().is_empty() {
-                        // A status without a detail means that the connection broke.
-                        leader.lost(&connection, status.message()).await;
-                    }
-                    return Err(ClientError::Refused(Box::new(status)));
-                }
-            }
-        }
     }
 
     /// Waits until fewer than [`under_way`](super::ClientOptions::under_way) commands are in flight.

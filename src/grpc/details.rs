@@ -5,8 +5,8 @@
 
 use std::error::Error as _;
 
-use h2::Reason;
 use prost::{Message, Name};
+use tonic::codegen::http::header::ALLOW;
 use tonic::{Code, Status};
 
 use crate::proto::{self, Certainty};
@@ -44,6 +44,13 @@ pub fn detail<M: Message + Name + Default>(status: &Status) -> Option<M> {
 }
 
 impl Any {
+    fn new(name: &str, message: &impl Message) -> Self {
+        Self {
+            type_url: format!("{TYPE_PREFIX}{name}"),
+            value: message.encode_to_vec(),
+        }
+    }
+
     /// Decodes the message if its type is `M`.
     pub(super) fn read<M: Message + Name + Default>(&self) -> Option<M> {
         let name = self.type_url.strip_prefix(TYPE_PREFIX)?;
@@ -54,9 +61,11 @@ impl Any {
 
 /// Whether the request of a failed call may have taken effect.
 ///
-/// Taken from the node's detail. A status without one comes from the connection: the request had no effect if it
-/// was never sent, or if HTTP/2 or the code says that it was refused. Otherwise the response may have been lost after the
-/// effect.
+/// Taken from the node's detail. Without one, the request had no effect if it was never sent, if a GOAWAY has excluded it, or
+/// if its gRPC code refuses the caller or the request. Otherwise the response may have been lost after the effect.
+///
+/// A reset with `REFUSED_STREAM` proves nothing, and neither does an HTTP status. Proxies send both for requests that they
+/// have passed on.
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
     let mut stated = details.details.iter().filter_map(stated_certainty);
@@ -64,7 +73,7 @@ pub fn certainty(status: &Status) -> Certainty {
     if let Some(certainty) = stated.find(|stated| *stated != Certainty::Unspecified) {
         return certainty;
     }
-    if is_final(status) || is_unprocessed(status) {
+    if is_final(status) && !is_of_http(status) || is_unprocessed(status) {
         Certainty::NotApplied
     } else {
         Certainty::Unknown
@@ -73,25 +82,39 @@ pub fn certainty(status: &Status) -> Certainty {
 
 /// Whether the code refuses the caller or the request, so that another attempt or node would give the same result.
 pub(crate) fn is_final(status: &Status) -> bool {
-    matches!(
+    let is_refusal = matches!(
         status.code(),
         Code::Unauthenticated
             | Code::PermissionDenied
             | Code::Unimplemented
             | Code::InvalidArgument
-    )
+    );
+    // With this header, a node refuses a request that is not gRPC, so that request was not the caller's. After losing a node,
+    // nginx may ask another one for its `error_page`, and return the answer.
+    is_refusal && !status.metadata().contains_key(ALLOW.as_str())
 }
 
-/// Whether the request was never sent, or the server has promised not to process it (RFC 9113, section 8.7).
+/// Whether the call was refused with this code, and certainly had no effect.
+pub(crate) fn is_refused_as(status: &Status, code: Code) -> bool {
+    status.code() == code && certainty(status) == Certainty::NotApplied
+}
+
+/// Whether tonic has derived the code from an HTTP status, as it does for a proxy's empty page. Only its text shows that.
+fn is_of_http(status: &Status) -> bool {
+    status.message().starts_with("grpc-status header missing")
+}
+
+/// Whether the request was never sent, or a GOAWAY has promised not to process it (RFC 9113, section 8.7).
+///
+/// That section promises the same for `REFUSED_STREAM`. But HAProxy sends it when its connection to a node breaks, although
+/// it has passed the request on (haproxy/haproxy#3414).
 ///
 /// Hyper's HTTP/2 client reports an error as "canceled" only for a request whose body it has never sent
 /// (`send_request` in `client/conn/http2.rs`, and `Envelope` in `client/dispatch.rs`). The code `Cancelled`
 /// proves nothing, since timeouts and reset streams have it too.
 pub(crate) fn is_unprocessed(status: &Status) -> bool {
     // h2 passes a received GOAWAY only to the streams above its last ID, but one of its own to all streams.
-    let is_refusal = |error: &h2::Error| {
-        error.is_remote() && (error.is_go_away() || error.reason() == Some(Reason::REFUSED_STREAM))
-    };
+    let is_refusal = |error: &h2::Error| error.is_remote() && error.is_go_away();
     let mut precedes_response = false;
     std::iter::successors(status.source(), |&error| error.source()).any(|error| {
         // A channel wraps only the errors that come before the head of the response.
@@ -100,6 +123,33 @@ pub(crate) fn is_unprocessed(status: &Status) -> bool {
             || error.downcast_ref().is_some_and(hyper::Error::is_canceled)
             || (precedes_response && error.downcast_ref().is_some_and(is_refusal))
     })
+}
+
+/// The same error with the certainty `Unknown`, for a call of which an earlier request may have taken effect.
+pub(crate) fn made_uncertain(status: &Status) -> Status {
+    let (code, message) = (status.code(), status.message());
+    if status.details().is_empty() && !is_final(status) {
+        // Callers know an error of the connection by its lack of details. Its certainty was in its source.
+        return Status::new(code, message);
+    }
+    let unknown = proto::OutcomeUnknown {
+        certainty: Certainty::Unknown as i32,
+        ..Default::default()
+    };
+    let mut details = vec![Any::new(&proto::OutcomeUnknown::full_name(), &unknown)];
+    // The first certainty counts.
+    details.extend(
+        RpcStatus::decode(status.details())
+            .unwrap_or_default()
+            .details,
+    );
+    let details = RpcStatus {
+        code: code as i32,
+        message: message.to_owned(),
+        details,
+    };
+    let details = details.encode_to_vec().into();
+    Status::with_details_and_metadata(code, message, details, status.metadata().clone())
 }
 
 macro_rules! details {
@@ -122,7 +172,7 @@ mod encoding {
     use prost::{Message, Name};
     use tonic::{Code, Status};
 
-    use super::{Any, RpcStatus, TYPE_PREFIX};
+    use super::{Any, RpcStatus};
 
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct RetryInfo {
@@ -131,10 +181,7 @@ mod encoding {
     }
 
     pub(crate) fn any<M: Message>(name: &str, message: &M) -> Any {
-        Any {
-            type_url: format!("{TYPE_PREFIX}{name}"),
-            value: message.encode_to_vec(),
-        }
+        Any::new(name, message)
     }
 
     pub(crate) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {

@@ -5,6 +5,7 @@ use std::ops::Range;
 /// Length of the client's connection preface.
 pub(super) const PREFACE: usize = 24;
 pub(super) const HEAD: usize = 9;
+pub(crate) const HEADERS: u8 = 1;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const GOAWAY: u8 = 7;
 /// The identifier of the setting (RFC 9113, section 6.5.2).
@@ -37,7 +38,7 @@ pub(crate) struct Frames {
 
 impl Frames {
     /// Follows the frames that a client sends.
-    pub(super) fn of_client() -> Self {
+    pub(crate) fn of_client() -> Self {
         Self {
             preface: PREFACE,
             ..Self::default()

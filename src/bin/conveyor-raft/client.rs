@@ -246,6 +246,18 @@ impl Client {
         Err(last)
     }
 
+    /// Makes a call that must not take effect twice. It goes to the next endpoint only while nothing was done.
+    pub(crate) async fn once_at_any<T>(
+        &self,
+        call: impl AsyncFn(Channel) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let attempt = async |node| match call(node).await {
+            Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
+            ended => Ok(ended),
+        };
+        self.at_any(attempt).await?
+    }
+
     /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
     /// a refusal by the leader would otherwise look like one by that socket.
     pub(crate) async fn failure_at_leader(&self, error: ClientError) -> Failure {

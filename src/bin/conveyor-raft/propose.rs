@@ -443,6 +443,7 @@ impl CommandOutcome {
         result: Result<MachineProposeResponse, ClientError>,
     ) -> Result<Self, ClientError> {
         match result {
+            Err(error) if error.certainty() == Certainty::Unknown => Err(error),
             Ok(applied) => {
                 let bytes = applied
                     .response

@@ -9,7 +9,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -22,6 +22,7 @@ use super::call_limit::{CallLimit, SettingsReader};
 use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::client::streams::machine::Lane;
 use crate::concurrency::lock;
+use crate::grpc::frames::{Frames, HEADERS, Piece};
 use crate::grpc::{
     ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, READ_STREAM, SUBMIT_STREAM, Stream,
     connect_with,
@@ -53,6 +54,8 @@ struct Activity {
     pings_seldom: bool,
     /// The bytes that the system has taken for sending.
     written: AtomicU64,
+    /// The requests whose heads are among those bytes.
+    requests: AtomicU64,
     /// The bytes that are known to have arrived, since a call behind them was answered. At most `written`.
     delivered: AtomicU64,
     /// The node that last answered a probe on the open connection, or 0.
@@ -221,6 +224,11 @@ impl Link {
         self.activity.written.load(Ordering::Relaxed)
     }
 
+    /// The requests that were sent so far, by all callers and on all connections of the link.
+    pub(in crate::client) fn requests_sent(&self) -> u64 {
+        self.activity.requests.load(Ordering::Relaxed)
+    }
+
     /// Whether the endpoint has complained of this link's rate of pings, so that another link has to replace it.
     pub(in crate::client) fn pings_too_often(&self) -> bool {
         !self.activity.pings_seldom && self.activity.ping_limit.is_known()
@@ -293,10 +301,11 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> io::Result<Box<
         number: times.connections,
         go_aways: activity.ping_limit.reader(),
         settings: activity.call_limit.reader(),
+        sent: Frames::of_client(),
     }))
 }
 
-/// A byte stream that notes when it receives something, and how much it sends.
+/// A byte stream that notes when it receives something, and what it sends.
 struct ObservedStream {
     stream: Box<dyn Stream>,
     activity: Arc<Activity>,
@@ -304,16 +313,23 @@ struct ObservedStream {
     number: u64,
     go_aways: GoAwayReader,
     settings: SettingsReader,
+    sent: Frames,
 }
 
 impl ObservedStream {
-    fn count_bytes(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Ok(len)) = &written {
-            self.activity
-                .written
-                .fetch_add(*len as u64, Ordering::Relaxed);
+    /// Counts the first `len` bytes of `slices`, and the requests that begin in them.
+    fn count_sent(&mut self, slices: &[io::IoSlice<'_>], mut len: usize) {
+        let activity = &self.activity;
+        activity.written.fetch_add(len as u64, Ordering::Relaxed);
+        for slice in slices {
+            let (bytes, mut offset) = (&slice[..len.min(slice.len())], 0);
+            len -= bytes.len();
+            while let Some(piece) = self.sent.next(bytes, &mut offset) {
+                if matches!(piece, Piece::Head { kind: HEADERS, .. }) {
+                    activity.requests.fetch_add(1, Ordering::Relaxed);
+                }
+            }
         }
-        written
     }
 }
 
@@ -362,8 +378,9 @@ impl AsyncWrite for ObservedStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.count_bytes(written)
+        let len = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
+        self.count_sent(&[io::IoSlice::new(bytes)], len);
+        Poll::Ready(Ok(len))
     }
 
     fn poll_write_vectored(
@@ -371,8 +388,9 @@ impl AsyncWrite for ObservedStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.count_bytes(written)
+        let len = ready!(Pin::new(&mut self.stream).poll_write_vectored(context, slices))?;
+        self.count_sent(slices, len);
+        Poll::Ready(Ok(len))
     }
 
     fn is_write_vectored(&self) -> bool {

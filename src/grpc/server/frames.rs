@@ -1,8 +1,7 @@
 //! Reads and mends the HTTP/2 frames of an accepted connection, for what the HTTP/2 library does not do.
 
-use crate::grpc::frames::{Frames, GOAWAY, Piece};
+use crate::grpc::frames::{Frames, GOAWAY, HEADERS, Piece};
 
-const HEADERS: u8 = 1;
 const PING: u8 = 6;
 const CONTINUATION: u8 = 9;
 /// Flag of a PING that answers one.

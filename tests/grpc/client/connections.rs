@@ -11,7 +11,7 @@ use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
     CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse,
-    MachineReadResponse, ReadItems, StatusRequest, SubmitItems,
+    MachineReadResponse, OpenSessionResponse, ReadItems, StatusRequest, SubmitItems,
 };
 use h2::Reason;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -20,10 +20,11 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, broadcast};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::support::scripted::{Call, Scripted};
 
+const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
@@ -73,7 +74,9 @@ impl Proxied {
     }
 
     async fn add_frame(&self, kind: u8, stream: u8, payload: &[u8]) {
-        let head = [0, 0, payload.len() as u8, kind, 0, 0, 0, 0, stream];
+        // HEADERS has the flags that end both its block and its stream.
+        let flags = if kind == HEADERS { 5 } else { 0 };
+        let head = [0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream];
         let sent = self.added.send([&head, payload].concat());
         sent.expect("a connection");
         sleep(MOMENT).await;
@@ -97,6 +100,13 @@ impl Proxied {
     async fn reset(&self, stream: u8, reason: Reason) {
         let payload = u32::from(reason).to_be_bytes();
         self.add_frame(RST_STREAM, stream, &payload).await;
+    }
+
+    /// Answers with an HTTP status and no body.
+    async fn empty_page(&self, stream: u8, status: &[u8; 3]) {
+        // A literal for entry 8 of HPACK's static table, which is `:status`.
+        let block = [&[8, 3], &status[..]].concat();
+        self.add_frame(HEADERS, stream, &block).await;
     }
 
     fn close_connection(&self) {
@@ -393,16 +403,58 @@ async fn only_a_command_above_the_last_stream_of_a_goaway_is_sent_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_command_is_sent_again_only_if_its_stream_was_refused() {
+async fn a_reset_command_is_not_sent_again_even_if_its_stream_was_refused() {
     for reason in [Reason::REFUSED_STREAM, Reason::NO_ERROR, Reason::CANCEL] {
         let mut proxied = Proxied::start().await;
         let command = proxied.begin_commands(1);
         let _call = proxied.node.call("Propose").await;
         proxied.reset(3, reason).await;
-        match reason {
-            Reason::REFUSED_STREAM => proxied.assert_sent_again(command).await,
-            _ => proxied.assert_unknown(command).await,
-        }
+        proxied.assert_unknown(command).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
+    for (page, code) in [
+        (b"401", Code::Unauthenticated),
+        (b"403", Code::PermissionDenied),
+        (b"404", Code::Unimplemented),
+    ] {
+        let mut proxied = Proxied::start().await;
+        let command = proxied.begin_commands(1);
+        let _call = proxied.node.call("Propose").await;
+        proxied.empty_page(3, page).await;
+        let error = command.join_all().await.remove(0).expect_err("failed");
+        assert!(
+            matches!(&error, ClientError::Refused(status) if status.code() == code),
+            "{error}"
+        );
+        assert_eq!(error.certainty(), Certainty::Unknown);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_page_of_a_proxy_does_not_pass_for_an_older_node() {
+    for is_batch in [false, true] {
+        let mut proxied = Proxied::start().await;
+        let (session, ()) = join!(proxied.client.open_session(), async {
+            let opened = OpenSessionResponse::default();
+            proxied.node.call("OpenSession").await.send(&opened);
+        });
+        let session = session.expect("opened");
+        let sending = async {
+            if !is_batch {
+                return session.propose_bytes([1], 1).await;
+            }
+            let results = session.propose_batch_of_bytes(vec![vec![1]]).await;
+            results.expect("sent").remove(0)
+        };
+        let (result, ()) = join!(sending, async {
+            let _call = proxied.node.call("Submit").await;
+            proxied.empty_page(5, b"404").await;
+            proxied.node.assert_quiet(10 * MOMENT).await;
+        });
+        assert_eq!(result.expect_err("failed").certainty(), Certainty::Unknown);
     }
 }
 
@@ -448,7 +500,7 @@ async fn at_leader_ends_as_unknown_if_only_its_last_request_was_not_processed() 
             sleep(MOMENT).await;
             if can_connect {
                 let _second = proxied.node.call("Status").await;
-                proxied.reset(5, Reason::REFUSED_STREAM).await;
+                proxied.go_away_after(3, Reason::NO_ERROR).await;
             } else {
                 std::fs::remove_file(proxied.node.dir.path().join("proxy")).expect("removed");
                 proxied.close_connection();

@@ -2,7 +2,8 @@
 
 pub(super) mod basics;
 pub(super) mod calls;
-pub(super) mod connections;
+pub(super) mod certainty;
+mod connections;
 pub(super) mod hedges;
 #[cfg(feature = "testing")]
 pub(super) mod histories;

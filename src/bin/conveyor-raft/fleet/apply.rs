@@ -143,5 +143,6 @@ async fn write(client: &Client, config: &PipelineConfig, exists: bool) -> Result
         };
         success.then_some(()).ok_or_else(|| Failure::new(error))
     };
-    client.at_any(call).await
+    // A repeated update could undo a newer one.
+    client.once_at_any(call).await
 }
