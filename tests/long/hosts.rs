@@ -2,7 +2,7 @@
 
 #[path = "../../examples/service.rs"]
 #[allow(dead_code, reason = "the test is only its client")]
-mod service;
+pub(crate) mod service;
 
 use std::fs;
 use std::process::{Command, Output};

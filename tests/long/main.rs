@@ -6,6 +6,7 @@ mod common;
 mod config_store;
 mod hosts;
 mod pages;
+mod proxies;
 mod resources;
 mod stalled_streams;
 #[path = "../serve/support/mod.rs"]
