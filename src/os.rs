@@ -3,6 +3,7 @@
 //! The portable form is for development: it lacks the checks of the file system and the evidence that recovery takes
 //! from the kernel. Syncs need no form of their own, since the standard library uses `F_FULLFSYNC` where that exists.
 
+pub(crate) mod addresses;
 pub(crate) mod heap;
 pub(crate) mod open_elsewhere;
 pub(crate) mod removal;

@@ -16,6 +16,7 @@ use quinn::{
 use tokio::runtime::Handle;
 
 use super::backoff::Backoff;
+use super::family::warn_of_other_family;
 use super::forward::dialer::forward;
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
@@ -145,6 +146,7 @@ impl Dialer {
 
     async fn dial_on(mut self) {
         let mut before = None;
+        let mut has_warned = false;
         loop {
             self.state(LinkState::Down);
             let Some(target) = self.peer.target(self.class) else {
@@ -155,6 +157,7 @@ impl Dialer {
                 // Failures at the previous address say nothing about this one.
                 self.backoff = Backoff::default();
                 before = Some(target.clone());
+                has_warned = false;
             }
             let (peer, class) = (Arc::clone(&self.peer), self.class);
             let shared = Arc::clone(&self.shared);
@@ -179,7 +182,10 @@ impl Dialer {
                     self.backoff.lasted(since.elapsed());
                     reason
                 }
-                Err(reason) => reason,
+                Err(reason) => {
+                    has_warned = has_warned || self.warn_of_other_family(&target.address);
+                    reason
+                }
             };
             // A look-up counts its own failure, since the attempt may succeed without it.
             if !matches!(reason, Reason::Dns(..)) {
@@ -203,6 +209,18 @@ impl Dialer {
 
     fn state(&self, state: LinkState) {
         self.peer.counters.class(self.class).state = state;
+    }
+
+    /// Returns whether it has warned. Only one of a peer's dialers does.
+    fn warn_of_other_family(&self, name: &str) -> bool {
+        let (LinkClass::Control, Ok(local)) = (self.class, self.endpoint.local_addr()) else {
+            return false;
+        };
+        let addresses = match name.parse() {
+            Ok(address) => vec![address],
+            Err(_) => self.peer.names.get(name).known(),
+        };
+        warn_of_other_family(self.peer.node, local, &addresses)
     }
 
     fn note(&self, reason: &Reason, wait: Duration) {

@@ -21,6 +21,7 @@ pub mod certs;
 mod compression;
 mod congestion;
 mod dial;
+mod family;
 mod forward;
 #[cfg(any(test, feature = "sim"))]
 #[doc(hidden)]

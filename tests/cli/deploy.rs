@@ -167,13 +167,9 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
 #[test]
 fn probes_and_scrapes_use_the_port_and_paths_that_a_node_serves() {
     let settings: toml::Table = settings().parse().expect("TOML");
-    let listen = settings["metrics"]["listen"].as_str().expect("an address");
-    let port: u16 = listen
-        .rsplit(':')
-        .next()
-        .expect("a port")
-        .parse()
-        .expect("a number");
+    // Only the default address suits pods of either version of IP. The test above sees its port.
+    assert!(!settings.contains_key("metrics"));
+    let port = 9090;
     let pod = pod();
     let node = &pod["containers"][0];
     let ports = node["ports"].as_array().expect("ports");

@@ -13,6 +13,7 @@ mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
 mod embedded;
+mod ipv6;
 mod large_state;
 mod lost_quorum;
 mod members;

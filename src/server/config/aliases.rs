@@ -4,6 +4,7 @@ use toml::Value;
 
 /// Many programs read a variable of this name, so it may be set for another one.
 pub(super) const DATA_DIR: &str = "DATA_DIR";
+pub(super) const GRPC_PORT: &str = "GRPC_PORT";
 
 /// Section, key and value.
 pub(super) type Setting = (&'static str, &'static str, Value);
@@ -19,8 +20,8 @@ pub(super) fn setting(name: &str, value: &str) -> Result<Option<Setting>, String
         DATA_DIR => ("node", "data_dir", text()),
         "RAFT_PEERS" => ("peers", "list", peers(value.split(','))?),
         // Kubernetes sets this variable to `tcp://ADDRESS:PORT` if there is a service named grpc.
-        "GRPC_PORT" if value.starts_with("tcp://") => return Ok(None),
-        "GRPC_PORT" => match value.parse::<u16>() {
+        GRPC_PORT if value.starts_with("tcp://") => return Ok(None),
+        GRPC_PORT => match value.parse::<u16>() {
             Ok(port) => ("edge", "listen", format!("0.0.0.0:{port}").into()),
             Err(_) => return Err(format!("{value:?} is not a port")),
         },

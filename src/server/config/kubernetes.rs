@@ -7,9 +7,11 @@ use std::path::Path;
 
 use toml::{Table, Value};
 
+use super::aliases::GRPC_PORT;
 use super::operator::{self, CONFIG_MAP, OPERATOR};
 use super::origins::FROM_KUBERNETES;
 use super::settings::Settings;
+use crate::os::addresses::has_only_ipv6;
 
 /// The value of `[peers] from`.
 const KUBERNETES: &str = "kubernetes";
@@ -105,11 +107,28 @@ pub(super) fn fill(
         settings.set_default("edge", "hosts", hosts, FROM_KUBERNETES)?;
         settings.set_default("peers", "cluster", set, FROM_KUBERNETES)?;
     }
+    if has_only_ipv6() {
+        listen_on_ipv6(settings, &clients)?;
+    }
     let files = CERTIFICATES.into_iter().filter(|_| !uses_secret);
     for (section, key, value) in files.chain(DEFAULTS) {
         settings.set_default(section, key, value, FROM_KUBERNETES)?;
     }
     Ok(())
+}
+
+/// Replaces the default addresses, at which a pod without IPv4 could not be reached. `clients` is the port of the edge.
+fn listen_on_ipv6(settings: &mut Settings, clients: &str) -> Result<(), String> {
+    let from = "the pod has only IPv6";
+    let edge = format!("[::]:{clients}");
+    // That variable sets only the port.
+    let origin = settings.origins.get(&("edge".into(), "listen".into()));
+    if origin.is_some_and(|origin| origin == GRPC_PORT) {
+        settings.set("edge", "listen", edge.as_str(), GRPC_PORT)?;
+    }
+    settings.set_default("edge", "listen", edge, from)?;
+    settings.set_default("peers", "listen", "[::]:50052", from)?;
+    settings.set_default("metrics", "listen", "[::]:9090", from)
 }
 
 /// Sets the founding members, or lets a later pod join.
