@@ -68,7 +68,7 @@ pub(super) struct Partial {
     pub(super) blocks: Blocks,
 }
 
-/// Frees a removed file in steps when it is dropped. A finished backup has another name by then, and stays whole.
+/// Frees a removed file in steps when it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct Blocks(Option<LargeFile>);
 
@@ -81,6 +81,10 @@ impl Drop for Blocks {
 
 impl Drop for Partial {
     fn drop(&mut self) {
+        // A finished file has given up this name, which another call may be writing under by now.
+        if matches!(leads_to(&self.path, &self.file), Ok(false)) {
+            return;
+        }
         self.blocks.0 = LargeFile::open(&self.path);
         // If this fails, the next open of the directory removes the file.
         let _ = fs::remove_file(&self.path);

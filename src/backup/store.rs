@@ -19,6 +19,7 @@ use super::partial::{PACKING, PARTIAL, remove_unlocked};
 use super::uploads::{Upload, Uploads};
 use super::verify::{Verified, verify_for};
 use crate::node::untyped::machine::DynMachine;
+use crate::os::naming::sync_names;
 use crate::state_machine::StateMachine;
 
 pub(super) const SUFFIX: &str = ".snapshot";
@@ -257,9 +258,7 @@ impl BackupStore {
     }
 
     pub(super) fn sync_dir(&self) -> Result<(), BackupError> {
-        File::open(&self.dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(|error| self.fail(&self.dir, error))
+        sync_names(&self.dir).map_err(|error| self.fail(&self.dir, error))
     }
 
     /// The error of an operation on `id`, from that of a file.

@@ -22,6 +22,7 @@ use crate::node::apply::memory::Memory;
 use crate::node::apply::within_memory::WithinMemory;
 use crate::node::untyped::machine;
 use crate::os::heap;
+use crate::os::naming::rename_new;
 use crate::os::removal::LargeFile;
 use crate::state_machine::{Frozen, StateMachine, with_second_pass};
 
@@ -226,9 +227,9 @@ impl BackupStore {
     fn publish(&self, id: &BackupId, path: &Path, job: &Job) -> Result<(), BackupError> {
         // The caller may have cancelled during the checks.
         job.step(0).map_err(|error| self.explain(id, path, error))?;
-        // Unlike a rename, a hard link never replaces a file that another call created meanwhile.
+        // Calls for the same name exclude each other: each holds the file with the suffix `PARTIAL` until here.
         let named = self.path(id, SUFFIX);
-        fs::hard_link(path, &named).map_err(|error| self.explain(id, path, error))?;
+        rename_new(path, &named).map_err(|error| self.explain(id, path, error))?;
         self.sync_dir().inspect_err(|_| {
             // A failed call leaves no backup.
             let _ = fs::remove_file(&named);

@@ -229,3 +229,20 @@ fn a_state_that_borrows_strings_is_checked_and_verified() {
     let verified = crate::backup::verify_file(&store.path(&id("a"), SUFFIX), empty(), LIMITS);
     assert_eq!(verified.expect("verified").machine.view().name, "ann");
 }
+
+#[test]
+fn a_finished_backup_leaves_the_next_file_of_its_name_alone() {
+    let (_dir, store) = store();
+    let first = store.begin_file(&id("a"), PARTIAL).expect("begun");
+    store.publish(&id("a"), &first.path, &job()).expect("named");
+    // This call has found the name free just before.
+    let second = create_locked(&first.path).expect("created");
+    let path = first.path.clone();
+    drop(first);
+    assert!(crate::wal::leads_to(&path, &second).expect("looked up"));
+    let refused = store.publish(&id("a"), &path, &job());
+    assert!(
+        matches!(refused, Err(BackupError::Exists(_))),
+        "{refused:?}"
+    );
+}

@@ -1,6 +1,6 @@
 //! Reads the CAs of a cluster's directory, and writes its files durably.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -163,6 +163,6 @@ pub(super) fn replace(path: &Path, text: &str, secret: bool) -> Result<(), Certs
 }
 
 pub(super) fn sync_dir(path: &Path) -> Result<(), CertsError> {
-    let synced = File::open(path).and_then(|dir| dir.sync_all());
+    let synced = crate::os::naming::sync_names(path);
     synced.map_err(|error| CertsError::write(path, error))
 }

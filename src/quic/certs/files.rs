@@ -8,6 +8,7 @@ use super::directory::{Plan, load, make_dir, pair, stage, sync_dir};
 use super::inspect::{CertificateInfo, show};
 use super::rotate::reissue;
 use super::{CertsError, ClusterCa, GeneratedCerts, NodeCerts, check_ids, issue_all};
+use crate::os::naming::rename_new;
 use crate::quic::identity::{ClientRole, Role};
 use crate::types::{ClusterId, NodeId};
 
@@ -235,7 +236,7 @@ fn node_pairs(plan: &mut Plan, certs: &NodeCerts) {
     pair(plan, &format!("node-{}/edge", certs.node), &certs.edge);
 }
 
-/// Links the finished files into place: unlike a rename, a link never replaces a file.
+/// Moves the finished files into place, and replaces none.
 fn publish(staging: &Path, dir: &Path, plan: &Plan) -> Result<Vec<PathBuf>, CertsError> {
     let mut done = Vec::new();
     let mut all = || {
@@ -244,7 +245,7 @@ fn publish(staging: &Path, dir: &Path, plan: &Plan) -> Result<Vec<PathBuf>, Cert
             if let Some(parent) = path.parent() {
                 make_dir(parent)?;
             }
-            match fs::hard_link(staging.join(name), &path) {
+            match rename_new(&staging.join(name), &path) {
                 Ok(()) => done.push(path),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     return Err(CertsError::Exists(path));

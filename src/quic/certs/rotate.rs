@@ -4,7 +4,6 @@
 //! has the old CA's part first.
 
 use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use super::directory::{
@@ -232,9 +231,12 @@ fn keep_old(dir: &Path, key: &Path, name: &str) -> Result<(), CertsError> {
         make_dir(parent)?;
     }
     match fs::hard_link(key, &path) {
-        // An interrupted step has kept it already.
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        other => other.map_err(|error| CertsError::write(&path, error)),
+        // The file system has no links.
+        Err(_) if path.symlink_metadata().is_err() => {
+            replace(&path, &read_text(key.to_owned())?, true)
+        }
+        // An interrupted step may have kept it already.
+        _ => Ok(()),
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use conveyor_raft::backup::rename_new;
 use conveyor_raft::client::{ClientError, UploadOptions, upload_backup};
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::backup_client::BackupClient;
@@ -99,9 +100,7 @@ pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
         }
     })?;
     file.sync_all().context(part.display())?;
-    // Unlike a rename, a link never replaces a file that was created meanwhile.
-    fs::hard_link(&part, &out).context(out.display())?;
-    fs::remove_file(&part).context(part.display())?;
+    rename_new(&part, &out).context(out.display())?;
     let file = out.to_string_lossy();
     let fetched = serde_json::json!({ "snapshot_id": id, "file": file, "size_bytes": size });
     client.print(&fetched, |_| say!("{file}: {} bytes of {id}", count(size)))
