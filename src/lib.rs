@@ -10,7 +10,7 @@
 //! use std::error::Error;
 //!
 //! use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine};
-//! use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, Secret, wal::LogOptions};
+//! use conveyor_raft::{Cluster, Credentials, RaftConfig, RaftNode, Secret};
 //!
 //! #[derive(Clone, serde::Serialize, serde::Deserialize)]
 //! struct Stock(u64);
@@ -32,9 +32,7 @@
 //!     // The nodes of a cluster share one secret, from which each derives its certificate.
 //!     let credentials = Credentials::from_secret(&Secret::generate()?, "shop", 1)?;
 //!     let cluster = Cluster::single(data_dir, credentials);
-//!     // For a trial, any file system will do. Leave this out for real data.
-//!     let log = LogOptions { allow_unsupported_fs: true, ..Default::default() };
-//!     let builder = RaftNode::builder(RaftConfig::default()).log(log);
+//!     let builder = RaftNode::builder(RaftConfig::default());
 //!     let node = builder.start(InMemory::new(Stock(10)), cluster).await?;
 //!     node.wait_until_leading().await?;
 //!

@@ -5,6 +5,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod heap;
+pub(crate) mod mounts;
 pub(crate) mod naming;
 pub(crate) mod open_elsewhere;
 pub(crate) mod removal;

@@ -6,11 +6,12 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::node::footprint::STORE;
 use crate::node::untyped::replica::{AnyReplica, any_replica};
 use crate::state_machine::{DiskStateMachine, OnDisk, StateMachine, StoreError};
-use crate::wal::{DirReader, LOCK_FILE, OpenError};
+use crate::wal::{DirReader, OpenError};
 
 pub(super) trait Machines: Send + Sync {
     /// The state machine of the node that has this data directory.
@@ -120,13 +121,11 @@ impl ClosedStore {
     /// A child process that is just being started has the lock for a moment, so a reader waits a little. Those after it
     /// do not, or each would block its thread for as long as another node runs.
     fn lock(&self) -> Result<File, StoreError> {
-        if !self.was_in_use.load(Ordering::Relaxed) {
-            return Ok(DirReader::open(&self.data_dir)?.lock()?);
+        let dir = DirReader::open(&self.data_dir)?;
+        if self.was_in_use.load(Ordering::Relaxed) {
+            return Ok(dir.lock_within(Duration::ZERO)?);
         }
-        let file = File::open(self.data_dir.join(LOCK_FILE))?;
-        let in_use = |_| format!("{} is in use", self.data_dir.display());
-        file.try_lock().map_err(in_use)?;
-        Ok(file)
+        Ok(dir.lock()?)
     }
 }
 

@@ -90,9 +90,11 @@ pub(super) async fn start(
         );
     }
     let changes = host.node_options.iter();
-    let builder = changes.fold(node_builder(config, raft), |builder, change| {
+    let mut builder = changes.fold(node_builder(config, raft), |builder, change| {
         change(builder)
     });
+    // After the host's changes, which may replace all options of the log.
+    builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
     let replica = open(host, config).await?;
     let node = builder
         .start_untyped(replica, cluster.client_endpoint(&endpoint))

@@ -84,6 +84,8 @@ impl Supervisor {
             let opened = || drop(self.phase.send_replace(Phase::Changing));
             // A stop waits for the start, whose thread would otherwise keep the directory locked.
             let (node, edge) = start(&self.host, &self.config, opened).await?;
+            // The flag is for one start.
+            self.config.wal.distrust_page_cache = false;
             self.phase.send_replace(Phase::Running(node.clone()));
             let (end, cancelled) = self.serve(&node, edge, seen, listener.as_ref()).await?;
             // A stop may also be requested while the tasks of a replaced node end.

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::FlockOperation;
 
-use super::file_system::{self, TMPFS};
+use super::error::{failed_sync, lacked_room};
+use super::file_system::FileSystem;
 use super::io::{DiskRoom, EventSink, Files, Lane, Medium, Task};
 use super::layout::{LOCK_FILE, MAX_UNIT, META_FILE, MIN_UNIT};
 use super::legacy;
@@ -29,7 +30,7 @@ const ZEROS: usize = 256 << 10;
 const ZEROS_PER_SYNC: u64 = 8;
 
 /// A process that this one is starting holds a copy of the last log's lock until it executes its program.
-const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The files of a directory on disk.
 #[derive(Debug)]
@@ -93,17 +94,21 @@ impl DirFiles {
             at += piece;
             pieces += 1;
             if pieces % ZEROS_PER_SYNC == 0 {
-                file.sync_data().map_err(failed_sync)?;
+                file.sync_data().map_err(failed_fill)?;
             }
         }
-        file.sync_all().map_err(failed_sync)
+        file.sync_all().map_err(failed_fill)
     }
 }
 
-/// The error of a sync, without its number: a failed sync is final, so nothing may take it for a shortage
-/// that goes away.
-pub(super) fn failed_sync(error: io::Error) -> io::Error {
-    io::Error::other(format!("sync failed: {error}"))
+/// The error of a sync of a new segment's zeros. NFS and FUSE may report a full disk only then. That file holds nothing yet,
+/// so another one can take its place.
+fn failed_fill(error: io::Error) -> io::Error {
+    if lacked_room(&error) {
+        error
+    } else {
+        failed_sync(error)
+    }
 }
 
 /// Whether `path` still leads to an open file.
@@ -133,6 +138,10 @@ impl Files for DirFiles {
         os::boot_id()
     }
 
+    fn disk_sequence(&self) -> Option<u64> {
+        os::mounts::disk_sequence(&self.dir)
+    }
+
     fn list(&self) -> io::Result<Vec<String>> {
         names_in(&self.path)
     }
@@ -159,7 +168,9 @@ impl Files for DirFiles {
         if let Err(error) = self.fill(&file, len) {
             // Gives the space back.
             let _ = fs::remove_file(self.path(name));
-            return Err(error);
+            // Only the last sync leaves a file of this length. If that stays, the next attempt would take it for finished.
+            let stays = self.size(name).is_ok_and(|size| size == len);
+            return Err(if stays { failed_sync(error) } else { error });
         }
         lock(&self.open).insert(name.to_owned(), Arc::new(file));
         Ok(())
@@ -331,9 +342,9 @@ impl MappedDir {
             .create(path)
             .map_err(io("making the directory"))?;
         let dir = File::open(path).map_err(io("opening the directory"))?;
-        let kind = os::file_system(&dir).map_err(io("statfs of"))?;
-        file_system::check(kind, &place, options)?;
-        let ram = kind == Some(TMPFS);
+        let file_system = FileSystem::of(&dir).map_err(io("statfs of"))?;
+        file_system.check(&place, options)?;
+        let ram = file_system.is_ram();
         if ram {
             tracing::warn!(
                 place,
@@ -389,14 +400,20 @@ fn take_lock(path: &Path, place: &str) -> Result<File, OpenError> {
         .mode(0o600)
         .open(path.join(LOCK_FILE))
         .map_err(OpenError::io(format!("locking {place}")))?;
-    lock_file(file, place)
+    let how = FlockOperation::NonBlockingLockExclusive;
+    lock_file(file, how, LOCK_TIMEOUT, place)
 }
 
 /// Locks the lock file of the directory `place`.
-pub(super) fn lock_file(file: File, place: &str) -> Result<File, OpenError> {
-    let give_up = Instant::now() + LOCK_TIMEOUT;
+pub(super) fn lock_file(
+    file: File,
+    how: FlockOperation,
+    timeout: Duration,
+    place: &str,
+) -> Result<File, OpenError> {
+    let give_up = Instant::now() + timeout;
     loop {
-        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        match rustix::fs::flock(&file, how) {
             Ok(()) => return Ok(file),
             Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < give_up => {
                 thread::sleep(Duration::from_millis(5));
@@ -493,5 +510,17 @@ mod tests {
     fn a_failed_sync_is_no_shortage() {
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         assert!(is_shortage(&full()) && !is_shortage(&failed_sync(full())));
+        assert!(
+            lacked_room(&failed_sync(full())),
+            "the message still says so"
+        );
+    }
+
+    #[test]
+    fn only_a_full_disk_lets_the_sync_of_a_new_segment_be_tried_again() {
+        use rustix::io::Errno;
+        let errors = [Errno::NOSPC, Errno::DQUOT, Errno::IO, Errno::NOMEM];
+        let is_retried = |error: Errno| is_shortage(&failed_fill(error.into()));
+        assert_eq!(errors.map(is_retried), [true, true, false, false]);
     }
 }

@@ -1,8 +1,10 @@
 //! Regular looks at the disk: its free space, and whether the directory is still there.
 
+use std::io;
 use std::time::Duration;
 
 use super::LogFailure;
+use super::error::advice;
 use super::io::{DiskRoom, Event, Files, Lane, Medium, MediumEvent};
 use super::log::LogStorage;
 use crate::types::Micros;
@@ -54,6 +56,12 @@ impl<M: Medium> LogStorage<M> {
             Some(path) => Err(self.fail(gone(&path))),
             None => Ok(()),
         }
+    }
+
+    /// Fails the log because of an error in this work.
+    pub(super) fn fail_at(&mut self, work: &str, error: &io::Error) -> LogFailure {
+        let advice = advice(error, &self.files.place());
+        self.fail(format!("{work}: {error}{advice}"))
     }
 
     /// Why the log fails: files that are gone explain any other error.

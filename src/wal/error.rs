@@ -4,9 +4,12 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
+use super::file_system::{Refused, risk};
 use crate::config::ConfigError;
 use crate::entry::FrameError;
 use crate::types::{ClusterId, LogId, LogIndex, NodeId};
+
+const MAKE_ROOM: &str = "; that disk is full, so make room on it and start again";
 
 /// Why a log was not opened. Nothing was truncated.
 #[derive(Debug, thiserror::Error)]
@@ -22,11 +25,11 @@ pub enum OpenError {
         /// The directory.
         directory: String,
     },
-    /// The log is not tested on this file system.
+    /// The file system puts the log at risk, or the log is not tested on it.
     #[error(
-        "{directory} is on {found}, where a full disk could end the process by a signal (SIGBUS), because the log is \
-         mapped into memory; use a volume with ext4 or XFS, or accept that risk with [wal] allow_unsupported_fs = true \
-         (in a program, LogOptions::allow_unsupported_fs)"
+        "{directory} is on {found}, {}; use a volume with ext4 or XFS, or accept that risk with \
+         [wal] allow_unsupported_fs = true (in a program, LogOptions::allow_unsupported_fs)",
+        risk(.found)
     )]
     UnsupportedFileSystem {
         /// The directory.
@@ -86,7 +89,7 @@ pub enum OpenError {
         known: u16,
     },
     /// An error of the operating system. A read error is never taken for a torn tail.
-    #[error("{what}: {source}")]
+    #[error("{what}: {source}{}", if lacked_room(.source) { MAKE_ROOM } else { "" })]
     Io {
         /// The operation and its file.
         what: String,
@@ -99,6 +102,12 @@ impl OpenError {
     pub(crate) fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
         move |source| Self::Io { what, source }
+    }
+}
+
+impl From<Refused> for OpenError {
+    fn from(Refused { directory, found }: Refused) -> Self {
+        Self::UnsupportedFileSystem { directory, found }
     }
 }
 
@@ -248,6 +257,41 @@ pub(super) enum FlushError {
     Write(String, Arc<io::Error>),
     #[error("syncing {0}: {1}")]
     Sync(String, Arc<io::Error>),
+}
+
+impl FlushError {
+    /// Why the log in the directory `place` fails.
+    pub(super) fn explain(&self, place: &str) -> String {
+        let (Self::Meta(error) | Self::Write(_, error) | Self::Sync(_, error)) = self;
+        format!("{self}{}", advice(error, place))
+    }
+}
+
+/// The error of a sync. It hides the kind of its cause: a failed sync is final, so nothing may take it for a shortage that
+/// goes away.
+#[derive(Debug, thiserror::Error)]
+#[error("sync failed: {0}")]
+struct FailedSync(io::Error);
+
+pub(super) fn failed_sync(error: io::Error) -> io::Error {
+    io::Error::other(FailedSync(error))
+}
+
+/// Whether a call has failed because the disk was full, even if it was a sync.
+pub(super) fn lacked_room(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    let sync = error.get_ref().and_then(|inner| inner.downcast_ref());
+    let cause = sync.map_or(error, |FailedSync(cause)| cause);
+    matches!(cause.kind(), StorageFull | QuotaExceeded)
+}
+
+/// What follows an error that fails the log in the directory `place`, if there is something to do about it.
+pub(super) fn advice(error: &io::Error, place: &str) -> String {
+    if lacked_room(error) {
+        format!("; the disk of {place} is full, so make room on it")
+    } else {
+        String::new()
+    }
 }
 
 /// Why the bytes at an offset of a segment are not the next batch.

@@ -179,7 +179,7 @@ impl<M: Medium> LogStorage<M> {
         self.disk.sync_took = synced.then_some(took);
         match result {
             Ok(()) => Ok(self.sync_succeeded()),
-            Err(why) => Err(self.fail(why.to_string())),
+            Err(why) => Err(self.fail(why.explain(&self.files.place()))),
         }
     }
 
@@ -251,7 +251,7 @@ impl<M: Medium> LogStorage<M> {
             match flight.outcome.get() {
                 Some(Ok(())) => _ = self.sync_succeeded(),
                 Some(Err(why)) => {
-                    let why = why.to_string();
+                    let why = why.explain(&self.files.place());
                     return Err(self.fail(why));
                 }
                 None => return Err(self.fail("a sync was dropped".to_owned())),
@@ -277,7 +277,7 @@ impl<M: Medium> LogStorage<M> {
                 self.sync_succeeded();
                 Ok(())
             }
-            Err(why) => Err(self.fail(why.to_string())),
+            Err(why) => Err(self.fail(why.explain(&self.files.place()))),
         }
     }
 }

@@ -20,6 +20,10 @@ pub trait Files: Send + Sync + 'static {
     fn unit(&self) -> u32;
     /// The kernel's boot id; `None` if it is unknown, which equals no other.
     fn boot_id(&self) -> Option<[u8; 16]>;
+    /// The number that the kernel gave the device when it was attached (`diskseq`), if it is known.
+    fn disk_sequence(&self) -> Option<u64> {
+        None
+    }
     /// All file names.
     fn list(&self) -> io::Result<Vec<String>>;
     /// The size of a file, bytes.

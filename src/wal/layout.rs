@@ -143,9 +143,10 @@ pub(crate) struct MetaSlot {
     pub(crate) genesis: [u8; 16],
     pub(crate) election_timeout_ms: U32,
     pub(crate) flags: U32,
-    spare: [u8; 8],
+    disk_sequence: U64,
     pub(crate) reset_key: [u8; 32],
-    spare_too: [u8; 16],
+    /// The boot in which the device had that number. Releases before 0.1.10 keep both fields while they renew `boot_id`.
+    disk_sequence_boot: [u8; 16],
 }
 
 const _: () = assert!(size_of::<MetaSlot>() == 256);
@@ -209,6 +210,18 @@ impl MetaSlot {
         let floor = floor.unwrap_or_default();
         self.repair_index = U64::new(floor.index);
         self.repair_term = U64::new(floor.term);
+    }
+
+    /// The number that the device had at an open in the boot `boot_id`, if it is known.
+    pub(crate) fn disk_sequence(&self) -> Option<u64> {
+        let sequence = self.disk_sequence.get();
+        (sequence != 0 && self.disk_sequence_boot == self.boot_id).then_some(sequence)
+    }
+
+    /// Records the number that the device has in the boot `boot_id`.
+    pub(crate) fn set_disk_sequence(&mut self, sequence: Option<u64>) {
+        self.disk_sequence = sequence.unwrap_or(0).into();
+        self.disk_sequence_boot = sequence.map_or([0; 16], |_| self.boot_id);
     }
 
     /// The number of the next segment file, which no other file ever gets.

@@ -89,8 +89,6 @@ pub use inspect::{
 pub use io::DiskRoom;
 #[doc(hidden)]
 pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
-#[cfg(feature = "server")]
-pub(crate) use layout::LOCK_FILE;
 #[cfg(feature = "backup")]
 pub(crate) use layout::META_FILE;
 pub use log::LogStorage;

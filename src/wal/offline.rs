@@ -9,9 +9,12 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::fs::FlockOperation;
 
 use super::OpenError;
-use super::directory::{lock_file, names_in, unit_of};
+use super::directory::{LOCK_TIMEOUT, lock_file, names_in, unit_of};
 use super::error::VisitError;
 use super::io::Files;
 use super::layout::{LOCK_FILE, MetaSlot};
@@ -57,10 +60,23 @@ impl DirReader {
     /// # Errors
     /// If a process has the log open, or there is no lock file, which every log has.
     pub(crate) fn lock(&self) -> Result<File, OpenError> {
+        self.lock_within(LOCK_TIMEOUT)
+    }
+
+    /// As [`lock`](Self::lock), but waits only this long for another holder.
+    pub(crate) fn lock_within(&self, timeout: Duration) -> Result<File, OpenError> {
         let path = self.path.join(LOCK_FILE);
         let failed = OpenError::io(format!("locking {}", path.display()));
-        let file = File::open(&path).map_err(failed)?;
-        lock_file(file, &self.place())
+        // NFS gives an exclusive lock only to a descriptor that can write, see flock(2). On a read-only copy, a shared lock
+        // keeps nodes out just as well.
+        let (file, how) = match File::options().write(true).open(&path) {
+            Ok(file) => (file, FlockOperation::NonBlockingLockExclusive),
+            Err(_) => {
+                let file = File::open(&path).map_err(failed)?;
+                (file, FlockOperation::NonBlockingLockShared)
+            }
+        };
+        lock_file(file, how, timeout, &self.place())
     }
 
     /// The process that has the log open, if the kernel's list of locks shows it: those of other containers
@@ -87,6 +103,10 @@ impl Files for DirReader {
 
     fn boot_id(&self) -> Option<[u8; 16]> {
         os::boot_id()
+    }
+
+    fn disk_sequence(&self) -> Option<u64> {
+        os::mounts::disk_sequence(&File::open(&self.path).ok()?)
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -253,5 +273,14 @@ mod tests {
         let begun = std::time::Instant::now();
         assert!(matches!(files.lock(), Err(OpenError::Locked { .. })));
         assert!(begun.elapsed().as_millis() >= 100);
+    }
+
+    #[test]
+    fn the_lock_is_taken_through_a_descriptor_that_can_write() {
+        let dir = tempfile::tempdir().expect("directory");
+        File::create(dir.path().join(LOCK_FILE)).expect("a file");
+        let files = DirReader::open(dir.path()).expect("opens");
+        let flags = rustix::fs::fcntl_getfl(files.lock().expect("free"));
+        assert!(flags.expect("flags").contains(rustix::fs::OFlags::WRONLY));
     }
 }

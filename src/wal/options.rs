@@ -80,8 +80,8 @@ pub struct LogOptions {
     /// The election timeout that this node announces to peers, milliseconds. META keeps the largest one ever
     /// announced. Default 0: none.
     pub election_timeout_min_ms: u32,
-    /// Allows file systems other than ext4, XFS and tmpfs, on which a full disk or a failed copy-on-write may kill
-    /// the process by SIGBUS. Default false.
+    /// Allows any file system. Without it, the log needs ext4, XFS or tmpfs, or else [`WriteMode::Through`], which is the
+    /// default on a disk, on btrfs, ZFS or an overlayfs that is not `volatile`. A refusal names its risk. Default false.
     pub allow_unsupported_fs: bool,
     /// Treats a damaged tail as torn if the only evidence against that is that the machine was not restarted, so that
     /// the page cache should be intact. Set it for one start after a disk error. Default false.

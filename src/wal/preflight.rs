@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::Access;
 
+use super::file_system::FileSystem;
 use super::offline::DirReader;
 use super::recovery::check_owner;
-use super::{LogIdentity, LogOptions, OpenError, file_system, legacy, meta};
-use crate::os;
+use super::{LogIdentity, LogOptions, OpenError, legacy, meta};
 
 /// Checks the permissions, the file system and the owner of a data directory, which need not exist yet.
 ///
@@ -24,8 +24,8 @@ pub fn check_directory(
     let failed = || OpenError::io(format!("using the directory {place}"));
     legacy::refuse(path)?;
     let nearest = check_writable(path).and_then(File::open);
-    let kind = nearest.and_then(|dir| os::file_system(&dir));
-    file_system::check(kind.map_err(failed())?, &place, options)?;
+    let file_system = nearest.and_then(|dir| FileSystem::of(&dir));
+    file_system.map_err(failed())?.check(&place, options)?;
     if !path.exists() {
         return Ok(());
     }

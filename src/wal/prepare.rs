@@ -110,7 +110,7 @@ fn is_full(error: &io::Error) -> bool {
 }
 
 /// Whether an error of opening, creating, allocating or mapping a file may go away by itself. The error of
-/// a sync never counts: [`Files`] returns it without its number.
+/// a sync counts only for the zeros of a new file: [`Files`] returns any other without its number.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     let number = error.raw_os_error().map(Errno::from_raw_os_error);
     let short = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::AGAIN];
@@ -164,7 +164,7 @@ impl<M: Medium> LogStorage<M> {
                 }
                 Ok(())
             }
-            Err(error) => Err(self.fail(format!("preparing a segment: {error}"))),
+            Err(error) => Err(self.fail_at("preparing a segment", &error)),
         }
     }
 

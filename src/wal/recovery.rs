@@ -211,6 +211,7 @@ impl<F: Files> Recovery<'_, F> {
         self.meta.clean_end = 0.into();
         self.meta.boot_id = self.files.boot_id().unwrap_or_default();
         self.meta.election_timeout_ms = told.max(self.options.election_timeout_min_ms).into();
+        self.meta.set_disk_sequence(self.files.disk_sequence());
         self.meta.seq = (self.meta.seq.get() + 1).into();
         let io = OpenError::io(format!("writing META in {}", self.files.place()));
         meta::write_both(self.files, &self.meta.to_bytes(), true).map_err(io)?;

@@ -50,6 +50,12 @@ pub(super) struct TornTail {
     pub(super) what: String,
 }
 
+/// Whether the device is known to be another than at the last open, or to have been attached again. Its page cache is gone then.
+fn is_on_another_device<F: Files>(files: &F, meta: &MetaSlot) -> bool {
+    let known = meta.disk_sequence().zip(files.disk_sequence());
+    known.is_some_and(|(before, now)| before != now)
+}
+
 impl<'a, F: Files> Replayer<'a, F> {
     /// Reads HINT. Call it before listing the files, so that HINT is older than the files of a log that is in use.
     pub(super) fn new(files: &'a F, meta: MetaSlot, distrust_page_cache: bool) -> Self {
@@ -58,7 +64,7 @@ impl<'a, F: Files> Replayer<'a, F> {
             hint: meta::read_hint(files, &meta.log_id),
             boot_id: files.boot_id(),
             meta,
-            distrust_page_cache,
+            distrust_page_cache: distrust_page_cache || is_on_another_device(files, &meta),
         }
     }
 
@@ -381,8 +387,8 @@ impl<'a, F: Files> Replayer<'a, F> {
         let trusted = same_boot && !self.poisoned() && !self.distrust_page_cache;
         (trusted && (ahead.closed_here || ahead.valid.is_some())).then(|| {
             "the machine was not restarted since, so the page cache should hold all of it (this \
-             is the only evidence: if the kernel logged a disk error, restart the machine, then \
-             the node)"
+             is the only evidence: if the disk failed or was detached, restart the machine, or start the node \
+             once with `serve --distrust-page-cache` or, in a program, LogOptions::distrust_page_cache)"
                 .to_owned()
         })
     }

@@ -197,7 +197,7 @@ impl<M: Medium> LogStorage<M> {
                 self.pool.extend(pooled);
                 Ok(())
             }
-            Err(error) => Err(self.fail(format!("removing old segments: {error}"))),
+            Err(error) => Err(self.fail_at("removing old segments", &error)),
         }
     }
 }

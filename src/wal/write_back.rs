@@ -3,7 +3,7 @@
 //! After a kill, the page cache must show which batches are complete. So they are written in order, the page with a
 //! batch's header after its other pages, and the segment header last. A write within one page is
 //! never cut short; so a header in the file proves that its body is there. Older bytes in its place name another
-//! segment. A full disk cannot fail these writes, since the blocks of a segment hold zeros already.
+//! segment. The same order makes a write that a full copy-on-write disk stops look torn.
 
 use std::io;
 use std::ops::Range;

@@ -4,6 +4,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate};
 
 const MIB: u64 = 1 << 20;
 
@@ -12,7 +15,7 @@ pub(crate) struct SmallDisk {
     at: tempfile::TempDir,
     /// What fills most of it until it grows; on the RAM file system nothing does.
     ballast: Option<PathBuf>,
-    _image: Option<tempfile::NamedTempFile>,
+    image: Option<tempfile::NamedTempFile>,
 }
 
 fn run(program: &str, args: &[&str], at: &[&Path]) -> bool {
@@ -32,7 +35,7 @@ impl SmallDisk {
         run("mount", &args, &[at.path()]).then(|| Self {
             at,
             ballast: None,
-            _image: None,
+            image: None,
         })
     }
 
@@ -66,8 +69,64 @@ impl SmallDisk {
         Some(Self {
             at,
             ballast: Some(ballast),
-            _image: Some(image),
+            image: Some(image),
         })
+    }
+
+    /// An empty file system of 320 MiB on a file, such as `btrfs`; `None` as above, or without its `mkfs`.
+    pub(crate) fn of_kind(kind: &str) -> Option<Self> {
+        let at = folder();
+        let image = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a file");
+        image.as_file().set_len(320 * MIB).expect("sized");
+        let made = run(&format!("mkfs.{kind}"), &["-q"], &[image.path()])
+            && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
+        made.then(|| Self {
+            ballast: Some(at.path().join("ballast")),
+            at,
+            image: Some(image),
+        })
+    }
+
+    /// An overlay with these further options, which writes to this disk.
+    pub(crate) fn overlay(&self, options: &str) -> Option<Self> {
+        let [lower, upper, work] = ["lower", "upper", "work"].map(|name| {
+            std::fs::create_dir_all(self.path().join(name)).expect("a folder");
+            format!("{name}dir={}/{name}", self.path().display())
+        });
+        let (at, options) = (folder(), format!("{lower},{upper},{work}{options}"));
+        let args = ["-t", "overlay", "-o", &options, "overlay"];
+        run("mount", &args, &[at.path()]).then(|| Self {
+            at,
+            ballast: None,
+            image: None,
+        })
+    }
+
+    /// Takes all the room of a disk [of a kind](Self::of_kind), until it [grows](Self::grow).
+    pub(crate) fn fill(&self) {
+        let file = File::create(self.ballast.as_ref().expect("on a file")).expect("room");
+        let mut len = 0;
+        // A sync gives back what the file system has reserved for writes under way.
+        for piece in [MIB, 4096].repeat(3) {
+            while fallocate(&file, FallocateFlags::empty(), len, piece).is_ok() {
+                len += piece;
+            }
+            run("sync", &["-f"], &[self.path()]);
+        }
+    }
+
+    /// Detaches the file of this disk, and attaches it again.
+    pub(crate) fn attach_again(&self) {
+        let image = self.image.as_ref().expect("on a file").path();
+        // A loop device that is still attached to the file would be used again.
+        let is_detached = || {
+            let devices = Command::new("losetup").arg("-j").arg(image).output();
+            let devices = devices.expect("losetup runs").stdout;
+            devices.is_empty().then_some(()).ok_or("still attached")
+        };
+        assert!(run("umount", &[], &[self.path()]), "it is unmounted");
+        super::wait::retry(Duration::from_secs(30), is_detached);
+        assert!(run("mount", &["-o", "loop"], &[image, self.path()]));
     }
 
     pub(crate) fn path(&self) -> &Path {

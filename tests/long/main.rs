@@ -4,6 +4,7 @@ mod backups;
 #[path = "../common/mod.rs"]
 mod common;
 mod config_store;
+mod copy_on_write;
 mod hosts;
 mod pages;
 mod proxies;

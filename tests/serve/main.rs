@@ -34,4 +34,5 @@ mod status;
 mod steering;
 mod support;
 mod tasks;
+mod volumes;
 mod watches;

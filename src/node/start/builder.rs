@@ -77,6 +77,11 @@ impl NodeBuilder {
         self
     }
 
+    #[cfg(feature = "server")]
+    pub(crate) fn log_options(&mut self) -> &mut LogOptions {
+        &mut self.log
+    }
+
     /// Sets when snapshots are taken, how much of the log is kept before them, and the rates at which they are written
     /// and sent.
     pub fn snapshots(mut self, options: SnapshotOptions) -> Self {
@@ -86,8 +91,9 @@ impl NodeBuilder {
 
     /// Enables leases for [`ReadConsistency::Lease`](crate::node::ReadConsistency::Lease) (off by default): a leader that heard
     /// from a quorum within an election timeout reads without contacting it. `drift_ppm` is the most, in millionths, by
-    /// which one member's clock may run faster than another's; 1000 (0.1 %) is ample for synchronized clocks. If clocks
-    /// drift more, lease reads can be stale; nothing else depends on it.
+    /// which one member's clock may run faster than another's; that includes corrections of the time. chrony slews a clock
+    /// by up to 83,333 ppm either way, so give 200,000 unless you have lowered its `maxslewrate`. If clocks drift more, lease
+    /// reads can be stale; nothing else depends on it.
     ///
     /// The clock has to count the time that a machine is suspended. After a virtual machine was paused or migrated it may
     /// not, and lease reads can then be stale until the wall clock is corrected: a leader that sees it jump ends its

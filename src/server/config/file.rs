@@ -214,6 +214,9 @@ impl Default for Edge {
 pub(crate) struct Wal {
     pub(crate) segment_bytes: Option<u64>,
     pub(crate) allow_unsupported_fs: bool,
+    /// Only a flag sets this. As a setting it would stay, and let real damage pass for a torn write.
+    #[serde(skip)]
+    pub(crate) distrust_page_cache: bool,
 }
 
 /// The keys of [`SnapshotOptions`] for operators.

@@ -70,6 +70,10 @@ pub struct ServeArgs {
     /// [peers] list: another node as ID:HOST:PORT; repeatable or comma-separated; also RAFT_PEERS
     #[arg(long, value_name = "ID:HOST:PORT", value_delimiter = ',')]
     peers: Vec<String>,
+
+    /// For one start after the disk has failed or was detached: drop a torn end of the log, as after a reboot
+    #[arg(long)]
+    distrust_page_cache: bool,
 }
 
 impl ServeArgs {
@@ -102,11 +106,13 @@ impl ServeArgs {
             let peers = peers.map_err(|why| Failure::new(format!("--peers {why}")))?;
             flags.push(("peers", "list", peers));
         }
-        sources::load(
+        let (mut config, origins) = sources::load(
             self.config.as_deref().or(default_file),
             std::env::vars_os(),
             flags,
             sections,
-        )
+        )?;
+        config.wal.distrust_page_cache = self.distrust_page_cache;
+        Ok((config, origins))
     }
 }

@@ -20,3 +20,4 @@ mod times;
 mod units;
 mod unsynced;
 mod verify;
+mod volumes;

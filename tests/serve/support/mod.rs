@@ -6,4 +6,5 @@ pub(crate) mod history;
 pub(crate) mod metrics;
 pub(crate) mod network;
 pub(crate) mod unreadable_entry;
+pub(crate) mod volumes;
 pub(crate) mod watchers;

@@ -155,11 +155,8 @@ fn warn_of_file_system(folder: &Folder) -> Result<(), Failure> {
     let cluster = folder.credentials(1).context("node 1")?.cluster();
     let identity = LogIdentity { cluster, node: 1 };
     let checked = check_directory(&folder.data(1), identity, &LogOptions::default());
-    if let Err(OpenError::UnsupportedFileSystem { found, .. }) = checked {
-        note!(
-            "warning: the data is on {found}, where a full disk could end the process by a signal; `serve` refuses \
-             that without [wal] allow_unsupported_fs"
-        );
+    if let Err(refusal @ OpenError::UnsupportedFileSystem { .. }) = checked {
+        note!("warning: `serve` would refuse this directory: {refusal}");
     }
     Ok(())
 }
