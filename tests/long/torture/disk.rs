@@ -4,10 +4,21 @@ use std::fs::{self, File, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with, statvfs};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with, statfs, statvfs};
 
 /// Room for a log with small snapshots, many times over.
 const SIZE: u64 = 256 << 20;
+/// What btrfs sets aside for itself.
+const BTRFS_METADATA: u64 = 128 << 20;
+
+/// Whether the images of a lasting run have btrfs in place of ext4. A node on a full one may exit.
+pub(crate) fn is_btrfs() -> bool {
+    match std::env::var("CONVEYOR_TORTURE_FS").as_deref() {
+        Ok("btrfs") => true,
+        Ok("ext4") | Err(_) => false,
+        Ok(other) => panic!("CONVEYOR_TORTURE_FS is {other:?}, and must be ext4 or btrfs"),
+    }
+}
 
 /// How a node's data is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +53,11 @@ impl Disk {
         } else {
             Self::ram(&at)
         };
+        let is_on_btrfs = statfs(&at).is_ok_and(|found| found.f_type == 0x9123_683e);
+        assert!(
+            !lasting || !is_btrfs() || (kind == Kind::Image && is_on_btrfs),
+            "btrfs needs root, mkfs.btrfs and a directory without images of ext4"
+        );
         let disk = Self { kind, at };
         // A run may have been killed while this disk was full, or held a copy.
         disk.make_room();
@@ -65,10 +81,15 @@ impl Disk {
             }
             // Made under another name first: a half-made one is never taken for a node's data.
             let made = image.with_extension("new");
+            let (size, mkfs, args) = if is_btrfs() {
+                (SIZE + BTRFS_METADATA, "mkfs.btrfs", &["-q", "-f"][..])
+            } else {
+                (SIZE, "mkfs.ext4", &["-q", "-F", "-m", "0"][..])
+            };
             File::create(&made)
-                .and_then(|file| file.set_len(SIZE))
+                .and_then(|file| file.set_len(size))
                 .expect("a file");
-            if !run("mkfs.ext4", &["-q", "-F", "-m", "0"], &[&made]) {
+            if !run(mkfs, args, &[&made]) {
                 return Kind::Plain;
             }
             fs::rename(&made, image).expect("renamed");

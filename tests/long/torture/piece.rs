@@ -14,10 +14,11 @@ use conveyor_raft::proto::state_record::Record;
 use conveyor_raft::proto::watched_value::Value;
 use tokio::task::JoinSet;
 
+use super::disk::is_btrfs;
 use super::drills;
 use super::faults::{FAULTS, Fault, Strike, World};
 use super::load::{Added, Load, Worked, Working, create, update};
-use super::processes::{NODES, Usage};
+use super::processes::{NO_ROOM, NODES, Usage};
 use super::story::value_of;
 use crate::common::random::Random;
 use crate::support::watchers::{Seen, Watching};
@@ -161,7 +162,10 @@ async fn serves_again(world: &World) -> Duration {
     let (begun, most) = (Instant::now(), scaled(SERVES_WITHIN));
     for (node, client) in world.pinned(Duration::from_secs(1)) {
         loop {
-            world.node(node).await.supervise(&world.processes);
+            // A read needs a quorum, and a full disk may have ended any node.
+            for member in world.members() {
+                world.node(member).await.supervise(&world.processes);
+            }
             let read = client.summary(ReadConsistency::Linearizable).await;
             let Err(why) = read else { break };
             let waited = begun.elapsed();
@@ -346,7 +350,9 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
         let log = fs::read(world.processes.log(node)).unwrap_or_default();
         let log = super::processes::text(&log);
         let wrong = |line: &&str| line.contains(" ERROR ") || line.contains("panicked");
-        let lines = log.lines().filter(wrong);
+        let is_expected =
+            |line: &str| is_btrfs() && line.contains(NO_ROOM) && !line.contains("panicked");
+        let lines = log.lines().filter(wrong).filter(|line| !is_expected(line));
         found.extend(lines.map(|line| format!("node {node}: {line}")));
     }
     found

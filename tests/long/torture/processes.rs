@@ -14,7 +14,7 @@ use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::disk::Disk;
+use super::disk::{Disk, is_btrfs};
 use crate::common::clusters::NETWORK_THREADS;
 use crate::common::processes::{BINARY, Running, shared_settings};
 
@@ -30,6 +30,7 @@ pub(crate) const NODES: u64 = 5;
 /// From SIGTERM to the end of the process.
 const ENDS_WITHIN: Duration = Duration::from_secs(30);
 const CLOSES_LATE: &str = "error: the node did not close within 5 s";
+pub(crate) const NO_ROOM: &str = "No space left on device";
 /// The line in a node's log before those of each process.
 const STARTED: &str = "-- started";
 /// From the start of a process until it takes SIGTERM as a wish to leave.
@@ -338,23 +339,24 @@ impl Node {
         self.process.as_ref().expect("it runs")
     }
 
-    /// No process ends before it is told to, unless it found no room to start: then another one tries.
+    /// No process ends before it is told to, unless it found no room: then another one tries.
     pub(crate) fn supervise(&mut self, processes: &Processes) {
         let ended = self.process.as_mut().and_then(Running::exit_status);
         if let Some(status) = ended {
             let refused = self.found_no_room(processes, status);
             assert!(refused, "node {} ended by itself: {status}", self.id);
+            println!("  node {} found no room, and is started again", self.id);
             self.process = None;
             self.start(processes);
         }
     }
 
-    /// Whether the process ended before it was up, since its disk was full.
+    /// Whether the process ended since its disk was full. Only btrfs lets that happen to one that is up.
     fn found_no_room(&self, processes: &Processes, status: ExitStatus) -> bool {
         let log = text(&fs::read(processes.log(self.id)).unwrap_or_default());
         let refused = |(_, own): (&str, &str)| {
             let last = own.lines().last().unwrap_or_default();
-            !own.contains("node is up") && last.contains("No space left on device")
+            (is_btrfs() || !own.contains("node is up")) && last.contains(NO_ROOM)
         };
         status.code() == Some(1) && log.rsplit_once(STARTED).is_some_and(refused)
     }
