@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use conveyor_raft::state_machine::{Batch, CommandError, StoreError};
-use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, DiskStateMachine, OnDisk, RaftConfig, RaftNode, ReadConsistency};
 use redb::{Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 
@@ -199,12 +198,7 @@ async fn main() -> Result<()> {
     for colour in ["red", "blue"] {
         let map = OnDisk::new(Map::open(&dir.path().join("map.redb"))?)?;
         let cluster = Cluster::single(dir.path().join("log"), certs.credentials(1)?);
-        // The data is temporary, so any file system will do.
-        let log = LogOptions {
-            allow_unsupported_fs: true,
-            ..Default::default()
-        };
-        let builder = RaftNode::builder(RaftConfig::default()).log(log);
+        let builder = RaftNode::builder(RaftConfig::default());
         let node = builder.start(map, cluster).await?;
         node.wait_for_leader().await?;
         let new = node.propose(Put("colour".into(), colour.into())).await?;

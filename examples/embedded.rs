@@ -6,7 +6,6 @@ use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
     Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
 };
@@ -31,12 +30,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             node_id,
             ..RaftConfig::default()
         };
-        // The data is temporary, so any file system will do.
-        let log = LogOptions {
-            allow_unsupported_fs: true,
-            ..Default::default()
-        };
-        let builder = RaftNode::builder(config).log(log);
+        let builder = RaftNode::builder(config);
         nodes.push(builder.start(RouterStateMachine::new(), cluster).await?);
     }
 

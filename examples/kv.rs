@@ -4,7 +4,6 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
-use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, RaftConfig, RaftNode, StateMachine};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -106,12 +105,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let certs = conveyor_raft::quic::certs::generate("kv", &[1], &[])?;
     let cluster = Cluster::single(dir.path(), certs.credentials(1)?);
-    // The data is temporary, so any file system will do.
-    let log = LogOptions {
-        allow_unsupported_fs: true,
-        ..Default::default()
-    };
-    let builder = RaftNode::builder(RaftConfig::default()).log(log);
+    let builder = RaftNode::builder(RaftConfig::default());
     let node = builder.start(Map::default(), cluster).await?;
     node.wait_for_leader().await?;
     let put = |value: &str| Command::Put("colour".into(), value.into());

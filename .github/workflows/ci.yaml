@@ -37,6 +37,9 @@ jobs:
           version="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
           rustup toolchain install "$version" --profile minimal --component clippy,rustfmt
           rustup default "$version"
+      # Root loses its rights to other users' files under `unshare -r`, and must still reach the programs there.
+      - name: Open the home directory
+        run: chmod o+x "$HOME"
       # Some tests mount small file systems, which needs root.
       - name: Run the checks
         run: sudo env "PATH=$PATH" "HOME=$HOME" bash .ci/run ${{ (inputs.all || github.event_name == 'schedule') && '--all' || '' }}
@@ -55,6 +58,8 @@ jobs:
           rustup update stable
           rustup default stable
           cargo update
+      - name: Open the home directory
+        run: chmod o+x "$HOME"
       # Without the variable CI, the tests that need Python's packages or an earlier release are skipped.
       - name: Run the tests
         run: sudo env -u CI "PATH=$PATH" "HOME=$HOME" cargo test --no-fail-fast
