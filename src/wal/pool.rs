@@ -1,9 +1,8 @@
 //! How many free segment files the log keeps for reuse.
 //!
 //! A new file is first filled with zeros, which doubles what the disk has to write. A snapshot of a large state frees
-//! many segments at once, and a busy log soon needs as many again. So it keeps them while the disk has room.
-//!
-//! The newest files keep their mappings and are reused first, so a larger pool maps no more than the log did before.
+//! many segments at once, and the log needs as many again before the next one, however slowly it grows. So it keeps them
+//! while the disk has room.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +11,12 @@ use super::LogOptions;
 use super::io::{Event, Files, Lane, Medium, MediumEvent};
 use super::log::{LogStorage, SpaceBudget};
 
+/// The entries begin and end within a segment, so they are spread over up to this many more than they would fill.
+const PARTLY_USED: u64 = 2;
+
 impl<M: Medium> LogStorage<M> {
-    /// Lets a busy log keep free files while all its segments take at most `log_bytes`, and while the disk has room for
-    /// two more snapshots of `snapshot_bytes`.
+    /// Lets the log keep the free files for entries of up to `log_bytes`, while the disk has room for two more snapshots
+    /// of `snapshot_bytes`. With 0, it keeps only `pool_segments`.
     pub(crate) fn set_space_budget(&mut self, log_bytes: u64, snapshot_bytes: u64) {
         let snapshot_and_segment = snapshot_bytes.saturating_add(self.options.segment_bytes);
         self.budget = SpaceBudget {
@@ -29,11 +31,11 @@ impl<M: Medium> LogStorage<M> {
         let is_default = configured == LogOptions::default().pool_segments;
         let free = self.disk.room.map_or(u64::MAX, |room| room.free);
         let has_room = !self.disk_full && free >= self.budget.free_bytes;
-        if !is_default || !has_room || !self.activity.is_busy() {
+        if !is_default || !has_room || self.budget.log_bytes == 0 {
             return configured;
         }
-        let in_budget = (self.budget.log_bytes / self.options.segment_bytes) as usize;
-        configured + in_budget.saturating_sub(self.segments.len())
+        let in_budget = self.budget.log_bytes / self.options.segment_bytes + PARTLY_USED;
+        configured + (in_budget as usize).saturating_sub(self.segments.len())
     }
 
     /// Removes the free files beyond the limit.

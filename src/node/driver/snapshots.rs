@@ -82,6 +82,8 @@ pub(super) struct Snapshots {
     cut_at: LogIndex,
     /// Bytes of entries that went to the applier since, approximately and without their padding in the log.
     bytes_since: u64,
+    /// The index of the newest snapshot, and the stored bytes of the entries that arrived while it was written.
+    arrived: (LogIndex, u64),
     /// A snapshot was requested, regardless of the options.
     wanted: bool,
     sending: Sending,
@@ -125,6 +127,7 @@ impl Snapshots {
             removing: Vec::new(),
             cut_at: stored.map_or(0, |stored| stored.last.index),
             bytes_since: 0,
+            arrived: (stored.map_or(0, |stored| stored.last.index), 0),
             wanted: false,
             sending: Sending::default(),
             receiving: Receiving::default(),

@@ -1,4 +1,4 @@
-//! The free files of a busy log.
+//! The free files of a log.
 
 use super::harness::{Rig, segments, tiny, try_open};
 use crate::types::Micros;
@@ -17,10 +17,9 @@ fn options(pool_segments: usize) -> LogOptions {
     }
 }
 
-/// A log that counts as busy for 30 s, and may take `budget` segments.
-fn busy(disk: &MemoryDisk, pool_segments: usize, budget: u64) -> Rig<Memory> {
+/// A log whose entries may fill `budget` segments.
+fn with_budget(disk: &MemoryDisk, pool_segments: usize, budget: u64) -> Rig<Memory> {
     let mut rig = try_open(disk, options(pool_segments)).expect("opens");
-    rig.log.activity.busy_until = 30 * SECOND;
     rig.log.set_space_budget(budget * SEGMENT, SNAPSHOT);
     rig
 }
@@ -40,12 +39,17 @@ fn free_files(disk: &MemoryDisk) -> Vec<String> {
 }
 
 #[test]
-fn a_busy_log_keeps_files_within_its_budget_unless_the_user_has_set_a_number() {
-    for (pool_segments, budget, kept) in
-        [(2, 100, 12), (2, 6, 7), (2, 1, 2), (3, 100, 3), (0, 100, 0)]
-    {
+fn a_log_keeps_files_within_its_budget_unless_the_user_has_set_a_number() {
+    for (pool_segments, budget, kept) in [
+        (2, 100, 12),
+        (2, 6, 9),
+        (2, 1, 4),
+        (2, 0, 2),
+        (3, 100, 3),
+        (0, 100, 0),
+    ] {
         let disk = MemoryDisk::new();
-        let mut rig = busy(&disk, pool_segments, budget);
+        let mut rig = with_budget(&disk, pool_segments, budget);
         fill_and_compact(&mut rig);
         assert_eq!(free_files(&disk).len(), kept, "{pool_segments}, {budget}");
     }
@@ -58,7 +62,7 @@ fn the_kept_files_are_used_again_and_take_no_more_memory() {
         hot_bytes: 3 * SEGMENT,
         ..options(2)
     };
-    let mut rig = busy(&disk, 2, 100);
+    let mut rig = with_budget(&disk, 2, 100);
     rig.log.options = options;
     fill_and_compact(&mut rig);
     // They were hot, together with the segment that is left.
@@ -78,31 +82,33 @@ fn the_kept_files_are_used_again_and_take_no_more_memory() {
 }
 
 #[test]
-fn a_quiet_log_or_a_full_disk_gives_the_files_back() {
+fn a_full_disk_or_a_smaller_budget_gives_the_files_back_and_a_rest_does_not() {
     let needed = 2 * (SNAPSHOT + SEGMENT);
-    for (now, free, kept) in [(29, needed, 12), (30, needed, 2), (29, needed - 1, 2)] {
+    for (budget, free, kept) in [(100, needed, 12), (1, needed, 4), (100, needed - 1, 2)] {
         let disk = MemoryDisk::new();
-        let mut rig = busy(&disk, 2, 100);
+        let mut rig = with_budget(&disk, 2, 100);
         fill_and_compact(&mut rig);
         rig.log.disk.room = Some(DiskRoom {
             free,
             size: 1 << 30,
         });
-        rig.log.tick(now * SECOND);
+        rig.log.set_space_budget(budget * SEGMENT, SNAPSHOT);
+        rig.log.tick(3600 * SECOND);
         rig.settle();
-        assert_eq!(free_files(&disk).len(), kept, "at {now} s, {free} free");
+        assert_eq!(free_files(&disk).len(), kept, "{budget}, {free} free");
     }
 }
 
 #[test]
 fn free_files_that_an_operator_has_deleted_do_not_fail_the_log() {
     let disk = MemoryDisk::new();
-    let mut rig = busy(&disk, 2, 100);
+    let mut rig = with_budget(&disk, 2, 100);
     fill_and_compact(&mut rig);
     for name in free_files(&disk) {
         disk.remove(&name).expect("removed");
     }
-    rig.log.tick(30 * SECOND);
+    rig.log.set_space_budget(0, SNAPSHOT);
+    rig.log.tick(SECOND);
     fill_and_compact(&mut rig);
     assert_eq!(rig.log.last().index, 2 * ENTRIES);
 }
@@ -111,7 +117,7 @@ fn free_files_that_an_operator_has_deleted_do_not_fail_the_log() {
 fn a_crash_while_files_are_kept_or_given_back_loses_no_entry_and_no_space() {
     for operations in (0..36).step_by(3) {
         let disk = MemoryDisk::seeded(operations);
-        let mut rig = busy(&disk, 2, 100);
+        let mut rig = with_budget(&disk, 2, 100);
         for _ in 0..ENTRIES {
             rig.append_durably(1, &[100]);
         }
@@ -119,7 +125,8 @@ fn a_crash_while_files_are_kept_or_given_back_loses_no_entry_and_no_space() {
         disk.fail_after(operations);
         rig.compact(1, ENTRIES - 1);
         if rig.try_settle().is_ok() {
-            rig.log.tick(30 * SECOND);
+            rig.log.set_space_budget(0, SNAPSHOT);
+            rig.log.tick(SECOND);
             let _ = rig.try_settle();
         }
         drop(rig);

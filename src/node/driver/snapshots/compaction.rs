@@ -23,13 +23,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         let snapshot_bytes = self.snapshots.newest_bytes();
-        let log_bytes = if self.shared.machine.on_disk && self.is_nearly_full() {
-            // The store needs the space more than the log needs spare files.
-            0
-        } else {
-            self.snapshots.options.max_log_bytes(snapshot_bytes)
-        };
-        self.log.set_space_budget(log_bytes, snapshot_bytes);
+        self.set_space_budget(covered.index, snapshot_bytes);
         if self.failure.is_some() || self.core.is_installing() {
             return;
         }
@@ -75,6 +69,22 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let compacted = SnapshotInput::Compacted(start);
         self.step(now, Input::Snapshot(compacted), Cause::Other);
+    }
+
+    /// Lets the log keep the files that it will fill until the next snapshot is written.
+    fn set_space_budget(&mut self, newest: LogIndex, snapshot_bytes: u64) {
+        if self.snapshots.arrived.0 != newest {
+            let bytes = self.log.stored_bytes(newest, self.log.last().index);
+            self.snapshots.arrived = (newest, bytes);
+        }
+        let log_bytes = if self.is_nearly_full() {
+            // Other files need the space more than the log needs spare ones.
+            0
+        } else {
+            let until_due = self.snapshots.options.max_log_bytes(snapshot_bytes);
+            until_due.saturating_add(self.snapshots.arrived.1)
+        };
+        self.log.set_space_budget(log_bytes, snapshot_bytes);
     }
 
     /// The index after which a node with a store keeps entries for members that are absent or behind. A store is synced
