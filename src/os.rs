@@ -114,6 +114,13 @@ pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
     }
 }
 
+/// Keeps reads and mappings of a file from updating its access time, if the system allows that. The update may wait for
+/// the file system's journal, and `mmap` would hold the lock of the address space meanwhile.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn keep_access_time(file: &File) {
+    either! { linux: linux::keep_access_time(file), portable: {} }
+}
+
 /// Whether an error of [`populate`] means that a store into those pages would kill the process.
 pub(crate) fn is_fatal(error: &io::Error) -> bool {
     let number = error.raw_os_error().map(Errno::from_raw_os_error);
@@ -138,6 +145,12 @@ mod linux {
         let digits: String = text.trim().chars().filter(|&c| c != '-').collect();
         let id: crate::types::Incarnation = digits.parse().ok()?;
         Some(id.0)
+    }
+
+    pub(super) fn keep_access_time(file: &File) {
+        use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+        // Only the file's owner may do this.
+        let _ = fcntl_getfl(file).and_then(|flags| fcntl_setfl(file, flags | OFlags::NOATIME));
     }
 
     pub(super) fn physical_block(dir: &File) -> Option<u32> {

@@ -354,8 +354,8 @@ fn a_write_through_log_keeps_bounded_memory() {
     }
     assert!(node.log.counters().entry_bytes > 150 * MIB);
     assert!(node.log.counters().segments_recycled > 0);
-    // A mebibyte or two for what is no page of the log.
-    assert!(most <= (16 + 4 * 8 + 2) * MIB, "{} MiB", most / MIB);
+    // Two windows, the entries in flight, pages that wait to be released, and what is no page of the log.
+    assert!(most <= (16 + 2 * 8 + 6) * MIB, "{} MiB", most / MIB);
     assert!(most > 16 * MIB, "{} MiB: are these copies?", most / MIB);
 }
 

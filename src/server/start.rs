@@ -186,6 +186,7 @@ fn log_options(config: &Config) -> LogOptions {
     let defaults = LogOptions::default();
     LogOptions {
         segment_bytes: config.wal.segment_bytes.unwrap_or(defaults.segment_bytes),
+        hot_bytes: config.wal.hot_bytes.unwrap_or(defaults.hot_bytes),
         allow_unsupported_fs: config.wal.allow_unsupported_fs,
         ..defaults
     }

@@ -225,6 +225,14 @@ impl Files for DirFiles {
         }
     }
 
+    fn map_to_append(&self, name: &str, written: usize) -> io::Result<Arc<Mapping>> {
+        if self.through {
+            Mapping::private(&self.file(name, false)?, written)
+        } else {
+            self.map(name)
+        }
+    }
+
     fn write_map(&self, name: &str, mapping: &Mapping, range: Range<usize>) -> io::Result<()> {
         if !self.through {
             return Ok(());

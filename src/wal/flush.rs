@@ -9,7 +9,7 @@ use zerocopy::IntoBytes;
 use super::error::FlushError;
 use super::io::{Event, Files, Lane, Medium, MediumEvent};
 use super::layout::{HINT_FILE, HintRecord, Lsn, META_SLOT};
-use super::log::{LogStorage, SyncInFlight, Tail};
+use super::log::{BatchEnd, LogStorage, SyncInFlight, Tail};
 use super::mapping::Mapping;
 use super::options::SyncPolicy;
 use super::{LogFailure, meta};
@@ -17,6 +17,8 @@ use crate::types::WriteId;
 
 /// Synced bytes after which HINT is refreshed. A mark and a rotation refresh it in any case.
 const HINT_EVERY: u64 = 1 << 20;
+/// The size at which a job ends. A disk that works through a backlog thus keeps answering, and does not count as stalled.
+pub(super) const JOB_BYTES: u32 = 8 << 20;
 
 /// One job: META first, so that no entry is durable before its term, then the log.
 struct SyncJob<F> {
@@ -51,6 +53,18 @@ impl<F: Files> SyncJob<F> {
     }
 }
 
+impl Tail {
+    /// Takes the batches for a job of about `bytes`. Returns the end of the last one, unless they are all that is closed.
+    fn take_batches(&mut self, bytes: u32) -> Option<BatchEnd> {
+        while let Some(end) = self.batch_ends.pop_front() {
+            if end.at - self.synced >= bytes && end.at < self.closed {
+                return Some(end);
+            }
+        }
+        None
+    }
+}
+
 impl<M: Medium> LogStorage<M> {
     /// Whether anything is not yet durable.
     pub(super) fn unsynced(&self) -> bool {
@@ -61,7 +75,7 @@ impl<M: Medium> LogStorage<M> {
         open || self.meta_dirty || self.newest_write > self.durable_write
     }
 
-    /// Submits a sync of everything unsynced, unless one is in flight, and prepares segments and pages ahead.
+    /// Submits a sync of what is unsynced, unless one is in flight, and prepares segments and pages ahead.
     /// Call it at the end of every step.
     pub fn pump(&mut self) {
         if self.poison.is_some() {
@@ -85,7 +99,7 @@ impl<M: Medium> LogStorage<M> {
         }
     }
 
-    /// The next job, and what it covers: META if it changed, and the oldest unsynced segment.
+    /// The next job, and what it covers: META if it changed, and the oldest unsynced batches of one segment.
     ///
     /// With a new genesis it is META alone, and the batch stays open: a first entry that survived a crash
     /// without the genesis could never be completed.
@@ -118,8 +132,12 @@ impl<M: Medium> LogStorage<M> {
                 front.writer.put_head(front.unit as usize, head.as_bytes());
                 from = 0;
             }
-            let span = from as usize..front.closed as usize;
-            flight.upto = Some(Lsn::new(front.seq, front.closed));
+            let mut upto = front.closed;
+            if let Some(end) = front.take_batches(self.job_bytes) {
+                (upto, flight.id, flight.last) = (end.at, end.id, end.last);
+            }
+            let span = from as usize..upto as usize;
+            flight.upto = Some(Lsn::new(front.seq, upto));
             flight.bytes = span.len() as u64;
             range = Some((front.name.clone(), Arc::clone(front.writer.map()), span));
         }
@@ -178,7 +196,12 @@ impl<M: Medium> LogStorage<M> {
         let synced = covers_log && self.options.sync == SyncPolicy::Sync && result.is_ok();
         self.disk.sync_took = synced.then_some(took);
         match result {
-            Ok(()) => Ok(self.sync_succeeded()),
+            Ok(()) => {
+                let before = self.durable_upto;
+                let durable = self.sync_succeeded();
+                self.stay_within_hot_bytes(before);
+                Ok(durable)
+            }
             Err(why) => Err(self.fail(why.explain(&self.files.place()))),
         }
     }
@@ -193,6 +216,7 @@ impl<M: Medium> LogStorage<M> {
             self.durable_upto = upto;
             if let Some(tail) = self.tails.front_mut() {
                 tail.synced = upto.offset();
+                tail.writer.set_durable(upto.offset() as usize);
             }
             if self.options.sync == SyncPolicy::Sync {
                 self.counters.syncs += 1;

@@ -50,6 +50,10 @@ pub trait Files: Send + Sync + 'static {
     fn sync_dir(&self) -> io::Result<()>;
     /// Maps a whole file.
     fn map(&self, name: &str) -> io::Result<Arc<Mapping>>;
+    /// Maps a file to append to it at `written`, a multiple of the unit. The mapping need not show the old bytes from there on.
+    fn map_to_append(&self, name: &str, _written: usize) -> io::Result<Arc<Mapping>> {
+        self.map(name)
+    }
     /// Resets the mapping of a file that is reused. `None` if it has other holders; it is then unmapped
     /// with the last of them.
     fn renew(&self, _name: &str, mapping: Arc<Mapping>) -> Option<Arc<Mapping>> {
@@ -102,7 +106,7 @@ pub enum Lane {
     Sync,
     /// Creation and removal of segments: slow, and not urgent.
     Prepare,
-    /// Pages made writable ahead of the append position: short, and soon needed.
+    /// Pages made writable ahead of the append position, and released behind it: short, and soon needed.
     Warm,
 }
 

@@ -11,7 +11,7 @@ use super::error::{FlushError, ReadError};
 use super::index::SegmentIndex;
 use super::io::{DiskRoom, FreeSegment, Medium, PreparedSegment};
 use super::layout::{Lsn, MetaSlot, SegmentHeader, segment_name};
-use super::mapping::{Mapping, Writer};
+use super::mapping::{Mapping, Pages, Writer};
 use super::{LogCounters, LogOptions};
 use crate::entry::frame_len;
 use crate::types::{Entry, HardState, Incarnation, LogId, LogIndex, Micros, TermRuns, WriteId};
@@ -24,7 +24,7 @@ pub(super) struct Segment {
     pub(super) size: u32,
     /// The last entry before this segment.
     pub(super) base: LogId,
-    /// Its mapping, unless it is older than the newest `hot_bytes`.
+    /// Its mapping, unless the log has given that up to stay within `hot_bytes`.
     pub(super) map: Option<Arc<Mapping>>,
     /// Tells whether readers hold bytes of a segment that was unmapped.
     pub(super) pinned: Weak<Mapping>,
@@ -84,6 +84,18 @@ pub(super) struct Tail {
     pub(super) id: WriteId,
     /// The last index that does, as of the last closed batch.
     pub(super) last: LogIndex,
+    /// The closed batches that no job has taken yet, oldest first.
+    pub(super) batch_ends: VecDeque<BatchEnd>,
+}
+
+/// A place at which a sync job may end, and what is durable then.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BatchEnd {
+    pub(super) at: u32,
+    /// The last write that lies wholly before it.
+    pub(super) id: WriteId,
+    /// The last index that does, and that was not dropped since.
+    pub(super) last: LogIndex,
 }
 
 impl Tail {
@@ -98,6 +110,7 @@ impl Tail {
         let mut writer = writer.ok_or_else(|| io::Error::other("the mapping has a writer"))?;
         if head.is_none() {
             writer.set_head_final();
+            writer.set_durable(at as usize);
         }
         Ok(Self {
             seq: segment.seq,
@@ -114,6 +127,7 @@ impl Tail {
             sealed: false,
             id: 0,
             last: 0,
+            batch_ends: VecDeque::new(),
             writer,
         })
     }
@@ -216,7 +230,16 @@ impl Activity {
     }
 }
 
-/// The disk space within which a busy log keeps more free files than `pool_segments`.
+/// Memory of earlier segments that waits for later ones.
+#[derive(Debug, Default)]
+pub(super) struct Spare {
+    /// That of segments which a snapshot has freed. It counts within `hot_bytes`.
+    pub(super) freed: Vec<Pages>,
+    /// What the current segment had before it took over other pages. Only its first window is present.
+    pub(super) for_next: Option<Pages>,
+}
+
+/// The disk space within which the log keeps more free files than `pool_segments`.
 #[derive(Debug, Default)]
 pub(super) struct SpaceBudget {
     /// The size that the log may reach between two snapshots.
@@ -248,6 +271,7 @@ pub struct LogStorage<M: Medium> {
     pub(super) preparing: Option<PrepareRequest>,
     /// Free segment files of the right size.
     pub(super) pool: Vec<FreeSegment>,
+    pub(super) spare: Spare,
     pub(super) budget: SpaceBudget,
     pub(super) trim: Trim,
     /// Number of the last closed batch.
@@ -262,6 +286,8 @@ pub struct LogStorage<M: Medium> {
     pub(super) last_time_us: Micros,
     pub(super) recovered_configurations: Vec<Entry>,
     pub(super) flight: Option<SyncInFlight>,
+    /// A job ends with the batch that brings it to this size. Only tests change it.
+    pub(super) job_bytes: u32,
     pub(super) newest_write: WriteId,
     pub(super) durable_write: WriteId,
     /// Highest index known durable.

@@ -6,9 +6,15 @@
 //!   stores into that range again, and everything in it was stored before `readable` was raised;
 //! * the writer stores through raw pointers, so that no `&mut [u8]` overlaps a reader's slice.
 //!
-//! Pages are released only after the log has written them to the file, from which readers then get the same bytes.
+//! A private mapping has anonymous pages for the part of its file that is still to be written, so that nothing is read in
+//! order to be overwritten. These rules keep it sound:
+//! * only pages that are final and durable are released, so the file has the same bytes;
+//! * the file is mapped over them read-only and in one call, so a reader never finds them missing;
+//! * pages go to another mapping only from a sole holder, and only if none of them is the file's.
 //!
-//! Another process that changed a mapped file would break them. The directory's lock file prevents that.
+//! The log does not reuse a file while readers hold its bytes. A mapping keeps its file open, so that is not truncated either.
+//!
+//! Another process that changed a mapped file would break these rules. The directory's lock file prevents that.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -19,6 +25,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use memmap2::{MmapMut, MmapOptions, MmapRaw, UncheckedAdvice};
+use rustix::mm::{MapFlags, MsyncFlags, ProtFlags};
+use rustix::param::page_size;
 
 use super::layout::BATCH_HEADER;
 use super::published::Published;
@@ -30,13 +38,41 @@ use crate::os;
 #[derive(Debug)]
 pub struct Mapping {
     raw: MmapRaw,
-    has_file: bool,
+    backing: Backing,
     marks: Published,
     writer_taken: AtomicBool,
     /// Runs of bytes that readers hold.
     runs: AtomicUsize,
     /// Pages below this were made writable once, also before [`renew`](Self::renew).
     touched: AtomicUsize,
+    /// The file has all bytes below this, durably.
+    durable: AtomicUsize,
+    /// The pages below this are the file's and read-only. It stays 0 unless the mapping is private.
+    read_only: AtomicUsize,
+}
+
+/// Where the pages of a mapping come from.
+#[derive(Debug)]
+enum Backing {
+    /// There is no file.
+    Memory,
+    /// The kernel takes each page from the file.
+    File,
+    /// Pages are anonymous until they are released, and then those of this file.
+    Private(Arc<File>),
+}
+
+/// The anonymous memory of a whole segment, which belongs to no file and has no reader or writer.
+#[derive(Debug)]
+pub(super) struct Pages {
+    raw: MmapRaw,
+    touched: usize,
+}
+
+impl Pages {
+    pub(super) fn len(&self) -> usize {
+        self.raw.len()
+    }
 }
 
 impl Mapping {
@@ -55,7 +91,7 @@ impl Mapping {
     ) -> io::Result<Arc<Self>> {
         let mut memory = MmapMut::map_anon(len)?;
         fill(&mut memory);
-        Ok(Self::new(MmapRaw::from(memory), false, 0))
+        Ok(Self::new(MmapRaw::from(memory), Backing::Memory, 0))
     }
 
     /// Maps all of `file`, shared: a store changes the file.
@@ -63,7 +99,7 @@ impl Mapping {
     /// # Errors
     /// Those of `mmap`.
     pub fn of_file(file: &File) -> io::Result<Arc<Self>> {
-        Ok(Self::new(MmapRaw::map_raw(file)?, true, 0))
+        Ok(Self::new(MmapRaw::map_raw(file)?, Backing::File, 0))
     }
 
     /// Maps all of `file`, private: a store changes the process's copy of the page, which is to be written to
@@ -75,32 +111,85 @@ impl Mapping {
         // SAFETY: only this process writes to the file (see the directory's lock file), only bytes that were
         // stored here before, and the file is never truncated while it is mapped.
         let copy = unsafe { MmapOptions::new().map_copy(file)? };
-        Ok(Self::new(MmapRaw::from(copy), true, 0))
+        Ok(Self::new(MmapRaw::from(copy), Backing::File, 0))
+    }
+
+    /// Maps the first `written` bytes of `file`, which are final and durable, and anonymous pages in place of the rest.
+    /// What is stored there is to be written to the file.
+    ///
+    /// # Errors
+    /// Those of `mmap`, or if `written` is not the end of a page of the file.
+    pub(super) fn private(file: &Arc<File>, written: usize) -> io::Result<Arc<Self>> {
+        let len = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+        if written > len || !written.is_multiple_of(page_size()) {
+            return Err(io::Error::other(
+                "the log does not end at a page of its file",
+            ));
+        }
+        os::keep_access_time(file);
+        // The memory comes first, since a call that replaces no pages can fail without harm.
+        let raw = MmapRaw::from(MmapMut::map_anon(len)?);
+        let map = Self::new(raw, Backing::Private(Arc::clone(file)), 0);
+        // SAFETY: these are whole pages of the mapping, as was just checked. It has had no reader, and `writer` refuses
+        // to begin in read-only pages.
+        unsafe { map.map_file_below(file, written)? };
+        Ok(map)
     }
 
     /// Resets the mapping for the reuse of its file: nothing is published, as if it was just mapped. The sole
     /// holder knows that no reader, writer or job is left that could see the new bytes.
     ///
     /// # Errors
-    /// The unchanged mapping, if it has other holders.
+    /// The unchanged mapping, if it has other holders. Also if it is private, since its pages can serve any file: see
+    /// [`into_pages`](Self::into_pages).
     pub(crate) fn renew(self: Arc<Self>) -> Result<Arc<Self>, Arc<Self>> {
-        let Self {
-            raw,
-            has_file,
-            touched,
-            ..
-        } = Arc::try_unwrap(self)?;
-        Ok(Self::new(raw, has_file, touched.into_inner()))
+        if self.is_private() {
+            return Err(self);
+        }
+        let old = Arc::try_unwrap(self)?;
+        Ok(Self::new(old.raw, old.backing, old.touched.into_inner()))
     }
 
-    fn new(raw: MmapRaw, has_file: bool, touched: usize) -> Arc<Self> {
+    /// Takes the memory of a private mapping for another segment.
+    ///
+    /// # Errors
+    /// The unchanged mapping, if it has other holders or any page of its file.
+    pub(super) fn into_pages(self: Arc<Self>) -> Result<Pages, Arc<Self>> {
+        if !self.is_anonymous() {
+            return Err(self);
+        }
+        let old = Arc::try_unwrap(self)?;
+        // Another holder may have released pages just before it let go.
+        if !old.is_anonymous() {
+            return Err(Arc::new(old));
+        }
+        let (raw, touched) = (old.raw, old.touched.into_inner());
+        Ok(Pages { raw, touched })
+    }
+
+    /// Gives a new private mapping these pages, and returns its own. Any other mapping returns the same pages.
+    pub(super) fn exchange_pages(self: &mut Arc<Self>, mut pages: Pages) -> Pages {
+        if let Some(map) = Arc::get_mut(self)
+            && map.is_anonymous()
+            && !*map.writer_taken.get_mut()
+            && map.len() == pages.len()
+        {
+            std::mem::swap(&mut map.raw, &mut pages.raw);
+            std::mem::swap(map.touched.get_mut(), &mut pages.touched);
+        }
+        pages
+    }
+
+    fn new(raw: MmapRaw, backing: Backing, touched: usize) -> Arc<Self> {
         Arc::new(Self {
             raw,
-            has_file,
+            backing,
             marks: Published::nothing(),
             writer_taken: AtomicBool::new(false),
             runs: AtomicUsize::new(0),
             touched: AtomicUsize::new(touched),
+            durable: AtomicUsize::new(0),
+            read_only: AtomicUsize::new(0),
         })
     }
 
@@ -111,10 +200,15 @@ impl Mapping {
 
     /// The writer, for the first caller. Bytes from `data` to `end` count as published.
     pub(crate) fn writer(self: &Arc<Self>, data: usize, end: usize) -> Option<Writer> {
-        if end > self.len() || data > end || self.writer_taken.swap(true, Ordering::AcqRel) {
+        let read_only = self.read_only.load(Ordering::Relaxed);
+        let fits = (data.max(read_only)..=self.len()).contains(&end);
+        if !fits || self.writer_taken.swap(true, Ordering::AcqRel) {
             return None;
         }
         self.marks.begin(data, end);
+        if read_only > 0 {
+            self.marks.set_head_final();
+        }
         Some(Writer {
             map: Arc::clone(self),
             readable: end,
@@ -208,20 +302,72 @@ impl Mapping {
     }
 
     pub(super) fn has_file(&self) -> bool {
-        self.has_file
+        !matches!(self.backing, Backing::Memory)
     }
 
-    /// Frees the pages below `end`, which must have been written to the file. A reader that still holds such bytes gets
-    /// them from the page cache.
+    /// Whether the kernel cannot reclaim the pages until they are released.
+    pub(super) fn is_private(&self) -> bool {
+        matches!(self.backing, Backing::Private(_))
+    }
+
+    fn is_anonymous(&self) -> bool {
+        self.is_private() && self.read_only.load(Ordering::Relaxed) == 0
+    }
+
+    /// Frees the pages below `end`, as far as they are durable. A reader that still holds such bytes gets them from the
+    /// page cache. After an error the pages merely stay.
     pub(super) fn release(&self, end: usize) {
-        let end = end - end % rustix::param::page_size();
-        if !self.has_file || self.final_bytes(0..end).is_none() {
-            return;
+        let end = end.min(self.durable.load(Ordering::Acquire));
+        let end = end - end % page_size();
+        match &self.backing {
+            Backing::Memory => {}
+            Backing::File => {
+                self.touched.store(0, Ordering::Relaxed);
+                // SAFETY: by the check in `set_durable` these are whole pages of the mapping that are never stored to
+                // again. The file has the same bytes, and is not reused while readers hold any, so no slice changes.
+                let _ =
+                    unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
+            }
+            Backing::Private(file) => {
+                // SAFETY: as above. The log writes every byte below `durable` to the file, with the padding.
+                let _ = unsafe { self.map_file_below(file, end) };
+            }
         }
-        self.touched.store(0, Ordering::Relaxed);
-        // SAFETY: these are whole pages of the mapping that are never stored to again, as was just checked. The file has the
-        // same bytes, and is not reused while readers hold any, so no slice changes. After an error the pages merely stay.
-        let _ = unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
+    }
+
+    /// Replaces the anonymous pages below `end` by those of `file`, read-only.
+    ///
+    /// # Safety
+    /// `end` is the end of a page of this mapping and of the file. Nothing is stored below it any more, and the file has
+    /// the same bytes as any slice of them.
+    unsafe fn map_file_below(&self, file: &File, end: usize) -> io::Result<()> {
+        let start = self.read_only.load(Ordering::Relaxed);
+        if end <= start {
+            return Ok(());
+        }
+        let at = self.raw.as_mut_ptr().wrapping_add(start).cast();
+        let (len, flags) = (end - start, MapFlags::PRIVATE | MapFlags::FIXED);
+        // SAFETY: the range lies within this mapping, which unmaps it at its end. The kernel replaces the pages under the
+        // lock of the address space, for which a reader's fault waits, and the caller vouches that no byte changes. So it
+        // does no harm either if two threads replace the same pages.
+        let mapped =
+            unsafe { rustix::mm::mmap(at, len, ProtFlags::READ, flags, file, start as u64) };
+        if let Err(error) = mapped {
+            // The kernel checks its limits before it removes the old pages, but may run out of memory after that.
+            // SAFETY: this changes no memory. It fails if a part of the range is not mapped, see msync(2).
+            if unsafe { rustix::mm::msync(at, len, MsyncFlags::ASYNC) }.is_err() {
+                // Readers would get whatever is mapped there next. Not even a message may allocate before the end.
+                std::process::abort();
+            }
+            return Err(error.into());
+        }
+        self.read_only.fetch_max(end, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The bytes above `at` whose pages were made writable.
+    pub(super) fn populated_above(&self, at: usize) -> usize {
+        self.touched.load(Ordering::Relaxed).saturating_sub(at)
     }
 
     /// Whether all pages below `end` were made writable once. Private pages and those of a RAM file system stay
@@ -322,6 +468,15 @@ impl Writer {
         self.map.marks.head_is_final()
     }
 
+    /// Records that the file has all bytes below `end`, durably, so that their pages may be released.
+    ///
+    /// # Panics
+    /// If any of them may still change.
+    pub(crate) fn set_durable(&mut self, end: usize) {
+        assert!(self.map.marks.is_final(&(0..end)), "durable before final");
+        self.map.durable.store(end, Ordering::Release);
+    }
+
     /// Opens a batch at `at`: its header's first 8 bytes become zero, so that an open batch can be
     /// told from a closed one after the process was killed.
     pub(crate) fn open_header(&mut self, at: usize) {
@@ -374,12 +529,14 @@ impl Drop for Writer {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     /// Populating fails for pages beyond the end of the file, since a store there would raise SIGBUS.
     #[test]
     fn pages_that_would_kill_the_process_are_reported() {
-        let page = rustix::param::page_size();
+        let page = page_size();
         let file = tempfile::tempfile().expect("a file");
         file.set_len(16 * page as u64).expect("sized");
         for map in [Mapping::of_file(&file), Mapping::copy_of_file(&file)] {
@@ -393,5 +550,70 @@ mod tests {
             assert_eq!(map.populate(0..16 * page).is_err(), !os::PORTABLE);
             assert!(map.populate(0..4 * page).is_ok(), "the rest can be used");
         }
+    }
+
+    /// A file of four pages of sevens, and a private mapping of it with ones from the second page on.
+    fn filled() -> (Arc<File>, Writer) {
+        let page = page_size();
+        let file = Arc::new(tempfile::tempfile().expect("a file"));
+        file.write_all_at(&vec![7; 4 * page], 0).expect("written");
+        let map = Mapping::private(&file, 0).expect("mapped");
+        let mut writer = map.writer(page, page).expect("the first");
+        writer.set_head_final();
+        writer.open_header(page);
+        writer.put_bytes(page + BATCH_HEADER, &vec![1; 3 * page - BATCH_HEADER]);
+        writer.close_header(&[1; BATCH_HEADER], 4 * page);
+        (file, writer)
+    }
+
+    fn first_bytes(map: &Mapping) -> [u8; 4] {
+        let bytes = map.final_bytes(0..map.len()).expect("final");
+        [0, 1, 2, 3].map(|nth| bytes[nth * page_size()])
+    }
+
+    /// The file differs from the mapping here, which shows where each page comes from.
+    #[test]
+    fn only_durable_pages_are_replaced_by_those_of_the_file() {
+        let (page, (_, mut writer)) = (page_size(), filled());
+        let map = Arc::clone(writer.map());
+        map.release(4 * page);
+        assert_eq!(first_bytes(&map), [0, 1, 1, 1], "nothing was read");
+        writer.set_durable(3 * page);
+        map.release(2 * page + 1);
+        assert_eq!(first_bytes(&map), [7, 7, 1, 1]);
+        drop(writer);
+        map.release(4 * page);
+        assert_eq!(first_bytes(&map), [7, 7, 7, 1]);
+        let map = map.into_pages().expect_err("some are read-only");
+        assert!(map.renew().is_err());
+    }
+
+    #[test]
+    fn a_segment_that_is_continued_reads_only_its_written_part() {
+        let (page, (file, _)) = (page_size(), filled());
+        let map = Mapping::private(&file, 2 * page).expect("mapped");
+        assert!(map.writer(page, page).is_none(), "that page is read-only");
+        drop(map.writer(page, 2 * page).expect("behind them"));
+        assert_eq!(first_bytes(&map), [7, 7, 0, 0]);
+        for written in [page + 1, 5 * page] {
+            assert!(Mapping::private(&file, written).is_err());
+        }
+    }
+
+    #[test]
+    fn pages_go_only_from_a_sole_holder_to_a_mapping_without_a_writer() {
+        let (page, (file, writer)) = (page_size(), filled());
+        let map = Arc::clone(writer.map());
+        drop(writer);
+        let held = map.run(page..2 * page).expect("published");
+        let map = map.into_pages().expect_err("it is read");
+        drop(held);
+        let pages = map.into_pages().expect("the sole holder");
+        let [mut used, mut new] = [(); 2].map(|()| Mapping::private(&file, 0).expect("mapped"));
+        drop(used.writer(page, page));
+        let pages = used.exchange_pages(pages);
+        drop(new.exchange_pages(pages));
+        drop(new.writer(page, page));
+        assert_eq!([&*used, &*new].map(first_bytes), [[0; 4], [0, 1, 1, 1]]);
     }
 }

@@ -24,7 +24,7 @@
 //! * Writing: `log` is an open log. `write` and `tail` append to it, `flush` and `write_back` make that durable, and `meta`
 //!   stores term and vote.
 //! * Space: `prepare` makes pages writable in advance, `trim` removes old segments, `pool` keeps some for reuse, and
-//!   `release` gives memory back. `disk` watches the free space.
+//!   `release` bounds the memory. `disk` watches the free space.
 //! * Reading: `read` finds entries through `index`, and `fetch` loads those that are not in memory.
 //! * Opening: `recovery` runs `scan` and `replay`, and `rewrite` makes the new tail. `repair` cuts off damage.
 //! * Without opening: `offline`, `inspect`, `survey`, `verify` and `preflight`.

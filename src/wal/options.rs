@@ -45,7 +45,7 @@ pub enum WriteMode {
     /// faults when it is written again.
     Mapped,
     /// The mapping is private; the sync lane writes closed batches to the file and calls `fdatasync`. The private
-    /// pages take memory: up to `hot_bytes` and four segments under heavy load.
+    /// pages take memory: under heavy load `hot_bytes`, two of `ready_window_bytes`, and what is not yet durable.
     Through,
 }
 
@@ -71,10 +71,11 @@ pub struct LogOptions {
     pub early_close_bytes: usize,
     /// Memory made writable ahead of the append position, bytes. At least twice the largest entry. Default 8 MiB.
     pub ready_window_bytes: usize,
-    /// The newest bytes that stay mapped while the log grows by 16 MiB a second or more. A quieter log keeps about
-    /// 4 MiB. Older entries are read with `pread`. Default 128 MiB.
+    /// Memory for the newest durable entries, and for pages that wait to be reused, while the log grows by 16 MiB a second
+    /// or more. A quieter log keeps about 4 MiB. Older entries are read with `pread`. Below twice `segment_bytes`, few
+    /// pages are reused, which costs processor time. Default 128 MiB.
     pub hot_bytes: u64,
-    /// Segment files kept for reuse. Default 2. With the default, a node's busy log keeps as many more as it will fill
+    /// Segment files kept for reuse. Default 2. With the default, a node's log keeps as many more as it will fill
     /// before the next snapshot, while the disk has room. Any other value is a fixed limit.
     pub pool_segments: usize,
     /// The election timeout that this node announces to peers, milliseconds. META keeps the largest one ever

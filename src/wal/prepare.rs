@@ -14,11 +14,13 @@ use super::LogFailure;
 use super::io::{Event, Files, FreeSegment, Lane, Medium, MediumEvent, PreparedSegment};
 use super::layout::{pool_name, segment_name};
 use super::log::{LogStorage, PrepareRequest};
-use super::mapping::Mapping;
+use super::mapping::{Mapping, Pages};
 use crate::os::is_fatal;
 
 /// Time until the next attempt after a shortage.
 const RETRY: Duration = Duration::from_millis(500);
+/// Time until the next attempt if the log is giving up memory for it.
+const RETRY_SOON: Duration = Duration::from_millis(10);
 /// Files that are tried until one has pages that can be stored to.
 const FILES: usize = 3;
 
@@ -74,14 +76,26 @@ pub(super) fn prepare<F: Files>(
     files: &F,
     request: &PrepareRequest,
 ) -> io::Result<PreparedSegment> {
+    prepare_with(files, request, None)
+}
+
+/// As [`prepare`], with `pages` that are present already.
+fn prepare_with<F: Files>(
+    files: &F,
+    request: &PrepareRequest,
+    mut pages: Option<Pages>,
+) -> io::Result<PreparedSegment> {
     let mut request = request.clone();
     for _ in 0..FILES {
         let free = free_file(files, &request)?;
         // Mapped before it is renamed: after a shortage here the next attempt finds the same free file.
-        let map = match free.map {
+        let mut map = match free.map {
             Some(map) => map,
-            None => files.map(&free.name)?,
+            None => files.map_to_append(&free.name, 0)?,
         };
+        if let Some(pages) = pages.take() {
+            drop(map.exchange_pages(pages));
+        }
         let warm = request.window.min(map.len());
         if let Err(error) = make_writable(files, &map, 0..warm) {
             tracing::warn!(%error, file = free.name, place = files.place(), "unusable segment file removed");
@@ -135,7 +149,8 @@ impl<M: Medium> LogStorage<M> {
     fn submit_request(&mut self, request: PrepareRequest, delay: Duration) {
         self.preparing = Some(request.clone());
         let files = Arc::clone(&self.files);
-        let task = move || MediumEvent(Event::Prepared(prepare(&*files, &request)));
+        let pages = self.spare.for_next.take();
+        let task = move || MediumEvent(Event::Prepared(prepare_with(&*files, &request, pages)));
         self.medium.submit(Lane::Prepare, delay, Box::new(task));
     }
 
@@ -144,6 +159,14 @@ impl<M: Medium> LogStorage<M> {
         result: io::Result<PreparedSegment>,
     ) -> Result<(), LogFailure> {
         let request = self.preparing.take();
+        if let (Err(error), Some(request)) = (&result, &request)
+            && error.kind() == io::ErrorKind::OutOfMemory
+            // An earlier tail is finished after its next syncs.
+            && (self.unmap_finished() || self.tails.len() > 1)
+        {
+            self.submit_request(request.clone(), RETRY_SOON);
+            return Ok(());
+        }
         match result {
             Ok(prepared) => {
                 (self.shortage, self.disk_full) = (false, false);

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::flush::JOB_BYTES;
 use super::io::{Files, FreeSegment, Medium};
 use super::layout::{HINT_FILE, HintRecord, MetaSlot, pool_name};
-use super::log::{Activity, Disk, LogStorage, Segment, SpaceBudget, Tail, Trim};
+use super::log::{Activity, Disk, LogStorage, Segment, SpaceBudget, Spare, Tail, Trim};
 use super::options::{LogIdentity, LogOptions};
 use super::replay::{Recovered, Replayer};
 use super::rewrite::Recovery;
@@ -104,6 +105,7 @@ impl<M: Medium> LogStorage<M> {
             next: None,
             preparing: None,
             pool: Vec::new(),
+            spare: Spare::default(),
             budget: SpaceBudget::default(),
             trim: Trim::default(),
             batch_seq: recovered.cursor.next_seq - 1,
@@ -114,6 +116,7 @@ impl<M: Medium> LogStorage<M> {
             last_time_us: 0,
             recovered_configurations: contents.configurations,
             flight: None,
+            job_bytes: JOB_BYTES,
             newest_write: 0,
             durable_write: 0,
             durable: contents.terms.last().index,

@@ -55,7 +55,8 @@ impl<F: Files> Recovery<'_, F> {
     /// Continues a segment whose header is written. `None` if the pages behind `end` cannot be written.
     fn continue_in(&self, live: &LiveSegment, end: u32) -> Result<Option<Tail>, OpenError> {
         let failed = || io_error(self.files, "mapping a segment");
-        let map = self.files.map(&live.name).map_err(failed())?;
+        let map = self.files.map_to_append(&live.name, end as usize);
+        let map = map.map_err(failed())?;
         let window = self.options.ready_window_bytes;
         let warm = map.len().min(end as usize + window);
         if let Err(error) = make_writable(self.files, &map, end as usize..warm) {

@@ -7,7 +7,7 @@ use zerocopy::byteorder::little_endian::U32;
 
 use super::io::{Event, Files, Lane, Medium, MediumEvent, PreparedSegment};
 use super::layout::{BATCH_HEADER, BATCH_TRUNCATES, BatchHeader, BatchKind, Lsn, SegmentHeader};
-use super::log::{LogStorage, OpenBatch, Segment, Tail};
+use super::log::{BatchEnd, LogStorage, OpenBatch, Segment, Tail};
 use super::mapping::Writer;
 use crate::entry::EntryHeader;
 use crate::types::Micros;
@@ -170,6 +170,8 @@ impl<M: Medium> LogStorage<M> {
             ..header
         };
         let (secret, last) = (self.meta.secret, self.last().index);
+        // A write that is being applied is noted only at its end, since it may go on in the next batch.
+        let id = self.newest_write;
         let tail = self.tail();
         let header = header.sealed(Lsn::new(tail.seq, at), &secret);
         let end = tail.at.next_multiple_of(tail.unit);
@@ -177,6 +179,7 @@ impl<M: Medium> LogStorage<M> {
         tail.writer
             .close_header(&zerocopy::transmute!(header), end as usize);
         (tail.at, tail.closed, tail.last) = (end, end, last);
+        tail.batch_ends.push_back(BatchEnd { at: end, id, last });
         self.counters.batches += 1;
         self.counters.padding_bytes += padding;
         header.crc
@@ -232,7 +235,8 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// Continues in a prepared segment, whose header has these links.
-    pub(super) fn follow(&mut self, next: PreparedSegment, links: SegmentHeader) {
+    pub(super) fn follow(&mut self, mut next: PreparedSegment, links: SegmentHeader) {
+        self.reuse_pages(&mut next);
         let (last, unit) = (self.last(), self.files.unit());
         let header = SegmentHeader {
             unit: unit.into(),

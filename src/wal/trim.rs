@@ -134,6 +134,9 @@ impl<M: Medium> LogStorage<M> {
         }
         for tail in &mut self.tails {
             tail.last = start.index;
+            for end in &mut tail.batch_ends {
+                end.last = start.index;
+            }
         }
         self.note_term();
         self.trim.reset = Some(next.seq);
@@ -165,7 +168,8 @@ impl<M: Medium> LogStorage<M> {
         }
         let (mut reuse, mut remove) = (Vec::new(), Vec::new());
         let limit = self.pool_limit();
-        for segment in self.trim.waiting.drain(..) {
+        for mut segment in std::mem::take(&mut self.trim.waiting) {
+            self.keep_or_release_pages(&mut segment);
             let Segment {
                 name,
                 map,

@@ -275,6 +275,9 @@ impl<M: Medium> LogStorage<M> {
         }
         for tail in &mut self.tails {
             tail.last = tail.last.min(index);
+            for end in &mut tail.batch_ends {
+                end.last = end.last.min(index);
+            }
         }
     }
 }

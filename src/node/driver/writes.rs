@@ -170,6 +170,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let took = self.without_pauses(took);
             syncs.record(took.as_secs_f64());
             self.publish_room_per_sync(took);
+            // A job that ends within a large write completes none, but shows that the disk works.
+            self.note_disk_answer(now);
         }
         match handled {
             Ok(Some(id)) => {

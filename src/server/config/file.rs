@@ -213,6 +213,7 @@ impl Default for Edge {
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct Wal {
     pub(crate) segment_bytes: Option<u64>,
+    pub(crate) hot_bytes: Option<u64>,
     pub(crate) allow_unsupported_fs: bool,
     /// Only a flag sets this. As a setting it would stay, and let real damage pass for a torn write.
     #[serde(skip)]

@@ -57,7 +57,7 @@ fn defaults_fill_what_the_file_leaves_out_and_paths_follow_the_file() {
 #[test]
 fn durations_and_sizes_may_have_units() {
     let file = format!(
-        "{FILE}[wal]\nsegment_bytes = '16MiB'\n[backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
+        "{FILE}[wal]\nsegment_bytes = '16MiB'\nhot_bytes = '32MiB'\n[backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
     );
     let env = [
         ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2s"),
@@ -65,6 +65,7 @@ fn durations_and_sizes_may_have_units() {
     ];
     let config = from(&file, &env, vec![]).expect("config");
     assert_eq!(config.wal.segment_bytes, Some(16 << 20));
+    assert_eq!(config.wal.hot_bytes, Some(32 << 20));
     assert_eq!(config.backup.every_s, Some(6 * 3600));
     assert_eq!(config.backup.bytes_per_second, 8 << 20);
     assert_eq!(config.raft.election_timeout_max_ms, 2000);
@@ -170,6 +171,7 @@ max_connections = 6
 max_connection_age_s = 7
 [wal]
 segment_bytes = 8388608
+hot_bytes = 16777216
 allow_unsupported_fs = true
 [snapshots]
 every_entries = 1

@@ -57,7 +57,9 @@ pub(super) fn open(disk: &MemoryDisk, options: &LogOptions) -> Result<Rig, OpenE
     });
     let medium = Memory::stepped(disk, sink);
     let stepper = medium.stepper();
-    let log = LogStorage::open_checked(medium, IDENTITY, options.clone())?;
+    let mut log = LogStorage::open_checked(medium, IDENTITY, options.clone())?;
+    // So that jobs often end before the last closed batch.
+    log.job_bytes = 8 << 10;
     Ok(Rig {
         log,
         stepper,

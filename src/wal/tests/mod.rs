@@ -12,6 +12,8 @@ mod golden;
 mod harness;
 mod inspect;
 mod interleavings;
+mod jobs;
+mod pages;
 mod pool;
 mod properties;
 mod repair;
