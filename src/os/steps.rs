@@ -12,10 +12,11 @@ pub(crate) const MIN_STEP: u64 = 2 << 20;
 const MAX_STEP: u64 = 64 << 20;
 /// The number of latest syncs from which the disk's latency is estimated. It outlasts a burst of other writes.
 const WINDOW: usize = 16;
-/// The steps of each window that have the least size. A larger step takes longer to sync, so without them steps would
-/// keep growing on a disk that is slower than the writer.
+/// The steps of each window that end with their first write. Their syncs show the latency alone, whereas even
+/// [`MIN_STEP`] takes mostly transfer time on a narrow volume.
 const PROBES: usize = 2;
-/// Writing goes on for this many times the duration of a sync, so that slow syncs add at most half to its time.
+/// A step is written for this many times the latency, so that slow syncs add at most half to its time. It is also no larger
+/// than what the disk transfers in that time.
 const WRITING_FACTOR: u32 = 2;
 
 /// Decides when one file is synced, and remembers if that has failed.
@@ -29,6 +30,11 @@ pub(crate) struct SyncSteps {
     latest: [Duration; WINDOW],
     /// When writing has gone on for long enough.
     next_sync_at: Option<Instant>,
+    /// The bytes at which this step ends in any case.
+    most: u64,
+    is_probe: bool,
+    /// The bytes of the latest step that was no probe, and the duration of its sync.
+    last_step: (u64, Duration),
     failure: Option<io::Error>,
 }
 
@@ -49,6 +55,9 @@ impl SyncSteps {
             syncs: 0,
             latest: [Duration::MAX; WINDOW],
             next_sync_at: None,
+            most: MIN_STEP,
+            is_probe: false,
+            last_step: (0, Duration::ZERO),
             failure: None,
         }
     }
@@ -63,9 +72,9 @@ impl SyncSteps {
         sync: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         self.unsynced += bytes as u64;
-        if self.failure.is_none() && self.unsynced >= MIN_STEP {
+        if self.failure.is_none() && (self.unsynced >= MIN_STEP || self.is_probe && bytes > 0) {
             let now = self.clock.map(|clock| clock());
-            if now >= self.next_sync_at || self.unsynced >= MAX_STEP {
+            if now >= self.next_sync_at || self.unsynced >= self.most {
                 self.failure = sync().err();
                 self.note_sync(now);
             }
@@ -88,20 +97,31 @@ impl SyncSteps {
     }
 
     fn note_sync(&mut self, began: Option<Instant>) {
-        self.unsynced = 0;
+        let bytes = std::mem::take(&mut self.unsynced);
         self.syncs += 1;
-        if let Some((clock, began)) = self.clock.zip(began) {
-            let now = clock();
-            self.latest[self.syncs % WINDOW] = now - began;
-            self.next_sync_at = None;
-            if self.syncs % WINDOW >= PROBES {
-                let mut sorted = self.latest;
-                sorted.sort_unstable();
-                // Among three or more syncs, the second fastest depends on no single one, fast or slow.
-                let latency = sorted[usize::from(self.syncs > PROBES)];
-                self.next_sync_at = Some(now + latency * WRITING_FACTOR);
-            }
+        let Some((clock, began)) = self.clock.zip(began) else {
+            return;
+        };
+        let now = clock();
+        self.latest[self.syncs % WINDOW] = now - began;
+        if !self.is_probe {
+            self.last_step = (bytes, now - began);
         }
+        let mut sorted = self.latest;
+        sorted.sort_unstable();
+        // Among three or more syncs, the second fastest depends on no single one, fast or slow.
+        let latency = sorted[usize::from(self.syncs > PROBES)];
+        self.is_probe = match self.syncs {
+            // A slow sync would be a large part of a small file's time, so it is saved if the first two agree.
+            PROBES => sorted[1] - sorted[0] > sorted[0] / 4,
+            syncs => (1..=PROBES).contains(&(syncs % WINDOW)),
+        };
+        let writing = latency * WRITING_FACTOR;
+        self.next_sync_at = (!self.is_probe).then_some(now + writing);
+        let (bytes, took) = self.last_step;
+        let transfer = took.saturating_sub(latency).as_nanos().max(1);
+        let most = u128::from(bytes) * writing.as_nanos() / transfer;
+        self.most = most.clamp(MIN_STEP.into(), MAX_STEP.into()) as u64;
     }
 }
 
@@ -115,26 +135,30 @@ mod tests {
 
     thread_local!(static NOW: Cell<Instant> = Cell::new(Instant::now()));
 
-    fn pass(milliseconds: u64) {
-        NOW.set(NOW.get() + Duration::from_millis(milliseconds));
+    /// The size of a write, and so of a probe.
+    const PIECE: u64 = 64 << 10;
+
+    fn pass(microseconds: u64) {
+        NOW.set(NOW.get() + Duration::from_micros(microseconds));
     }
 
-    /// Writes a MiB in every 4 ms. `sync_ms` gets the number and the MiB of a sync. Returns the MiB of each step.
+    /// Writes a MiB in every 4 ms. `sync_ms` gets the number and the whole MiB of a sync. Returns those of each step.
     fn steps_of(mebibytes: u64, sync_ms: impl Fn(usize, u64) -> u64) -> Vec<u64> {
         let mut steps = SyncSteps {
             clock: Some(|| NOW.get()),
             ..SyncSteps::fixed()
         };
-        let mut sizes = Vec::new();
-        for written in 1..=mebibytes {
-            pass(4);
-            let unsynced = written - sizes.iter().sum::<u64>();
+        let (mut sizes, mut unsynced) = (Vec::new(), 0);
+        for _ in 0..mebibytes * MIB / PIECE {
+            pass(4000 * PIECE / MIB);
+            unsynced += PIECE;
             let sync = || {
-                pass(sync_ms(sizes.len(), unsynced));
-                sizes.push(unsynced);
+                let step = std::mem::take(&mut unsynced) / MIB;
+                pass(1000 * sync_ms(sizes.len(), step));
+                sizes.push(step);
                 Ok(())
             };
-            steps.wrote(MIB as usize, sync).expect("synced");
+            steps.wrote(PIECE as usize, sync).expect("synced");
         }
         sizes
     }
@@ -143,7 +167,9 @@ mod tests {
     fn steps_stay_small_on_a_fast_disk_even_after_a_slow_sync() {
         for slow in [0, 1, 5] {
             let sync_ms = |number, _| if number == slow { 1000 } else { 1 };
-            assert_eq!(steps_of(40, sync_ms), [2; 20]);
+            let mut steps = steps_of(41, sync_ms);
+            steps.retain(|step| *step > 0);
+            assert_eq!(steps, [2; 20]);
         }
     }
 
@@ -164,10 +190,30 @@ mod tests {
     }
 
     #[test]
-    fn steps_do_not_keep_growing_on_a_disk_that_is_slower_than_the_writer() {
-        let steps = steps_of(1000, |_, mebibytes| 8 * mebibytes);
-        assert_eq!(steps.into_iter().max(), Some(8));
-        assert_eq!(steps_of(140, |_, _| 5000), [2, 2, 64, 64]);
+    fn steps_stay_small_on_a_narrow_volume_even_after_a_slow_or_fast_sync() {
+        for (latency, per_mib) in [(1, 8), (1, 42), (20, 42)] {
+            for (odd, odd_ms) in (2..20).map(|odd| (odd, 0)).chain([(0, 1000), (5, 1000)]) {
+                let sync_ms = |number, step| match number == odd {
+                    true => odd_ms,
+                    false => latency + per_mib * step,
+                };
+                let steps = steps_of(200, sync_ms);
+                // Only a step that seemed to take no time lets the next one grow.
+                let large = steps.iter().filter(|step| **step > 2).count();
+                assert!(
+                    large <= usize::from(odd_ms < latency && latency > 1),
+                    "{steps:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn steps_are_large_where_flushes_are_slow() {
+        assert_eq!(steps_of(140, |_, _| 5000), [2, 0, 64, 64]);
+        assert_eq!(steps_of(140, |_, step| 100 + step), [2, 0, 50, 51]);
+        // The disk transfers 25 MiB in twice its latency.
+        assert_eq!(steps_of(30, |_, step| 100 + 8 * step), [2, 0, 25]);
     }
 
     /// Without steps, a snapshot takes the time to write it and the syncs of its file and its name.
