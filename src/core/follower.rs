@@ -63,10 +63,6 @@ impl RaftCore {
         }
         self.note_matching_append();
         let end = append.prev.index + u64::from(append.count);
-        if self.disk_stalls && end > self.durable {
-            // An acknowledgement would wait for the disk, which the leader would take for a broken link.
-            return self.send_ack(from, &append, AppendStatus::Busy, out);
-        }
         if let Some(new) = self.first_new_entry(&entries) {
             if !entries.fits {
                 return self.send_ack(from, &append, AppendStatus::Busy, out);
@@ -74,6 +70,9 @@ impl RaftCore {
             if !self.append_entries(new, entries, out) {
                 return;
             }
+        } else if self.disk_stalls && end > self.durable {
+            // The leader asks again. An acknowledgement would wait for the disk, which it would take for a broken link.
+            return self.send_ack(from, &append, AppendStatus::Busy, out);
         }
         self.verified = self.verified.max(end);
         self.advance_commit(append.commit.min(self.verified), out);

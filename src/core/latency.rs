@@ -4,6 +4,9 @@ use crate::types::{LogIndex, Micros};
 
 /// A slow write is remembered for this long, since a throttled disk is fast now and then.
 const PEAK_LASTS: Micros = 10_000_000;
+/// The most timeouts that an append waits longer for a slow disk. A peer whose disk then hangs must be probed, and say so,
+/// well before its leader takes the silence for a broken link.
+const DISK_TIMEOUTS: Micros = 3;
 
 /// The measurements of one peer in one term.
 #[derive(Clone, Debug, Default)]
@@ -47,6 +50,13 @@ impl Latency {
             let caught_up = std::mem::take(&mut self.catches_up);
             self.took = if caught_up { 0 } else { took };
         }
+    }
+
+    /// How long an append may go unanswered. It may arrive just after a sync has begun, and then waits for two.
+    pub(super) fn append_timeout(&self, timeout: Micros) -> Micros {
+        let is_slow = self.took > timeout / 4;
+        let for_disk = if is_slow { 2 * self.took } else { 0 };
+        timeout + self.allowance.unwrap_or(0) + for_disk.min(DISK_TIMEOUTS * timeout)
     }
 
     /// How long the peer takes at present to reach the end of the leader's log.

@@ -372,7 +372,7 @@ impl RaftCore {
         if peer.answered != Some(member) || now < next_send_at {
             return;
         }
-        let prev_index = peer.next - 1;
+        let prev_index = peer.prev_index();
         let seq = peer.data_seq;
         let Some(prev_term) = self.log.term_at(prev_index) else {
             return self.offer_snapshot(now, member.node, out);

@@ -51,6 +51,8 @@ pub(super) struct Peer {
     pub(super) latency: Latency,
     /// Set after a timeout: from the append of this number on, appends carry no entries.
     pub(super) empty_since: Option<u64>,
+    /// The last entry that was in flight at that timeout, until the peer has said whether it holds it. Otherwise 0.
+    pub(super) sent_upto: LogIndex,
     /// The send queue was full; wait until the transport reports room.
     pub(super) refused: bool,
     /// The newest round of reads that it confirmed in this term.
@@ -93,6 +95,7 @@ impl Default for Peer {
             window: Window::default(),
             latency: Latency::default(),
             empty_since: None,
+            sent_upto: 0,
             refused: false,
             read_round: 0,
             lease_until: 0,
@@ -176,11 +179,12 @@ impl Peer {
         self.probe_at(next);
     }
 
-    /// No answer came in time. The entries may be lost, or still on their way over a slow link,
-    /// where sending them again would only add to the queue. So the next append is an empty probe: its
-    /// answer arrives after those of all earlier appends on the stream.
+    /// No answer came in time. The entries may be lost, or wait for a slow link or disk, where sending them again would
+    /// only add to the queue. So the next append is an empty probe behind the last one that was sent. The peer
+    /// acknowledges it once all of them are durable, or says where its log ends.
     pub(super) fn time_out(&mut self) {
         if self.progress == Progress::Replicate {
+            self.sent_upto = self.next - 1;
             self.next = self.match_index + 1;
         }
         self.progress = Progress::Probe { outstanding: None };
@@ -222,6 +226,7 @@ impl Peer {
         self.progress = Progress::Probe { outstanding: None };
         self.window.clear();
         self.empty_since = None;
+        self.sent_upto = 0;
     }
 
     /// An append with entries up to `last` was sent, of a log that ends at `end`.
@@ -247,6 +252,7 @@ impl Peer {
         self.next = self.next.max(self.match_index + 1);
         self.progress = Progress::Replicate;
         self.empty_since = None;
+        self.sent_upto = 0;
         self.snapshot_offers = 0;
     }
 
@@ -262,6 +268,11 @@ impl Peer {
         }
         self.match_index = self.match_index.max(index);
         self.next = self.next.max(self.match_index + 1);
+    }
+
+    /// The entry that the next append follows.
+    pub(super) fn prev_index(&self) -> LogIndex {
+        self.sent_upto.max(self.next - 1)
     }
 
     /// What it has reported as applied in this term, or 0.
@@ -305,7 +316,7 @@ impl Peer {
             Progress::Snapshot { until, .. } => Some(until),
             Progress::Replicate => {
                 let since = self.window.unanswered_since();
-                since.map(|since| since + timeout + self.latency.allowance.unwrap_or(0))
+                since.map(|since| since + self.latency.append_timeout(timeout))
             }
         }
     }

@@ -181,7 +181,7 @@ impl RaftCore {
 
     /// Whether the next entry for a peer of this leader was compacted away.
     pub(crate) fn needs_snapshot(&self, node: NodeId) -> bool {
-        let behind = |peer: &Peer| peer.next <= self.log_start().index;
+        let behind = |peer: &Peer| peer.prev_index() < self.log_start().index;
         self.role == RaftRole::Leader && self.peers.get(&node).is_some_and(behind)
     }
 

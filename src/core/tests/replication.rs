@@ -464,7 +464,7 @@ fn a_window_without_answers_is_probed_again() {
         one.settle();
     }
     let again = one.appends_to(2).last().expect("entry 4").prev;
-    assert_eq!(again, lost.prev);
+    assert_eq!(again.index, lost.prev.index + 1, "behind what was sent");
 }
 
 /// Appends to node 2, and the last entry that each may have.
@@ -508,14 +508,15 @@ fn an_append_slower_than_every_timeout_is_not_sent_again_and_counts_when_it_arri
     assert_eq!((slow.prev.index, last), (3, 4));
     let asked = silence(&mut one, 5 * T_MAX);
     assert!(asked.len() > 2, "{asked:?}");
-    assert!(asked.iter().all(|append| append.prev == slow.prev));
+    assert!(asked.iter().all(|append| append.prev.index == last));
     one.tell(2, Message::AppendAck(matched(2, slow, 4)));
     assert_eq!(one.core.match_of(2), 4);
     // What was asked first is answered late too; from then on entries leave again.
     one.feed(Input::Propose { count: 1 });
     one.settle();
     let before = offers(&one).len();
-    one.tell(2, Message::AppendAck(matched(2, asked[0], 3)));
+    one.tell(2, Message::AppendAck(matched(2, asked[0], 4)));
+    one.now += PACED;
     one.settle();
     let next = offers(&one).split_off(before);
     assert_eq!(next.len(), 1, "{next:?}");

@@ -158,13 +158,15 @@ fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
     assert_eq!(ack.status, AppendStatus::Matched);
     let write = after.expect("it waits for the write");
     two.feed(Input::DiskStalls(true));
-    for terms in [&[3][..], &[3, 3]] {
-        two.append(1, 3, LogId::new(2, 2), terms, 2);
+    for (prev, terms) in [(LogId::new(2, 2), &[3][..]), (LogId::new(3, 3), &[])] {
+        two.append(1, 3, prev, terms, 2);
         let (ack, after) = two.last_ack();
         assert_eq!((ack.status, ack.match_index), (AppendStatus::Busy, 0));
         assert!(after.is_none_or(|after| after < write), "{after:?}");
     }
-    assert_eq!(two.terms(), [1, 2, 3], "nothing more is taken");
+    two.append(1, 3, LogId::new(3, 3), &[3], 2);
+    assert_eq!(two.terms(), [1, 2, 3, 3], "new entries are kept");
+    assert!(two.last_ack().1 > Some(write), "and acknowledged later");
     two.append(1, 3, LogId::new(1, 1), &[2], 2);
     assert_eq!(
         two.last_ack().0.status,

@@ -107,8 +107,9 @@ fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
         one.out.clear();
         pass(&mut one, wait, &[2, 3]);
         let again = one.appends_to(2);
-        let held = one.core.match_of(2).max(2);
-        assert!(again.iter().all(|append| append.prev.index == held));
+        let has_matched = one.core.match_of(2) > 0;
+        let behind = if has_matched { 5 } else { 2 };
+        assert!(again.iter().all(|append| append.prev.index == behind));
         again.is_empty()
     };
     let two_in_flight = || {
@@ -129,6 +130,67 @@ fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
         assert_eq!(one.core.peer(2).map(|peer| peer.inflight_bytes), Some(0));
         nothing_sent(one, wait)
     });
+}
+
+#[test]
+fn an_append_waits_longer_for_a_slow_disk_but_not_until_the_link_counts_as_broken() {
+    for (took, limit) in [
+        (T_MAX / 6, T_MAX),
+        (T_MAX, 3 * T_MAX),
+        (5 * T_MAX, 4 * T_MAX),
+    ] {
+        lasts(limit, |wait| {
+            let mut one = Script::leading();
+            one.acked(2);
+            // The first entry after a new stream is not timed.
+            pass(&mut one, 2 * HEARTBEAT, &[2, 3]);
+            propose(&mut one);
+            one.feed(Input::Tick);
+            pass(&mut one, took, &[2, 3]);
+            one.acked(2);
+            one.feed(Input::Tick);
+            pass(&mut one, 2 * HEARTBEAT, &[2, 3]);
+            propose(&mut one);
+            one.out.clear();
+            pass(&mut one, wait, &[2, 3]);
+            one.appends_to(2).is_empty()
+        });
+    }
+}
+
+/// A peer that has lost acknowledged entries notices that only from a probe behind one of them.
+#[test]
+fn entries_that_timed_out_are_sent_again_only_if_the_peer_lacks_them() {
+    let cases = [
+        (AppendStatus::Matched, 0, 5),
+        (AppendStatus::Busy, 0, 5),
+        (AppendStatus::Conflict, 4, 4),
+        (AppendStatus::Conflict, 2, 3),
+    ];
+    for (status, holds, goes_on_behind) in cases {
+        let mut one = Script::leading();
+        one.acked(2);
+        one.feed(Input::Propose { count: 2 });
+        one.sync();
+        pass(&mut one, T_MAX + 1, &[2, 3]);
+        let probe = one.last_append_to(2);
+        assert_eq!(probe.prev.index, 5);
+        let conflict = LogId::new(one.core.term_at(holds).unwrap_or(0), holds);
+        let ack = AppendAck {
+            status,
+            conflict,
+            ..matched(2, probe, 5)
+        };
+        one.tell(2, Message::AppendAck(ack));
+        one.out.clear();
+        propose(&mut one);
+        pass(&mut one, HEARTBEAT + 1, &[2, 3]);
+        assert_eq!(
+            one.appends_to(2)[0].prev.index,
+            goes_on_behind,
+            "{status:?}"
+        );
+    }
 }
 
 #[test]

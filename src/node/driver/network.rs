@@ -16,6 +16,10 @@ use crate::node::proposal::trace;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;
 
+/// The entries that a follower keeps while its disk stalls, as they are stored: a leader's whole window with its padding,
+/// and that of the next leader.
+const KEPT_IN_STALL: u64 = 2 * limits::MAX_INFLIGHT as u64;
+
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// A message that the network does not take is lost; the core sends it again after a timeout.
     pub(super) fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) {
@@ -188,7 +192,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             count: entries.count(),
             terms: entries.terms().to_vec(),
             configurations,
-            fits: entries.len() <= self.log.ready_bytes(),
+            fits: self.has_room_for(entries.len()),
         };
         let input = Input::Message {
             from,
@@ -211,6 +215,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             self.resume_early_offer(now);
         }
+    }
+
+    /// Whether this node takes so many bytes of entries from its leader now.
+    fn has_room_for(&self, bytes: usize) -> bool {
+        let waiting = || {
+            self.log
+                .stored_bytes(self.log.durable(), self.log.last().index)
+        };
+        bytes <= self.log.ready_bytes()
+            && (!self.health.disk_stalls || waiting() + bytes as u64 <= KEPT_IN_STALL)
     }
 
     pub(super) fn announce_facts(&mut self) {

@@ -4,15 +4,17 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 
-use super::drivers::{Drivers, Journal, led};
-use crate::config::limits::MAX_FRAME_BODY;
-use crate::core::{Change, Message};
+use super::drivers::{Drivers, Journal, led, with_leader};
+use crate::config::limits::{MAX_ENTRY, MAX_FRAME_BODY};
+use crate::core::{AppendEntries, Change, Message};
+use crate::entry::EntryBatch;
 use crate::error::{Certainty, ChangeError};
+use crate::network::{Held, NetworkEvent};
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::forwarded_change;
 use crate::node::proposal::pending::PendingProposal;
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
-use crate::types::{EntryKind, Micros, NodeId};
+use crate::types::{EntryKind, LogId, Micros, NodeId};
 use crate::wal::LogOptions;
 
 /// Runs until just after a regular heartbeat, and forgets what the leader has sent.
@@ -208,4 +210,84 @@ fn a_forwarded_response_arrives_whatever_its_size() {
             assert_eq!(response.map(|bytes| bytes.len()), Ok(len));
         }
     }
+}
+
+/// The entries that the leader has sent to a follower since its record was cleared.
+fn entries_sent(drivers: &Drivers, leader: NodeId, follower: NodeId) -> u32 {
+    let sent = drivers.node(leader).sent.lock().expect("sent");
+    let count = |(to, message): &(NodeId, Message)| match message {
+        Message::Append(append) if *to == follower => append.count,
+        _ => 0,
+    };
+    sent.iter().map(count).sum()
+}
+
+#[test]
+fn a_follower_with_a_slow_disk_is_sent_each_entry_once() {
+    for commands_per_sync in [7, 20, 100] {
+        let (mut drivers, leader) = led();
+        after_a_heartbeat(&mut drivers, leader);
+        let slow = leader % 3 + 1;
+        for count in 1..=200 {
+            drivers.node_mut(slow).disk_stalls = !usize::is_multiple_of(count, commands_per_sync);
+            let mut answer = drivers.propose(leader, "next");
+            assert_eq!(drivers.settle(&mut answer), Ok(count));
+            drivers.node_mut(slow).disk_stalls = true;
+            drivers.run(50 * MILLISECOND, |_| false);
+        }
+        drivers.node_mut(slow).disk_stalls = false;
+        assert!(drivers.run(1_000_000, |drivers| drivers.applied(slow).len() == 200));
+        assert_eq!(entries_sent(&drivers, leader, slow), 200);
+    }
+}
+
+/// An earlier release goes on sending after a timeout, which the appends here stand for.
+#[test]
+fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
+    let options = LogOptions {
+        segment_bytes: 32 << 20,
+        ..LogOptions::default()
+    };
+    let (mut drivers, leader) = with_leader(Drivers::with_options(3, options));
+    let (hanging, command) = (leader % 3 + 1, "x".repeat(1_000_000));
+    drivers.node_mut(hanging).disk_stalls = true;
+    for count in 1..=12 {
+        let mut answer = drivers.propose(leader, &command);
+        assert_eq!(drivers.settle(&mut answer), Ok(count));
+    }
+    let waiting = |drivers: &Drivers| {
+        let log = drivers.node(hanging).driver.log();
+        log.last().index - log.durable()
+    };
+    drivers.run(1_000_000, |_| false);
+    assert!((4..=5).contains(&waiting(&drivers)), "one window");
+    let (index, time) = (drivers.node(hanging).driver.log().last().index, drivers.now);
+    let term = drivers.node(leader).driver.core().term();
+    let from = drivers.node(leader).shared.me;
+    for index in index + 1..index + 7 {
+        let prev = LogId::new(term, index - 1);
+        let read = drivers.node(leader).driver.log().read(index, index, 1);
+        let entries = EntryBatch::verify(read.expect("there").runs, prev, 1, MAX_ENTRY);
+        let append = AppendEntries {
+            term,
+            epoch: 0,
+            seq: 0,
+            prev,
+            commit: 0,
+            sent_at: time,
+            count: 1,
+        };
+        let event = NetworkEvent::Message {
+            from,
+            message: Message::Append(append),
+            entries: entries.expect("whole"),
+            chunk: Vec::new(),
+            held: Held::default(),
+        };
+        drivers.node(hanging).shared.inbox.deliver(&mut vec![event]);
+        drivers.run(MILLISECOND, |_| false);
+    }
+    assert_eq!(waiting(&drivers), 8);
+    drivers.node_mut(hanging).disk_stalls = false;
+    assert!(drivers.run(1_000_000, |drivers| drivers.applied(hanging).len() == 12));
 }

@@ -210,6 +210,7 @@ fn of_peer(print: &mut Print, peer: &Peer) {
     ]);
     let (first, last) = peer.window.late().unwrap_or_default();
     print.all(&[first, last, peer.empty_since.map_or(0, |seq| seq + 1)]);
+    print.all(&[peer.sent_upto]);
     let seqs = peer
         .window
         .appends()
