@@ -66,11 +66,57 @@ pub(crate) trait Keys: Send + Sync + 'static {
     fn read(&self, node: usize, nth: u64) -> impl Future<Output = ()> + Send;
 }
 
+/// The bytes that this process has written to disks and read from them, as the kernel counts those.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DiskBytes {
+    written: u64,
+    read: u64,
+}
+
+impl DiskBytes {
+    /// Zero on a system without `/proc/self/io`.
+    fn so_far() -> Self {
+        let counters = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
+        let count = |name| {
+            let value = counters.lines().find_map(|line| line.strip_prefix(name));
+            value.map_or(0, |value| value.trim().parse().expect("a number"))
+        };
+        Self {
+            written: count("write_bytes:"),
+            read: count("read_bytes:"),
+        }
+    }
+
+    fn since(before: Self) -> Self {
+        let now = Self::so_far();
+        Self {
+            written: now.written - before.written,
+            read: now.read - before.read,
+        }
+    }
+
+    pub(crate) fn add(&mut self, other: Self) {
+        self.written += other.written;
+        self.read += other.read;
+    }
+
+    /// What one node has spent on commands of so many bytes in all.
+    pub(crate) fn per_byte(self, command_bytes: u64) -> String {
+        if self.written == 0 {
+            return "no bytes counted at the disk".to_owned();
+        }
+        let share = |bytes| bytes as f64 / (NODES as u64 * command_bytes) as f64;
+        let (written, read) = (share(self.written), share(self.read));
+        format!("{written:.2} bytes written and {read:.2} read for each byte of a command")
+    }
+}
+
 /// The latencies of a run, and the time until its last write was answered.
 pub(crate) struct Run {
     pub(crate) writes: Vec<Duration>,
     pub(crate) reads: Vec<Duration>,
     pub(crate) time: Duration,
+    pub(crate) disk: DiskBytes,
 }
 
 /// Makes `count` writes that are numbered from `first`, each client one at a time, while the readers read.
@@ -80,6 +126,7 @@ pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Ru
         first + count,
         Instant::now(),
     );
+    let disk_before = DiskBytes::so_far();
     let (mut clients, mut readers) = (JoinSet::new(), JoinSet::new());
     for node in 0..NODES {
         let (cluster, next) = (Arc::clone(cluster), Arc::clone(&next));
@@ -111,6 +158,7 @@ pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Ru
     let writes = clients.join_all().await;
     Run {
         time: start.elapsed(),
+        disk: DiskBytes::since(disk_before),
         writes: writes.concat(),
         reads: readers.join_all().await.concat(),
     }

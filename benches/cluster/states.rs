@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use crate::common::log::short;
 use crate::common::medium::{Medium, media};
 use crate::common::{BenchCluster, TIMEOUT, eventually};
-use crate::map::{self, KEYS, Keys, Tree};
+use crate::map::{self, DiskBytes, KEYS, Keys, Tree};
 
 const SAMPLES: usize = 10;
 /// The commands of an iteration. A snapshot is due when the log has four times the size of the last one, which takes
@@ -31,6 +31,7 @@ const PARTITIONS: u64 = 100;
 /// A state machine with a number of keys.
 trait Keyed: StateMachine + Sized {
     fn full(keys: u64) -> Self;
+    fn command(nth: u64, keys: u64) -> Self::Command;
     fn write(node: &RaftNode<Self>, nth: u64, keys: u64) -> impl Future<Output = ()> + Send;
     fn has(view: &Self::View, nth: u64, keys: u64) -> bool;
 }
@@ -46,6 +47,10 @@ where
 impl Keyed for InMemory<Tree> {
     fn full(keys: u64) -> Self {
         Self::new(Tree::full(keys))
+    }
+
+    fn command(nth: u64, keys: u64) -> (String, String) {
+        map::pair(nth, keys)
     }
 
     async fn write(node: &RaftNode<Self>, nth: u64, keys: u64) {
@@ -89,6 +94,10 @@ impl Keyed for InMemory<Persistent> {
         ))
     }
 
+    fn command(nth: u64, keys: u64) -> (String, String) {
+        map::pair(nth, keys)
+    }
+
     async fn write(node: &RaftNode<Self>, nth: u64, keys: u64) {
         put_once(node, nth, keys).await;
     }
@@ -128,6 +137,10 @@ impl Keyed for RouterStateMachine {
         router
     }
 
+    fn command(nth: u64, keys: u64) -> RouterCommand {
+        commit_offset(nth, keys)
+    }
+
     async fn write(node: &RaftNode<Self>, nth: u64, keys: u64) {
         let response = node.propose(commit_offset(nth, keys)).await;
         let outcome = response.expect("no command is refused").outcome;
@@ -165,6 +178,7 @@ struct Load<S: Keyed> {
     snapshots: u64,
     commands: u64,
     reads: Vec<Duration>,
+    disk: DiskBytes,
 }
 
 impl<S: Keyed> Load<S> {
@@ -187,6 +201,7 @@ impl<S: Keyed> Load<S> {
             handles: Arc::new(handles),
             commands: 0,
             reads: Vec::new(),
+            disk: DiskBytes::default(),
         }
     }
 
@@ -195,6 +210,7 @@ impl<S: Keyed> Load<S> {
         let run = map::run(&self.handles, self.handles.keys + self.commands, count).await;
         self.commands += run.writes.len() as u64;
         self.reads.extend(run.reads);
+        self.disk.add(run.disk);
         run.time
     }
 
@@ -204,12 +220,16 @@ impl<S: Keyed> Load<S> {
         if self.commands >= COMMANDS * SAMPLES as u64 {
             eventually("a snapshot under load", || (snapshots() > 0).then_some(())).await;
         }
+        // The sizes of commands differ only by a digit or two.
+        let (keys, mut command) = (self.handles.keys, Vec::new());
+        S::encode(&S::command(keys + self.commands / 2, keys), &mut command).expect("a command");
         println!(
-            "{} commands, {} snapshots at the leader, {} reads with a p99 of {:.1} ms",
+            "{} commands, {} snapshots at the leader, {} reads with a p99 of {:.1} ms, {}",
             self.commands,
             snapshots(),
             self.reads.len(),
             map::tail_ms(&mut self.reads),
+            self.disk.per_byte(self.commands * command.len() as u64),
         );
         self.cluster.verify_and_stop().await;
     }

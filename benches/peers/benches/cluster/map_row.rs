@@ -14,7 +14,7 @@ use crate::cases::{Case, case};
 use crate::cluster::{Nodes, until};
 use crate::compare::{SIDES, order, spread};
 use crate::forwarder::Link;
-use crate::map::{self, CLIENTS, KEYS, Keys, NODES, Run, Tree, VALUE_BYTES, tail_ms};
+use crate::map::{self, CLIENTS, DiskBytes, KEYS, Keys, NODES, Run, Tree, VALUE_BYTES, tail_ms};
 use crate::network::Network;
 use crate::openraft_cluster::{OpenraftCluster, State};
 use crate::sides::{Library, processor_time, start_openraft};
@@ -116,6 +116,8 @@ struct Side {
     /// The number of the next command.
     next: u64,
     samples: Vec<Sample>,
+    /// Those of all samples.
+    disk: DiskBytes,
 }
 
 impl Side {
@@ -145,6 +147,7 @@ impl Side {
             network,
             next: KEYS + warm_up,
             samples: Vec::new(),
+            disk: DiskBytes::default(),
         }
     }
 
@@ -160,6 +163,7 @@ impl Side {
             );
         }
         self.next += INTERVAL;
+        self.disk.add(run.disk);
         self.samples.push(Sample {
             per_second: INTERVAL as f64 / seconds,
             p99_ms: tail_ms(&mut run.writes),
@@ -172,13 +176,16 @@ impl Side {
     fn report(&self, name: &str) {
         let spread = |of: fn(&Sample) -> f64| spread(self.samples.iter().map(of));
         let [low, rate, high] = spread(|it| it.per_second);
+        let (key, value) = map::pair(self.next, KEYS);
+        let command_bytes = self.samples.len() * (key.len() + value.len());
         println!(
             "map, {CASE}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} µs each, \
-             {:.0} reads/s with p99 {:.1} ms",
+             {:.0} reads/s with p99 {:.1} ms, {}",
             spread(|it| it.p99_ms)[1],
             spread(|it| it.processor_us)[1],
             spread(|it| it.reads_per_second)[1],
             spread(|it| it.read_p99_ms)[1],
+            self.disk.per_byte(INTERVAL * command_bytes as u64),
         );
     }
 }
