@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::Future;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -66,7 +67,10 @@ pub(crate) trait Keys: Send + Sync + 'static {
     fn read(&self, node: usize, nth: u64) -> impl Future<Output = ()> + Send;
 }
 
-/// The bytes that this process has written to disks and read from them, as the kernel counts those.
+/// The name of a thread that writes packets to network devices, which the kernel counts like writes to files.
+pub(crate) const FORWARDER: &str = "forwarder";
+
+/// The bytes that this process has written to files, and read from disks.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct DiskBytes {
     written: u64,
@@ -76,21 +80,31 @@ pub(crate) struct DiskBytes {
 impl DiskBytes {
     /// Zero on a system without `/proc/self/io`.
     fn so_far() -> Self {
-        let counters = std::fs::read_to_string("/proc/self/io").unwrap_or_default();
-        let count = |name| {
+        let text = |dir: &Path, name| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
+        let count = |dir: &Path, name: &str| -> u64 {
+            let counters = text(dir, "io");
             let value = counters.lines().find_map(|line| line.strip_prefix(name));
             value.map_or(0, |value| value.trim().parse().expect("a number"))
         };
+        let process = Path::new("/proc/self");
+        let threads = std::fs::read_dir(process.join("task"))
+            .into_iter()
+            .flatten();
+        let forwarded: u64 = (threads.flatten().map(|thread| thread.path()))
+            .filter(|thread| text(thread, "comm").trim() == FORWARDER)
+            .map(|thread| count(&thread, "wchar:"))
+            .sum();
         Self {
-            written: count("write_bytes:"),
-            read: count("read_bytes:"),
+            // `write_bytes` counts a whole folio for each sync, although the disk gets only the changed blocks.
+            written: count(process, "wchar:") - forwarded,
+            read: count(process, "read_bytes:"),
         }
     }
 
     fn since(before: Self) -> Self {
         let now = Self::so_far();
         Self {
-            written: now.written - before.written,
+            written: now.written.saturating_sub(before.written),
             read: now.read - before.read,
         }
     }

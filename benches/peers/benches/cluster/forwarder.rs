@@ -108,9 +108,10 @@ impl Forwarder {
     pub(crate) fn start(devices: Vec<(Ipv4Addr, SyncDevice)>, link: Link) -> Self {
         let totals = Arc::default();
         let published = Arc::clone(&totals);
-        std::thread::spawn(move || {
-            forward(&devices, link, &published).expect("the forwarder works")
-        });
+        let thread = std::thread::Builder::new().name(crate::map::FORWARDER.to_owned());
+        let started =
+            thread.spawn(move || forward(&devices, link, &published).expect("the forwarder works"));
+        started.expect("a thread");
         Self(totals)
     }
 

@@ -176,17 +176,20 @@ impl Side {
     fn report(&self, name: &str) {
         let spread = |of: fn(&Sample) -> f64| spread(self.samples.iter().map(of));
         let [low, rate, high] = spread(|it| it.per_second);
-        let (key, value) = map::pair(self.next, KEYS);
-        let command_bytes = self.samples.len() * (key.len() + value.len());
         println!(
             "map, {CASE}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} µs each, \
-             {:.0} reads/s with p99 {:.1} ms, {}",
+             {:.0} reads/s with p99 {:.1} ms",
             spread(|it| it.p99_ms)[1],
             spread(|it| it.processor_us)[1],
             spread(|it| it.reads_per_second)[1],
             spread(|it| it.read_p99_ms)[1],
-            self.disk.per_byte(INTERVAL * command_bytes as u64),
         );
+        // The others' count would include what they write to TCP sockets.
+        if matches!(self.cluster, Cluster::Ours(_)) {
+            let (key, value) = map::pair(self.next, KEYS);
+            let bytes = INTERVAL * (self.samples.len() * (key.len() + value.len())) as u64;
+            println!("map, {CASE}: {name}: {}", self.disk.per_byte(bytes));
+        }
     }
 }
 
