@@ -218,6 +218,7 @@ impl Client {
     }
 
     /// Takes the certificate for each new connection from these files, which it reads on a thread of the runtime.
+    /// [`EdgeIdentity::reloading`] replaces this, which stays for programs that call it.
     #[doc(hidden)]
     pub fn reread_certificates(&self, files: EdgeFiles) {
         self.inner.nodes.renewal.read_from(files);

@@ -10,7 +10,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
@@ -20,8 +19,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 
-use super::tls::{EdgeIdentity, EdgeTlsError};
-use crate::quic::{Identity, Role};
+use super::tls::{ClientTls, EdgeIdentity, EdgeTlsError, check_edge_of};
+use crate::quic::company::verifier::explain;
 use crate::types::ClusterId;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -158,7 +157,7 @@ fn classify_tls_error(error: io::Error) -> io::Error {
             | Alert::AccessDenied),
         )) => format!("the server reports {alert:?} for this client's certificate"),
         Some(rustls::Error::InvalidCertificate(why)) => {
-            format!("the server's certificate is invalid: {why}")
+            format!("the server's certificate is invalid: {}", explain(why))
         }
         _ => return error,
     };
@@ -185,10 +184,7 @@ fn prepare(
                 endpoint: endpoint.to_owned(),
             });
         }
-        (Some("https"), Some(identity)) => Transport::Tls(Tls {
-            config: identity.client()?,
-            cluster: own_cluster(identity)?,
-        }),
+        (Some("https"), Some(identity)) => Transport::Tls(identity.client()?),
         _ => Transport::Plain,
     };
     Ok((uri, transport))
@@ -225,20 +221,6 @@ fn parse_endpoint(endpoint: &str) -> Result<Uri, ConnectError> {
     }
 }
 
-fn own_cluster(identity: &EdgeIdentity) -> Result<ClusterId, EdgeTlsError> {
-    let missing = || EdgeTlsError::Mismatch("there is no client certificate".to_owned());
-    match Identity::of_certificate(identity.end_entity().ok_or_else(missing)?) {
-        Ok(Identity {
-            cluster,
-            role: Role::Client(..),
-        }) => Ok(cluster),
-        Ok(other) => Err(EdgeTlsError::Mismatch(format!(
-            "{other} is not a client certificate"
-        ))),
-        Err(error) => Err(EdgeTlsError::Mismatch(error.to_string())),
-    }
-}
-
 /// The last cause of an error; tonic's own text is only "transport error".
 fn root_cause(error: &dyn Error) -> String {
     let mut last = error;
@@ -253,17 +235,11 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-#[derive(Clone)]
-struct Tls {
-    config: Arc<ClientConfig>,
-    cluster: ClusterId,
-}
-
 /// The transport of a connection.
 #[derive(Clone)]
 enum Transport {
     Plain,
-    Tls(Tls),
+    Tls(ClientTls),
     Unix(PathBuf),
 }
 
@@ -304,10 +280,13 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
     let Some(tls) = tls else {
         return Ok(Box::new(stream));
     };
+    let tls = tls.renewed();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let connected = TlsConnector::from(tls.config).connect(name, stream).await;
     let stream = connected.map_err(classify_tls_error)?;
-    check_server(&stream, tls.cluster)?;
+    if let Some(cluster) = tls.cluster {
+        check_server(&stream, cluster)?;
+    }
     // In TLS 1.3 the server checks the client certificate last. Its first data, the HTTP/2 settings, shows that it
     // accepted. Sending before that could turn its alert into a connection reset without a reason.
     let mut stream = BufReader::with_capacity(FIRST_FRAME_BUFFER, stream);
@@ -317,7 +296,6 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
     }
 }
 
-/// Clients have certificates of the same CA: only one that names a server of this cluster is accepted.
 fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result<()> {
     let refused = |why| io::Error::other(NotAccepted(why));
     let certificate = stream
@@ -326,15 +304,7 @@ fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result
         .peer_certificates()
         .and_then(<[_]>::first)
         .ok_or_else(|| refused("the server has no certificate".to_owned()))?;
-    match Identity::of_certificate(certificate).map_err(|error| refused(error.to_string()))? {
-        Identity {
-            cluster: theirs,
-            role: Role::Edge(_),
-        } if theirs == cluster => Ok(()),
-        other => Err(refused(format!(
-            "{other} does not name a server of cluster {cluster}"
-        ))),
-    }
+    check_edge_of(cluster, certificate).map_err(refused)
 }
 
 #[cfg(test)]

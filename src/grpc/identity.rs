@@ -1,10 +1,12 @@
 //! The caller of the client edge, by its certificate.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use rustls_pki_types::CertificateDer;
 
+use crate::quic::company::{PeerName, StatedName, names_in};
 use crate::quic::{self, ClientRole, Identity};
 use crate::types::ClusterId;
 
@@ -94,6 +96,42 @@ impl Authentication {
             Err(error) => error.to_string(),
         };
         Self::Refused { why }
+    }
+
+    /// Reads an end-entity certificate that a company's CAs have verified. Only a name in `roles` counts.
+    pub(crate) fn of_company_certificate(
+        certificate: &CertificateDer<'_>,
+        roles: &BTreeMap<StatedName, Role>,
+    ) -> Self {
+        let found = names_in(certificate);
+        let mut listed = found.iter().filter_map(|name| roles.get_key_value(name));
+        let why = match (listed.next(), listed.next()) {
+            (Some((name, &role)), None) => {
+                let name = name.to_string();
+                return Self::Client { name, role };
+            }
+            (Some((one, _)), Some((other, _))) => {
+                format!("the certificate has two names in company_roles, {one} and {other}")
+            }
+            (None, _) => StatedName::mismatch("a name in company_roles", &found),
+        };
+        Self::Refused { why }
+    }
+}
+
+/// Keeps the names of clients and of peers apart. A client with a peer's name could act as that node.
+pub(crate) fn check_company_roles(
+    roles: &BTreeMap<StatedName, Role>,
+    peers: Option<&PeerName>,
+) -> Result<(), String> {
+    let Some(peers) = peers else {
+        return Ok(());
+    };
+    match roles.keys().find(|name| peers.fits(name)) {
+        Some(name) => Err(format!(
+            "the client {name} fits the name of peers, {peers}, so it could act as a node; give it another name"
+        )),
+        None => Ok(()),
     }
 }
 

@@ -17,7 +17,8 @@
 //! | `grpc.health.v1.Health` | liveness and readiness | none |
 //! | `grpc.reflection.v1` | descriptions of the services, for grpcurl | reader |
 //!
-//! The role is part of the client certificate's URI, `conveyor-raft://CLUSTER/client/ROLE/NAME`. A follower answers
+//! The role is part of the client certificate's URI, `conveyor-raft://CLUSTER/client/ROLE/NAME`. With a company's
+//! certificates, a [table](EdgeBuilder::company_roles) gives it. A follower answers
 //! proposals with the leader's endpoint, unless the request asks it to forward them.
 //!
 //! The feature `client` alone includes only what clients need.
@@ -55,6 +56,8 @@ pub use crate::released::grpc::*;
 pub use connect::{ConnectError, connect};
 pub(crate) use connect::{KEEPALIVE_INTERVAL, Stream, check, connect_with};
 pub use details::{certainty, detail};
+#[cfg(feature = "server")]
+pub(crate) use identity::check_company_roles;
 pub use identity::{ParseRoleError, Role};
 #[cfg(feature = "grpc")]
 pub use options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
@@ -70,7 +73,7 @@ pub use server::listener::{EdgeAddress, EdgeListener, UnixSocket};
 pub use services::backup::{BackupOptions, BackupServiceImpl};
 #[cfg(feature = "grpc")]
 pub use services::health::{HEALTH_REASON, Probe};
-pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError};
+pub use tls::{EdgeFiles, EdgeIdentity, EdgeReload, EdgeTlsError, ExpectedServer};
 /// tonic's error of a call and its code, so that a program needs no dependency on tonic to return or to read one.
 pub use tonic::{Code, Status};
 

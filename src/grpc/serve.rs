@@ -1,5 +1,6 @@
 //! The server of the client edge.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use crate::proto::machine_server::{self, Machine, MachineServer};
 use crate::proto::machine_streams_server;
 use crate::proto::upgrade_server::{self, UpgradeServer};
 use crate::proto::{FILE_DESCRIPTOR_SET, MACHINE_DESCRIPTOR_SET};
+use crate::quic::company::StatedName;
 use crate::state_machine::{SerdeStateMachine, StateMachine, deny_unknown_fields};
 use crate::types::ReplicaId;
 
@@ -109,7 +111,7 @@ impl Edge {
 
     /// Replaces certificate, client CAs and revocation lists of the running edge. New connections use the new ones.
     /// Open connections are closed if their certificate is revoked or leads to no CA of the new bundle, but not if it
-    /// has expired. Does nothing without TLS.
+    /// has expired. A connection with a company's certificate ends at that expiry by itself. Does nothing without TLS.
     ///
     /// # Errors
     /// If the certificate is not that of this node's edge, or the parts do not match; the old ones then stay in
@@ -237,6 +239,7 @@ impl Drop for Edge {
 pub struct EdgeBuilder {
     pub(crate) options: EdgeOptions,
     plaintext_anywhere: bool,
+    company_roles: BTreeMap<StatedName, Role>,
     max_connection_age: Option<Duration>,
     pub(crate) operator_pods: bool,
     operator_socket: Option<UnixSocket>,
@@ -274,6 +277,7 @@ impl EdgeBuilder {
         Self {
             options,
             plaintext_anywhere: false,
+            company_roles: BTreeMap::new(),
             max_connection_age: None,
             operator_pods: false,
             operator_socket: None,
@@ -290,6 +294,17 @@ impl EdgeBuilder {
     /// [`Role::Writer`], and the traffic can be read on the way. Logs a warning at each start. Off by default.
     pub fn plaintext_anywhere(mut self, allowed: bool) -> Self {
         self.plaintext_anywhere = allowed;
+        self
+    }
+
+    /// Grants roles to the clients that have these names in a certificate from the
+    /// [company's CAs](EdgeIdentity::from_company). A client with none of them, or with two, gets what one without a
+    /// certificate gets. [`Caller::name`](super::Caller::name) and the audit log have the name.
+    ///
+    /// The edge does not start if a name fits the node's [`PeerName`](crate::quic::company::PeerName). If new
+    /// credentials of the node make one fit, it refuses all clients of the company.
+    pub fn company_roles(mut self, roles: impl IntoIterator<Item = (StatedName, Role)>) -> Self {
+        self.company_roles = roles.into_iter().collect();
         self
     }
 
@@ -467,7 +482,7 @@ impl EdgeBuilder {
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
         let (trust, limits) = (security.trust(), self.options.limits);
-        let roles = Roles::new(self.options.roles.clone());
+        let roles = Roles::new(self.options.roles.clone()).with_names_of(&self.company_roles);
         let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
         let mut routes = self.hosted.add_to(routes, &roles)?;
 
@@ -548,8 +563,11 @@ impl EdgeBuilder {
         let elsewhere = || address.clone();
         match (&self.options.security, address) {
             (EdgeSecurity::Tls(identity), EdgeAddress::Tcp(_)) => {
-                let connections = Arc::clone(connections);
-                let trust = Trust::new(node.status().cluster, node.id(), identity, connections)?;
+                let (roles, connections) = (self.company_roles.clone(), Arc::clone(connections));
+                let transport = node.transport().cloned();
+                let peers = Box::new(move || transport.as_ref()?.peer_name());
+                let cluster = node.status().cluster;
+                let trust = Trust::new(cluster, node.id(), identity, roles, peers, connections)?;
                 Ok(Security::Tls(Arc::new(trust)))
             }
             (EdgeSecurity::PlainUnix { role }, EdgeAddress::Unix(_)) => {

@@ -2,6 +2,9 @@
 //!
 //! Set up here rather than through tonic, whose own TLS installs a process-wide crypto provider.
 
+mod company;
+mod reloading;
+
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,11 +15,19 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 
+use crate::quic::certs::expiry::{self, End};
+use crate::quic::company::CompanyError;
+use crate::quic::company::verifier::Usage;
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
-use crate::quic::{CredentialsError, Identity, Role, check_key_file};
+use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
+#[cfg(feature = "grpc")]
+pub(super) use company::ClientTrust;
+use company::Company;
+pub use company::ExpectedServer;
+use reloading::Reloading;
 
 /// What a reload of the client edge's certificates did to the connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +41,10 @@ pub struct EdgeReload {
 
 /// HTTP/2, the only protocol of gRPC.
 const ALPN: &[u8] = b"h2";
+/// The names of a node's certificate and of its bundles in logs and metrics.
+pub(super) const OWN: &str = "edge";
+const OWN_CA: &str = "client-ca";
+const COMPANY_CA: &str = "client-company-ca";
 
 /// Why certificates or keys cannot be used. Each text names the file and what to do.
 #[derive(Debug, thiserror::Error)]
@@ -73,13 +88,24 @@ pub enum EdgeTlsError {
 /// One end's certificate, its key and the CA that the other end must come from.
 ///
 /// Used by servers (the CA signs clients) and by clients (the CA signs the edge's certificates):
-/// it is the same client CA.
+/// it is the same client CA. For another CA, see [`from_company`](Self::from_company).
 #[derive(Debug)]
 pub struct EdgeIdentity {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     ca: Vec<CertificateDer<'static>>,
     crls: Vec<CertificateRevocationListDer<'static>>,
+    company: Company,
+    reloading: Option<Reloading>,
+}
+
+/// How a client secures a connection.
+#[derive(Clone)]
+pub(super) struct ClientTls {
+    pub(super) config: Arc<ClientConfig>,
+    /// The cluster whose edge the server's certificate must name. None if `config` checks the name.
+    pub(super) cluster: Option<ClusterId>,
+    reloading: Option<Reloading>,
 }
 
 impl Clone for EdgeIdentity {
@@ -89,6 +115,8 @@ impl Clone for EdgeIdentity {
             key: self.key.clone_key(),
             ca: self.ca.clone(),
             crls: self.crls.clone(),
+            company: self.company.clone(),
+            reloading: self.reloading.clone(),
         }
     }
 }
@@ -119,6 +147,8 @@ impl EdgeIdentity {
             key,
             ca,
             crls,
+            company: Company::default(),
+            reloading: None,
         }
     }
 
@@ -141,7 +171,15 @@ impl EdgeIdentity {
     /// # Errors
     /// If one is missing, unreadable or not PEM, or if others than its owner can read the key.
     pub fn load(files: &EdgeFiles) -> Result<Self, EdgeTlsError> {
-        check_key(&files.key)?;
+        Self::load_with(files, KeyAccess::Owner)
+    }
+
+    /// As [`load`](Self::load), with another rule for who may read the key.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn load_with(files: &EdgeFiles, access: KeyAccess) -> Result<Self, EdgeTlsError> {
+        check_key(&files.key, access)?;
         let crl = files.crl.as_deref().map(read).transpose()?;
         Self::parse(read(&files.ca)?, read(&files.cert)?, read(&files.key)?, crl)
     }
@@ -157,27 +195,53 @@ impl EdgeIdentity {
                 Some(crl) => parse_all(&crl, "revocation list")?,
                 None => Vec::new(),
             },
+            company: Company::default(),
+            reloading: None,
         })
     }
 
-    /// The revocation lists.
-    pub(super) fn crls(&self) -> &[CertificateRevocationListDer<'static>] {
-        &self.crls
+    /// When a node's certificate and its CAs expire.
+    pub(super) fn ends(&self) -> Vec<End> {
+        let mut ends = match &self.company.certificate {
+            Some(certificate) => expiry::company_ends(OWN, certificate.chain()),
+            None => expiry::ends(OWN, self.chain.get(..1).unwrap_or_default()),
+        };
+        ends.extend(expiry::ends(OWN_CA, &self.ca));
+        ends.extend(
+            self.company
+                .cas
+                .iter()
+                .filter_map(|cas| cas.end(COMPANY_CA)),
+        );
+        ends
     }
 
-    /// The certificate itself, without its chain.
-    pub(super) fn end_entity(&self) -> Option<&CertificateDer<'static>> {
-        self.chain.first()
+    /// When each revocation list was issued.
+    pub(super) fn lists(&self) -> Vec<(String, UnixTime)> {
+        let mut lists = expiry::lists(OWN_CA, &self.crls);
+        lists.extend(
+            self.company
+                .cas
+                .iter()
+                .flat_map(|cas| cas.lists(COMPANY_CA)),
+        );
+        lists
     }
 
-    /// The certificates of the CA.
-    pub(super) fn cas(&self) -> &[CertificateDer<'static>] {
-        &self.ca
+    /// The chain and key to present.
+    fn presented(&self) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+        match &self.company.certificate {
+            Some(certificate) => (certificate.chain().to_vec(), certificate.key()),
+            None => (self.chain.clone(), self.key.clone_key()),
+        }
     }
 
     /// Checks what clients would check of this server's certificate: that it is the edge's of this
     /// node and that the CA bundle, which clients have too, accepts it.
     pub(super) fn check_own(&self, cluster: ClusterId, node: NodeId) -> Result<(), EdgeTlsError> {
+        if self.company.certificate.is_some() {
+            return self.check_company_certificate().map_err(mismatch);
+        }
         let [leaf, intermediates @ ..] = self.chain.as_slice() else {
             return Err(mismatch("there is no certificate"));
         };
@@ -205,9 +269,7 @@ impl EdgeIdentity {
         Ok(Arc::new(roots))
     }
 
-    /// Verifies every certificate that a client shows. A client without one is let in for the
-    /// health service only: probes carry none.
-    pub(super) fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, EdgeTlsError> {
+    fn own_client_verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, EdgeTlsError> {
         WebPkiClientVerifier::builder_with_provider(self.roots()?, provider())
             .with_crls(self.crls.iter().cloned())
             .allow_unauthenticated()
@@ -219,11 +281,12 @@ impl EdgeIdentity {
         &self,
         verifier: Arc<dyn ClientCertVerifier>,
     ) -> Result<Arc<ServerConfig>, EdgeTlsError> {
+        let (chain, key) = self.presented();
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(mismatch)?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(self.chain.clone(), self.key.clone_key())
+            .with_single_cert(chain, key)
             .map_err(mismatch)?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         // A resumed session would skip the check of a certificate revoked since.
@@ -232,22 +295,64 @@ impl EdgeIdentity {
         Ok(Arc::new(config))
     }
 
-    /// A client that verifies the server and shows this certificate.
-    pub(super) fn client(&self) -> Result<Arc<ClientConfig>, EdgeTlsError> {
-        let provider = provider();
-        let verifier = WebPkiServerVerifier::builder_with_provider(self.roots()?, provider.clone())
+    fn own_server_verifier(&self) -> Result<Arc<WebPkiServerVerifier>, EdgeTlsError> {
+        WebPkiServerVerifier::builder_with_provider(self.roots()?, provider())
             .with_crls(self.crls.iter().cloned())
             .build()
-            .map_err(mismatch)?;
-        let mut config = ClientConfig::builder_with_provider(provider)
+            .map_err(mismatch)
+    }
+
+    /// The cluster that a client's certificate from the cluster's own CA names.
+    fn own_cluster(&self) -> Result<ClusterId, EdgeTlsError> {
+        let leaf = self.chain.first();
+        let leaf = leaf.ok_or_else(|| mismatch("there is no client certificate"))?;
+        match Identity::of_certificate(leaf).map_err(mismatch)? {
+            Identity {
+                cluster,
+                role: Role::Client(..),
+            } => Ok(cluster),
+            other => Err(mismatch(format!("{other} is not a client certificate"))),
+        }
+    }
+
+    /// A client that verifies the server and shows this certificate.
+    pub(super) fn client(&self) -> Result<ClientTls, EdgeTlsError> {
+        if let Some(certificate) = &self.company.certificate {
+            let checked = certificate.check_usage(Usage::Client);
+            checked.map_err(|why| mismatch(CompanyError::Refused(why.to_owned())))?;
+        }
+        let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(mismatch)?
-            .with_webpki_verifier(verifier)
-            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
+            .map_err(mismatch)?;
+        let builder = match self.company.cas.clone() {
+            Some(cas) => self.verify_company_servers(cas, builder)?,
+            None => builder.with_webpki_verifier(self.own_server_verifier()?),
+        };
+        let (chain, key) = self.presented();
+        let mut config = builder
+            .with_client_auth_cert(chain, key)
             .map_err(mismatch)?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
-        Ok(Arc::new(config))
+        let cluster = self.company.cas.is_none().then(|| self.own_cluster());
+        Ok(ClientTls {
+            config: Arc::new(config),
+            cluster: cluster.transpose()?,
+            reloading: self.reloading.clone(),
+        })
+    }
+}
+
+/// Clients have certificates of the same CA as nodes: only one that names a server of this cluster is accepted.
+pub(super) fn check_edge_of(cluster: ClusterId, leaf: &CertificateDer<'_>) -> Result<(), String> {
+    match Identity::of_certificate(leaf).map_err(|error| error.to_string())? {
+        Identity {
+            cluster: theirs,
+            role: Role::Edge(_),
+        } if theirs == cluster => Ok(()),
+        other => Err(format!(
+            "{other} does not name a server of cluster {cluster}"
+        )),
     }
 }
 
@@ -283,8 +388,8 @@ fn parse_all<T: PemObject>((path, pem): &Pem, what: &'static str) -> Result<Vec<
 }
 
 /// The check of peers' keys, with this module's errors.
-fn check_key(path: &Path) -> Result<(), EdgeTlsError> {
-    check_key_file(path).map_err(|error| match error {
+fn check_key(path: &Path, access: KeyAccess) -> Result<(), EdgeTlsError> {
+    access.check(path).map_err(|error| match error {
         CredentialsError::Mode { path, mode } => EdgeTlsError::KeyMode { path, mode },
         CredentialsError::Read { path, source } => EdgeTlsError::Read { path, source },
         other => EdgeTlsError::Read {

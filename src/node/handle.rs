@@ -179,7 +179,7 @@ impl<S> RaftNode<S> {
         (self.shared()).advise(Check::Limits, advice.map(Finding::NearLimits));
     }
 
-    pub(super) fn transport(&self) -> Option<&TransportObserver> {
+    pub(crate) fn transport(&self) -> Option<&TransportObserver> {
         self.shared().transport.as_ref()
     }
 

@@ -11,7 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::forward::acceptor::answer;
 use super::limits::{CONNECTIONS_OVER, CONNECTIONS_PER_PEER, MAX_HANDSHAKES, RETRY_FROM, widen};
 use super::link::Link;
-use super::link::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
+use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello};
 use super::link::stream::{End, Io};
 use super::metrics::record_handshake;
 use super::refusals::{Reason, Remote};
@@ -19,7 +19,7 @@ use super::registration::Registered;
 use super::state::Shared;
 use crate::concurrency::lock;
 use crate::core::Class;
-use crate::types::{NodeId, ReplicaId};
+use crate::types::ReplicaId;
 use crate::wire::{CloseCode, Hello};
 
 /// Accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on
@@ -86,9 +86,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     let accepted = in_time(async {
         let connection = incoming.accept()?.await?;
         known = Some(connection.clone());
-        let node = peer_node(&connection, shared.cluster)?;
-        who = Remote::Node(node);
-        greet(&shared, connection, generation, (node, &stated)).await
+        greet(&shared, connection, generation, &stated, &mut who).await
     })
     .await;
     drop(room);
@@ -116,15 +114,23 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
     }
 }
 
-/// Checks the dialer's hello and answers it.
+/// Checks the dialer's hello and answers it. Sets `who` as soon as the certificate has proven a node.
 async fn greet(
     shared: &Shared,
     connection: Connection,
     generation: u64,
-    (node, stated): (NodeId, &HashMap<ReplicaId, u64>),
+    stated: &HashMap<ReplicaId, u64>,
+    who: &mut Remote,
 ) -> Result<Opened, Reason> {
+    let named = shared.named_node(&connection)?;
+    *who = named.map_or(*who, Remote::Node);
     let (mut send, mut recv) = connection.accept_bi().await?;
     let hello = read_hello(&mut recv).await?;
+    let node = match named {
+        Some(node) => node,
+        None => shared.check_holder(&connection, hello.node, false)?,
+    };
+    *who = Remote::Node(node);
     shared.check_hello(&hello, node, stated)?;
     check_other_life(shared, &hello)?;
     let from = ReplicaId::new(hello.node, hello.incarnation);

@@ -4,12 +4,15 @@
 //! `peer-ca` signs the certificates between nodes, `client-ca` those between clients and nodes. They are
 //! independent, so a client's certificate is refused on the peer port.
 
+pub(super) mod cluster_id;
 pub(super) mod credentials;
 pub(super) mod credentials_error;
 mod directory;
 pub(crate) mod expiry;
 mod files;
 mod inspect;
+pub(super) mod key_file;
+mod peer_trust;
 pub(super) mod reload;
 mod revoke;
 mod rotate;

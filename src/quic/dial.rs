@@ -21,7 +21,7 @@ use super::forward::dialer::forward;
 use super::identity::{IdentityError, peer_dns_name};
 use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_config};
 use super::link::Link;
-use super::link::handshake::{Opened, in_time, peer_node, read_hello, refuse, send_hello};
+use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello};
 use super::link::stream::{End, Io};
 use super::metrics::record_handshake;
 use super::names::{LookUp, Name};
@@ -527,7 +527,10 @@ impl Dialer {
         epoch: u64,
     ) -> Result<Opened, Reason> {
         let (shared, target) = (&self.shared, attempt.target);
-        let node = peer_node(&connection, shared.cluster)?;
+        let node = match shared.named_node(&connection)? {
+            Some(node) => node,
+            None => shared.check_holder(&connection, target.node, true)?,
+        };
         if node != target.node {
             return Err(IdentityError::OtherNode(node).into());
         }

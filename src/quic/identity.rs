@@ -182,6 +182,11 @@ pub(crate) fn peer_dns_name(cluster: ClusterId, node: NodeId) -> String {
     format!("n{node}.{cluster}.peer.conveyor-raft.internal")
 }
 
+/// The node in a name from [`peer_dns_name`].
+pub(crate) fn node_of_dns_name(name: &str) -> Option<NodeId> {
+    node_id(name.strip_prefix('n')?.split_once('.')?.0).ok()
+}
+
 fn node_id(text: &str) -> Result<NodeId, IdentityError> {
     match text.parse() {
         Ok(node) if node > 0 => Ok(node),

@@ -12,12 +12,14 @@
 //!   says why others ended.
 //! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and `congestion`
 //!   adapt quinn.
-//! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them.
+//! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them. `company`
+//!   has what is needed for certificates from another CA.
 //! * Reports: `stats` and `metrics`.
 
 mod accept;
 mod backoff;
 pub mod certs;
+pub mod company;
 mod compression;
 mod congestion;
 mod dial;
@@ -48,8 +50,9 @@ pub(crate) mod tls;
 mod transport;
 
 pub use accept::RaftTransportService;
-pub use certs::credentials::{CredentialFiles, Credentials, check_key_file};
+pub use certs::credentials::{CredentialFiles, Credentials};
 pub use certs::credentials_error::CredentialsError;
+pub use certs::key_file::{KeyAccess, check_key_file};
 pub use certs::reload::{ReloadError, ReloadReport};
 pub use certs::{Secret, SecretError};
 pub use compression::PeerCompression;

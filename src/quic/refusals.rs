@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use quinn::ConnectionError;
 
+use super::company::verifier::explain;
 use super::identity::IdentityError;
 use crate::concurrency::lock;
 use crate::types::NodeId;
@@ -158,7 +159,9 @@ impl From<ConnectionError> for Reason {
             }
             ConnectionError::TransportError(error) => {
                 match u64::from(error.code).checked_sub(CRYPTO) {
-                    Some(alert) if alert_name(alert).is_some() => Self::Certificate(error.reason),
+                    Some(alert) if alert_name(alert).is_some() => {
+                        Self::Certificate(explain(error.reason))
+                    }
                     Some(_) => Self::Tls(error.reason),
                     None => Self::Lost(error.to_string()),
                 }

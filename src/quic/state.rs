@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use quinn::Endpoint;
@@ -38,6 +39,9 @@ pub(super) struct Shared {
     pub(super) me: ReplicaId,
     pub(super) cluster: ClusterId,
     pub(super) current: Mutex<Generation>,
+    /// Whether a handshake may have accepted a company's certificate, in which the URI of an identity proves nothing.
+    /// It is never cleared, since a handshake can outlast a reload.
+    pub(super) has_trusted_company: AtomicBool,
     /// None once the transport has ended.
     pub(super) endpoint: Mutex<Option<Endpoint>>,
     /// Close established connections when the peer's certificate expires.
@@ -103,6 +107,7 @@ impl Shared {
                 number: 1,
                 credentials: options.credentials.clone(),
             }),
+            has_trusted_company: options.credentials.peer_name().is_some().into(),
             endpoint: Mutex::default(),
             strict_expiry: options.strict_expiry,
             reloaded: Notify::new(),

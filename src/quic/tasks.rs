@@ -6,7 +6,7 @@ use std::time::Duration;
 use quinn::{Endpoint, VarInt};
 use tokio::sync::oneshot;
 
-use super::certs::expiry::{ExpiryMonitor, LOOK};
+use super::certs::expiry::ExpiryMonitor;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
 use super::state::Shared;
 use crate::concurrency::lock;
@@ -52,9 +52,9 @@ async fn watch_expiry(shared: &Shared) {
     loop {
         let credentials = lock(&shared.current).credentials.clone();
         let now = credentials.clock().now();
-        expiry.look(shared.labels(), credentials.ends(), now);
+        let look = expiry.look(shared.labels(), credentials.ends(), now);
         expiry.look_at_lists(shared.labels(), credentials.lists(), now);
-        let next = shared.cut_expired(now).unwrap_or(LOOK).min(LOOK);
+        let next = shared.cut_expired(now).unwrap_or(look).min(look);
         let reloaded = shared.reloaded.notified();
         // Earlier if the credentials change.
         let _ = tokio::time::timeout(next, reloaded).await;

@@ -27,6 +27,7 @@ use crate::types::random::Random;
 use crate::types::{Incarnation, LogId, NodeId, ReplicaId};
 use crate::wire::Hello;
 
+mod company;
 mod memnet;
 mod paused;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{Resumption, WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::cipher_suite;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -13,8 +13,8 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore,
-    SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName,
+    OtherError, RootCertStore, SignatureScheme, WantsVerifier,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -137,7 +137,7 @@ pub(super) fn acceptor_verifier(
 pub(super) fn server_config(
     key: Arc<CertifiedKey>,
     clock: Clock,
-    verifier: Arc<PeerVerifier>,
+    verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<QuicServerConfig>, CredentialsError> {
     let mut config = rustls::ServerConfig::builder_with_details(provider(), Arc::new(clock))
         .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -156,12 +156,14 @@ pub(super) fn server_config(
 pub(super) fn client_config(
     key: Arc<CertifiedKey>,
     clock: Clock,
-    verifier: Arc<WebPkiServerVerifier>,
+    verify: impl FnOnce(
+        ConfigBuilder<ClientConfig, WantsVerifier>,
+    ) -> ConfigBuilder<ClientConfig, WantsClientCert>,
 ) -> Result<Arc<QuicClientConfig>, CredentialsError> {
-    let mut config = rustls::ClientConfig::builder_with_details(provider(), Arc::new(clock))
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_webpki_verifier(verifier)
-        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+    let builder = ClientConfig::builder_with_details(provider(), Arc::new(clock))
+        .with_protocol_versions(&[&rustls::version::TLS13])?;
+    let mut config =
+        verify(builder).with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();

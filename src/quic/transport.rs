@@ -420,8 +420,14 @@ impl TransportObserver {
     pub fn certificate_ends(&self) -> Vec<(String, u64)> {
         let credentials = lock(&self.0.current).credentials.clone();
         let ends = credentials.ends().iter();
-        ends.map(|(name, end)| (name.clone(), end.as_secs()))
+        ends.map(|end| (end.name.clone(), end.at.as_secs()))
             .collect()
+    }
+
+    /// The name of peers, if a company's CAs are trusted.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn peer_name(&self) -> Option<super::company::PeerName> {
+        lock(&self.0.current).credentials.peer_name().cloned()
     }
 
     /// Connected nodes without a configuration, which wait to be added, with the addresses that they

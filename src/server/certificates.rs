@@ -1,22 +1,32 @@
-//! Where the certificates of a node come from: files, or a secret.
+//! Where the certificates of a node come from: files or a secret, a company's files, or both during a move.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use rustls_pki_types::{ServerName, UnixTime};
+
+use super::company::{CompanyFiles, CompanyPeers};
 use super::config::{Config, Plaintext};
 use super::failure::{Context, Failure};
-use crate::grpc::{EdgeFiles, EdgeIdentity};
+use crate::grpc::{EdgeFiles, EdgeIdentity, ExpectedServer};
 use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;
-use crate::quic::{CredentialFiles, Secret};
+use crate::quic::company::verifier::{Chain, Usage, explain};
+use crate::quic::company::{CaBundle, CompanyError, NO_LIST};
+use crate::quic::{CredentialFiles, KeyAccess, Secret};
 use crate::types::NodeId;
 
 /// The sources of a node's certificates. Files are read anew at each use.
 pub(super) struct Certificates {
     node: NodeId,
-    peers: Source<CredentialFiles>,
-    /// None without TLS, or if its settings are incomplete.
+    /// None with a company's certificates alone.
+    peers: Option<Source<CredentialFiles>>,
+    /// The same, and without TLS, or if its settings are incomplete.
     edge: Option<Source<EdgeFiles>>,
+    company_peers: CompanyPeers,
+    /// None without TLS.
+    company_edge: Option<CompanyFiles>,
+    access: KeyAccess,
     /// The names in an edge certificate from a secret.
     hosts: Vec<String>,
 }
@@ -34,9 +44,9 @@ enum SecretSource {
 }
 
 impl SecretSource {
-    fn read(&self) -> Result<Secret, Failure> {
+    fn read(&self, access: KeyAccess) -> Result<Secret, Failure> {
         match self {
-            Self::File(path) => Secret::load(path).context("[peers] secret_file"),
+            Self::File(path) => Secret::load_with(path, access).context("[peers] secret_file"),
             Self::Variable(secret) => Ok(secret.clone()),
         }
     }
@@ -44,17 +54,25 @@ impl SecretSource {
 
 impl Certificates {
     pub(super) fn new(config: &Config, node: NodeId) -> Result<Self, Failure> {
+        let company_peers = CompanyPeers::new(config)?;
         let (peers, edge) = (peer_source(config)?, &config.edge);
+        let has_tls = edge.plaintext == Plaintext::Off;
         let edge = match (&edge.client_ca, &edge.cert, &edge.key, &peers) {
-            _ if edge.plaintext != Plaintext::Off => None,
+            _ if !has_tls => None,
             (Some(ca), Some(cert), Some(key), _) => Some(Source::Files(EdgeFiles {
                 ca: ca.clone(),
                 cert: cert.clone(),
                 key: key.clone(),
                 crl: edge.crl.clone(),
             })),
-            (None, None, None, Source::Secret(secret, cluster)) if edge.crl.is_none() => {
+            (None, None, None, Some(Source::Secret(secret, cluster))) if edge.crl.is_none() => {
                 Some(Source::Secret(secret.clone(), cluster.clone()))
+            }
+            (None, None, None, _) if edge.crl.is_none() => None,
+            _ if edge.company_ca.is_some() || edge.company_cert.is_some() => {
+                return Err(Failure::new(
+                    "[edge] needs client_ca, cert and key together, or none of them and no crl",
+                ));
             }
             _ => None,
         };
@@ -62,26 +80,61 @@ impl Certificates {
             node,
             peers,
             edge,
+            company_peers,
+            company_edge: has_tls.then(|| CompanyFiles::of_edge(config)).transpose()?,
+            access: config.node.key_access(),
             hosts: hosts(config, node),
         })
     }
 
     pub(super) fn peers(&self) -> Result<Credentials, Failure> {
-        match &self.peers {
-            Source::Files(files) => Ok(Credentials::load(files)?),
-            Source::Secret(secret, cluster) => {
-                Credentials::from_secret(&secret.read()?, cluster, self.node)
-                    .context("[peers] cluster")
+        self.check_trusts_are_apart()?;
+        let own = match &self.peers {
+            None => None,
+            Some(Source::Files(files)) => Some(Credentials::load_with(files, self.access)?),
+            Some(Source::Secret(secret, cluster)) => {
+                let issued =
+                    Credentials::from_secret(&secret.read(self.access)?, cluster, self.node);
+                Some(issued.context("[peers] cluster")?)
             }
-        }
+        };
+        self.company_peers.credentials(self.node, own)
     }
 
     pub(super) fn edge(&self) -> Result<Option<EdgeIdentity>, Failure> {
+        self.check_trusts_are_apart()?;
+        match &self.company_edge {
+            Some(company) => company.edge(self.own_edge()?),
+            None => Ok(None),
+        }
+    }
+
+    /// A CA that one section knows as the company's must not be the cluster's own in the other. Each section reports its
+    /// own unusable files.
+    fn check_trusts_are_apart(&self) -> Result<(), Failure> {
+        let check = |key: &str, own: &PathBuf, company: &CompanyFiles| {
+            if let Ok(Some(company)) = company.cas()
+                && let Ok(own) = CaBundle::load(own, None)
+            {
+                company.apart_from(own.cas()).context(key)?;
+            }
+            Ok::<_, Failure>(())
+        };
+        if let Some(Source::Files(own)) = &self.edge {
+            check("[edge] client_ca", &own.ca, &self.company_peers.files)?;
+        }
+        if let (Some(Source::Files(own)), Some(company)) = (&self.peers, &self.company_edge) {
+            check("[peers] ca", &own.ca, company)?;
+        }
+        Ok(())
+    }
+
+    fn own_edge(&self) -> Result<Option<EdgeIdentity>, Failure> {
         Ok(Some(match &self.edge {
             None => return Ok(None),
-            Some(Source::Files(files)) => EdgeIdentity::load(files)?,
+            Some(Source::Files(files)) => EdgeIdentity::load_with(files, self.access)?,
             Some(Source::Secret(secret, cluster)) => {
-                let ca = ClusterCa::from_secret(&secret.read()?, cluster)?;
+                let ca = ClusterCa::from_secret(&secret.read(self.access)?, cluster)?;
                 let issued = ca.issue_node(self.node, &self.hosts);
                 let own = issued.context("[edge] hosts")?.edge;
                 EdgeIdentity::from_pem(&ca.client_ca().cert, &own.cert, &own.key, ca.client_crl())?
@@ -95,27 +148,80 @@ impl Certificates {
 
     /// The files that [`peers`](Self::peers) reads.
     pub(super) fn peer_files(&self) -> Vec<&PathBuf> {
+        let own = self.own_peer_files().into_iter();
+        own.chain(self.company_peers.files.paths()).collect()
+    }
+
+    fn own_peer_files(&self) -> Vec<&PathBuf> {
         match &self.peers {
-            Source::Files(files) => vec![&files.ca, &files.cert, &files.key, &files.crl],
-            Source::Secret(SecretSource::File(path), _) => vec![path],
-            Source::Secret(SecretSource::Variable(_), _) => Vec::new(),
+            Some(Source::Files(files)) => vec![&files.ca, &files.cert, &files.key, &files.crl],
+            Some(Source::Secret(SecretSource::File(path), _)) => vec![path],
+            Some(Source::Secret(SecretSource::Variable(_), _)) | None => Vec::new(),
         }
     }
 
     /// The files that [`edge`](Self::edge) reads.
     pub(super) fn edge_files(&self) -> Vec<&PathBuf> {
-        match &self.edge {
+        let mut files = match &self.edge {
             Some(Source::Files(files)) => {
                 let required = [&files.ca, &files.cert, &files.key];
                 required.into_iter().chain(&files.crl).collect()
             }
-            Some(Source::Secret(..)) => self.peer_files(),
+            Some(Source::Secret(..)) => self.own_peer_files(),
             None => Vec::new(),
+        };
+        files.extend(self.company_edge.iter().flat_map(CompanyFiles::paths));
+        files
+    }
+
+    /// What lets the node start, but makes some connections fail. `endpoint` is what the node advertises to clients.
+    pub(super) fn warnings(&self, endpoint: &str) -> Vec<String> {
+        let mut own_trusts = Vec::new();
+        if let Some(Source::Files(files)) = &self.peers {
+            own_trusts.push(("[peers]", &files.ca, Some(&*files.crl)));
         }
+        if let Some(Source::Files(files)) = &self.edge {
+            own_trusts.push(("[edge]", &files.ca, files.crl.as_deref()));
+        }
+        let missing = |(section, ca, crl)| match CaBundle::load(ca, crl) {
+            Err(missing @ CompanyError::MissingList(_)) => {
+                Some(format!("{section} crl: {missing}"))
+            }
+            _ => None,
+        };
+        let missing = own_trusts.into_iter().filter_map(missing);
+        let of_edge = [self.lacks_list(), self.lacks_host(endpoint)];
+        missing.chain(of_edge.into_iter().flatten()).collect()
+    }
+
+    /// The clients' intermediates are not known, but often they are those of the edge's own certificate.
+    fn lacks_list(&self) -> Option<String> {
+        let company = self.company_edge.as_ref()?;
+        let (cas, certificate) = (company.cas().ok()??, company.certificate().ok()??);
+        let verified = cas.verify(
+            Chain::of(certificate.chain())?,
+            Usage::Server,
+            UnixTime::now(),
+        );
+        let warning = format!(
+            "[edge] company_crl refuses a client with the issuers of company_cert: {NO_LIST}"
+        );
+        (explain(verified.err()?) == NO_LIST).then_some(warning)
+    }
+
+    fn lacks_host(&self, endpoint: &str) -> Option<String> {
+        let certificate = self.company_edge.as_ref()?.certificate().ok()??;
+        let host = ServerName::try_from(host_of(endpoint)?).ok()?;
+        let checked = ExpectedServer::DialledHost.check(&certificate.chain()[0], &host);
+        Some(format!(
+            "[edge] company_cert lacks the advertised host, so clients that verify the dialled host will refuse \
+             this node: {}",
+            explain(checked.err()?)
+        ))
     }
 }
 
-fn peer_source(config: &Config) -> Result<Source<CredentialFiles>, Failure> {
+fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failure> {
     let peers = &config.peers;
     if [&peers.ca, &peers.cert, &peers.key, &peers.crl] != [&None; 4] {
         let file = |key: &str, path: &Option<PathBuf>| {
@@ -123,23 +229,24 @@ fn peer_source(config: &Config) -> Result<Source<CredentialFiles>, Failure> {
                 || format!("[peers] needs ca, cert, key and crl together: `{key}` is missing");
             path.clone().ok_or_else(|| Failure::new(missing()))
         };
-        return Ok(Source::Files(CredentialFiles {
+        return Ok(Some(Source::Files(CredentialFiles {
             ca: file("ca", &peers.ca)?,
             cert: file("cert", &peers.cert)?,
             key: file("key", &peers.key)?,
             crl: file("crl", &peers.crl)?,
-        }));
+        })));
     }
     let file = peers.secret_file.clone().map(SecretSource::File);
     let variable = peers.secret.clone().map(SecretSource::Variable);
     match (file.or(variable), &peers.cluster) {
-        (Some(secret), Some(cluster)) => Ok(Source::Secret(secret, cluster.clone())),
+        (Some(secret), Some(cluster)) => Ok(Some(Source::Secret(secret, cluster.clone()))),
         (Some(_), None) => Err(Failure::new(
             "a secret needs [peers] cluster: a name that is the same on all nodes",
         )),
+        (None, _) if peers.company_ca.is_some() => Ok(None),
         (None, _) => Err(Failure::new(
             "no certificates: set [peers] secret_file or CONVEYOR_RAFT_SECRET (`conveyor-raft certs secret` \
-             generates one), or [peers] ca, cert, key and crl",
+             generates one), or [peers] ca, cert, key and crl, or [peers] company_ca and the keys that go with it",
         )),
     }
 }

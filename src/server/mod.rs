@@ -32,6 +32,7 @@
 mod builder;
 mod certificates;
 mod command_line;
+mod company;
 mod config;
 mod edge_options;
 #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! Checks the settings, and starts a node and its edge from them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,14 +9,15 @@ use super::config::{Config, resolve};
 use super::failure::{Context, Failure};
 use super::host::Host;
 use super::logging;
-use super::{edge_options, preflight};
+use super::{company, edge_options, preflight};
 use crate::backup::{Waiting, replace_blank};
 use crate::config::{Cluster, RaftConfig};
-use crate::grpc::{Edge, EdgeBuilder, EdgeOptions};
+use crate::grpc::{Edge, EdgeAddress, EdgeBuilder, EdgeOptions, Role};
 use crate::node::handle::store::ReleaseStore;
 use crate::node::untyped::replica::AnyReplica;
 use crate::node::{AnyNode, NodeBuilder, RaftNode};
 use crate::quic::Credentials;
+use crate::quic::company::StatedName;
 use crate::wal::{LogIdentity, LogOptions, check_directory};
 
 /// Closing waits for the disk and the state machine, for this long at most.
@@ -26,6 +28,7 @@ struct Checked {
     raft: RaftConfig,
     cluster: Cluster,
     edge: EdgeOptions,
+    company_roles: BTreeMap<StatedName, Role>,
 }
 
 /// Checks everything that can be checked before anything is opened.
@@ -55,6 +58,17 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
         raft,
         cluster,
         edge: edge_options::options(config, certificates.edge()?).await?,
+        company_roles: company::roles(config)?,
+    })
+}
+
+/// What `serve` accepts of the certificates, although it makes some connections fail.
+pub(crate) async fn certificate_warnings(config: &Config) -> Vec<String> {
+    let listen = resolve("[edge] listen", &config.edge.listen).await;
+    let endpoint = listen.map(|at| edge_options::endpoint(config, &EdgeAddress::Tcp(at)));
+    let certificates = node_id(config).and_then(|node| Certificates::new(config, node));
+    certificates.map_or(Vec::new(), |all| {
+        all.warnings(&endpoint.unwrap_or_default())
     })
 }
 
@@ -77,6 +91,7 @@ pub(super) async fn start(
         raft,
         cluster,
         edge: mut options,
+        company_roles,
     } = check(config).await?;
     let id = raft.node_id;
     let listener = edge_options::listen(&config.edge.listen).await?;
@@ -109,6 +124,7 @@ pub(super) async fn start(
         });
     }
     let edge = EdgeBuilder::new(options)
+        .company_roles(company_roles)
         .plaintext_anywhere(config.edge.allow_plaintext_anywhere)
         .max_connection_age(config.edge.max_connection_age_s.map(Duration::from_secs))
         .operator_pods(config.peers.in_operator_pod())

@@ -45,12 +45,18 @@ const CODE: &[(&str, &str, bool)] = &[
     ("install_default", "the host's to install", true),
 ];
 
+/// The only file that may give rustls a verifier of servers: that of rustls knows neither URI names nor two trusts.
+const VERIFIER: (&str, &str) = ("src/quic/company/verifier.rs", "dangerous(");
+
 /// Every banned word in Rust code, and every mark of unfinished work in a comment.
 pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources.iter().filter(|source| source.is_written_rust()) {
         let is_library = source.is_crate_code() && !source.path.starts_with("src/bin/");
         for (word, why, library_only) in CODE.iter().filter(|it| is_library || !it.2) {
+            if (source.path.as_str(), *word) == VERIFIER {
+                continue;
+            }
             let text = if *library_only {
                 &source.live
             } else {
@@ -155,6 +161,7 @@ mod tests {
         );
         assert_eq!(at("src/a.rs", concat!("// FIX", "ME later")), 1);
         assert_eq!(at("src/quic/tls.rs", "builder.dangerous()"), 1);
+        assert_eq!(at(VERIFIER.0, "builder.dangerous()"), 0);
         let call = "fn f() { provider.install_default(); }";
         assert_eq!(at("src/a.rs", call), 1);
         assert_eq!(at("src/bin/conveyor-raft/main.rs", call), 0);

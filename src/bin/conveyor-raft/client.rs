@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::failure::{Context, Exit, Failure};
+use crate::identity::{self, CompanyArgs};
 use crate::input::{parse_toml, read_text};
 use crate::output::{self, FormatArgs, note, say};
 
@@ -58,8 +59,8 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
 
-    /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key. Paths are relative
-    /// to the file
+    /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key, and the flags for a
+    /// company's certificates, as in company_ca. Paths are relative to the file
     #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
     config: Option<PathBuf>,
 
@@ -70,6 +71,9 @@ pub(crate) struct ClientArgs {
 
     #[command(flatten)]
     format: FormatArgs,
+
+    #[command(flatten)]
+    company: CompanyArgs,
 }
 
 /// Endpoints and credentials.
@@ -77,8 +81,6 @@ pub(crate) struct ClientArgs {
 pub(crate) struct Client {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
-    /// Where the identity was read.
-    pub(crate) files: Option<EdgeFiles>,
     timeout: Duration,
     /// Finds and follows the leader.
     pub(crate) cluster: conveyor_raft::client::Client,
@@ -144,7 +146,22 @@ impl Client {
                 ));
             }
         };
-        let identity = files.as_ref().map(EdgeIdentity::load).transpose()?;
+        let flags = args.company;
+        // A flag for the server's name replaces either setting of the file.
+        let (verify_host, server_name) = match (flags.verify_host, flags.server_name) {
+            (false, None) => (file.verify_host, file.server_name),
+            given => given,
+        };
+        let company = CompanyArgs {
+            company_ca: flags.company_ca.or(file.company_ca),
+            company_crl: flags.company_crl.or(file.company_crl),
+            company_cert: flags.company_cert.or(file.company_cert),
+            company_key: flags.company_key.or(file.company_key),
+            verify_host,
+            server_name,
+            group_readable_keys: flags.group_readable_keys || file.group_readable_keys,
+        };
+        let identity = identity::load(files, company)?;
         let timeout = Duration::from_secs(args.timeout);
         let mut options = ClientOptions::new(&endpoints, identity.clone());
         options.deadline = timeout;
@@ -153,7 +170,6 @@ impl Client {
             cluster: conveyor_raft::client::Client::new(options)?,
             endpoints,
             identity,
-            files,
             timeout,
             forward,
             json: args.format.json(),
@@ -396,13 +412,28 @@ struct Settings {
     ca: Option<PathBuf>,
     cert: Option<PathBuf>,
     key: Option<PathBuf>,
+    company_ca: Option<PathBuf>,
+    company_crl: Option<PathBuf>,
+    company_cert: Option<PathBuf>,
+    company_key: Option<PathBuf>,
+    verify_host: bool,
+    server_name: Option<String>,
+    group_readable_keys: bool,
 }
 
 impl Settings {
     fn read(path: &Path) -> Result<Self, Failure> {
         let mut settings: Self = parse_toml(&read_text(path)?).context(path.display())?;
         let base = path.parent().unwrap_or(Path::new(""));
-        let paths = [&mut settings.ca, &mut settings.cert, &mut settings.key];
+        let paths = [
+            &mut settings.ca,
+            &mut settings.cert,
+            &mut settings.key,
+            &mut settings.company_ca,
+            &mut settings.company_crl,
+            &mut settings.company_cert,
+            &mut settings.company_key,
+        ];
         for path in paths.into_iter().flatten() {
             *path = base.join(&*path);
         }

@@ -9,6 +9,7 @@ mod completions;
 mod dev;
 mod fleet;
 mod health;
+mod identity;
 mod import;
 mod input;
 mod leadership;

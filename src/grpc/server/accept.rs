@@ -43,7 +43,7 @@ pub(crate) struct EdgeIo {
     /// Until the client has begun HTTP/2: the server sends no keep-alives before that, and would wait for ever.
     preface_timeout: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     refusals: Arc<RefusalLog>,
-    registration: Registration,
+    pub(super) registration: Registration,
     /// Counts against the limit of connections.
     _permit: OwnedSemaphorePermit,
 }

@@ -11,6 +11,7 @@ use super::audit::Origin;
 use super::caller::Caller;
 use crate::grpc::identity::{Authentication, Role};
 use crate::grpc::status::{permission_denied, unauthenticated};
+use crate::quic::company::StatedName;
 
 /// Roles by client name that are lower than those in the certificates.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +22,21 @@ pub(crate) struct Roles {
 impl Roles {
     pub(crate) fn new(lowered: BTreeMap<String, Role>) -> Self {
         Self { lowered }
+    }
+
+    /// Lowers a company's client by any spelling of its name, since its caller has the normal one.
+    pub(crate) fn with_names_of(mut self, company: &BTreeMap<StatedName, Role>) -> Self {
+        for (name, role) in self.lowered.clone() {
+            if let Some(name) = name
+                .parse::<StatedName>()
+                .ok()
+                .filter(|name| company.contains_key(name))
+            {
+                let lowered = self.lowered.entry(name.to_string()).or_insert(role);
+                *lowered = role.min(*lowered);
+            }
+        }
+        self
     }
 
     /// The caller's role.
@@ -132,6 +148,16 @@ mod tests {
         for caller in [Authentication::Anonymous, invalid] {
             assert_eq!(code(&roles, &caller, Role::Reader), Code::Unauthenticated);
         }
+    }
+
+    #[test]
+    fn any_spelling_of_a_companys_name_lowers_its_role() {
+        let company = [("shop".parse().expect("a name"), Role::Writer)].into();
+        let roles = Roles::new([("Shop.".to_owned(), Role::Reader)].into());
+        let writer = client(Role::Writer);
+        assert_eq!(code(&roles, &writer, Role::Writer), Code::Ok);
+        let roles = roles.with_names_of(&company);
+        assert_eq!(code(&roles, &writer, Role::Writer), Code::PermissionDenied);
     }
 
     #[test]

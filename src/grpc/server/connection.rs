@@ -20,6 +20,7 @@ use super::authorize::Roles;
 use super::connection_waker::ConnectionWaker;
 use super::direct::DirectCalls;
 use super::go_away::GoAway;
+use super::lifetime::{Lifetime, Stage};
 use super::overload::Overload;
 use super::overload::stream_limit::{OpenCalls, StreamLimit};
 use super::overload::waiting_calls::{NewCall, WaitingCalls};
@@ -70,6 +71,7 @@ impl Server {
             .check(&shared.info.caller, Role::Operator)
             .is_ok();
         let mut stay = self.go_away.add(is_operator, Instant::now().into_std());
+        let mut lifetime = io.registration.expired.map(Lifetime::until);
         let handshake = tokio::select! {
             biased;
             handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
@@ -90,11 +92,14 @@ impl Server {
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
         let ended = poll_fn(|context| {
-            if !is_closing && Pin::new(&mut stay.over).poll(context).is_ready() {
+            let stage = lifetime.as_mut().map(|lifetime| lifetime.poll(context));
+            let is_ending = stage == Some(Stage::Ending);
+            if !is_closing && (is_ending || Pin::new(&mut stay.over).poll(context).is_ready()) {
                 is_closing = true;
+                self.go_away.sent_expiring.increment(is_ending.into());
                 connection.graceful_shutdown();
             }
-            if keep_alive.has_failed(context) {
+            if stage == Some(Stage::Expired) || keep_alive.has_failed(context) {
                 connection.abrupt_shutdown(Reason::NO_ERROR);
                 // One attempt to send that, since the client may never read again.
                 let _ = connection.poll_closed(context);

@@ -4,11 +4,14 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::sync::oneshot;
 
 use crate::concurrency::lock;
+use crate::quic::company::verifier::TrustKind;
+use crate::quic::tls::validity;
 
 /// The open connections of an edge. Each runs in a task of its own, which ends when its entry here is removed.
 #[derive(Default)]
@@ -27,11 +30,29 @@ pub(crate) struct Client {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) name: String,
     pub(crate) from: SocketAddr,
+    /// The trust that has accepted `chain`, if there is one.
+    pub(crate) trust: Option<TrustKind>,
+}
+
+impl Client {
+    /// Since the Unix epoch, when a company's certificate or its issuer is no longer valid. Each is valid through its
+    /// last second.
+    fn expired(&self) -> Option<Duration> {
+        let chain = self.chain.split_first();
+        let (leaf, issuers) = chain.filter(|_| self.trust == Some(TrustKind::Company))?;
+        // A connection whose end is unknown must not last for ever.
+        let end = |certificate| validity(certificate).map_or(0, |(_, until)| until.as_secs() + 1);
+        // An intermediate that has expired already is not on the verified path.
+        let now = UnixTime::now().as_secs();
+        let ends = issuers.iter().map(end).filter(|end| *end >= now);
+        Some(Duration::from_secs(ends.fold(end(leaf), u64::min)))
+    }
 }
 
 impl Connections {
     pub(super) fn add(self: &Arc<Self>, client: Option<Client>) -> Registration {
         let (alive, end) = oneshot::channel();
+        let expired = client.as_ref().and_then(Client::expired);
         let mut connections = lock(&self.0);
         let number = connections.next;
         connections.next += 1;
@@ -42,6 +63,7 @@ impl Connections {
             number,
             connections: Arc::clone(self),
             end,
+            expired,
         }
     }
 
@@ -71,6 +93,8 @@ pub(super) struct Registration {
     number: u64,
     connections: Arc<Connections>,
     pub(crate) end: oneshot::Receiver<Infallible>,
+    /// When the connection has to end, since the Unix epoch.
+    pub(super) expired: Option<Duration>,
 }
 
 impl Drop for Registration {

@@ -35,6 +35,7 @@ pub(crate) struct GoAway {
     open: Gauge,
     sent_unavailable: Counter,
     sent_aged: Counter,
+    pub(super) sent_expiring: Counter,
 }
 
 #[derive(Default)]
@@ -90,6 +91,7 @@ impl GoAway {
             open: gauge!(CONNECTIONS, &node.with(&[])),
             sent_unavailable: sent("unavailable"),
             sent_aged: sent("age"),
+            sent_expiring: sent("certificate"),
         })
     }
 

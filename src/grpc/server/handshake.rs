@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 
-use super::connections::{Client, Connections, Registration};
+use super::connections::{Connections, Registration};
 use super::listener::{Accepted, is_own_user};
 use super::overload::tally::Tally;
 use super::overload::turns::Class;
@@ -18,6 +18,7 @@ use super::overload::{Flow, Overload};
 use super::trust::Trust;
 use crate::grpc::connect::Stream;
 use crate::grpc::identity::{Authentication, Role};
+use crate::quic::company::verifier::explain;
 
 /// The time limit of the TLS handshake, and then of the HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,28 +81,19 @@ pub(super) async fn handshake(
         }
         Security::Tls(trust) => trust,
     };
-    let (generation, acceptor) = trust.acceptor();
+    let in_force = trust.in_force();
     let accepted = tokio::select! {
         biased;
-        accepted = accept_tls(stream, &acceptor, overload) => accepted,
+        accepted = accept_tls(stream, &in_force.acceptor, overload) => accepted,
         () = step_timeout(&overload.handshakes) => return Err(Some("the TLS handshake took too long".to_owned())),
     };
     let tls = accepted.map_err(|error| {
         let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
-        (!gone.contains(&error.kind())).then(|| format!("TLS: {error}"))
+        (!gone.contains(&error.kind())).then(|| format!("TLS: {}", explain(error)))
     })?;
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
-    let caller = match chain.first() {
-        Some(certificate) => Authentication::of_certificate(certificate, trust.cluster),
-        // Health probes have no certificate, and are frequent.
-        None => Authentication::Anonymous,
-    };
-    let name = match &caller {
-        Authentication::Client { name, .. } => name.clone(),
-        _ => "without a certificate".to_owned(),
-    };
-    let registration = trust.admit(generation, Client { chain, name, from })?;
+    let (caller, registration) = trust.admit(&in_force, chain, from)?;
     Ok((Box::new(tls), caller, registration))
 }
 

@@ -1,38 +1,77 @@
 //! The client edge's certificates in force, and the connections that depend on them.
 
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use crate::concurrency::lock;
 use crate::labels::NodeLabels;
-use crate::quic::certs::expiry::{self, ExpiryMonitor, LOOK};
+use crate::quic::certs::expiry::{End, ExpiryMonitor};
+use crate::quic::company::verifier::{Chain, TrustKind, explain, refusal};
+use crate::quic::company::{PeerName, StatedName};
 use crate::quic::tls::{TrustError, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
 
 use super::connections::{Client, Connections, Registration};
-use crate::grpc::tls::{EdgeIdentity, EdgeReload, EdgeTlsError};
+use crate::grpc::identity::{Authentication, Role, check_company_roles};
+use crate::grpc::tls::{ClientTrust, EdgeIdentity, EdgeReload, EdgeTlsError, OWN};
+
+/// Returns the node's present name of peers, which a reload of its credentials can change.
+pub(crate) type NameOfPeers = Box<dyn Fn() -> Option<PeerName> + Send + Sync>;
 
 /// The certificates in force.
 pub(crate) struct Trust {
-    pub(crate) cluster: ClusterId,
+    cluster: ClusterId,
     node: NodeId,
+    company_roles: BTreeMap<StatedName, Role>,
+    peers: NameOfPeers,
     connections: Arc<Connections>,
-    state: Mutex<State>,
+    state: Mutex<Arc<InForce>>,
     reloaded: Notify,
 }
 
-struct State {
-    /// Counts reloads.
-    generation: u64,
-    acceptor: TlsAcceptor,
-    verifier: Arc<dyn ClientCertVerifier>,
-    ends: Vec<(String, UnixTime)>,
+/// What a reload replaces.
+pub(super) struct InForce {
+    pub(super) acceptor: TlsAcceptor,
+    clients: ClientTrust,
+    ends: Vec<End>,
     lists: Vec<(String, UnixTime)>,
+}
+
+impl InForce {
+    fn new(identity: &EdgeIdentity) -> Result<Arc<Self>, EdgeTlsError> {
+        let clients = identity.client_trust()?;
+        Ok(Arc::new(Self {
+            acceptor: TlsAcceptor::from(identity.server(clients.verifier())?),
+            clients,
+            ends: identity.ends(),
+            lists: identity.lists(),
+        }))
+    }
+
+    /// The client's role comes from the trust of its handshake, so only that trust can keep it.
+    fn reverify(&self, client: &Client) -> Result<(), String> {
+        // A client without a certificate has no role to lose.
+        let Some(chain) = Chain::of(&client.chain) else {
+            return Ok(());
+        };
+        let verified = verify_without_dates(chain.leaf, UnixTime::now(), |at| {
+            if Some(self.clients.verify(chain, at)?) == client.trust {
+                Ok(())
+            } else {
+                Err(refusal("its CA has moved to the other trust"))
+            }
+        });
+        verified.map_err(|error| match error {
+            TrustError::Revoked => "its certificate was revoked".to_owned(),
+            TrustError::Untrusted(why) => explain(why),
+        })
+    }
 }
 
 impl Trust {
@@ -40,46 +79,40 @@ impl Trust {
         cluster: ClusterId,
         node: NodeId,
         identity: &EdgeIdentity,
+        company_roles: BTreeMap<StatedName, Role>,
+        peers: NameOfPeers,
         connections: Arc<Connections>,
     ) -> Result<Self, EdgeTlsError> {
-        let verifier = identity.verifier()?;
+        (identity.check_company_certificate()).map_err(EdgeTlsError::Mismatch)?;
+        check_company_roles(&company_roles, peers().as_ref()).map_err(EdgeTlsError::Mismatch)?;
         Ok(Self {
+            peers,
             cluster,
             node,
+            company_roles,
             connections,
-            state: Mutex::new(State {
-                generation: 1,
-                acceptor: TlsAcceptor::from(identity.server(Arc::clone(&verifier))?),
-                verifier,
-                ends: ends(identity),
-                lists: expiry::lists("client-ca", identity.crls()),
-            }),
+            state: Mutex::new(InForce::new(identity)?),
             reloaded: Notify::new(),
         })
     }
 
-    /// The acceptor for the next handshake, and its generation.
-    pub(super) fn acceptor(&self) -> (u64, TlsAcceptor) {
-        let state = self.state();
-        (state.generation, state.acceptor.clone())
+    /// The certificates for the next handshake.
+    pub(super) fn in_force(&self) -> Arc<InForce> {
+        Arc::clone(&self.state())
     }
 
     /// Replaces the certificates, and closes connections that the new ones do not trust.
     pub(crate) fn reload(&self, identity: &EdgeIdentity) -> Result<EdgeReload, EdgeTlsError> {
         identity.check_own(self.cluster, self.node)?;
-        let verifier = identity.verifier()?;
-        let acceptor = TlsAcceptor::from(identity.server(Arc::clone(&verifier))?);
+        let new = InForce::new(identity)?;
         let mut state = self.state();
-        state.generation += 1;
-        (state.acceptor, state.verifier) = (acceptor, verifier);
-        state.ends = ends(identity);
-        state.lists = expiry::lists("client-ca", identity.crls());
+        *state = new;
         let (kept, closed) = self.connections.retain(|client| {
-            let Err(why) = reverify(&*state.verifier, &client.chain) else {
+            let Err(why) = state.reverify(client) else {
                 return true;
             };
             let (name, from) = (&client.name, client.from);
-            tracing::warn!(%name, %from, why = reason(&why), "client connection closed");
+            tracing::warn!(%name, %from, why, "client connection closed");
             false
         });
         drop(state);
@@ -88,39 +121,62 @@ impl Trust {
         Ok(EdgeReload { kept, closed })
     }
 
-    /// Registers a connection whose handshake used `generation`. A reload since then has not verified it,
-    /// so this does; an error says why it must close.
-    pub(super) fn admit(&self, generation: u64, client: Client) -> Result<Registration, String> {
+    /// Names the client of a handshake that has `used` these certificates, and registers its connection. A reload since
+    /// then has not verified it, so this does; an error says why it must close.
+    pub(super) fn admit(
+        &self,
+        used: &Arc<InForce>,
+        chain: Vec<CertificateDer<'static>>,
+        from: SocketAddr,
+    ) -> Result<(Authentication, Registration), String> {
+        let trust = Chain::of(&chain).map(|chain| used.clients.kind_of(chain));
+        let trust = trust.transpose().map_err(explain)?;
+        let caller = match chain.first().zip(trust) {
+            Some((leaf, TrustKind::Own)) => Authentication::of_certificate(leaf, self.cluster),
+            Some((leaf, TrustKind::Company)) => {
+                check_company_roles(&self.company_roles, (self.peers)().as_ref())?;
+                Authentication::of_company_certificate(leaf, &self.company_roles)
+            }
+            // Health probes have no certificate, and are frequent.
+            None => Authentication::Anonymous,
+        };
+        let name = match &caller {
+            Authentication::Client { name, .. } => name.clone(),
+            _ => "without a certificate".to_owned(),
+        };
+        let client = Client {
+            chain,
+            name,
+            from,
+            trust,
+        };
         let state = self.state();
-        if state.generation != generation {
-            reverify(&*state.verifier, &client.chain).map_err(|error| reason(&error).to_owned())?;
+        if !Arc::ptr_eq(&state, used) {
+            state.reverify(&client)?;
         }
-        Ok(self.connections.add(Some(client)))
+        Ok((caller, self.connections.add(Some(client))))
     }
 
     /// When this node's edge certificate expires, in Unix time.
     pub(crate) fn own_end(&self) -> Option<u64> {
         let state = self.state();
-        let own = state.ends.iter().find(|(name, _)| name == OWN);
-        own.map(|(_, end)| end.as_secs())
+        let own = state.ends.iter().find(|end| end.name == OWN);
+        own.map(|end| end.at.as_secs())
     }
 
     /// Warns before certificates expire. Never returns.
     pub(crate) async fn watch_expiry(&self) {
         let mut expiry = ExpiryMonitor::default();
         loop {
-            let (ends, lists) = {
-                let state = self.state();
-                (state.ends.clone(), state.lists.clone())
-            };
+            let InForce { ends, lists, .. } = &*self.in_force();
             let node = NodeLabels::new(self.cluster, self.node);
-            expiry.look(node, &ends, UnixTime::now());
-            expiry.look_at_lists(node, &lists, UnixTime::now());
-            wait(LOOK, &self.reloaded).await;
+            let next = expiry.look(node, ends, UnixTime::now());
+            expiry.look_at_lists(node, lists, UnixTime::now());
+            wait(next, &self.reloaded).await;
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Arc<InForce>> {
         lock(&self.state)
     }
 }
@@ -129,31 +185,5 @@ async fn wait(time: Duration, sooner: &Notify) {
     let _ = tokio::time::timeout(time, sooner.notified()).await;
 }
 
-fn reverify(
-    verifier: &dyn ClientCertVerifier,
-    chain: &[CertificateDer<'_>],
-) -> Result<(), TrustError> {
-    // A client without a certificate has no role to lose.
-    let [leaf, intermediates @ ..] = chain else {
-        return Ok(());
-    };
-    verify_without_dates(leaf, UnixTime::now(), |at| {
-        let checked = verifier.verify_client_cert(leaf, intermediates, at);
-        checked.map(drop)
-    })
-}
-
-fn reason(error: &TrustError) -> &str {
-    match error {
-        TrustError::Revoked => "its certificate was revoked",
-        TrustError::Untrusted(why) => why,
-    }
-}
-
-/// The name of this node's certificate in metrics.
-const OWN: &str = "edge";
-
-fn ends(identity: &EdgeIdentity) -> Vec<(String, UnixTime)> {
-    let own = (OWN, identity.end_entity());
-    expiry::ends(own, ("client-ca", identity.cas()))
-}
+#[cfg(test)]
+mod tests;

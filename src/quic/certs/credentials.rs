@@ -1,30 +1,27 @@
 //! A node's certificate and key, and the CAs and revocation lists that it trusts.
 
 use std::fmt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
-};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 
 use super::credentials_error::CredentialsError;
-use super::expiry::{ends, lists};
-use crate::quic::identity::{Identity, IdentityError, Role, peer_dns_name};
-use crate::quic::tls::{
-    Clock, PeerVerifier, TrustError, acceptor_verifier, client_config, dialer_verifier,
-    pem_objects, provider, server_config, verify_without_dates,
-};
+use super::expiry::{End, company_ends, ends};
+use super::key_file::KeyAccess;
+use super::peer_trust::{CompanyTrust, Holder, OwnTrust, PeerTrust};
+use crate::quic::company::verifier::{Chain, explain};
+use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, PeerName};
+use crate::quic::identity::{Identity, IdentityError, Role};
+use crate::quic::tls::{Clock, TrustError, pem_objects, provider, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
+
+/// The name of this node's certificate in logs and metrics.
+const OWN: &str = "peer";
 
 /// The PEM files of a node's credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,17 +60,59 @@ pub struct Credentials(Arc<Inner>, Option<Arc<Renew>>);
 type Renew = dyn Fn() -> Option<Credentials> + Send + Sync;
 
 struct Inner {
-    cluster: ClusterId,
-    node: NodeId,
+    parts: Parts,
     server: Arc<QuicServerConfig>,
     client: Arc<QuicClientConfig>,
-    dialers: Arc<PeerVerifier>,
-    acceptors: Arc<WebPkiServerVerifier>,
-    clock: Clock,
-    /// Name and expiry of this node's certificate and each CA.
-    ends: Vec<(String, UnixTime)>,
+    /// The expiry of this node's certificate and of the CAs.
+    ends: Vec<End>,
     /// Name and issue time of each revocation list.
     lists: Vec<(String, UnixTime)>,
+}
+
+/// What the configurations of TLS are made from.
+#[derive(Clone)]
+struct Parts {
+    cluster: ClusterId,
+    node: NodeId,
+    key: Arc<CertifiedKey>,
+    /// Whether `key` is a company's certificate.
+    is_company: bool,
+    trust: PeerTrust,
+    clock: Clock,
+}
+
+impl Parts {
+    fn build(self) -> Result<Credentials, CredentialsError> {
+        let (key, trust, clock) = (&self.key, &self.trust, &self.clock);
+        let own = match self.is_company {
+            true => company_ends(OWN, &key.cert),
+            false => ends(OWN, key.cert.get(..1).unwrap_or_default()),
+        };
+        let inner = Inner {
+            server: trust.server_config(Arc::clone(key), clock.clone())?,
+            client: trust.client_config(Arc::clone(key), clock.clone())?,
+            ends: [own, trust.ends()].concat(),
+            lists: trust.lists(),
+            parts: self,
+        };
+        Ok(Credentials(Arc::new(inner), None))
+    }
+
+    /// Also checks a company's certificate, since every peer would otherwise refuse it later.
+    fn check_and_build(self) -> Result<Credentials, CompanyError> {
+        if self.is_company {
+            let (Some(company), Some(chain)) = (self.trust.company(), Chain::of(&self.key.cert))
+            else {
+                let why = "the company's CAs are not trusted yet";
+                return Err(CompanyError::Refused(why.to_owned()));
+            };
+            for holder in [Holder::Dialer(Some(self.node)), Holder::Acceptor(self.node)] {
+                let verified = company.verify(chain, holder, self.clock.now());
+                verified.map_err(|error| CompanyError::Refused(explain(error)))?;
+            }
+        }
+        Ok(self.build()?)
+    }
 }
 
 impl Credentials {
@@ -83,7 +122,15 @@ impl Credentials {
     /// If a file is unreadable or not PEM, if others can read the key, if key and certificate do not
     /// match, or if the certificate is not a peer's or its own CA refuses it.
     pub fn load(files: &CredentialFiles) -> Result<Self, CredentialsError> {
-        check_key_file(&files.key)?;
+        Self::load_with(files, KeyAccess::Owner)
+    }
+
+    /// As [`load`](Self::load), with another rule for who may read the key.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn load_with(files: &CredentialFiles, access: KeyAccess) -> Result<Self, CredentialsError> {
+        access.check(&files.key)?;
         let read = |path: &PathBuf| match std::fs::read(path) {
             Ok(text) => Ok((text, path.display().to_string())),
             Err(source) => Err(CredentialsError::Read {
@@ -159,34 +206,93 @@ impl Credentials {
             return Err(IdentityError::NotPeer.into());
         };
         let node = Identity::peer_of(leaf, identity.cluster)?;
-        let ends = ends(("peer", Some(leaf)), ("peer-ca", &cas));
-        let lists = lists("peer-ca", &crls);
-        let mut roots = RootCertStore::empty();
-        for ca in cas {
-            roots
-                .add(ca)
-                .map_err(|error| CredentialsError::Trust(error.to_string()))?;
-        }
-        let roots = Arc::new(roots);
-        let dialers = dialer_verifier(identity.cluster, Arc::clone(&roots), &crls)?;
-        let acceptors = acceptor_verifier(roots, &crls)?;
+        let own = OwnTrust::new(identity.cluster, cas, &crls)?;
         // Otherwise every peer would refuse it later.
-        let intermediates = key.cert.get(1..).unwrap_or_default();
-        dialers
-            .verify_client_cert(leaf, intermediates, clock.now())
+        let chain = Chain::of(&key.cert).ok_or(IdentityError::Unreadable)?;
+        own.verify(chain, Holder::Dialer(None), clock.now())
             .map_err(|error| CredentialsError::Untrusted(error.to_string()))?;
-        let inner = Inner {
+        let parts = Parts {
             cluster: identity.cluster,
             node,
-            server: server_config(Arc::clone(&key), clock.clone(), Arc::clone(&dialers))?,
-            client: client_config(Arc::clone(&key), clock.clone(), Arc::clone(&acceptors))?,
-            dialers,
-            acceptors,
+            key,
+            is_company: false,
+            trust: PeerTrust::Own(own),
             clock,
-            ends,
-            lists,
         };
-        Ok(Self(Arc::new(inner), None))
+        parts.build()
+    }
+
+    /// The credentials of `node` with a [company's certificate](crate::quic::company). They accept the peers that have
+    /// `name` under `cas`, and no others.
+    ///
+    /// # Errors
+    /// If such a peer would refuse the certificate as that of `node`. It needs the usages of both a client and a server.
+    pub fn from_company(
+        cluster: ClusterId,
+        node: NodeId,
+        certificate: CompanyCertificate,
+        cas: CaBundle,
+        name: PeerName,
+    ) -> Result<Self, CompanyError> {
+        let parts = Parts {
+            cluster,
+            node,
+            key: Arc::new(certificate.certified_key().map_err(CredentialsError::Tls)?),
+            is_company: true,
+            trust: PeerTrust::Company(CompanyTrust { cas, name }, None),
+            clock: Clock::system(),
+        };
+        parts.check_and_build()
+    }
+
+    /// Also accepts the peers that have `name` under `cas`, in place of any earlier company's. This is the first step of
+    /// a move to a company's certificates, which all nodes must take before any takes the
+    /// [second](Self::with_company_certificate).
+    ///
+    /// # Errors
+    /// If `cas` has one of the cluster's own CAs, or refuses a company's certificate that these credentials present.
+    pub fn with_company_trust(self, cas: CaBundle, name: PeerName) -> Result<Self, CompanyError> {
+        let (parts, company) = (&self.0.parts, CompanyTrust { cas, name });
+        let parts = Parts {
+            trust: parts.trust.with_company(company.clone())?,
+            ..parts.clone()
+        };
+        let credentials = parts.check_and_build()?;
+        let Some(renew) = self.1 else {
+            return Ok(credentials);
+        };
+        // A certificate that is issued anew from the secret must not end the trust in the company.
+        Ok(credentials.renewed_by(Arc::new(move || {
+            let CompanyTrust { cas, name } = company.clone();
+            renew()?.with_company_trust(cas, name).ok()
+        })))
+    }
+
+    /// Presents the company's certificate, and still accepts the same peers. This is the second step of a move, and
+    /// [`from_company`](Self::from_company) is the last.
+    ///
+    /// # Errors
+    /// As [`from_company`](Self::from_company), and without [trust in the company](Self::with_company_trust).
+    pub fn with_company_certificate(
+        self,
+        certificate: CompanyCertificate,
+    ) -> Result<Self, CompanyError> {
+        let parts = Parts {
+            key: Arc::new(certificate.certified_key().map_err(CredentialsError::Tls)?),
+            is_company: true,
+            ..self.0.parts.clone()
+        };
+        parts.check_and_build()
+    }
+
+    /// Presents a certificate that no constructor would take, as a stranger's program can.
+    #[cfg(test)]
+    pub(crate) fn presenting(&self, certificate: &CompanyCertificate) -> Self {
+        let parts = Parts {
+            key: Arc::new(certificate.certified_key().expect("a pair")),
+            ..self.0.parts.clone()
+        };
+        parts.build().expect("built")
     }
 
     pub(super) fn renewed_by(self, renew: Arc<Renew>) -> Self {
@@ -198,14 +304,19 @@ impl Credentials {
         self.1.as_ref()?()
     }
 
-    /// The cluster that the certificate names.
+    /// The cluster that these credentials are for.
     pub fn cluster(&self) -> ClusterId {
-        self.0.cluster
+        self.0.parts.cluster
     }
 
-    /// The node that the certificate names.
+    /// The node that these credentials are for.
     pub fn node(&self) -> NodeId {
-        self.0.node
+        self.0.parts.node
+    }
+
+    /// The name of peers, if a company's CAs are trusted.
+    pub(crate) fn peer_name(&self) -> Option<&PeerName> {
+        self.0.parts.trust.company().map(|company| &company.name)
     }
 
     /// Repeats the handshake's checks for an established connection to `node`, the dates only if `strict`:
@@ -217,22 +328,16 @@ impl Credentials {
         dialled: bool,
         strict: bool,
     ) -> Result<(), TrustError> {
-        let [leaf, intermediates @ ..] = chain else {
+        let Some(chain) = Chain::of(chain) else {
             return Err(TrustError::Untrusted("no certificate".to_owned()));
         };
-        let (inner, now) = (&self.0, self.0.clock.now());
-        let verify = |at: UnixTime| {
-            if !dialled {
-                let checked = inner.dialers.verify_client_cert(leaf, intermediates, at);
-                return checked.map(drop);
-            }
-            let name = ServerName::try_from(peer_dns_name(inner.cluster, node))
-                .map_err(|error| rustls::Error::General(error.to_string()))?;
-            let acceptors = &inner.acceptors;
-            let checked = acceptors.verify_server_cert(leaf, intermediates, &name, &[], at);
-            checked.map(drop)
+        let holder = match dialled {
+            true => Holder::Acceptor(node),
+            false => Holder::Dialer(Some(node)),
         };
-        verify_without_dates(leaf, now, verify)?;
+        let now = self.clock().now();
+        let verify = |at| self.0.parts.trust.verify(chain, holder, at);
+        verify_without_dates(chain.leaf, now, verify)?;
         if strict {
             verify(now).map_err(|error| TrustError::Untrusted(error.to_string()))
         } else {
@@ -241,12 +346,12 @@ impl Credentials {
     }
 
     pub(crate) fn clock(&self) -> &Clock {
-        &self.0.clock
+        &self.0.parts.clock
     }
 
     /// When this node's certificate (`peer`) and each CA of the bundle (`peer-ca`, then `peer-ca-2` and
     /// so on) expire.
-    pub(crate) fn ends(&self) -> &[(String, UnixTime)] {
+    pub(crate) fn ends(&self) -> &[End] {
         &self.0.ends
     }
 
@@ -267,8 +372,8 @@ impl Credentials {
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials")
-            .field("cluster", &self.0.cluster)
-            .field("node", &self.0.node)
+            .field("cluster", &self.0.parts.cluster)
+            .field("node", &self.0.parts.node)
             .finish_non_exhaustive()
     }
 }
@@ -284,44 +389,4 @@ fn read_all<T: PemObject>(
 fn pem_error(what: &'static str, from: &str, why: String) -> CredentialsError {
     let from = from.to_owned();
     CredentialsError::Pem { what, from, why }
-}
-
-/// Checks the file of a private key, of a peer or a client.
-///
-/// # Errors
-/// If the file cannot be examined, if group or others have access, or if another user than this
-/// process's or root owns it. Root may use any owner's.
-pub fn check_key_file(path: &Path) -> Result<(), CredentialsError> {
-    let path = path.to_owned();
-    let metadata = match std::fs::metadata(&path) {
-        Ok(metadata) => metadata,
-        Err(source) => return Err(CredentialsError::Read { path, source }),
-    };
-    let mode = metadata.mode() & 0o7777;
-    if mode & 0o077 != 0 {
-        return Err(CredentialsError::Mode { path, mode });
-    }
-    let (owner, me) = (metadata.uid(), rustix::process::geteuid().as_raw());
-    if may_use(owner, me) {
-        Ok(())
-    } else {
-        Err(CredentialsError::Owner { path, owner, me })
-    }
-}
-
-/// Root checks the files of services that run as other users.
-const fn may_use(owner: u32, user: u32) -> bool {
-    owner == user || owner == 0 || user == 0
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_for_their_owner_and_root() {
-        for (owner, user, fine) in [(7, 7, true), (0, 7, true), (7, 0, true), (7, 8, false)] {
-            assert_eq!(may_use(owner, user), fine, "{user} uses a key of {owner}");
-        }
-    }
 }

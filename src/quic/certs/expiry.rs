@@ -1,5 +1,7 @@
 //! Reports when certificates expire, by gauges and by log lines 30, 7 and 1 days ahead, and the age of
 //! revocation lists, by gauges only: an old list refuses no connection.
+//!
+//! A company's certificate may last only an hour, so its warnings come later in proportion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,19 +14,74 @@ use crate::quic::tls::{issued, validity};
 
 const DAY: u64 = 24 * 60 * 60;
 const GAUGE: &str = "conveyor_raft_cert_not_after_timestamp_seconds";
+const WARNING: &str = "conveyor_raft_cert_warning_seconds";
 const AGE: &str = "conveyor_raft_crl_age_seconds";
-/// The interval between two checks.
-pub(crate) const LOOK: Duration = Duration::from_secs(60);
+/// The longest interval between two checks.
+const LOOK: Duration = Duration::from_secs(60);
 
-/// When this node's certificate, named `own`, and each CA of a bundle (`ca`, then `ca-2` and so on)
-/// expire.
-pub(crate) fn ends(
-    (own, leaf): (&str, Option<&CertificateDer<'_>>),
-    (ca, bundle): (&str, &[CertificateDer<'_>]),
-) -> Vec<(String, UnixTime)> {
-    let end = |certificate: &CertificateDer<'_>| Some(validity(certificate)?.1);
-    let own = leaf.and_then(|leaf| Some((own.to_owned(), end(leaf)?)));
-    own.into_iter().chain(dates(ca, bundle, end)).collect()
+/// The first warning comes at most this many seconds before an expiry.
+const MONTH: u64 = 30 * DAY;
+/// The warnings about a company's certificate begin in this last part of its life. SPIRE renews when a half is left,
+/// cert-manager at a third, and Vault's agent at about a tenth.
+const LAST_PART: u64 = 12;
+
+/// When a certificate expires.
+#[derive(Clone, Debug)]
+pub(crate) struct End {
+    pub(crate) name: String,
+    pub(crate) at: UnixTime,
+    /// The first warning comes this many seconds earlier.
+    warning: u64,
+}
+
+impl End {
+    fn new(name: String, at: UnixTime) -> Self {
+        let warning = MONTH;
+        Self { name, at, warning }
+    }
+
+    pub(crate) fn of_company(name: &str, certificate: &CertificateDer<'_>) -> Option<Self> {
+        let (from, at) = validity(certificate)?;
+        let life = at.as_secs().saturating_sub(from.as_secs());
+        Some(Self {
+            warning: (life / LAST_PART).min(MONTH),
+            ..Self::new(name.to_owned(), at)
+        })
+    }
+
+    /// The Unix time from which each level holds, in rising order. A certificate is valid through its last second.
+    fn thresholds(&self) -> [(ExpiryLevel, u64); 4] {
+        let end = self.at.as_secs();
+        let before = |days| end.saturating_sub(self.warning * days / 30);
+        [
+            (ExpiryLevel::Month, before(30)),
+            (ExpiryLevel::Week, before(7)),
+            (ExpiryLevel::Day, before(1)),
+            (ExpiryLevel::Expired, end + 1),
+        ]
+    }
+
+    fn level(&self, now: UnixTime) -> ExpiryLevel {
+        let mut thresholds = self.thresholds().into_iter();
+        let passed = thresholds.rfind(|(_, from)| *from <= now.as_secs());
+        passed.map_or(ExpiryLevel::Far, |(level, _)| level)
+    }
+}
+
+/// When certificates from the cluster's own CAs expire: `name`, then `name-2` and so on.
+pub(crate) fn ends(name: &str, all: &[CertificateDer<'_>]) -> Vec<End> {
+    let ends = dates(name, all, |certificate| Some(validity(certificate)?.1));
+    let ends = ends.into_iter();
+    ends.map(|(name, at)| End::new(name, at)).collect()
+}
+
+/// When a company's certificate expires, and the intermediate that has issued it: `name` and `name-issuer`.
+pub(crate) fn company_ends(name: &str, chain: &[CertificateDer<'_>]) -> Vec<End> {
+    let named = [name.to_owned(), format!("{name}-issuer")]
+        .into_iter()
+        .zip(chain);
+    let ends = named.filter_map(|(name, certificate)| End::of_company(&name, certificate));
+    ends.collect()
 }
 
 /// When each revocation list was issued: `ca`, then `ca-2` and so on, in the order of the file.
@@ -58,8 +115,8 @@ pub(crate) enum ExpiryLevel {
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryMonitor {
     said: BTreeMap<String, (u64, ExpiryLevel)>,
-    /// The names of certificates and of lists that have a gauge.
-    shown: [BTreeSet<String>; 2],
+    /// The names that have a gauge: of the end, of the warning, and of a list's age.
+    shown: [BTreeSet<String>; 3],
 }
 
 /// Sets a gauge for each of `values`. Gauges of certificates no longer in force become NaN: they cannot
@@ -83,12 +140,18 @@ fn show(
 }
 
 impl ExpiryMonitor {
-    /// Sets the gauges, and warns of each certificate that passed another threshold.
-    pub(crate) fn look(&mut self, node: NodeLabels, ends: &[(String, UnixTime)], now: UnixTime) {
+    /// Sets the gauges, and warns of each certificate that passed another threshold. Returns when to look again.
+    pub(crate) fn look(&mut self, node: NodeLabels, ends: &[End], now: UnixTime) -> Duration {
         describe_gauge!(GAUGE, "when a certificate expires, in Unix time");
-        let values = ends.iter().map(|(cert, end)| (cert.clone(), end.as_secs()));
-        let [shown, _] = &mut self.shown;
-        show(node, (GAUGE, "cert"), values, shown);
+        describe_gauge!(
+            WARNING,
+            "how long before a certificate's expiry the warnings begin"
+        );
+        let [shown_ends, shown_warnings, _] = &mut self.shown;
+        let values = ends.iter().map(|end| (end.name.clone(), end.at.as_secs()));
+        show(node, (GAUGE, "cert"), values, shown_ends);
+        let values = ends.iter().map(|end| (end.name.clone(), end.warning));
+        show(node, (WARNING, "cert"), values, shown_warnings);
         for (cert, near, left) in self.due(ends, now) {
             if near == ExpiryLevel::Expired {
                 tracing::error!(
@@ -100,10 +163,15 @@ impl ExpiryMonitor {
                 tracing::warn!(
                     cert,
                     days,
+                    seconds = (days == 0).then_some(left),
                     "certificate expires soon: issue another (docs/certificates.md)"
                 );
             }
         }
+        let thresholds = ends.iter().flat_map(End::thresholds);
+        let waits = thresholds.map(|(_, from)| from.saturating_sub(now.as_secs()));
+        let waits = waits.filter(|wait| *wait > 0).map(Duration::from_secs);
+        waits.fold(LOOK, Duration::min)
     }
 
     /// Sets the gauges for the age of revocation lists.
@@ -116,22 +184,15 @@ impl ExpiryMonitor {
         describe_gauge!(AGE, "how long ago a revocation list was issued");
         let age = |since: &UnixTime| now.as_secs().saturating_sub(since.as_secs());
         let values = lists.iter().map(|(crl, since)| (crl.clone(), age(since)));
-        let [_, shown] = &mut self.shown;
+        let [.., shown] = &mut self.shown;
         show(node, (AGE, "crl"), values, shown);
     }
 
     /// The warnings due now: the certificate, how soon it expires, and the seconds left.
-    fn due(
-        &mut self,
-        ends: &[(String, UnixTime)],
-        now: UnixTime,
-    ) -> Vec<(String, ExpiryLevel, u64)> {
+    fn due(&mut self, ends: &[End], now: UnixTime) -> Vec<(String, ExpiryLevel, u64)> {
         let mut due = Vec::new();
-        for (cert, until) in ends {
-            let (end, near) = (
-                until.as_secs(),
-                expiry_level(until.as_secs(), now.as_secs()),
-            );
+        for one in ends {
+            let (cert, end, near) = (&one.name, one.at.as_secs(), one.level(now));
             let before = match self.said.get(cert) {
                 Some((of, said)) if *of == end => *said,
                 _ => ExpiryLevel::Far,
@@ -142,24 +203,15 @@ impl ExpiryMonitor {
             self.said.insert(cert.clone(), (end, near.max(before)));
         }
         self.said
-            .retain(|said, _| ends.iter().any(|(cert, _)| cert == said));
+            .retain(|said, _| ends.iter().any(|end| end.name == *said));
         due
-    }
-}
-
-fn expiry_level(until: u64, now: u64) -> ExpiryLevel {
-    match until.checked_sub(now) {
-        None => ExpiryLevel::Expired,
-        Some(left) if left <= DAY => ExpiryLevel::Day,
-        Some(left) if left <= 7 * DAY => ExpiryLevel::Week,
-        Some(left) if left <= 30 * DAY => ExpiryLevel::Month,
-        Some(_) => ExpiryLevel::Far,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::quic::company::test_ca::TestCa;
     use crate::test_recorder::Figures;
 
     fn at(days: u64) -> UnixTime {
@@ -170,8 +222,8 @@ mod tests {
     fn expiry_is_said_once_at_30_7_and_1_days_and_when_it_has_come() {
         let mut expiry = ExpiryMonitor::default();
         let ends = [
-            ("peer".to_owned(), at(365)),
-            ("peer-ca".to_owned(), at(3650)),
+            End::new("peer".to_owned(), at(365)),
+            End::new("peer-ca".to_owned(), at(3650)),
         ];
         let mut said = Vec::new();
         for day in 300..=370 {
@@ -189,11 +241,13 @@ mod tests {
         assert_eq!(said, wanted);
     }
 
-    /// Returns the gauges that have a value, in days and by their `label`. All must be gauges of `name` at node 7.
+    /// Returns the gauges that have a value, in days and by their `label`, of the metric `name`. All must be at node 7.
     fn shown_days(figures: &Figures, name: &str, label: &str) -> Vec<(String, u64)> {
         let mut shown = Vec::new();
         for (series, bits) in figures.all() {
-            assert_eq!(format!("conveyor_raft_{}", series.name), name);
+            if format!("conveyor_raft_{}", series.name) != name {
+                continue;
+            }
             let labels = BTreeMap::from_iter(series.labels);
             assert_eq!(labels["node"], "7");
             let seconds = f64::from_bits(bits);
@@ -226,10 +280,13 @@ mod tests {
                 &[("peer", 365), ("peer-ca", old), ("peer-ca-2", new)],
                 &[("peer", 365), ("peer-ca", new)],
             ] {
-                let look =
-                    || expiry.look(NodeLabels::new(Default::default(), 7), &dates(ends), at(1));
+                let all = dates(ends).into_iter().map(|(name, at)| End::new(name, at));
+                let all: Vec<_> = all.collect();
+                let look = || expiry.look(NodeLabels::new(Default::default(), 7), &all, at(1));
                 metrics::with_local_recorder(&gauges, look);
                 assert_eq!(shown_days(&gauges, GAUGE, "cert"), days(ends));
+                let month: Vec<_> = ends.iter().map(|&(name, _)| (name, 30)).collect();
+                assert_eq!(shown_days(&gauges, WARNING, "cert"), days(&month));
             }
         }
     }
@@ -260,10 +317,38 @@ mod tests {
         }
     }
 
+    /// Follows the waits that the monitor asks for. A renewal wakes it too.
+    #[test]
+    fn a_short_certificate_causes_warnings_only_if_it_is_not_renewed() {
+        let ca = TestCa::new("company");
+        let time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+        for life in [60, 3600, 90 * DAY] {
+            let (mut expiry, mut said) = (ExpiryMonitor::default(), Vec::new());
+            let (node, mut now) = (NodeLabels::new(Default::default(), 7), 1000 * DAY);
+            for lasts in [life / 2, life * 2 / 3, life * 9 / 10, 2 * life] {
+                assert_eq!(said, [], "renewed in time");
+                let (issued, leaf) = (now, ca.leaf(&["a.test"]).valid(now, now + life).issue());
+                let ends = company_ends("peer", leaf.certificate().chain());
+                while now < issued + lasts {
+                    let due = expiry.due(&ends, time(now)).into_iter();
+                    said.extend(due.map(|(_, level, left)| (level, left)));
+                    // Leaves out the looks at which nothing can happen.
+                    now += match expiry.look(node, &ends, time(now)) {
+                        LOOK if life > DAY => 3600,
+                        wait => wait.as_secs(),
+                    };
+                }
+                now = issued + lasts;
+            }
+            assert_eq!(said[0], (ExpiryLevel::Month, life / 12));
+            assert_eq!(said[3..], [(ExpiryLevel::Expired, 0)]);
+        }
+    }
+
     #[test]
     fn a_new_certificate_begins_anew_and_a_clock_set_back_repeats_nothing() {
         let mut expiry = ExpiryMonitor::default();
-        let of = |end| [("peer".to_owned(), at(end))];
+        let of = |end| [End::new("peer".to_owned(), at(end))];
         assert_eq!(expiry.due(&of(10), at(5)).len(), 1);
         assert!(expiry.due(&of(10), at(1)).is_empty());
         assert!(expiry.due(&of(10), at(5)).is_empty());

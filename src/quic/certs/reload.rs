@@ -4,6 +4,7 @@
 //! once, and stay open if it trusts them.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quinn::{ServerConfig, TransportConfig};
@@ -11,6 +12,7 @@ use rustls_pki_types::UnixTime;
 
 use super::credentials::Credentials;
 use crate::concurrency::lock;
+use crate::quic::company::verifier::explain;
 use crate::quic::limits::{Side, transport_config};
 use crate::quic::link::Link;
 use crate::quic::link::handshake::chain_of;
@@ -101,6 +103,9 @@ impl Shared {
             let endpoint = endpoint.as_ref().ok_or(ReloadError::Stopped)?;
             if generation.is_some_and(|it| it != self.generation()) {
                 return Ok(report);
+            }
+            if new.peer_name().is_some() {
+                self.has_trusted_company.store(true, Ordering::SeqCst);
             }
             let transport = transport_config(Side::Accept, self.tuning);
             // In this order, so that a task that reads the new generation also accepts by it.
@@ -228,7 +233,7 @@ impl Shared {
         } else {
             Remote::Node(link.peer.node)
         };
-        let reason = Reason::Ours(code, why.to_owned());
+        let reason = Reason::Ours(code, explain(why));
         let at = link.connection.remote_address();
         if reason.is_refusal() {
             self.refusals.record(who, Some(at), &reason);

@@ -9,16 +9,16 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
-use ring::digest::{SHA256, digest};
 use ring::hkdf::{HKDF_SHA256, Salt};
 
+use super::cluster_id::cluster_id;
 use super::directory::{sync_dir, write_new};
+use super::key_file::KeyAccess;
 use super::{Authority, CA_LIFE, CertsError, ClusterCa, DAY};
-use crate::quic::certs::credentials::{Credentials, check_key_file};
+use crate::quic::certs::credentials::Credentials;
 use crate::quic::certs::credentials_error::CredentialsError;
-use crate::quic::identity::is_name;
 use crate::quic::tls::since_epoch;
-use crate::types::{ClusterId, NodeId};
+use crate::types::NodeId;
 
 const KEY_LEN: usize = 32;
 /// The start of an Ed25519 key in PKCS #8 (RFC 8410, section 7). Any 32 bytes after it are a valid key.
@@ -113,6 +113,14 @@ impl Secret {
     /// # Errors
     /// If it is unreadable, holds anything else, or others than its owner have access.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, SecretError> {
+        Self::load_with(path, KeyAccess::Owner)
+    }
+
+    /// As [`load`](Self::load), with another rule for who may read the file.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn load_with(path: impl AsRef<Path>, access: KeyAccess) -> Result<Self, SecretError> {
         let path = path.as_ref();
         if path.to_string_lossy().contains(Self::PREFIX) {
             return Err(SecretError::NotAPath);
@@ -121,7 +129,7 @@ impl Secret {
             path: path.to_owned(),
             source,
         })?;
-        check_key_file(path)?;
+        access.check(path)?;
         text.trim_start_matches('\u{feff}').parse()
     }
 
@@ -222,19 +230,8 @@ impl ClusterCa {
     /// # Errors
     /// If `cluster` is not a valid name.
     pub fn from_secret(secret: &Secret, cluster: &str) -> Result<Self, CertsError> {
-        if !is_name(cluster) {
-            return Err(CertsError::Name(cluster.to_owned()));
-        }
-        let hash = digest(
-            &SHA256,
-            format!("conveyor-raft cluster {cluster}").as_bytes(),
-        );
-        let mut id = [0; 16];
-        id.iter_mut()
-            .zip(hash.as_ref())
-            .for_each(|(to, from)| *to = *from);
         Ok(Self {
-            cluster: ClusterId(id),
+            cluster: cluster_id(cluster)?,
             label: cluster.to_owned(),
             peer: secret.authority(cluster, "peer")?,
             client: secret.authority(cluster, "client")?,

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use quinn::{Connection, ReadExactError, RecvStream, SendStream, WriteError};
@@ -13,11 +14,13 @@ use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
 use crate::core::{FEATURES, Versions};
 use crate::network::LinkClass;
+use crate::quic::company::verifier::explain;
 use crate::quic::identity::{Identity, IdentityError};
 use crate::quic::limits::HELLO_TIMEOUT;
 use crate::quic::refusals::Reason;
 use crate::quic::state::{Claim, Shared};
-use crate::types::{ClusterId, NodeId, ReplicaId};
+use crate::quic::tls::TrustError;
+use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Extensions, HELLO_FIXED, Hello, PROTOCOL};
 
 /// An established connection with its first stream, both hellos exchanged.
@@ -29,17 +32,6 @@ pub(in crate::quic) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     chain.map(|chain| *chain).unwrap_or_default()
-}
-
-/// The node that the peer's certificate names. TLS has verified the chain, but rustls' verifier of the
-/// dialer does not know the URI name.
-pub(in crate::quic) fn peer_node(
-    connection: &Connection,
-    cluster: ClusterId,
-) -> Result<NodeId, Reason> {
-    let chain = chain_of(connection);
-    let leaf = chain.first().ok_or(IdentityError::Unreadable)?;
-    Ok(Identity::peer_of(leaf, cluster)?)
 }
 
 /// Closes a connection whose handshake failed.
@@ -97,6 +89,41 @@ async fn read_exact(recv: &mut RecvStream, out: &mut [u8]) -> Result<(), Reason>
 }
 
 impl Shared {
+    /// The node that the peer's certificate names by its URI. TLS has verified the chain, but rustls' verifier of the
+    /// dialer does not know that name. None if the chain may be a company's: then [`check_holder`](Self::check_holder)
+    /// has to follow.
+    pub(in crate::quic) fn named_node(
+        &self,
+        connection: &Connection,
+    ) -> Result<Option<NodeId>, Reason> {
+        if self.has_trusted_company.load(Ordering::SeqCst) {
+            return Ok(None);
+        }
+        let chain = chain_of(connection);
+        let leaf = chain.first().ok_or(IdentityError::Unreadable)?;
+        Ok(Some(Identity::peer_of(leaf, self.cluster)?))
+    }
+
+    /// Checks that one trust accepts the peer's certificate as that of `node`, and returns that node. This must come
+    /// before [`check_hello`](Self::check_hello), which changes state.
+    pub(in crate::quic) fn check_holder(
+        &self,
+        connection: &Connection,
+        node: NodeId,
+        dialled: bool,
+    ) -> Result<NodeId, Reason> {
+        let credentials = lock(&self.current).credentials.clone();
+        // TLS has just checked the dates.
+        match credentials.reverify(&chain_of(connection), node, dialled, false) {
+            Ok(()) => Ok(node),
+            Err(TrustError::Revoked) => {
+                let why = "its certificate was revoked".to_owned();
+                Err(Reason::Ours(CloseCode::Revoked, why))
+            }
+            Err(TrustError::Untrusted(why)) => Err(Reason::Certificate(explain(why))),
+        }
+    }
+
     /// This node's current hello.
     pub(in crate::quic) fn hello(&self, class: LinkClass, to: ReplicaId, epoch: u64) -> Hello {
         let wall_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);

@@ -10,7 +10,7 @@ use super::origins::{FROM_KUBERNETES, Origins};
 use crate::backup::{Automatic, BackupLimits};
 use crate::config::Budgets;
 use crate::grpc::{BackupOptions, EdgeLimits};
-use crate::quic::Secret;
+use crate::quic::{KeyAccess, Secret};
 use crate::server::logging::Format;
 use crate::snapshot::SnapshotOptions;
 
@@ -57,6 +57,18 @@ pub(crate) struct Node {
     pub(crate) separate_driver: bool,
     /// The threads for the connections to peers. By default their number follows the machine's cores.
     pub(crate) network_threads: Option<usize>,
+    /// Accepts private keys and a secret file that their group may read.
+    #[serde(default)]
+    pub(crate) group_readable_keys: bool,
+}
+
+impl Node {
+    pub(crate) fn key_access(&self) -> KeyAccess {
+        match self.group_readable_keys {
+            true => KeyAccess::Group,
+            false => KeyAccess::Owner,
+        }
+    }
 }
 
 /// A node id, or `"ordinal+1"`: the number at the end of the host name plus one, for the pods of a Kubernetes
@@ -126,6 +138,14 @@ pub(crate) struct Peers {
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
     pub(crate) crl: Option<PathBuf>,
+    /// The id of a cluster that does not derive from its name.
+    pub(crate) cluster_id: Option<String>,
+    /// The name of peers in a company's certificates.
+    pub(crate) certificate_name: Option<String>,
+    pub(crate) company_ca: Option<PathBuf>,
+    pub(crate) company_crl: Option<PathBuf>,
+    pub(crate) company_cert: Option<PathBuf>,
+    pub(crate) company_key: Option<PathBuf>,
 }
 
 impl Peers {
@@ -161,6 +181,12 @@ pub(crate) struct Edge {
     pub(crate) cert: Option<PathBuf>,
     pub(crate) key: Option<PathBuf>,
     pub(crate) crl: Option<PathBuf>,
+    pub(crate) company_ca: Option<PathBuf>,
+    pub(crate) company_crl: Option<PathBuf>,
+    pub(crate) company_cert: Option<PathBuf>,
+    pub(crate) company_key: Option<PathBuf>,
+    /// Roles by the name in a company's certificate.
+    pub(crate) company_roles: BTreeMap<String, String>,
     pub(crate) plaintext: Plaintext,
     pub(crate) plaintext_role: String,
     pub(crate) allow_plaintext_anywhere: bool,
@@ -197,6 +223,11 @@ impl Default for Edge {
             cert: None,
             key: None,
             crl: None,
+            company_ca: None,
+            company_crl: None,
+            company_cert: None,
+            company_key: None,
+            company_roles: BTreeMap::new(),
             plaintext: Plaintext::Off,
             plaintext_role: "writer".to_owned(),
             allow_plaintext_anywhere: false,
@@ -396,6 +427,14 @@ impl Config {
             &mut self.edge.cert,
             &mut self.edge.key,
             &mut self.edge.crl,
+            &mut self.peers.company_ca,
+            &mut self.peers.company_crl,
+            &mut self.peers.company_cert,
+            &mut self.peers.company_key,
+            &mut self.edge.company_ca,
+            &mut self.edge.company_crl,
+            &mut self.edge.company_cert,
+            &mut self.edge.company_key,
             &mut self.edge.operator_socket,
             &mut self.backup.dir,
         ];
@@ -414,7 +453,19 @@ impl Config {
         let edge: (&[&str], _) = match self.edge.plaintext {
             Plaintext::Off => (&["plaintext_role"], "clients use TLS"),
             _ => (
-                &["client_ca", "cert", "key", "crl", "roles", "hosts"],
+                &[
+                    "client_ca",
+                    "cert",
+                    "key",
+                    "crl",
+                    "roles",
+                    "hosts",
+                    "company_ca",
+                    "company_crl",
+                    "company_cert",
+                    "company_key",
+                    "company_roles",
+                ],
                 "clients connect without TLS",
             ),
         };
@@ -439,6 +490,9 @@ impl Config {
         };
         let hosts: (&[&str], _) = match (&self.edge.cert, self.edge.plaintext) {
             (Some(_), Plaintext::Off) => (&["hosts"], "[edge] cert is set"),
+            (_, Plaintext::Off) if self.edge.company_cert.is_some() => {
+                (&["hosts"], "[edge] company_cert is set")
+            }
             _ => (&[], ""),
         };
         let mut found = Vec::new();

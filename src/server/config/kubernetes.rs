@@ -50,8 +50,10 @@ pub(super) fn is_pod_variable(name: &str) -> bool {
 /// The default of `[peers] from` where all variables are present.
 fn detect(settings: &Settings, has_file: bool) -> Option<&'static str> {
     // A pod with its own settings or certificates must not turn to plain text and another directory by itself.
-    let is_set_up =
-        has_file || settings.get("peers", "cert").is_some() || Path::new("/run/certs").exists();
+    let is_set_up = has_file
+        || settings.get("peers", "cert").is_some()
+        || settings.has_company("peers")
+        || Path::new("/run/certs").exists();
     if !is_set_up && Path::new(CONFIG_MAP).exists() {
         return Some(OPERATOR);
     }
@@ -97,7 +99,7 @@ pub(super) fn fill(
     settings.set_default("edge", "advertise", format!("{own}:{clients}"), from)?;
     members(settings, &pod, &peers)?;
     if uses_secret {
-        let Pod { set, namespace, .. } = pod;
+        let Pod { set, namespace, .. } = &pod;
         // The names of a service that is called like the stateful set.
         let hosts = vec![
             format!("{set}.{namespace}.svc"),
@@ -105,13 +107,17 @@ pub(super) fn fill(
             set.clone(),
         ];
         settings.set_default("edge", "hosts", hosts, FROM_KUBERNETES)?;
-        settings.set_default("peers", "cluster", set, FROM_KUBERNETES)?;
     }
     if has_only_ipv6() {
         listen_on_ipv6(settings, &clients)?;
     }
-    let files = CERTIFICATES.into_iter().filter(|_| !uses_secret);
-    for (section, key, value) in files.chain(DEFAULTS) {
+    if uses_secret || settings.has_company("peers") {
+        settings.set_default("peers", "cluster", pod.set, FROM_KUBERNETES)?;
+    }
+    // Beside a company's certificate, the cluster's own CAs are trusted only if the settings name them.
+    let mut files = CERTIFICATES.to_vec();
+    files.retain(|(section, ..)| !uses_secret && settings.get(section, "company_cert").is_none());
+    for (section, key, value) in files.into_iter().chain(DEFAULTS) {
         settings.set_default(section, key, value, FROM_KUBERNETES)?;
     }
     Ok(())

@@ -29,7 +29,7 @@ pub(super) fn fill(settings: &mut Settings) -> Result<(), String> {
     // Clients in plain text cannot change members.
     settings.set_default("edge", "operator_socket", "/data/operator.sock", ORIGIN)?;
     // The operator's probes, like the operator and the sidecars, cannot use TLS.
-    if settings.get("edge", "cert").is_none() {
+    if settings.get("edge", "cert").is_none() && !settings.has_company("edge") {
         settings.set_default("edge", "plaintext", "loopback", ORIGIN)?;
     }
     if settings.get("edge", "plaintext").and_then(Value::as_str) == Some("loopback") {

@@ -63,6 +63,12 @@ impl Settings {
         self.origins.contains_key(&secret_key()) || self.get("peers", "secret_file").is_some()
     }
 
+    /// Whether a section has a key for a company's certificates.
+    pub(super) fn has_company(&self, section: &str) -> bool {
+        let keys = self.table.get(section).and_then(Value::as_table);
+        keys.is_some_and(|keys| keys.keys().any(|key| key.starts_with("company_")))
+    }
+
     /// An empty address means none: templates often set the variable in any case.
     pub(super) fn drop_empty_addresses(&mut self) {
         for section in ["peers", "edge"] {
@@ -173,9 +179,10 @@ fn is_text(section: &str, key: &str) -> bool {
                 | "hold_upgrades"
                 | "separate_driver"
                 | "network_threads"
+                | "group_readable_keys"
         ) | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
-            | ("edge", "hosts" | "max_connection_age_s")
+            | ("edge", "hosts" | "company_roles" | "max_connection_age_s")
             | (
                 "edge",
                 "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"

@@ -124,6 +124,7 @@ fn known(variable: &str) -> Vec<String> {
 /// Each key at a value that is not its default.
 const ALL: &str = r#"
 [node]
+group_readable_keys = true
 id = 7
 data_dir = "/2026"
 auto_join = true
@@ -153,6 +154,12 @@ ca = "/1"
 cert = "/2"
 key = "/3"
 crl = "/4"
+cluster_id = "00112233445566778899001122334455"
+certificate_name = "raft-{id}.example.org"
+company_ca = "/10"
+company_crl = "/11"
+company_cert = "/12"
+company_key = "/13"
 [edge]
 listen = "0.0.0.0:2"
 advertise = "a:2"
@@ -166,6 +173,11 @@ plaintext = "loopback"
 plaintext_role = "reader"
 allow_plaintext_anywhere = true
 roles = { shop = "reader" }
+company_ca = "/14"
+company_crl = "/15"
+company_cert = "/16"
+company_key = "/17"
+company_roles = { "shop.example.org" = "reader" }
 max_message_bytes = 5
 max_connections = 6
 max_connection_age_s = 7

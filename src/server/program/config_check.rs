@@ -9,7 +9,7 @@ use crate::server::config::ServeArgs;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
 use crate::server::preflight::check_backups;
-use crate::server::start::dry_run;
+use crate::server::start::{certificate_warnings, dry_run};
 
 /// Check the settings of a node.
 #[derive(Debug, Args)]
@@ -61,6 +61,9 @@ pub async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     }
     if let Err(why) = check_backups(&config).await {
         note!("warning: {why}; the node would run, but its backups would fail");
+    }
+    for warning in certificate_warnings(&config).await {
+        note!("warning: {warning}");
     }
     dry_run(&config).await
 }

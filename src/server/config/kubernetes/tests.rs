@@ -183,3 +183,16 @@ fn a_secret_replaces_the_files_and_keeps_tls() {
     assert_eq!(config.edge.hosts[0], "conveyor-raft.shop.svc");
     assert_eq!(config.edge.plaintext, Plaintext::Off);
 }
+
+#[test]
+fn a_pod_with_a_companys_certificate_trusts_no_other_ca_by_default() {
+    let mut variables = pod("conveyor-raft-1");
+    variables.push(("CONVEYOR_RAFT__PEERS__FROM", "kubernetes"));
+    variables.push(("CONVEYOR_RAFT__PEERS__COMPANY_CA", "/tls/ca.crt"));
+    let (config, _) = from(&variables).expect("settings");
+    assert!(config.peers.ca.is_some(), "the first step of a move");
+    variables.push(("CONVEYOR_RAFT__PEERS__COMPANY_CERT", "/tls/tls.crt"));
+    let (config, _) = from(&variables).expect("settings");
+    assert!(config.peers.ca.is_none() && config.edge.client_ca.is_some());
+    assert_eq!(config.peers.cluster.as_deref(), Some("conveyor-raft"));
+}

@@ -1,0 +1,97 @@
+//! How long a connection may last whose client has a company's certificate.
+//!
+//! Such certificates are short-lived in place of being revoked, so a connection must not outlast its own.
+
+use std::hash::{BuildHasher, RandomState};
+use std::pin::Pin;
+use std::task::Context;
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::quic::tls::since_epoch;
+
+/// The wall clock is read at least this often, since nothing reports that it was set.
+const LONGEST_SLEEP: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Valid,
+    /// The client is asked to connect again.
+    Ending,
+    Expired,
+}
+
+/// Its times are since the Unix epoch.
+pub(super) struct Lifetime {
+    ending: Duration,
+    expired: Duration,
+    stage: Stage,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Lifetime {
+    /// The client is sent away after 80 to 90 % of the time that is left. It usually has a new certificate by then. If
+    /// not, it comes back only a few times, and clients that connected together drift apart.
+    pub(super) fn until(expired: Duration) -> Self {
+        let jitter = RandomState::new().hash_one(()) as f64 / u64::MAX as f64;
+        let left = expired.saturating_sub(since_epoch());
+        let mut lifetime = Self {
+            ending: expired - left.mul_f64(0.1 + jitter / 10.0),
+            expired,
+            stage: Stage::Valid,
+            timer: Box::pin(sleep(Duration::ZERO)),
+        };
+        lifetime.advance();
+        lifetime
+    }
+
+    /// The present stage. The task is woken when that changes.
+    pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Stage {
+        while self.stage != Stage::Expired && self.timer.as_mut().poll(context).is_ready() {
+            self.advance();
+        }
+        self.stage
+    }
+
+    fn advance(&mut self) {
+        let (now, next) = (since_epoch(), [self.ending, self.expired]);
+        self.stage = match next.map(|time| now >= time) {
+            [_, true] => Stage::Expired,
+            [true, _] => Stage::Ending,
+            _ => Stage::Valid,
+        };
+        let next = next.into_iter().find(|time| *time > now);
+        let wait = next.map_or(LONGEST_SLEEP, |time| LONGEST_SLEEP.min(time - now));
+        self.timer.as_mut().reset(Instant::now() + wait);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+    use crate::quic::tls::WRONG_CLOCK;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_is_sent_away_late_in_its_certificates_life_and_cut_off_at_the_end() {
+        let at = |seconds: u64| Duration::from_secs(1_000_000 + seconds);
+        WRONG_CLOCK.set(Some(at(0)));
+        let mut lifetime = Lifetime::until(at(1000));
+        for (seconds, stage) in [
+            (799, Stage::Valid),
+            (901, Stage::Ending),
+            (999, Stage::Ending),
+            (1000, Stage::Expired),
+        ] {
+            WRONG_CLOCK.set(Some(at(seconds)));
+            tokio::time::sleep(2 * LONGEST_SLEEP).await;
+            assert_eq!(
+                lifetime.poll(&mut Context::from_waker(Waker::noop())),
+                stage
+            );
+        }
+        WRONG_CLOCK.set(None);
+    }
+}

@@ -1,0 +1,356 @@
+//! Handshakes in memory between a client and an edge, with a company's certificates.
+
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rustls_pki_types::ServerName;
+use tokio_rustls::TlsConnector;
+
+use super::*;
+use crate::grpc::ExpectedServer;
+use crate::quic::certs::{GeneratedCerts, PemPair, generate};
+use crate::quic::company::test_ca::{Leaf, TestCa};
+
+const BILLING: &str = "spiffe://example.org/billing";
+const HOST: &str = "shop.test";
+
+/// The company signs its servers and its clients with different CAs.
+struct Site {
+    own: GeneratedCerts,
+    servers: TestCa,
+    clients: TestCa,
+}
+
+fn name(text: &str) -> StatedName {
+    text.parse().expect("a name")
+}
+
+impl Site {
+    fn new() -> Self {
+        Self {
+            own: generate("test", &[1], &[HOST.to_owned()]).expect("certificates"),
+            servers: TestCa::new("servers"),
+            clients: TestCa::new("clients"),
+        }
+    }
+
+    fn uri(&self, path: &str) -> String {
+        format!("conveyor-raft://{}/{path}", self.own.ca.cluster())
+    }
+
+    fn own(&self, pair: &PemPair) -> EdgeIdentity {
+        let (ca, crl) = (&self.own.ca.client_ca().cert, self.own.ca.client_crl());
+        EdgeIdentity::from_pem(ca, &pair.cert, &pair.key, crl).expect("an identity")
+    }
+
+    fn own_ca(&self) -> TestCa {
+        TestCa::of_cluster(self.own.ca.client_ca())
+    }
+
+    /// An edge that presents `leaf`, during a move and after it.
+    fn edges(&self, leaf: &Leaf) -> [EdgeIdentity; 2] {
+        let both = self
+            .own(&self.own.nodes[0].edge)
+            .with_company_trust(self.clients.bundle());
+        [
+            both.expect("apart")
+                .with_company_certificate(leaf.certificate()),
+            EdgeIdentity::from_company(leaf.certificate(), self.clients.bundle()),
+        ]
+    }
+
+    /// The same for a client.
+    fn clients(&self, leaf: &Leaf, expected: &ExpectedServer) -> [EdgeIdentity; 2] {
+        let both = self
+            .own(&self.own.operator)
+            .with_company_trust(self.servers.bundle());
+        let clients = [
+            both.expect("apart")
+                .with_company_certificate(leaf.certificate()),
+            EdgeIdentity::from_company(leaf.certificate(), self.servers.bundle()),
+        ];
+        clients.map(|client| client.expecting_server(expected.clone()))
+    }
+
+    fn trust(&self, edge: &EdgeIdentity) -> Trust {
+        let roles = [(BILLING, Role::Writer), ("ops.test", Role::Operator)];
+        let roles = roles.map(|(text, role)| (name(text), role)).into();
+        Trust::new(
+            self.own.ca.cluster(),
+            1,
+            edge,
+            roles,
+            Box::new(|| None),
+            Arc::default(),
+        )
+        .expect("usable")
+    }
+
+    /// What the holder of `leaf` is to an edge during a move, and after it.
+    async fn callers(&self, leaf: &Leaf) -> [String; 2] {
+        let [client, _] = self.clients(leaf, &ExpectedServer::DialledHost);
+        let mut callers = [const { String::new() }; 2];
+        for (edge, caller) in self
+            .edges(&self.servers.issue(&[HOST]))
+            .iter()
+            .zip(&mut callers)
+        {
+            *caller = match connect(&client, HOST, &self.trust(edge)).await {
+                Ok((Authentication::Client { name, role }, _)) => format!("{role} {name}"),
+                Ok((Authentication::Refused { why }, _)) => format!("no role: {why}"),
+                Ok((other, _)) => format!("{other:?}"),
+                Err(why) => format!("no connection: {why}"),
+            };
+        }
+        callers
+    }
+
+    /// Whether a client accepts an edge with `leaf` at `host`, during a move and after it.
+    async fn accepts(&self, expected: &ExpectedServer, host: &str, leaf: &Leaf) -> [bool; 2] {
+        let trust = self.trust(&self.edges(leaf)[0]);
+        let [during, after] = self.clients(&self.clients.issue(&[BILLING]), expected);
+        [
+            connect(&during, host, &trust).await.is_ok(),
+            connect(&after, host, &trust).await.is_ok(),
+        ]
+    }
+}
+
+async fn connect(
+    client: &EdgeIdentity,
+    host: &str,
+    trust: &Trust,
+) -> Result<(Authentication, Registration), String> {
+    let config = client.client().map_err(explain)?.renewed().config;
+    let host = ServerName::try_from(host.to_owned()).expect("a host");
+    let ((near, far), used) = (tokio::io::duplex(1 << 16), trust.in_force());
+    let dialled = TlsConnector::from(config).connect(host, near);
+    let (dialled, accepted) = tokio::join!(dialled, used.acceptor.accept(far));
+    let (_dialled, accepted) = (dialled.map_err(explain)?, accepted.map_err(explain)?);
+    let chain = accepted.get_ref().1.peer_certificates().unwrap_or_default();
+    trust.admit(&used, chain.to_vec(), ([127, 0, 0, 1], 1).into())
+}
+
+#[tokio::test]
+async fn only_an_exact_name_of_the_table_gives_a_role() {
+    let site = Site::new();
+    let unlisted = |found| format!("no role: expected a name in company_roles, found {found}");
+    for (names, expected) in [
+        (&[BILLING, "a.test"][..], format!("writer {BILLING}")),
+        (&["OPS.test", "ops.test"], "operator ops.test".to_owned()),
+        (&["a.ops.test"], unlisted("a.ops.test")),
+        (&["*.ops.test"], unlisted("*.ops.test")),
+        (
+            &["spiffe://example.org/Billing"],
+            unlisted("spiffe://example.org/Billing"),
+        ),
+    ] {
+        assert_eq!(
+            site.callers(&site.clients.issue(names)).await,
+            [&*expected; 2]
+        );
+    }
+}
+
+#[tokio::test]
+async fn two_listed_names_give_no_role() {
+    let site = Site::new();
+    for caller in site
+        .callers(&site.clients.issue(&[BILLING, "ops.test"]))
+        .await
+    {
+        assert!(
+            caller.starts_with("no role: the certificate has two names"),
+            "{caller}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn our_uri_gives_no_role_under_the_companys_ca() {
+    let site = Site::new();
+    let uri = site.uri("client/operator/ops");
+    for caller in site.callers(&site.clients.issue(&[&uri])).await {
+        assert!(caller.starts_with("no role: expected a name"), "{caller}");
+    }
+    let [during, after] = site.callers(&site.own_ca().issue(&[&uri])).await;
+    assert_eq!(during, "operator ops");
+    assert!(after.contains("UnknownIssuer"), "{after}");
+}
+
+#[tokio::test]
+async fn a_listed_name_gives_no_role_under_another_ca() {
+    let site = Site::new();
+    for ca in [&site.own_ca(), &site.servers] {
+        for caller in site.callers(&ca.issue(&["ops.test"])).await {
+            assert!(caller.starts_with("no "), "{caller}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unfit_certificate_is_refused_with_its_cause() {
+    let site = Site::new();
+    let request = || site.clients.leaf(&[BILLING]);
+    for (leaf, cause) in [
+        (request().expired().issue(), "expired"),
+        (
+            request().only_for(ServerAuth).issue(),
+            "client authentication",
+        ),
+    ] {
+        for caller in site.callers(&leaf).await {
+            assert!(
+                caller.starts_with("no connection") && caller.contains(cause),
+                "{caller}"
+            );
+        }
+    }
+    let trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
+    for (leaf, cause) in [
+        (request().expired().issue(), "expired"),
+        (request().valid(1 << 32, 1 << 33).issue(), "not valid yet"),
+        (
+            request().only_for(ClientAuth).issue(),
+            "server authentication",
+        ),
+    ] {
+        let error = trust.reload(&site.edges(&leaf)[1]).expect_err(cause);
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+#[test]
+fn a_listed_name_must_not_fit_the_name_of_peers() {
+    for (listed, peers, is_fine) in [
+        ("Shop-7.test", "shop-{ordinal}.test", false),
+        (BILLING, BILLING, false),
+        ("shop-web.test", "shop-{ordinal}.test", true),
+    ] {
+        let (roles, peers) = ([(name(listed), Role::Reader)].into(), peers.parse().ok());
+        assert_eq!(check_company_roles(&roles, peers.as_ref()).is_ok(), is_fine);
+    }
+}
+
+#[tokio::test]
+async fn a_new_name_of_peers_is_checked_against_the_table() {
+    let site = Site::new();
+    let mut trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
+    trust.peers = Box::new(|| BILLING.parse().ok());
+    let [client, _] = site.clients(
+        &site.clients.issue(&[BILLING]),
+        &ExpectedServer::DialledHost,
+    );
+    let refused = connect(&client, HOST, &trust).await.err();
+    assert!(refused.is_some_and(|why| why.contains("fits the name of peers")));
+}
+
+#[tokio::test]
+async fn a_connection_ends_with_the_first_certificate_of_its_chain() {
+    let (site, end) = (Site::new(), 1 << 32);
+    let trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
+    let mut leaf = site.clients.issue(&[BILLING]);
+    leaf.cert += &site.clients.leaf(&[]).expired().issue().cert;
+    leaf.cert += &site.clients.leaf(&[]).valid(0, end).issue().cert;
+    let [client, _] = site.clients(&leaf, &ExpectedServer::DialledHost);
+    let (_, open) = connect(&client, HOST, &trust).await.expect("accepted");
+    assert_eq!(open.expired, Some(Duration::from_secs(end + 1)));
+}
+
+#[tokio::test]
+async fn a_client_verifies_the_dialled_host() {
+    let (site, expected) = (Site::new(), ExpectedServer::DialledHost);
+    for (host, names, is_accepted) in [
+        ("A.shop.test", &["b.test", "a.shop.test"][..], true),
+        ("10.0.0.1", &["10.0.0.1"], true),
+        ("a.shop.test", &["b.shop.test"], false),
+        ("a.shop.test", &["*.shop.test"], false),
+        ("10.0.0.1", &["10.0.0.2", HOST], false),
+    ] {
+        let accepts = site
+            .accepts(&expected, host, &site.servers.issue(names))
+            .await;
+        assert_eq!(accepts, [is_accepted; 2], "{names:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_client_verifies_the_stated_name_and_never_falls_back_to_the_host() {
+    let (site, stated) = (Site::new(), "spiffe://example.org/shop");
+    let expected = ExpectedServer::Name(name(stated));
+    for (leaf, is_accepted) in [
+        (site.servers.issue(&[stated]), true),
+        (site.servers.issue(&[HOST]), false),
+        (site.servers.issue(&[HOST, &site.uri("edge/1")]), false),
+        (site.clients.issue(&[stated]), false),
+    ] {
+        assert_eq!(site.accepts(&expected, HOST, &leaf).await, [is_accepted; 2]);
+    }
+    let leaf = site.clients.issue(&[BILLING]).certificate();
+    let unstated = EdgeIdentity::from_company(leaf, site.servers.bundle());
+    assert!(unstated.client().is_err());
+}
+
+#[tokio::test]
+async fn under_our_own_ca_a_moving_client_accepts_only_an_edge_of_its_cluster() {
+    let (site, expected) = (Site::new(), ExpectedServer::DialledHost);
+    let (edge, client) = (site.uri("edge/1"), site.uri("client/reader/a"));
+    for (names, accepts) in [
+        (&[HOST, &edge][..], [true, false]),
+        (&[HOST, &client], [false; 2]),
+        (&[HOST], [false; 2]),
+    ] {
+        let leaf = site.own_ca().issue(names);
+        assert_eq!(
+            site.accepts(&expected, HOST, &leaf).await,
+            accepts,
+            "{names:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_reload_keeps_a_client_only_under_the_trust_of_its_handshake() {
+    let site = Site::new();
+    let (server, leaf) = (site.servers.issue(&[HOST]), site.clients.issue(&[BILLING]));
+    let [during, after] = site.edges(&server);
+    let [of_company, _] = site.clients(&leaf, &ExpectedServer::DialledHost);
+    let own = of_company.clone().with_company_certificate({
+        let uri = site.uri("client/operator/ops");
+        site.own_ca().issue(&[&uri]).certificate()
+    });
+    let with_cas = |cas| EdgeIdentity::from_company(server.certificate(), cas);
+    let revoking = site.clients.bundle_with(&site.clients.list(&[leaf.serial]));
+    for (client, edge, closed) in [
+        (&of_company, &after, 0),
+        (&of_company, &with_cas(revoking), 1),
+        (&own, &during, 0),
+        (&own, &after, 1),
+        (&own, &with_cas(site.own_ca().bundle()), 1),
+    ] {
+        let trust = site.trust(&during);
+        let (_, open) = connect(client, HOST, &trust).await.expect("accepted");
+        assert_eq!(open.expired.is_some(), std::ptr::eq(client, &of_company));
+        assert_eq!(trust.reload(edge).expect("reloaded").closed, closed);
+    }
+}
+
+#[tokio::test]
+async fn a_reloading_client_presents_what_was_last_usable() {
+    let site = Site::new();
+    let trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
+    let named = |name| {
+        let [_, client] = site.clients(&site.clients.issue(&[name]), &ExpectedServer::DialledHost);
+        Ok(client)
+    };
+    let files = Arc::new(Mutex::new(named(BILLING)));
+    let read = Arc::clone(&files);
+    let client = EdgeIdentity::reloading(move || lock(&read).clone()).expect("loaded");
+    for (next, expected) in [
+        (Err("half replaced"), Role::Writer),
+        (named("ops.test"), Role::Operator),
+        (Err("half replaced"), Role::Operator),
+    ] {
+        *lock(&files) = next;
+        let (caller, _) = connect(&client, HOST, &trust).await.expect("accepted");
+        assert!(matches!(caller, Authentication::Client { role, .. } if role == expected));
+    }
+}

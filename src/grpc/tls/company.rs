@@ -1,0 +1,198 @@
+//! A company's certificates at the client edge, for nodes and for clients.
+
+use std::sync::Arc;
+
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{WantsClientCert, verify_server_name};
+use rustls::server::ParsedCertificate;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{ClientConfig, ConfigBuilder, Error, WantsVerifier};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
+use crate::quic::company::verifier::{
+    Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers,
+};
+use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
+use crate::quic::tls::{Clock, validity};
+
+/// The name that a client expects in a node's certificate from a company's CA. That CA also signs certificates for
+/// other servers, so there is no default.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ExpectedServer {
+    /// The host or IP address of the endpoint, also of one that a node has named as the leader's. A wildcard does not
+    /// count.
+    DialledHost,
+    /// This name, at every endpoint.
+    Name(StatedName),
+}
+
+impl ExpectedServer {
+    pub(crate) fn check(
+        &self,
+        leaf: &CertificateDer<'_>,
+        dialled: &ServerName<'_>,
+    ) -> Result<(), Error> {
+        match (self, dialled) {
+            (Self::Name(name), _) => name.check(leaf),
+            (Self::DialledHost, ServerName::DnsName(host)) => {
+                let host: StatedName = host.as_ref().parse().map_err(refusal)?;
+                host.check(leaf)
+            }
+            (Self::DialledHost, address) => {
+                verify_server_name(&ParsedCertificate::try_from(leaf)?, address)
+            }
+        }
+    }
+}
+
+/// What an identity has from a company.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Company {
+    pub(super) cas: Option<CaBundle>,
+    pub(super) certificate: Option<CompanyCertificate>,
+    server: Option<ExpectedServer>,
+}
+
+impl EdgeIdentity {
+    /// An identity with a [company's certificate](crate::quic::company). `cas` are those of the other side, and need not
+    /// have signed `certificate`.
+    ///
+    /// A client also needs [`expecting_server`](Self::expecting_server). A node gives roles by
+    /// `EdgeBuilder::company_roles`.
+    pub fn from_company(certificate: CompanyCertificate, cas: CaBundle) -> Self {
+        let (chain, key) = (certificate.chain().to_vec(), certificate.key());
+        let mut identity = Self::new(chain, key, Vec::new(), Vec::new());
+        identity.company.cas = Some(cas);
+        identity.with_company_certificate(certificate)
+    }
+
+    /// Also trusts a company's CAs, in place of any earlier company's. This is the first step of a move to its
+    /// certificates. A client also needs [`expecting_server`](Self::expecting_server).
+    ///
+    /// # Errors
+    /// If `cas` has one of the cluster's own CAs.
+    pub fn with_company_trust(mut self, cas: CaBundle) -> Result<Self, CompanyError> {
+        self.company.cas = Some(cas.apart_from(&self.ca)?);
+        Ok(self)
+    }
+
+    /// Presents a company's certificate, and still trusts the same CAs. This is the second step of a move, and
+    /// [`from_company`](Self::from_company) is the last.
+    #[must_use]
+    pub fn with_company_certificate(mut self, certificate: CompanyCertificate) -> Self {
+        self.company.certificate = Some(certificate);
+        self
+    }
+
+    /// States the name that a client expects of a node whose certificate is from the company's CAs.
+    #[must_use]
+    pub fn expecting_server(mut self, expected: ExpectedServer) -> Self {
+        self.company.server = Some(expected);
+        self
+    }
+
+    /// Checks what clients would check of a node's certificate from a company, as far as that needs none of their CAs.
+    pub(crate) fn check_company_certificate(&self) -> Result<(), String> {
+        let Some(certificate) = &self.company.certificate else {
+            return Ok(());
+        };
+        let (dates, now) = (validity(&certificate.chain()[0]), Clock::system().now());
+        let checked = match dates {
+            Some((from, _)) if now < from => Err("it is not valid yet"),
+            Some((_, until)) if now > until => Err("it has expired"),
+            _ => certificate.check_usage(Usage::Server),
+        };
+        checked.map_err(|why| CompanyError::Refused(why.to_owned()).to_string())
+    }
+
+    /// Whom a node accepts as a client.
+    pub(in crate::grpc) fn client_trust(&self) -> Result<ClientTrust, EdgeTlsError> {
+        Ok(match self.company.cas.clone() {
+            None => ClientTrust::Own(self.own_client_verifier()?),
+            Some(cas) if self.ca.is_empty() => ClientTrust::Company(cas, None),
+            Some(cas) => ClientTrust::Company(cas, Some(self.own_client_verifier()?)),
+        })
+    }
+
+    /// Has a client accept a node by the company's CAs and the expected name, or as without them.
+    pub(super) fn verify_company_servers(
+        &self,
+        cas: CaBundle,
+        builder: ConfigBuilder<ClientConfig, WantsVerifier>,
+    ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, EdgeTlsError> {
+        let unstated =
+            "a client that trusts a company's CAs must state which name it expects of a node";
+        let expected = (self.company.server.clone()).ok_or_else(|| mismatch(unstated))?;
+        let own = match self.ca.is_empty() {
+            true => None,
+            false => Some((self.own_server_verifier()?, self.own_cluster()?)),
+        };
+        Ok(verify_servers(builder, move |chain, dialled, now| {
+            let own = own.as_ref().map(|(verifier, cluster)| {
+                verifier.verify_server_cert(chain.leaf, chain.intermediates, dialled, &[], now)?;
+                cas.check_absent(chain)?;
+                check_edge_of(*cluster, chain.leaf).map_err(refusal)
+            });
+            let company = || {
+                cas.verify(chain, Usage::Server, now)?;
+                expected.check(chain.leaf, dialled)
+            };
+            either_trust(own, company).map(drop)
+        }))
+    }
+}
+
+/// The CAs whose clients may connect. A client's name then gives its role, by the rule of the trust that accepted it.
+#[derive(Clone)]
+pub(in crate::grpc) enum ClientTrust {
+    Own(Arc<dyn ClientCertVerifier>),
+    Company(CaBundle, Option<Arc<dyn ClientCertVerifier>>),
+}
+
+impl ClientTrust {
+    pub(in crate::grpc) fn verify(
+        &self,
+        chain: Chain<'_>,
+        at: UnixTime,
+    ) -> Result<TrustKind, Error> {
+        let by_own = |own: &Arc<dyn ClientCertVerifier>| {
+            let verified = own.verify_client_cert(chain.leaf, chain.intermediates, at);
+            verified.map(drop)
+        };
+        match self {
+            Self::Own(own) => by_own(own).map(|()| TrustKind::Own),
+            Self::Company(cas, own) => {
+                let own = own
+                    .as_ref()
+                    .map(|own| by_own(own).and_then(|()| cas.check_absent(chain)));
+                either_trust(own, || cas.verify(chain, Usage::Client, at))
+            }
+        }
+    }
+
+    /// The trust by which [`verifier`](Self::verifier) has just accepted a chain. rustls does not pass that on.
+    pub(in crate::grpc) fn kind_of(&self, accepted: Chain<'_>) -> Result<TrustKind, Error> {
+        match self {
+            Self::Own(_) => Ok(TrustKind::Own),
+            Self::Company(_, None) => Ok(TrustKind::Company),
+            Self::Company(_, Some(_)) => self.verify(accepted, UnixTime::now()),
+        }
+    }
+
+    /// Verifies every certificate that a client shows. A client without one is let in for the health service only:
+    /// probes carry none.
+    pub(in crate::grpc) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        match self {
+            Self::Own(own) => Arc::clone(own),
+            Self::Company(cas, own) => {
+                let (mut hints, trust) = (cas.subjects(), self.clone());
+                hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
+                client_verifier(hints, false, move |chain, now| {
+                    trust.verify(chain, now).map(drop)
+                })
+            }
+        }
+    }
+}

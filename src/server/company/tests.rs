@@ -1,0 +1,344 @@
+//! A server whose settings name a company's certificates.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tonic::Code;
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+
+use super::*;
+use crate::client::{Client, ClientOptions};
+use crate::concurrency::lock;
+use crate::grpc::{ExpectedServer, connect};
+use crate::proto::{StatusRequest, cluster_client::ClusterClient};
+use crate::quic::Secret;
+use crate::quic::company::test_ca::{Leaf, TestCa};
+use crate::quic::tls::since_epoch;
+use crate::server::ServerBuilder;
+use crate::server::config::ServeArgs;
+use crate::server::start::{certificate_warnings, dry_run};
+use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
+
+const SETTINGS: &str = "
+    node = { id = 1, data_dir = 'data', group_readable_keys = true }
+    wal = { allow_unsupported_fs = true, segment_bytes = 8388608 }
+    [peers]
+    single = true
+    cluster = 'shop'
+    certificate_name = 'shop-{ordinal}.test'
+    company_ca = 'ca.crt'
+    company_cert = 'tls.crt'
+    company_key = 'tls.key'
+    [edge]
+    listen = '127.0.0.1:0'
+    company_roles = { 'billing.test' = 'writer' }
+    company_key = 'tls.key'
+    company_cert = 'tls.crt'
+    company_ca = 'ca.crt'
+";
+const NAMES: [&str; 2] = ["shop-0.test", "127.0.0.1"];
+
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Total(u64);
+
+impl SerdeStateMachine for Total {
+    type Command = u64;
+    type Response = ();
+
+    fn apply(&mut self, _: &ApplyContext, amount: u64) {
+        self.0 += amount;
+    }
+}
+
+/// A directory in which the certificates are laid out as in a mounted Secret.
+struct Pod {
+    dir: tempfile::TempDir,
+    ca: TestCa,
+}
+
+impl Pod {
+    fn new() -> Self {
+        let pod = Self {
+            dir: tempfile::tempdir().expect("a directory"),
+            ca: TestCa::new("company"),
+        };
+        for file in ["ca.crt", "tls.crt", "tls.key"] {
+            symlink(format!("..data/{file}"), pod.path(file)).expect("a link");
+        }
+        pod.mount(&pod.ca.issue(&NAMES));
+        pod
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Replaces all files at once, by the swap of a symbolic link that the kubelet makes.
+    fn mount(&self, leaf: &Leaf) {
+        let (new, old) = (
+            format!("..{}", leaf.serial),
+            fs::read_link(self.path("..data")),
+        );
+        fs::create_dir(self.path(&new)).expect("a directory");
+        for (file, text) in [
+            ("ca.crt", &self.ca.pem),
+            ("tls.crt", &leaf.cert),
+            ("tls.key", &leaf.key),
+        ] {
+            let path = self.path(&new).join(file);
+            fs::write(&path, text).expect("written");
+            fs::set_permissions(path, PermissionsExt::from_mode(0o440)).expect("set");
+        }
+        symlink(new, self.path("..data_tmp")).expect("a link");
+        fs::rename(self.path("..data_tmp"), self.path("..data")).expect("swapped");
+        if let Ok(old) = old {
+            fs::remove_dir_all(self.dir.path().join(old)).expect("removed");
+        }
+    }
+
+    fn settings(&self, text: &str) -> PathBuf {
+        fs::write(self.path("node.toml"), text).expect("written");
+        self.path("node.toml")
+    }
+
+    /// What `config check` says.
+    async fn check(&self, settings: &str) -> String {
+        let loaded = ServeArgs::default().load(Some(&self.settings(settings)), &[]);
+        let (config, _) = loaded.expect("valid keys");
+        let mut said = certificate_warnings(&config).await;
+        said.extend(
+            dry_run(&config)
+                .await
+                .err()
+                .map(|error| format!("error: {error}")),
+        );
+        said.join("\n")
+    }
+
+    fn builder(&self) -> ServerBuilder<InMemory<Total>> {
+        ServerBuilder::new(InMemory::default).settings_file(self.settings(SETTINGS))
+    }
+
+    fn client(&self, leaf: &Leaf, expected: ExpectedServer) -> EdgeIdentity {
+        EdgeIdentity::from_company(leaf.certificate(), self.ca.bundle()).expecting_server(expected)
+    }
+}
+
+#[tokio::test]
+async fn config_check_names_each_cause() {
+    let pod = Pod::new();
+    assert_eq!(pod.check(SETTINGS).await, "");
+    let secret = Secret::generate().expect("random");
+    secret.save(pod.path("secret")).expect("saved");
+    fs::write(pod.path("other.crl"), TestCa::new("other").list(&[])).expect("written");
+    let other_id =
+        "secret_file = 'secret'\ncluster_id = '00112233445566778899AABBCCDDEEFF'\nsingle";
+    for (from, to, expected) in [
+        (
+            "{ordinal}",
+            "{id}",
+            "expected the name shop-1.test, found shop-0.test",
+        ),
+        ("{ordinal}", "{n}", "error: [peers] certificate_name"),
+        (
+            "certificate_name",
+            "#",
+            "needs both company_ca and certificate_name",
+        ),
+        ("cluster =", "#", "need [peers] cluster"),
+        (
+            "single",
+            other_id,
+            "cluster_id is 00112233445566778899aabbccddeeff, but",
+        ),
+        (
+            "single",
+            "company_crl = 'other.crl'\nsingle",
+            "has no revocation list",
+        ),
+        ("keys = true", "keys = false", "mode 0440"),
+        (
+            "company_key",
+            "#",
+            "[peers] needs company_cert and company_key together",
+        ),
+        (
+            "billing.test",
+            "SHOP-4.test",
+            "shop-4.test fits the name of peers",
+        ),
+        ("'writer'", "'writer', 'Billing.test' = 'reader'", "twice"),
+        ("'writer'", "'admin'", "unknown role"),
+        (
+            "listen",
+            "client_ca = 'ca.crt'\ncert = 'tls.crt'\nkey = 'tls.key'\nlisten",
+            "[edge] client_ca: a CA is among both",
+        ),
+        (
+            "listen",
+            "client_ca = 'ca.crt'\nlisten",
+            "client_ca, cert and key together",
+        ),
+    ] {
+        let said = pod.check(&SETTINGS.replacen(from, to, 1)).await;
+        assert!(
+            said.starts_with("error: ") && said.contains(expected),
+            "{to}: {said}"
+        );
+    }
+    let said = pod
+        .check(&SETTINGS.replace("listen", "advertise = 'shop.test:1'\nlisten"))
+        .await;
+    assert!(
+        said.starts_with("[edge] company_cert lacks the advertised host"),
+        "{said}"
+    );
+    assert!(
+        said.ends_with("expected the name shop.test, found shop-0.test"),
+        "{said}"
+    );
+    let usage = rcgen::ExtendedKeyUsagePurpose::ServerAuth;
+    pod.mount(&pod.ca.leaf(&NAMES).only_for(usage).issue());
+    assert!(
+        pod.check(SETTINGS)
+            .await
+            .contains("usage for client authentication")
+    );
+}
+
+#[tokio::test]
+async fn config_check_warns_of_an_intermediate_without_a_list() {
+    let pod = Pod::new();
+    pod.mount(&TestCa::below(Some(&pod.ca), "issuer").issue(&NAMES));
+    fs::write(pod.path("root.crl"), pod.ca.list(&[])).expect("written");
+    let said = pod
+        .check(&format!("{SETTINGS}company_crl = 'root.crl'"))
+        .await;
+    assert!(
+        said.starts_with("[edge] company_crl refuses") && !said.contains("error"),
+        "{said}"
+    );
+}
+
+#[tokio::test]
+async fn config_check_warns_of_an_own_ca_without_a_list() {
+    let pod = Pod::new();
+    let certs = crate::quic::certs::generate("shop", &[1], &[]).expect("certificates");
+    let bundle = certs.ca.client_ca().cert.clone() + &TestCa::new("next").pem;
+    fs::write(pod.path("own.pem"), bundle).expect("written");
+    fs::write(pod.path("own.crl"), certs.ca.client_crl()).expect("written");
+    let own = "client_ca = 'own.pem'\ncrl = 'own.crl'\ncert = 'tls.crt'\nkey = 'tls.key'";
+    let said = pod.check(&format!("{SETTINGS}{own}")).await;
+    assert!(
+        said.starts_with("[edge] crl: the CA \"CN=next\" has no"),
+        "{said}"
+    );
+    assert!(!said.contains("error"), "{said}");
+}
+
+#[tokio::test]
+async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
+    let (pod, seen) = (Pod::new(), Arc::new(Mutex::new(None)));
+    let note = Arc::clone(&seen);
+    let builder = pod.builder().authorize(move |caller, _| {
+        *lock(&note) = caller.name().map(str::to_owned);
+        Ok(())
+    });
+    let server = builder.start().await.expect("started");
+    let node = server.node().await.expect("a node");
+    node.wait_until_leading().await.expect("leading");
+    let (endpoint, billing) = (node.leader().endpoint, pod.ca.issue(&["Billing.test"]));
+    let identity = pod.client(&billing, ExpectedServer::DialledHost);
+    let mut options = ClientOptions::new([&endpoint], Some(identity));
+    options.deadline = Duration::from_secs(30);
+    let client = Client::new(options).expect("a client");
+    let applied = client.propose_once_to::<InMemory<Total>>(&1).await;
+    applied.expect("applied");
+    assert_eq!(lock(&seen).as_deref(), Some("billing.test"));
+
+    let unlisted = pod.client(&pod.ca.issue(&["a.test"]), ExpectedServer::DialledHost);
+    let channel = connect(&endpoint, Some(&unlisted)).await.expect("open");
+    let mut health = HealthClient::new(channel.clone());
+    health
+        .check(HealthCheckRequest::default())
+        .await
+        .expect("open to all");
+    let refused = ClusterClient::new(channel).status(StatusRequest {}).await;
+    assert_eq!(refused.expect_err("no role").code(), Code::Unauthenticated);
+
+    let renewed = ExpectedServer::Name("renewed.test".parse().expect("a name"));
+    let (identity, end) = (pod.client(&billing, renewed), 1 << 32);
+    let refused = connect(&endpoint, Some(&identity))
+        .await
+        .expect_err("the old one");
+    assert!(
+        refused
+            .to_string()
+            .ends_with("renewed.test, found shop-0.test"),
+        "{refused}"
+    );
+    pod.mount(
+        &pod.ca
+            .leaf(&[NAMES[0], "renewed.test"])
+            .valid(0, end)
+            .issue(),
+    );
+    let reloaded = async {
+        while connect(&endpoint, Some(&identity)).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), reloaded)
+        .await
+        .expect("reloaded");
+    let ends = node.transport().expect("QUIC").certificate_ends();
+    assert_eq!(ends[0], ("peer".to_owned(), end));
+    server.stop().await.expect("stopped");
+}
+
+/// The server runs on the thread of the test, and so has its clock. rustls has the system's.
+#[tokio::test]
+async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_then() {
+    use crate::quic::tls::WRONG_CLOCK;
+
+    let pod = Pod::new();
+    let server = pod.builder().start().await.expect("started");
+    let node = server.node().await.expect("a node");
+    node.wait_until_leading().await.expect("leading");
+    let (endpoint, end) = (node.leader().endpoint, since_epoch().as_secs() + 3600);
+    let leaf = pod.ca.leaf(&["billing.test"]).valid(0, end).issue();
+    let identity = pod.client(&leaf, ExpectedServer::DialledHost);
+    let dials = Arc::new(Mutex::new(0));
+    let count = Arc::clone(&dials);
+    let identity = EdgeIdentity::reloading(move || {
+        *lock(&count) += 1;
+        Ok::<_, String>(identity.clone())
+    });
+
+    WRONG_CLOCK.set(Some(Duration::from_secs(end - 1)));
+    let channel = connect(&endpoint, identity.ok().as_ref()).await;
+    let mut health = HealthClient::new(channel.expect("open"));
+    let watch = health.watch(HealthCheckRequest::default()).await;
+    let (mut watch, first) = (watch.expect("a stream").into_inner(), *lock(&dials));
+    WRONG_CLOCK.set(Some(Duration::from_millis(1000 * end + 900)));
+    let moved = async {
+        while *lock(&dials) == first {
+            let _ = health.check(HealthCheckRequest::default()).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), moved)
+        .await
+        .expect("a GOAWAY");
+    let mut ended = std::pin::pin!(async { while let Ok(Some(_)) = watch.message().await {} });
+    let early = tokio::time::timeout(Duration::from_millis(300), &mut ended).await;
+    assert!(early.is_err(), "a stream goes on until the expiry");
+    WRONG_CLOCK.set(Some(Duration::from_secs(end + 1)));
+    tokio::time::timeout(Duration::from_secs(30), ended)
+        .await
+        .expect("closed");
+    WRONG_CLOCK.set(None);
+    server.stop().await.expect("stopped");
+}
