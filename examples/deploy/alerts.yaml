@@ -175,12 +175,15 @@ groups:
         annotations:
           summary: Calls of {{ $labels.method }} fail with an internal error.
       - alert: ConveyorRaftCertificateExpires
-        expr: conveyor_raft_cert_not_after_timestamp_seconds - time() < 14 * 24 * 3600
+        # A company's short-lived certificate counts only once its renewal is overdue.
+        expr: >-
+          conveyor_raft_cert_not_after_timestamp_seconds - time() < 14 * 24 * 3600
+          unless conveyor_raft_cert_not_after_timestamp_seconds - time() > conveyor_raft_cert_warning_seconds
         labels:
           severity: warn
         annotations:
           summary: The certificate {{ $labels.cert }} expires within two weeks.
-          description: Renew it with `conveyor-raft certs renew`.
+          description: Renew it with `conveyor-raft certs renew`, or find out why your company's CA has not.
       - alert: ConveyorRaftStateNearLimit
         expr: max by (job, namespace, cluster, section) (conveyor_raft_state_limit_used_ratio) >= 0.8
         for: 5m

@@ -251,3 +251,31 @@ tests:
             exp_annotations:
               summary: One in ten commands takes longer than 250 ms while node 1 leads.
               description: Check its links with `conveyor-raft status --links`. `conveyor-raft leave` tries another leader.
+  - name: certificates of an hour are renewed at node 1 and not at node 2, and node 3 has ten days left of a year
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_cert_not_after_timestamp_seconds{cert="peer",node="1"}', values: 3600x53 6840x10}
+      - {series: 'conveyor_raft_cert_not_after_timestamp_seconds{cert="peer",node="2"}', values: 3600x64}
+      - {series: 'conveyor_raft_cert_not_after_timestamp_seconds{cert="peer",node="3"}', values: 864000x64}
+      - {series: 'conveyor_raft_cert_warning_seconds{cert="peer",node="1"}', values: 300x64}
+      - {series: 'conveyor_raft_cert_warning_seconds{cert="peer",node="2"}', values: 300x64}
+      - {series: 'conveyor_raft_cert_warning_seconds{cert="peer",node="3"}', values: 2592000x64}
+    alert_rule_test:
+      - eval_time: 53m
+        alertname: ConveyorRaftCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warn, cert: peer, node: "3"}
+            exp_annotations:
+              summary: The certificate peer expires within two weeks.
+              description: Renew it with `conveyor-raft certs renew`, or find out why your company's CA has not.
+      - eval_time: 56m
+        alertname: ConveyorRaftCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warn, cert: peer, node: "2"}
+            exp_annotations:
+              summary: The certificate peer expires within two weeks.
+              description: Renew it with `conveyor-raft certs renew`, or find out why your company's CA has not.
+          - exp_labels: {severity: warn, cert: peer, node: "3"}
+            exp_annotations:
+              summary: The certificate peer expires within two weeks.
+              description: Renew it with `conveyor-raft certs renew`, or find out why your company's CA has not.

@@ -405,7 +405,12 @@ fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
 #[test]
 fn the_files_name_the_image_of_this_release() {
     let current = concat!("image: conveyor-raft:", env!("CARGO_PKG_VERSION"));
-    for name in ["compose.yaml", "conveyor-cluster.yaml", "kubernetes.yaml"] {
+    for name in [
+        "cert-manager.yaml",
+        "compose.yaml",
+        "conveyor-cluster.yaml",
+        "kubernetes.yaml",
+    ] {
         let text = file(name);
         let images = text.matches("image: conveyor-raft").count();
         assert!(images > 0, "{name}");

@@ -3,6 +3,7 @@
 mod backups;
 #[path = "../common/mod.rs"]
 mod common;
+mod company;
 mod config_store;
 mod copy_on_write;
 mod hosts;
