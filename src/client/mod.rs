@@ -218,7 +218,7 @@ impl Client {
     }
 
     /// Takes the certificate for each new connection from these files, which it reads on a thread of the runtime.
-    /// [`EdgeIdentity::reloading`] replaces this, which stays for programs that call it.
+    /// It is public for the `conveyor-raft` program. Other callers use [`EdgeIdentity::reloading`].
     #[doc(hidden)]
     pub fn reread_certificates(&self, files: EdgeFiles) {
         self.inner.nodes.renewal.read_from(files);

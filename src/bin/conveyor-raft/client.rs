@@ -81,6 +81,8 @@ pub(crate) struct ClientArgs {
 pub(crate) struct Client {
     endpoints: Vec<String>,
     identity: Option<EdgeIdentity>,
+    /// Where the identity was read, unless it reads its files again by itself.
+    pub(crate) files: Option<EdgeFiles>,
     timeout: Duration,
     /// Finds and follows the leader.
     pub(crate) cluster: conveyor_raft::client::Client,
@@ -161,7 +163,8 @@ impl Client {
             server_name,
             group_readable_keys: flags.group_readable_keys || file.group_readable_keys,
         };
-        let identity = identity::load(files, company)?;
+        let is_read_once = !company.is_used();
+        let identity = identity::load(files.clone(), company)?;
         let timeout = Duration::from_secs(args.timeout);
         let mut options = ClientOptions::new(&endpoints, identity.clone());
         options.deadline = timeout;
@@ -170,6 +173,7 @@ impl Client {
             cluster: conveyor_raft::client::Client::new(options)?,
             endpoints,
             identity,
+            files: files.filter(|_| is_read_once),
             timeout,
             forward,
             json: args.format.json(),

@@ -43,8 +43,8 @@ pub(crate) struct CompanyArgs {
 
 const HEADING: &str = "A company's certificates";
 
-/// The identity from the cluster's `own` certificates and from a company's; none without either. Its files are read
-/// again for each new connection.
+/// The identity from the cluster's `own` certificates and from a company's; none without either. With any flag
+/// for a company's certificates, the files are read again for each new connection.
 pub(crate) fn load(
     own: Option<EdgeFiles>,
     company: CompanyArgs,
@@ -62,7 +62,7 @@ pub(crate) fn load(
         return Ok(None);
     }
     // A pipe can be read only once, and opening it again may block.
-    let are_files = paths.iter().all(|path| Path::is_file(path));
+    let reloads = company.is_used() && paths.iter().all(|path| Path::is_file(path));
     let read = move || {
         let identity = company.read(own.as_ref())?;
         Ok(match expected.clone() {
@@ -70,7 +70,7 @@ pub(crate) fn load(
             None => identity,
         })
     };
-    if are_files {
+    if reloads {
         EdgeIdentity::reloading(read)
     } else {
         read()
@@ -79,6 +79,11 @@ pub(crate) fn load(
 }
 
 impl CompanyArgs {
+    /// Each of the other flags is valid only with one of these.
+    pub(crate) fn is_used(&self) -> bool {
+        self.company_ca.is_some() || self.company_cert.is_some() || self.group_readable_keys
+    }
+
     fn expected_server(&self) -> Result<Option<ExpectedServer>, Failure> {
         match (&self.company_ca, self.verify_host, &self.server_name) {
             (None, false, None) if self.company_crl.is_none() => Ok(None),

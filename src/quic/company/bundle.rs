@@ -217,14 +217,20 @@ fn drop_revoked(cas: &mut Vec<CertificateDer<'static>>, lists: &[CertRevocationL
     let mut dropped: Vec<Vec<u8>> = Vec::new();
     loop {
         let before = cas.len();
-        cas.retain(|ca| {
-            let Ok(ca) = EndEntityCert::try_from(ca) else {
+        cas.retain(|certificate| {
+            let Ok(ca) = EndEntityCert::try_from(certificate) else {
                 return true;
             };
             let mut lists = lists.iter().filter(|list| list.issuer() == ca.issuer());
             let is_revoked = dropped.iter().any(|subject| subject == ca.issuer())
                 || lists.any(|list| !matches!(list.find_serial(ca.serial()), Ok(None)));
-            dropped.extend(is_revoked.then(|| ca.subject().to_vec()));
+            if is_revoked {
+                tracing::warn!(
+                    ca = subject(certificate),
+                    "a CA of the bundle is revoked, and is not trusted"
+                );
+                dropped.push(ca.subject().to_vec());
+            }
             !is_revoked
         });
         if cas.len() == before {
