@@ -300,7 +300,7 @@ impl RaftCore {
             return;
         }
         peer.note_answer();
-        peer.latency.catches_up |= ack.status == AppendStatus::Conflict;
+        peer.latency.catches_up |= ack.status == AppendStatus::Conflict && peer.sent_upto == 0;
         if ack.status == AppendStatus::Busy && peer.window.awaits(ack.seq) {
             peer.last_contact = now;
             peer.record_state(ack.state);
@@ -320,7 +320,7 @@ impl RaftCore {
                 peer.probe_at(ack.conflict.index.min(start.index - 1) + 1);
             }
             AppendStatus::Conflict if hint.index >= peer.match_index => {
-                peer.probe_at(hint.index + 1);
+                peer.probe_after_conflict(hint.index + 1);
             }
             // It has lost entries that it had acknowledged: retry later.
             _ => peer.back_off(retry_at),

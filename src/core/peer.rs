@@ -229,6 +229,17 @@ impl Peer {
         self.sent_upto = 0;
     }
 
+    /// As [`probe_at`](Self::probe_at). If the probe was behind appends that had timed out or were refused, the peer may hold
+    /// the first of them, and will acknowledge those once they are durable.
+    pub(super) fn probe_after_conflict(&mut self, next: LogIndex) {
+        let earlier = (self.sent_upto > 0).then(|| self.window.clone());
+        self.probe_at(next);
+        if let Some(window) = earlier {
+            self.window = window;
+            self.window.give_up();
+        }
+    }
+
     /// An append with entries up to `last` was sent, of a log that ends at `end`.
     pub(super) fn sent(
         &mut self,

@@ -194,6 +194,33 @@ fn entries_that_timed_out_are_sent_again_only_if_the_peer_lacks_them() {
 }
 
 #[test]
+fn an_append_before_a_refused_one_counts_when_it_is_durable() {
+    let mut one = Script::leading();
+    one.acked(2);
+    let [stored, refused] = [(); 2].map(|()| {
+        pass(&mut one, HEARTBEAT / 2, &[2, 3]);
+        propose(&mut one);
+        one.last_append_to(2)
+    });
+    assert_eq!((stored.prev.index, refused.prev.index), (3, 4));
+    let conflict = refused.prev;
+    let answer = |status, append| {
+        Message::AppendAck(AppendAck {
+            status,
+            conflict,
+            ..matched(2, append, 0)
+        })
+    };
+    one.tell(2, answer(AppendStatus::Busy, refused));
+    pass(&mut one, HEARTBEAT + 1, &[2, 3]);
+    let probe = one.last_append_to(2);
+    assert_eq!(probe.prev.index, 5);
+    one.tell(2, answer(AppendStatus::Conflict, probe));
+    one.tell(2, Message::AppendAck(matched(2, stored, 4)));
+    assert_eq!(one.core.match_of(2), 4);
+}
+
+#[test]
 fn a_late_answer_counts_only_if_it_accepts_entries_of_the_log() {
     for (status, index, counts) in [
         (AppendStatus::Matched, 2, true),
