@@ -7,7 +7,7 @@ use tonic::transport::Channel;
 
 use super::Client;
 use super::error::ClientError;
-use super::retry::{GRACE, NO_ANSWER, error_after_attempts, why_unanswered};
+use super::retry::{GRACE, NO_ANSWER, why_unanswered};
 use crate::grpc::certainty;
 use crate::grpc::details::{is_unprocessed, made_uncertain};
 use crate::proto::Certainty;
@@ -26,7 +26,7 @@ impl Client {
     ///
     /// # Errors
     /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
-    /// that no node accepted the call before the deadline.
+    /// that no node accepted the call before the deadline, which is [`ClientError::Unknown`] after other requests.
     pub async fn at_leader<T, F>(
         &self,
         mut call: impl FnMut(Channel) -> F,
@@ -36,10 +36,15 @@ impl Client {
     {
         let leader = &self.inner.leader;
         let until = self.until();
-        let mut unknown = None;
+        let mut is_uncertain = false;
         loop {
-            let connection = leader.connection(until).await;
-            let connection = connection.map_err(|error| error_after_attempts(unknown, error))?;
+            let connection = match leader.connection(until).await {
+                Err(error) if is_uncertain => {
+                    let why = format!("{OTHER_REQUESTS}; after that: {error}");
+                    return Err(ClientError::Unknown { why });
+                }
+                found => found?,
+            };
             let link = &connection.link;
             let sent_before = link.requests_sent();
             let called = call(connection.channel());
@@ -57,9 +62,7 @@ impl Client {
             };
             let has_sent_others = link.requests_sent() - sent_before > requests_refused(&status);
             // An open connection may still send what `call` has queued.
-            if has_sent_others || is_unprocessed(&status) && link.is_connected() {
-                unknown = Some(OTHER_REQUESTS);
-            }
+            is_uncertain |= has_sent_others || is_unprocessed(&status) && link.is_connected();
             if leader.follow_redirect(&connection, &status).await {
                 continue;
             }
@@ -71,7 +74,7 @@ impl Client {
                 certainty(&status),
                 Certainty::NotApplied | Certainty::NoEffect
             );
-            if unknown.is_some() && claims_no_effect {
+            if is_uncertain && claims_no_effect {
                 status = made_uncertain(&status);
             }
             return Err(ClientError::Refused(Box::new(status)));

@@ -32,12 +32,13 @@ use super::streams::call_stream::StreamOutcome;
 use super::streams::items::{CommandFields, MAX_ANSWER, MachineAnswer, timeout_ms};
 use super::streams::machine::{MachineResult, NewCall, Route};
 use crate::concurrency::lock;
-use crate::grpc::details::{is_final, is_refused_as};
-use crate::grpc::{FROM_JSON, PROGRAM_VERSION, founding};
+use crate::grpc::details::is_final;
+use crate::grpc::{FROM_JSON, PROGRAM_VERSION, certainty, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{
-    MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt, StatusRequest,
+    Certainty, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt,
+    StatusRequest,
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
@@ -317,8 +318,17 @@ impl CommandAttempts<'_> {
             let request = marked(request, is_from_json);
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
-                Err(status) if plain || !is_refused_as(&status, Code::Unimplemented) => {
+                Err(status) if plain || status.code() != Code::Unimplemented => {
                     leader.after_failure(&to, status).await
+                }
+                // A proxy's page may stand for a node that has taken the command. Only a session can try another endpoint.
+                Err(status) if certainty(&status) != Certainty::NotApplied => {
+                    if session.is_some()
+                        && leader.go_around::<()>(&to, &older, &status).await.is_ok()
+                    {
+                        return Ok(Attempt::Unknown(status.message().to_owned()));
+                    }
+                    Err(ClientError::Refused(Box::new(status)))
                 }
                 Err(status) if session.is_some() => leader.go_around(&to, &older, &status).await,
                 Err(status) => {

@@ -94,11 +94,6 @@ pub(crate) fn is_final(status: &Status) -> bool {
     is_refusal && !status.metadata().contains_key(ALLOW.as_str())
 }
 
-/// Whether the call was refused with this code, and certainly had no effect.
-pub(crate) fn is_refused_as(status: &Status, code: Code) -> bool {
-    status.code() == code && certainty(status) == Certainty::NotApplied
-}
-
 /// Whether tonic has derived the code from an HTTP status, as it does for a proxy's empty page. Only its text shows that.
 fn is_of_http(status: &Status) -> bool {
     status.message().starts_with("grpc-status header missing")

@@ -17,13 +17,13 @@ use crate::client::machine_attempts::{EncodedCommand, marked};
 use crate::client::retry::{Attempt, Attempted, answer_by, error_after_attempts, pause, retry};
 use crate::client::streams::call_stream::OutcomeReader;
 use crate::client::streams::items::{MAX_ANSWER, MachineOutcomes, timeout_ms};
-use crate::grpc::details::{is_final, is_refused_as};
+use crate::grpc::details::{certainty, is_final};
 use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem,
-    SubmitItems,
+    self, Certainty, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse,
+    SubmitItem, SubmitItems,
 };
 use crate::router::RouterCommand;
 
@@ -84,7 +84,10 @@ impl Session {
         let reserved = self.reserve(batch.commands.len() as u64, until).await?;
         match self.send_batch(&mut batch, reserved.first, until).await {
             // Nodes before 0.1.7 have no call that keeps the order.
-            Err(ClientError::Refused(status)) if is_refused_as(&status, Code::Unimplemented) => {
+            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
+                if certainty(&status) != Certainty::NotApplied {
+                    batch.unknown.fill(Some(status.message().to_owned()));
+                }
                 self.send_singly(&mut batch, reserved.first).await;
             }
             Err(error) => batch.give_up(&error),
@@ -188,7 +191,10 @@ impl Session {
             let result = sent.await;
             let is_settled = match &result {
                 Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
-                Err(ClientError::Refused(status)) => is_refused_as(status, Code::PermissionDenied),
+                Err(ClientError::Refused(status)) => {
+                    status.code() == Code::PermissionDenied
+                        && certainty(status) == Certainty::NotApplied
+                }
                 Err(_) => false,
             };
             batch.results[open] = Some(result);

@@ -452,6 +452,11 @@ async fn an_empty_page_of_a_proxy_does_not_pass_for_an_older_node() {
         let (result, ()) = join!(sending, async {
             let _call = proxied.node.call("Submit").await;
             proxied.empty_page(5, b"404").await;
+            if is_batch {
+                let single = proxied.node.call("Submit").await;
+                assert_eq!(single.path, "/conveyor.raft.v1.MachineCommands/Submit");
+                single.fail(Status::permission_denied("no"));
+            }
             proxied.node.assert_quiet(10 * MOMENT).await;
         });
         assert_eq!(result.expect_err("failed").certainty(), Certainty::Unknown);
