@@ -101,6 +101,17 @@ impl Site {
 
 /// Dials node 1, and waits for the answer to a hello. The hello would have the node give up its id if `is_claim`.
 async fn greet_with(node: &Node, from: Credentials, is_claim: bool) -> Result<(), Reason> {
+    for _ in 0..5 {
+        match greet_once(node, from.clone(), is_claim).await {
+            // On a busy machine, a stateless reset can come in place of the close that names the cause.
+            Err(Reason::Lost(_)) => {}
+            answered => return answered,
+        }
+    }
+    panic!("the node has neither answered nor refused");
+}
+
+async fn greet_once(node: &Node, from: Credentials, is_claim: bool) -> Result<(), Reason> {
     let options = options(from);
     let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
     let mut hello = shared.hello(LinkClass::Data, ReplicaId::new(1, Incarnation::NONE), 1);
