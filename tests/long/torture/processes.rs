@@ -354,11 +354,11 @@ impl Node {
     /// Whether the process ended since its disk was full. Only btrfs lets that happen to one that is up.
     fn found_no_room(&self, processes: &Processes, status: ExitStatus) -> bool {
         let log = text(&fs::read(processes.log(self.id)).unwrap_or_default());
-        let refused = |(_, own): (&str, &str)| {
-            let last = own.lines().last().unwrap_or_default();
-            (is_btrfs() || !own.contains("node is up")) && last.contains(NO_ROOM)
-        };
-        status.code() == Some(1) && log.rsplit_once(STARTED).is_some_and(refused)
+        // Each piece begins a new log, which lacks the start of a process that was up by then.
+        let starting = |(_, own): (&str, &str)| !own.contains("node is up");
+        let may_end = is_btrfs() || log.rsplit_once(STARTED).is_some_and(starting);
+        let last = log.lines().last().unwrap_or_default();
+        status.code() == Some(1) && may_end && last.contains(NO_ROOM)
     }
 
     /// Sends SIGHUP, unless the process is still starting and might die of it. It then finds the new files by itself.
