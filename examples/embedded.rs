@@ -77,13 +77,10 @@ async fn register(node: &RaftNode, service: &str) -> Result<u64, Box<dyn Error>>
     }
 }
 
-/// Free ports. All are held until the last one is found, so that none is returned twice.
-fn free_addresses() -> std::io::Result<[SocketAddr; 3]> {
-    let bind = || UdpSocket::bind("127.0.0.1:0");
-    let held = [bind()?, bind()?, bind()?];
-    Ok([
-        held[0].local_addr()?,
-        held[1].local_addr()?,
-        held[2].local_addr()?,
-    ])
+/// Free ports, below those that the system hands out by itself and so could give to the first node's own sockets.
+fn free_addresses() -> Result<[SocketAddr; 3], Box<dyn Error>> {
+    let addresses = (17_001..18_000).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    let mut free = addresses.filter(|address| UdpSocket::bind(address).is_ok());
+    let mut next = || free.next().ok_or("no UDP port is free");
+    Ok([next()?, next()?, next()?])
 }

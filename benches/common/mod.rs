@@ -3,9 +3,10 @@
 
 pub(crate) mod log;
 pub(crate) mod medium;
+mod ports;
 
 use std::io::Write;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,12 +18,9 @@ use tempfile::TempDir;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Addresses that were free a moment ago; held until the last is found, so that they differ.
+/// Free addresses on loopback.
 pub(crate) fn free_addresses(count: usize) -> Vec<SocketAddr> {
-    let bind = |_| UdpSocket::bind(("127.0.0.1", 0)).expect("a UDP port");
-    let sockets: Vec<UdpSocket> = (0..count).map(bind).collect();
-    let address = |socket: &UdpSocket| socket.local_addr().expect("its address");
-    sockets.iter().map(address).collect()
+    ports::free_addresses(Ipv4Addr::LOCALHOST, count)
 }
 
 /// The peers' certificates as files, for nodes in other processes.

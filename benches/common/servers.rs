@@ -3,8 +3,11 @@
 //! It is no part of `common/mod.rs`, which packages without rustls include too.
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
+#[path = "ports.rs"]
+mod ports;
+
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -51,7 +54,7 @@ impl Servers {
         // On a loopback address of this process, no other program takes a port before its node has started.
         let [_, a, b, c] = std::process::id().to_be_bytes();
         let host = Ipv4Addr::new(127, a + 1, b, c);
-        let free = free_addresses(host, 2 * NODES);
+        let free = ports::free_addresses(host, 2 * NODES);
         let (clients, peers) = free.split_at(NODES);
         make_certificates(certs_program, folder.path(), host);
         let mut servers = Self {
@@ -179,15 +182,6 @@ pub(crate) fn etcd_version(program: &Path) -> Option<String> {
     let text = String::from_utf8_lossy(&output.stdout);
     let version = text.lines().find_map(|it| it.strip_prefix("etcd Version:"));
     version.map(|it| it.trim().to_owned())
-}
-
-/// Addresses that are free for both TCP and UDP.
-fn free_addresses(host: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
-    let listeners = std::iter::repeat_with(|| TcpListener::bind((host, 0)).expect("a port"));
-    let address = |listener: &TcpListener| listener.local_addr().expect("its address");
-    let free = listeners.filter(|it| UdpSocket::bind(address(it)).is_ok());
-    let held: Vec<_> = free.take(count).collect();
-    held.iter().map(address).collect()
 }
 
 fn make_certificates(program: &Path, folder: &Path, host: Ipv4Addr) {

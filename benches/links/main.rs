@@ -17,11 +17,13 @@ mod counter;
 mod medium;
 #[path = "../../src/quic/tests/memnet.rs"]
 mod memnet;
+#[path = "../common/ports.rs"]
+mod ports;
 #[path = "../../src/types/random.rs"]
 mod random;
 mod threads;
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use cases::{CASES, Case, DISTANT};
@@ -63,11 +65,7 @@ fn setup(case: Case) -> Setup {
 }
 
 fn on_loopback(case: Case) -> Setup {
-    let bind = |_| UdpSocket::bind("127.0.0.1:0").expect("a UDP port");
-    let sockets: Vec<_> = (0..case.nodes).map(bind).collect();
-    let addresses = sockets
-        .iter()
-        .map(|it| it.local_addr().expect("its address"));
+    let addresses = ports::free_addresses(Ipv4Addr::LOCALHOST, case.nodes.into());
     Setup::new(addresses, |mut options, sink| {
         options.mtu = Some(ETHERNET_PAYLOAD);
         RaftTransport::bind_on_threads(options, Default::default(), ENOUGH_THREADS, sink)

@@ -21,6 +21,11 @@ not a command
 {"CommitSourceOffset":{"source_id":"orders","partition":3,"offset":9}}
 "#;
 
+/// Held while `dev` runs. Its ports are free until its nodes start, and between two runs, so another `dev` could choose them.
+pub(crate) fn ports_guard() -> common::TestGuard {
+    common::guard_at(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev"))
+}
+
 fn dev(dir: Option<&Path>, input: &str) -> (Value, String, Option<i32>) {
     let mut command = Command::new(BINARY);
     command.args(["dev", "--input", "-", "--exit", "--json"]);
@@ -48,7 +53,7 @@ fn fed(mut command: Command, input: &str) -> Output {
 
 #[test]
 fn log_lines_show_the_stages_of_a_command() {
-    let _guard = common::waiting_guard();
+    let _guard = ports_guard();
     let line = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"10.0.0.1:50053"}}"#;
     let said = |log: &[&str]| {
         let mut command = Command::new(BINARY);
@@ -76,7 +81,7 @@ fn digests(report: &Value) -> Vec<String> {
 
 #[test]
 fn invalid_input_lines_are_reported_and_the_others_applied() {
-    let _guard = common::waiting_guard();
+    let _guard = ports_guard();
     let (report, said, code) = dev(None, INPUT);
     assert_eq!(code, Some(1), "{said}");
     assert!(
@@ -97,7 +102,7 @@ fn invalid_input_lines_are_reported_and_the_others_applied() {
 
 #[test]
 fn a_second_run_in_the_same_directory_keeps_its_state() {
-    let _guard = common::waiting_guard();
+    let _guard = ports_guard();
     let dir = tempfile::tempdir().expect("directory");
     let dir = dir.path().join("demo");
     let register = |id: &str| {
@@ -128,7 +133,7 @@ fn interrupt(child: &Child) {
 
 #[test]
 fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
-    let _guard = common::waiting_guard();
+    let _guard = ports_guard();
     let temporary = tempfile::tempdir().expect("directory");
     let mut child = Command::new(BINARY)
         .args(["dev", "--nodes", "1"])
@@ -176,7 +181,7 @@ fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
 
 #[test]
 fn an_early_interrupt_leaves_no_directory() {
-    let _guard = common::waiting_guard();
+    let _guard = ports_guard();
     let temporary = tempfile::tempdir().expect("directory");
     let made = || fs::read_dir(temporary.path()).expect("list").count();
     let mut child = Command::new(BINARY)

@@ -35,6 +35,7 @@ fn assert_lists_ten_of_each(text: &str) {
 
 #[test]
 fn dev_lists_ten_lines_of_each_kind_and_all_as_json() {
+    let _guard = crate::dev::ports_guard();
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, windows(&faulty())).expect("written");
     let path = file.path().to_str().expect("UTF-8");
@@ -126,6 +127,7 @@ fn a_look_alike_id_costs_its_line_and_its_character_is_named() {
     let lines = ["a", "a\u{a0}", "b"].map(|id| json!({ "CreatePipeline": { "pipeline_id": id } }));
     let path = site.path("day");
     fs::write(&path, json!(lines).to_string()).expect("written");
+    let _guard = crate::dev::ports_guard();
     let dev = run(&[
         "dev",
         "--nodes=1",

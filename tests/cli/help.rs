@@ -83,9 +83,7 @@ fn a_directory_of_certificates_replaces_those_of_the_environment() {
     let dir = tempfile::tempdir().expect("directory");
     certs_init(dir.path(), &[1]);
     // A port without a listener.
-    let port = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let endpoint = format!("https://{}", port.local_addr().expect("bound"));
-    drop(port);
+    let endpoint = format!("https://127.0.0.1:{}", crate::common::ports::reserve());
     let mut command = Command::new(BINARY);
     command.args(["status", "--endpoint", &endpoint, "--certs"]);
     command.arg(dir.path()).env("CONVEYOR_RAFT_CA", "/nowhere");

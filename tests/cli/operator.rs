@@ -84,6 +84,7 @@ fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
 
 #[test]
 fn the_first_examples_of_the_help_need_no_files() {
+    let _guard = crate::dev::ports_guard();
     let dir = tempfile::tempdir().expect("directory");
     for args in [&["--help"][..], &["dev", "--help"]] {
         let help = stdout(&run(args));

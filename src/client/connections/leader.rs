@@ -396,9 +396,9 @@ mod tests {
     #[tokio::test]
     async fn giving_up_a_connection_does_not_wait_for_a_search() {
         // A port without a listener.
-        let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = tokio::net::TcpSocket::new_v4().expect("a socket");
+        port.bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let endpoint = format!("http://{}", port.local_addr().expect("bound"));
-        drop(port);
         let nodes = Arc::new(Nodes::new(vec![endpoint.clone()], None));
         let leader = Arc::new(Leader::new(nodes, true, InUse::default()));
         let searching = Arc::clone(&leader);

@@ -15,6 +15,8 @@ mod counter;
 mod map;
 #[path = "../../../common/medium.rs"]
 mod medium;
+#[path = "../../../common/ports.rs"]
+mod ports;
 #[path = "../../../../src/types/random.rs"]
 mod random;
 #[path = "../../../links/threads.rs"]

@@ -1,7 +1,7 @@
 //! The clusters that are compared, each with a counter.
 
 use std::collections::VecDeque;
-use std::net::UdpSocket;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use crate::forwarder::{Link, Totals};
 use crate::namespace::Host;
 use crate::network::{Network, bind};
 use crate::openraft_cluster::{OpenraftCluster, Parts, State};
+use crate::ports::free_addresses;
 use crate::threads::Threads;
 
 /// How often the progress of the nodes is sampled.
@@ -87,9 +88,7 @@ pub(crate) struct Side {
 }
 
 fn on_loopback() -> Setup {
-    let sockets = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a UDP port"));
-    let addresses = sockets.map(|it| it.local_addr().expect("its address"));
-    Setup::new(addresses, bind)
+    Setup::new(free_addresses(Ipv4Addr::LOCALHOST, 3), bind)
 }
 
 /// Starts openraft on the runtime `servers`, with this congestion control on the hosts.

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use conveyor_raft::Credentials;
@@ -15,6 +16,9 @@ const DEV_FILE: &str = "dev.toml";
 const SECRET: &str = "secret";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "dev";
+/// Below the ports that the system hands out by itself. Any new socket could get one of those before its node has started, or
+/// between two runs.
+const PORTS: Range<u16> = 10_000..20_000;
 
 /// A directory, removed on drop if it is temporary.
 pub(super) struct Folder {
@@ -113,25 +117,33 @@ fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
     ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
     let file = DevFile {
-        nodes: free_ports(nodes).context("cannot find free ports")?,
+        nodes: free_ports(nodes)?,
     };
     fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(what())?;
     Ok(file.nodes)
 }
 
-/// Free ports. All are held until the last one is found, so that none is returned twice.
-fn free_ports(nodes: u64) -> std::io::Result<Vec<Ports>> {
-    let any = (Ipv4Addr::LOCALHOST, 0);
-    let held: Vec<_> = (0..nodes)
-        .map(|_| Ok((UdpSocket::bind(any)?, TcpListener::bind(any)?)))
-        .collect::<std::io::Result<_>>()?;
-    let ports = held.iter().map(|(peers, clients)| {
-        Ok(Ports {
-            peers: peers.local_addr()?.port(),
-            clients: clients.local_addr()?.port(),
+/// Free ports, from a random one on, so that directories do not get each other's.
+fn free_ports(nodes: u64) -> Result<Vec<Ports>, Failure> {
+    let first = getrandom::u32().context("cannot choose ports")? as usize % PORTS.len();
+    let is_free = |port: &u16| {
+        let address = (Ipv4Addr::LOCALHOST, *port);
+        UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok()
+    };
+    let mut free = PORTS.skip(first).chain(PORTS.take(first)).filter(is_free);
+    let ports = (0..nodes).map(|_| {
+        Some(Ports {
+            peers: free.next()?,
+            clients: free.next()?,
         })
     });
-    ports.collect()
+    ports.collect::<Option<_>>().ok_or_else(|| {
+        Failure::new(format!(
+            "cannot find free ports from {} to {} on 127.0.0.1",
+            PORTS.start,
+            PORTS.end - 1
+        ))
+    })
 }
 
 #[cfg(test)]
@@ -148,6 +160,16 @@ mod tests {
         assert_eq!(first, again);
         let other = Folder::open(Some(&path), 5).err().expect("refused");
         assert!(other.to_string().contains("--nodes 3"), "{other}");
+    }
+
+    #[test]
+    fn the_ports_are_distinct_and_none_is_ephemeral() {
+        let nodes = free_ports(9).expect("ports");
+        let ports = nodes.iter().flat_map(|node| [node.peers, node.clients]);
+        let ports = std::collections::BTreeSet::from_iter(ports);
+        assert_eq!(ports.len(), 18);
+        // Linux's ephemeral ports begin here by default, and those of macOS later.
+        assert!(ports.iter().all(|port| *port < 32_768), "{ports:?}");
     }
 
     #[test]
