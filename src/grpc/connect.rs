@@ -17,6 +17,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
+use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint};
 
 use super::tls::{ClientTls, EdgeIdentity, EdgeTlsError, check_edge_of};
@@ -99,7 +100,7 @@ pub(crate) async fn connect_with(
     wrap: Wrap,
 ) -> Result<Channel, ConnectError> {
     let (uri, transport) = prepare(endpoint, identity)?;
-    let settings = Endpoint::from(uri)
+    let settings = endpoint_of(uri)
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(call_window)
         .initial_connection_window_size(call_window.map(|_| i32::MAX as u32))
@@ -118,6 +119,15 @@ pub(crate) async fn connect_with(
             },
         }
     })
+}
+
+/// Our connector does the TLS. If any crate of a program turns on tonic's own TLS, tonic refuses to dial `https` without it. So
+/// it dials `http`, and only the requests name the true scheme.
+fn endpoint_of(uri: Uri) -> Endpoint {
+    let mut dialled = uri.clone().into_parts();
+    dialled.scheme = Some(Scheme::HTTP);
+    let dialled = Uri::from_parts(dialled).unwrap_or_else(|_| uri.clone());
+    Endpoint::from(dialled).origin(uri)
 }
 
 /// A certificate was not accepted by either side.
@@ -310,6 +320,18 @@ fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tonic_is_never_asked_to_dial_https() {
+        for (given, dialled) in [
+            ("node-1:50051", "http://node-1:50051/"),
+            ("https://[::1]:443/", "http://[::1]:443/"),
+            ("http://node-1:50051", "http://node-1:50051/"),
+        ] {
+            let endpoint = endpoint_of(parse_endpoint(given).expect("an endpoint"));
+            assert_eq!(endpoint.uri().to_string(), dialled);
+        }
+    }
 
     #[test]
     fn endpoints_are_urls_with_a_port() {
