@@ -63,7 +63,7 @@ impl RaftCore {
         self.is_electable() && !self.is_repairing() && !self.bootstrap_is_incomplete() && able
     }
 
-    fn is_quorum_alone(&self) -> bool {
+    pub(crate) fn is_quorum_alone(&self) -> bool {
         self.configuration()
             .is_some_and(|configuration| configuration.is_quorum(|who| who == self.me))
     }

@@ -39,6 +39,14 @@ impl Peer {
 }
 
 impl RaftCore {
+    /// The highest index for which a leader lacks no disk but its own. A sole voter lacks no other for any index.
+    pub(crate) fn held_by_others(&self) -> LogIndex {
+        if !self.is_leader() {
+            return 0;
+        }
+        self.quorum_value(LogIndex::MAX, |peer| peer.match_index)
+    }
+
     /// The transport makes progress: another leader would wait as long for the answer.
     pub(super) fn on_transport_progress(&mut self, now: Micros, node: NodeId, epoch: u64) {
         let peer = self.peers.get_mut(&node).filter(|p| p.data == Some(epoch));

@@ -243,7 +243,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.request_due_command(now);
         self.log.note_commit(self.core.commit());
         self.log.tick(now.mono);
-        self.log.pump();
+        self.log.pump_awaited(|| self.core.held_by_others());
         self.check_disk_stall(now);
         self.measure_speed(now);
         // The status is published before any caller hears of it.

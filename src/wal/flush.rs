@@ -13,7 +13,7 @@ use super::log::{BatchEnd, LogStorage, SyncInFlight, Tail};
 use super::mapping::Mapping;
 use super::options::SyncPolicy;
 use super::{LogFailure, meta};
-use crate::types::WriteId;
+use crate::types::{LogIndex, WriteId};
 
 /// Synced bytes after which HINT is refreshed. A mark and a rotation refresh it in any case.
 const HINT_EVERY: u64 = 1 << 20;
@@ -54,10 +54,11 @@ impl<F: Files> SyncJob<F> {
 }
 
 impl Tail {
-    /// Takes the batches for a job of about `bytes`. Returns the end of the last one, unless they are all that is closed.
-    fn take_batches(&mut self, bytes: u32) -> Option<BatchEnd> {
+    /// Takes the batches for a job of about `bytes`, or of more to reach the entry `awaited`. Returns the end of the last one,
+    /// unless they are all that is closed.
+    fn take_batches(&mut self, bytes: u32, awaited: impl Fn() -> LogIndex) -> Option<BatchEnd> {
         while let Some(end) = self.batch_ends.pop_front() {
-            if end.at - self.synced >= bytes && end.at < self.closed {
+            if end.at - self.synced >= bytes && end.at < self.closed && end.last >= awaited() {
                 return Some(end);
             }
         }
@@ -78,13 +79,19 @@ impl<M: Medium> LogStorage<M> {
     /// Submits a sync of what is unsynced, unless one is in flight, and prepares segments and pages ahead.
     /// Call it at the end of every step.
     pub fn pump(&mut self) {
+        self.pump_awaited(|| 0);
+    }
+
+    /// As [`pump`](Self::pump), but a job is not shortened below the entry `awaited`. Short jobs would limit a disk with slow
+    /// flushes to [`JOB_BYTES`] for each, and so hold up what waits for it alone.
+    pub(crate) fn pump_awaited(&mut self, awaited: impl Fn() -> LogIndex) {
         if self.poison.is_some() {
             return;
         }
         self.order_segment(Duration::ZERO);
         self.order_pages();
         if self.flight.is_none() && self.unsynced() {
-            let (flight, job) = self.next_job();
+            let (flight, job) = self.next_job(awaited);
             let outcome = Arc::clone(&flight.outcome);
             self.flight = Some(flight);
             let task = move || {
@@ -99,11 +106,17 @@ impl<M: Medium> LogStorage<M> {
         }
     }
 
+    /// The size of the job in flight in multiples of [`JOB_BYTES`], rounded up. It is at least 1.
+    pub(crate) fn job_units(&self) -> u64 {
+        let bytes = self.flight.as_ref().map_or(0, |flight| flight.bytes);
+        bytes.div_ceil(self.job_bytes.into()).max(1)
+    }
+
     /// The next job, and what it covers: META if it changed, and the oldest unsynced batches of one segment.
     ///
     /// With a new genesis it is META alone, and the batch stays open: a first entry that survived a crash
     /// without the genesis could never be completed.
-    fn next_job(&mut self) -> (SyncInFlight, SyncJob<M::Files>) {
+    fn next_job(&mut self, awaited: impl Fn() -> LogIndex) -> (SyncInFlight, SyncJob<M::Files>) {
         let only_meta = std::mem::take(&mut self.new_genesis);
         if !only_meta {
             self.close_batch();
@@ -133,7 +146,7 @@ impl<M: Medium> LogStorage<M> {
                 from = 0;
             }
             let mut upto = front.closed;
-            if let Some(end) = front.take_batches(self.job_bytes) {
+            if let Some(end) = front.take_batches(self.job_bytes, awaited) {
                 (upto, flight.id, flight.last) = (end.at, end.id, end.last);
             }
             let span = from as usize..upto as usize;
@@ -294,7 +307,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn flush_blocking(&mut self) -> Result<(), LogFailure> {
-        let (flight, job) = self.next_job();
+        let (flight, job) = self.next_job(|| 0);
         self.flight = Some(flight);
         match job.run() {
             Ok(()) => {

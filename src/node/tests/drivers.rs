@@ -215,7 +215,7 @@ pub(super) struct Node<S: StateMachine = Journal> {
     /// Other addresses at which it tries them.
     pub(super) alternatives: Dialled,
     observer: DriverObserver,
-    stepper: Stepper,
+    pub(super) stepper: Stepper,
     snapshotter: Snapshotter<<Memory as Medium>::Files>,
     snapshot_jobs: mpsc::Receiver<SnapshotJob>,
     /// The exports of its store, in order.

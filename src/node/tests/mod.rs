@@ -38,6 +38,7 @@ mod snapshot_rules;
 mod snapshots;
 mod starting;
 mod store_errors;
+mod sync_jobs;
 mod transfer;
 mod versions;
 mod watching;

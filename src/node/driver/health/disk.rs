@@ -70,7 +70,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Tells the core when the disk stalls, and when it answers again.
     pub(in crate::node::driver) fn check_disk_stall(&mut self, now: Now) {
-        let stalls = self.disk_silent_for(now) > self.core.stall_limit();
+        let (silent, limit) = (self.disk_silent_for(now), self.core.stall_limit());
+        // The jobs of a sole voter are never shortened. It has no successor, so it can give a large one more time.
+        let is_excused = || self.core.is_quorum_alone() && silent <= limit * self.log.job_units();
+        let stalls = silent > limit && !is_excused();
         let event = || {
             if stalls {
                 NodeEvent::DiskStalls
