@@ -194,9 +194,16 @@ async fn shows(node: &Node, text: &str) {
         for command in ["status", "status --all", "status -o json", "top --once"] {
             let mut run = tokio::process::Command::new(env!("CARGO_BIN_EXE_conveyor-raft"));
             run.args(command.split(' ')).args(["--endpoint", &endpoint]);
-            let output = run.output().await.expect("runs");
-            let printed = String::from_utf8_lossy(&output.stdout).replace("\n  ", " ");
-            assert!(printed.contains(text), "{command}: {output:?}");
+            // A copy that was under way before its hold shows this progress only in passing. The next one stays there.
+            let began = Instant::now();
+            loop {
+                let output = run.output().await.expect("runs");
+                let printed = String::from_utf8_lossy(&output.stdout).replace("\n  ", " ");
+                if printed.contains(text) {
+                    break;
+                }
+                assert!(began.elapsed() < TIMEOUT, "{command}: {output:?}");
+            }
         }
     }
 }
