@@ -183,7 +183,8 @@ async fn backups_that_are_dated_in_the_future_keep_their_interval() {
     until("another", || figure(&recorder, DUE) == Some(0)).await;
     let (written, made) = (date_ahead(86_400), one.backups());
     change().await;
-    let in_an_hour = Some(written - 86_400 + 3000)..Some(written - 86_400 + 3601);
+    // The node takes the time of its backup a little after it has published it.
+    let in_an_hour = Some(written - 86_400 + 3000)..Some(written - 86_400 + 3660);
     until("the next", || in_an_hour.contains(&figure(&recorder, DUE))).await;
     assert_eq!((made.len(), one.backups()), (2, made));
     edge.shutdown().await;
