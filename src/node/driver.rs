@@ -9,12 +9,26 @@
 //! * Reads: `reads` waits for a confirmed index, and `readiness` says when the state has caught up.
 //! * Changes of the cluster: `membership`, `transfer` and `upgrades`.
 //! * The log's ends: `snapshots` and `repair`.
-//! * Reports: `events` publishes the status, and `health` finds lasting trouble.
+//! * Reports: `events` publishes the status, and `checks` acts on the lasting trouble that `health` finds.
 //! * For tests: `invariants` and `resources`.
 
+/// The [`Facts`](super::facts::Facts) of a driver. A method would borrow all of it, and so also the part that takes them.
+macro_rules! facts {
+    ($driver:ident, $now:ident) => {
+        crate::node::facts::Facts {
+            now: $now.mono,
+            core: &$driver.core,
+            log: &$driver.log,
+            shared: &$driver.shared,
+            has_failed: $driver.failure.is_some(),
+            is_stopping: $driver.stopping,
+        }
+    };
+}
+
 mod apply;
+mod checks;
 mod events;
-mod health;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
 mod membership;
@@ -38,6 +52,7 @@ use bytes::Bytes;
 use super::apply::applier::ApplyJob;
 use super::clock::{LogTime, Now};
 use super::context::NodeContext;
+use super::health::Health;
 use super::inbox::Queues;
 use super::metrics::DriverMetrics;
 use super::proposal::pending::PendingProposal;
@@ -48,7 +63,6 @@ use crate::network::{LocalFacts, PeerAddress, RaftNetwork};
 use crate::types::{Micros, NodeId, WriteId};
 use crate::wal::{LogStorage, Medium, NewEntry};
 use apply::Applying;
-use health::Health;
 use membership::Membership;
 use proposals::Proposals;
 pub(crate) use proposals::decoding::Decoder;
@@ -95,6 +109,11 @@ pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     snapshots: Snapshots,
     log_time: LogTime,
     next_status: Micros,
+    /// When `health` was last checked.
+    checked_at: Micros,
+    /// When the leader may be asked again where a repair ends.
+    next_repair_query: Micros,
+    advice: Option<String>,
     failure: Option<String>,
     stopping: bool,
 }
@@ -178,6 +197,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             snapshots,
             log_time: LogTime::default(),
             next_status: 0,
+            checked_at: 0,
+            next_repair_query: 0,
+            advice: None,
             failure: None,
             stopping: false,
         };
@@ -203,7 +225,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.shared.pending.expire(now.mono);
         self.proposals
-            .expire_queued(now.mono, self.health.disk_stalls);
+            .expire_queued(now.mono, self.health.disk.stalls());
         queues
             .requests
             .drain(..)
@@ -253,7 +275,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.membership.complete_change(&self.core);
         let forwarded = self.shared.forwarded.expire(now.mono);
         let deadline = self.next_deadline(now.mono).min(forwarded);
-        deadline.min(self.speed_deadline())
+        deadline.min(self.health.speed.deadline())
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.

@@ -12,10 +12,12 @@ pub(crate) mod context;
 pub(crate) mod driver;
 mod event_loop;
 mod events;
+mod facts;
 mod findings;
 #[cfg(feature = "grpc")]
 pub(crate) mod footprint;
 pub(crate) mod handle;
+mod health;
 pub(crate) mod inbox;
 pub(crate) mod metrics;
 pub(crate) mod panics;

@@ -68,13 +68,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             Event::Advice(text) => {
                 self.shared.emit(NodeEvent::Advice(text.clone()));
-                self.health.advice = Some(text);
+                self.advice = Some(text);
             }
             Event::Diverged { index, own, agreed } => {
                 report_divergence(&self.shared, index, own, agreed)
             }
             Event::StatesDiffer { index, digests } => {
-                self.health.advice = Some(report_different_states(&self.shared, index, &digests));
+                self.advice = Some(report_different_states(&self.shared, index, &digests));
             }
             Event::Fatal(text) => self.failed(text),
         }
@@ -180,8 +180,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.snapshots = self.snapshots.counters();
             published.stopping = self.stopping;
             published.disk_full = self.log.refuses_entries();
-            published.disk_stalls = self.health.disk_stalls;
-            published.advice.clone_from(&self.health.advice);
+            published.disk_stalls = self.health.disk.stalls();
+            published.advice.clone_from(&self.advice);
             published.failure.clone_from(&self.failure);
             self.publish_peers(now, &mut published);
             let indexes = (self.core.commit(), self.core.applied());

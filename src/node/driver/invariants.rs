@@ -74,7 +74,7 @@ impl DriverObserver {
             events: driver.shared.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
-                advice: Vec::from_iter(driver.health.advice.clone()),
+                advice: Vec::from_iter(driver.advice.clone()),
                 ..Heard::default()
             },
             before: (driver.core.last(), SnapshotCounters::default()),
@@ -149,7 +149,7 @@ impl DriverObserver {
             || counters.installed > before.installed;
         let truncated = heard.truncated.is_some_and(|from| from <= last.index);
         // Advice ends with a repair. That about states that differ has no event.
-        let advised = driver.health.advice.as_ref().is_none_or(|text| {
+        let advised = driver.advice.as_ref().is_none_or(|text| {
             let repaired = self.repairing && !core.is_repairing();
             !repaired && (heard.advice.contains(text) || text.starts_with("the states"))
         });
@@ -160,7 +160,7 @@ impl DriverObserver {
             ("events of configurations", configured),
             (
                 "events of stalls",
-                heard.disk_stalls == driver.health.disk_stalls,
+                heard.disk_stalls == driver.health.disk.stalls(),
             ),
             (
                 "events of failures",
@@ -240,9 +240,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("a full disk", shown.disk_full == self.log.refuses_entries()),
             (
                 "a stalled disk",
-                shown.disk_stalls == self.health.disk_stalls,
+                shown.disk_stalls == self.health.disk.stalls(),
             ),
-            ("its advice", shown.advice == self.health.advice),
+            ("its advice", shown.advice == self.advice),
         ])
     }
 

@@ -210,7 +210,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if let Message::Heartbeat(_) = message {
             if self.core.is_blank() {
                 // The node was added, although its first snapshot may take long to arrive.
-                let advice = &mut self.health.advice;
+                let advice = &mut self.advice;
                 advice.take_if(|text| text.contains(LEFT_OUT));
             }
             self.resume_early_offer(now);
@@ -224,7 +224,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 .stored_bytes(self.log.durable(), self.log.last().index)
         };
         bytes <= self.log.ready_bytes()
-            && (!self.health.disk_stalls || waiting() + bytes as u64 <= KEPT_IN_STALL)
+            && (!self.health.disk.stalls() || waiting() + bytes as u64 <= KEPT_IN_STALL)
     }
 
     pub(super) fn announce_facts(&mut self) {

@@ -315,7 +315,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let queued = &self.proposals.queued;
         let each = queued.front().map_or(0, PendingProposal::frame_len);
         let exceed_budget = each.saturating_mul(queued.len()) > limit.saturating_sub(used);
-        let budget = match (self.log.disk_full(), self.health.disk_stalls) {
+        let budget = match (self.log.disk_full(), self.health.disk.stalls()) {
             (true, _) => Budget::DISK,
             _ if self.shared.store_is_failing() => Budget::STORE,
             (_, true) if much => Budget::STALLED_DISK,

@@ -31,13 +31,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn drive_repair(&mut self, now: Now) {
         if self.facts.repairing && !self.core.is_repairing() {
             tracing::info!(node = self.shared.me.node, "the log is complete again");
-            self.health.advice = None;
+            self.advice = None;
         }
         if self.facts.repairing != self.core.announces_repair() {
             self.announce_facts();
         }
-        if self.core.needs_repair_floor() && now.mono >= self.health.next_repair_query {
-            self.health.next_repair_query = now.mono + 2 * self.core.heartbeat_interval();
+        if self.core.needs_repair_floor() && now.mono >= self.next_repair_query {
+            self.next_repair_query = now.mono + 2 * self.core.heartbeat_interval();
             let id = self.reads.next_attempt();
             self.step(now, Input::Read { id }, Cause::Other);
         }

@@ -31,6 +31,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             transfer,
             health: _,
             next_status: _,
+            checked_at: _,
+            next_repair_query: _,
+            advice: _,
             failure: _,
             stopping: _,
         } = self;

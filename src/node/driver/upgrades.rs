@@ -125,7 +125,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let transport = self.shared.transport.as_ref();
         if let Some(why) = transport.and_then(|it| it.take_unsupported()) {
             let text = why.to_string();
-            if self.health.advice.replace(text.clone()).as_ref() != Some(&text) {
+            if self.advice.replace(text.clone()).as_ref() != Some(&text) {
                 self.shared.emit(NodeEvent::Advice(text));
             }
         }

@@ -158,7 +158,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Takes that room back after a burst, since the commands of the next one may be larger or more costly.
     pub(super) fn end_room_per_sync(&self, now: Now) {
         let is_idle = self.shared.applied_index() >= self.core.last().index;
-        if is_idle && now.mono > self.health.disk_answered_at + STATUS_INTERVAL {
+        if is_idle && now.mono > self.health.disk.answered_at() + STATUS_INTERVAL {
             self.shared.commands_per_sync.store(0, Relaxed);
         }
     }
@@ -167,11 +167,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
             let syncs = &self.shared.metrics.log_syncs_took;
-            let took = self.without_pauses(took);
+            let took = self.health.disk.without_pauses(took);
             syncs.record(took.as_secs_f64());
             self.publish_room_per_sync(took);
             // A job that ends within a large write completes none, but shows that the disk works.
-            self.note_disk_answer(now);
+            self.health.disk.note_answer(now.mono);
         }
         match handled {
             Ok(Some(id)) => {
@@ -186,7 +186,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     self.announce_facts();
                 }
                 self.proposals.traces.durable(id);
-                self.note_disk_answer(now);
+                self.health.disk.note_answer(now.mono);
                 self.step(now, Input::Durable { id }, Cause::Other);
                 self.send_deferred(id);
                 self.forget_old_snapshots(id);

@@ -112,7 +112,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.shared.emit(NodeEvent::Advice(advice.clone()));
         }
         // What there was concerned joining the cluster.
-        self.health.advice = advice;
+        self.advice = advice;
     }
 
     /// The answer to [`ADDRESS_QUERY`].

@@ -9,8 +9,8 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 
 use crate::core::Change;
 use crate::network::{Forward, ForwardOutcome, Forwarded, RaftNetwork};
-use crate::node::driver::health::room::NO_ROOM;
 use crate::node::driver::{Driver, Now};
+use crate::node::health::{NO_ROOM, lacks_room};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
 use crate::wire::query::ROOM_QUERY;
@@ -68,7 +68,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (mut failed, mut doubtful) = (Vec::new(), Vec::new());
         for &node in &voters {
             let (full, stalled_for) = if node == me {
-                (self.lacks_room(), self.disk_silent_for(now))
+                let facts = facts!(self, now);
+                (lacks_room(&facts), self.health.disk.silent_for(&facts))
             } else {
                 let stalled_for = self.health.progress.follower_stalled_for(node);
                 (reports.full.contains(&node), stalled_for)

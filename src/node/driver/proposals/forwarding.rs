@@ -11,6 +11,7 @@ use crate::network::{
 };
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
+use crate::node::health::room_answer;
 use crate::node::inbox::{Inbox, Queues};
 use crate::node::proposal::forwarded::LeaderAnswer;
 use crate::node::proposal::ordering::new_number;
@@ -116,7 +117,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if forward.is_question() {
             let answer = match &*forward.payload {
                 ADDRESS_QUERY => self.offered_address(),
-                ROOM_QUERY => self.reported_room(),
+                ROOM_QUERY => room_answer(&facts!(self, now), self.health.disk.stalls()),
                 EXPORT_QUERY => self.snapshots.export_refusal(),
                 query
                     if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() =>

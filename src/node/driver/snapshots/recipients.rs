@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use super::compaction::live_peers;
 use crate::core::RaftCore;
 use crate::network::Forward;
-use crate::node::driver::health::repeated_query::RepeatedQuery;
+use crate::node::health::RepeatedQuery;
 use crate::snapshot::Backoff;
 use crate::types::{Micros, NodeId};
 use crate::wire::query::EXPORT_QUERY;

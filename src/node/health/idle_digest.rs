@@ -1,9 +1,7 @@
 //! One digest after each pause of the writes. All members then rest at the same index, so their heartbeats can compare
 //! the states without an entry in the log.
 
-use crate::network::RaftNetwork;
-use crate::node::apply::applier::ApplyJob;
-use crate::node::driver::{Driver, Now};
+use crate::node::facts::Facts;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -13,7 +11,7 @@ const PAUSE: Micros = 1_000_000;
 const SPACING: Micros = 50;
 
 #[derive(Debug, Default)]
-pub(super) struct IdleDigest {
+pub(crate) struct IdleDigest {
     applied: LogIndex,
     /// When that index was first seen, until its digest is requested.
     since: Option<Micros>,
@@ -21,6 +19,12 @@ pub(super) struct IdleDigest {
 }
 
 impl IdleDigest {
+    /// Whether the applier is to make a digest now.
+    pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>) -> bool {
+        let (applied, took) = (facts.shared.applied_index(), facts.shared.digests.took());
+        rests_among_others(facts, applied) && self.is_due(facts.now, applied, took)
+    }
+
     /// Whether to request a digest now, given the time that the last one took.
     pub(super) fn is_due(&mut self, now: Micros, applied: LogIndex, took: Micros) -> bool {
         if applied != self.applied {
@@ -41,24 +45,12 @@ impl IdleDigest {
     }
 }
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    /// Whether a running state machine has applied the whole log, and there are other members to compare it with.
-    pub(super) fn rests_among_others(&self, applied: LogIndex) -> bool {
-        applied == self.core.last().index
-            && self.failure.is_none()
-            && (self.core.configuration())
-                .is_some_and(|configuration| configuration.members().nth(1).is_some())
-    }
-
-    pub(super) fn request_idle_digest(&mut self, now: Now) {
-        let applied = self.shared.applied_index();
-        let took = self.shared.digests.took();
-        if self.rests_among_others(applied)
-            && self.health.idle_digest.is_due(now.mono, applied, took)
-        {
-            (self.apply)(ApplyJob::Digest);
-        }
-    }
+/// Whether a running state machine has applied the whole log, and there are other members to compare it with.
+pub(super) fn rests_among_others(facts: &Facts<'_, impl Medium>, applied: LogIndex) -> bool {
+    applied == facts.core.last().index
+        && !facts.has_failed
+        && (facts.core.configuration())
+            .is_some_and(|configuration| configuration.members().nth(1).is_some())
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
-//! Decides whether this node is slow, and tells the operator and the core.
+//! Decides whether this node is slow, and tells the operator.
 //!
 //! There are two signs: the driver wakes late, or the leader applies entries later than the other voters. Each gives
 //! one sample a second. A long pause is a single sample, so only trouble that lasts or returns counts.
 
 use super::apply_race::{ApplyRace, Indexes};
-use super::wakeups::Wakeups;
-use crate::core::{SLOW_COOLDOWN, Slowness};
-use crate::network::RaftNetwork;
-use crate::node::driver::{Cause, Driver, Now};
+use super::wakeups::{Paused, Wakeups};
+use crate::core::{RaftCore, SLOW_COOLDOWN, Slowness};
+use crate::node::facts::Facts;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
@@ -65,8 +64,10 @@ impl Samples {
 
 /// The measurements of this node's speed.
 #[derive(Debug, Default)]
-pub(super) struct Speed {
+pub(crate) struct Speed {
     wakeups: Wakeups,
+    /// The last pause of the process, and when it ended.
+    last_pause: Option<(Micros, Paused)>,
     /// Set while the node leads and its state machine works.
     race: Option<ApplyRace>,
     next_sample: Micros,
@@ -117,102 +118,105 @@ impl Speed {
             None => Slowness::None,
         }
     }
-}
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    /// Notes the start of a turn, before anything in it measures a time.
-    pub(in crate::node::driver) fn note_wakeup(&mut self, now: Now) {
-        let speed = &mut self.health.speed;
-        let interval = || Wakeups::interval(self.core.heartbeat_interval(), speed.is_busy);
-        if let Some(paused) = speed.wakeups.note_turn(now.mono, interval) {
-            self.health.last_pause = Some((now.mono, paused));
-            self.excuse_disk(paused);
-        }
+    /// Notes the start of a turn, and returns the pause of the process that has just ended, if any.
+    pub(crate) fn note_wakeup(&mut self, now: Micros, heartbeat: Micros) -> Option<Paused> {
+        let interval = || Wakeups::interval(heartbeat, self.is_busy);
+        let paused = self.wakeups.note_turn(now, interval)?;
+        self.last_pause = Some((now, paused));
+        Some(paused)
+    }
+
+    /// Whether the process had a pause that ended at `since` or later, and may have lasted for `least`.
+    pub(crate) fn was_paused(&self, since: Micros, least: Micros) -> bool {
+        self.last_pause
+            .is_some_and(|(ended, paused)| ended >= since && paused.at_most >= least)
     }
 
     /// When the measurements need the next turn.
-    pub(in crate::node::driver) fn speed_deadline(&self) -> Micros {
-        let speed = &self.health.speed;
-        let race = speed.race.as_ref().map_or(Micros::MAX, ApplyRace::deadline);
-        speed.wakeups.deadline().min(race)
+    pub(crate) fn deadline(&self) -> Micros {
+        let race = self.race.as_ref().map_or(Micros::MAX, ApplyRace::deadline);
+        self.wakeups.deadline().min(race)
     }
 
-    /// Times a leader's entries, and takes a sample if one is due. It runs after the turn's appends.
-    pub(in crate::node::driver) fn measure_speed(&mut self, now: Now) {
-        let speed = &mut self.health.speed;
-        if self.core.is_leader() && self.failure.is_none() {
-            let own = Indexes {
-                last: self.core.last().index,
-                durable: self.core.durable(),
-                commit: self.core.commit(),
-                applied: self.core.applied(),
-            };
-            let race = speed.race.get_or_insert_default();
-            if race.observe(now.mono, own, || self.core.applied_by_other_voters()) {
-                self.core.poll_voters(now.mono, &mut self.scratch);
-                self.outputs.extend(self.scratch.drain(..));
-                self.execute_all(now, &mut Cause::Other);
-            }
-        } else {
-            speed.race = None;
+    /// Times a leader's entries. Returns whether the voters are to be asked how far they have applied.
+    pub(crate) fn time_entries(&mut self, facts: &Facts<'_, impl Medium>) -> bool {
+        let core = facts.core;
+        if !core.is_leader() || facts.has_failed {
+            self.race = None;
+            return false;
         }
-        if now.mono >= self.health.speed.next_sample {
-            self.sample_speed(now.mono);
-        }
+        let own = Indexes {
+            last: core.last().index,
+            durable: core.durable(),
+            commit: core.commit(),
+            applied: core.applied(),
+        };
+        let race = self.race.get_or_insert_default();
+        race.observe(facts.now, own, || core.applied_by_other_voters())
     }
 
-    fn sample_speed(&mut self, now: Micros) {
-        let speed = &mut self.health.speed;
-        speed.next_sample = now + SAMPLE_INTERVAL;
-        speed.is_busy = speed.commit < self.core.commit();
-        speed.commit = self.core.commit();
-        let probes = std::mem::take(&mut speed.wakeups.probes);
+    /// Takes a sample if one is due, and then returns how slow the node is.
+    pub(crate) fn sample(&mut self, facts: &Facts<'_, impl Medium>) -> Option<Slowness> {
+        let now = facts.now;
+        if now < self.next_sample {
+            return None;
+        }
+        self.next_sample = now + SAMPLE_INTERVAL;
+        self.push_signs(facts.core, now);
+        let cause = self.find_cause(facts.shared.machine.on_disk);
+        if cause != self.cause {
+            self.cause = cause;
+            self.found_at = now;
+            facts.shared.published().slow = report(facts.core, cause);
+        }
+        Some(self.slowness(now))
+    }
+
+    fn push_signs(&mut self, core: &RaftCore, now: Micros) {
+        self.is_busy = self.commit < core.commit();
+        self.commit = core.commit();
+        let probes = std::mem::take(&mut self.wakeups.probes);
         let wakes_late = 100 * probes.late >= LATE_PROBES_PERCENT * probes.all.max(1);
-        let applies_late = speed.race.as_mut().map_or(Some(false), |race| {
-            race.take_sample(self.core.applied(), self.core.applied_by_other_voters())
+        let applies_late = self.race.as_mut().map_or(Some(false), |race| {
+            race.take_sample(core.applied(), core.applied_by_other_voters())
         });
-        speed.wakes_late.push(wakes_late);
+        self.wakes_late.push(wakes_late);
         if let Some(holds) = applies_late {
-            speed.applies_late.push(holds);
+            self.applies_late.push(holds);
         }
-        if speed.race.is_some() {
-            if let Some(delays) = (wakes_late && speed.is_busy)
+        if self.race.is_some() {
+            if let Some(delays) = (wakes_late && self.is_busy)
                 .then_some(true)
                 .or(applies_late)
             {
-                speed.delays_commands.push(delays);
+                self.delays_commands.push(delays);
             }
             // Late wake-ups explain late entries, and a follower goes on measuring those.
-            let lasts = speed.applies_late.streak() >= SUSPECT_SAMPLES && !wakes_late;
-            speed.suspected_until = if lasts { now + SLOW_COOLDOWN } else { 0 };
+            let lasts = self.applies_late.streak() >= SUSPECT_SAMPLES && !wakes_late;
+            self.suspected_until = if lasts { now + SLOW_COOLDOWN } else { 0 };
         } else {
-            speed.delays_commands = Samples::default();
+            self.delays_commands = Samples::default();
         }
-        let cause = speed.find_cause(self.shared.machine.on_disk);
-        if cause != speed.cause {
-            speed.cause = cause;
-            speed.found_at = now;
-            self.report_speed(cause);
-        }
-        self.core.set_slowness(self.health.speed.slowness(now));
     }
+}
 
-    fn report_speed(&self, cause: Option<SlowCause>) {
-        let node = self.shared.me.node;
-        let members = self.core.configuration();
-        let leadership = if members.is_none_or(|all| all.incoming.len() < 2) {
-            ""
-        } else if self.core.hands_over_when_slow() {
-            ". As `node.hand_over_when_slow` is on, it gives the lead to a faster voter, at most once in ten minutes"
-        } else {
-            ". While it leads, it holds up all commands: run `conveyor-raft leave`, or turn on \
-             `node.hand_over_when_slow` (`NodeBuilder::hand_over_when_slow`)"
-        };
-        let text = cause.map(|cause| format!("this node is slow: {cause}{leadership}"));
-        match &text {
-            Some(text) => tracing::warn!(node, "{text}"),
-            None => tracing::info!(node, "this node no longer shows signs of being slow"),
-        }
-        self.shared.published().slow = text;
+/// Logs a new cause or its end, and returns the advice.
+fn report(core: &RaftCore, cause: Option<SlowCause>) -> Option<String> {
+    let node = core.me().node;
+    let members = core.configuration();
+    let leadership = if members.is_none_or(|all| all.incoming.len() < 2) {
+        ""
+    } else if core.hands_over_when_slow() {
+        ". As `node.hand_over_when_slow` is on, it gives the lead to a faster voter, at most once in ten minutes"
+    } else {
+        ". While it leads, it holds up all commands: run `conveyor-raft leave`, or turn on \
+         `node.hand_over_when_slow` (`NodeBuilder::hand_over_when_slow`)"
+    };
+    let text = cause.map(|cause| format!("this node is slow: {cause}{leadership}"));
+    match &text {
+        Some(text) => tracing::warn!(node, "{text}"),
+        None => tracing::info!(node, "this node no longer shows signs of being slow"),
     }
+    text
 }

@@ -17,7 +17,7 @@ const MAX_IDLE_INTERVAL: Micros = 810_000;
 
 /// A time in which the driver did not run. It began between the last turn and the probe that it delayed.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Paused {
+pub(crate) struct Paused {
     pub(super) at_least: Micros,
     pub(super) at_most: Micros,
 }

@@ -13,18 +13,14 @@ const TIMEOUT: Micros = 2_000_000;
 
 /// A repeated query, of which one is under way at a time.
 #[derive(Debug, Default)]
-pub(in crate::node::driver) struct RepeatedQuery {
+pub(crate) struct RepeatedQuery {
     sent_at: Micros,
     answer: Option<oneshot::Receiver<Forwarded>>,
 }
 
 impl RepeatedQuery {
     /// The query to send, if one is due.
-    pub(in crate::node::driver) fn due(
-        &mut self,
-        now: Micros,
-        payload: &'static [u8],
-    ) -> Option<Forward> {
+    pub(crate) fn due(&mut self, now: Micros, payload: &'static [u8]) -> Option<Forward> {
         let wait = if self.answer.is_some() {
             TIMEOUT
         } else {
@@ -40,7 +36,7 @@ impl RepeatedQuery {
     }
 
     /// The response that has arrived since the last call, if any.
-    pub(in crate::node::driver) fn take_response(&mut self) -> Option<Bytes> {
+    pub(crate) fn take_response(&mut self) -> Option<Bytes> {
         self.take_answer().map(|(_, response)| response)
     }
 

@@ -8,12 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::idle_digest::IdleDigest;
+use super::idle_digest::{IdleDigest, rests_among_others};
 use crate::concurrency::lock;
-use crate::network::{Forward, ForwardOutcome, Forwarded, RaftNetwork};
-use crate::node::apply::applier::ApplyJob;
+use crate::network::{Forward, ForwardOutcome, Forwarded};
 use crate::node::apply::digests::StateHashes;
-use crate::node::driver::{Driver, Now};
+use crate::node::facts::Facts;
 use crate::node::findings::{Check, Finding};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Medium;
@@ -28,7 +27,7 @@ const ASKED_SPACING: Micros = 20;
 
 /// This node's newest fingerprint, and how it compares.
 #[derive(Debug, Default)]
-pub(in crate::node::driver) struct Fingerprints {
+pub(crate) struct Fingerprints {
     idle: IdleDigest,
     /// The index of the newest fingerprint that was begun.
     index: LogIndex,
@@ -71,7 +70,7 @@ impl Fingerprints {
         self.running
     }
 
-    pub(in crate::node::driver) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
+    pub(crate) fn finish(&mut self, now: Micros, own: Option<StateHashes>) {
         self.running = false;
         self.took = now.saturating_sub(self.begun_at);
         self.own = own.filter(|own| own.index >= self.version_since);
@@ -121,7 +120,7 @@ impl Fingerprints {
     }
 
     /// Answers a [`FINGERPRINT_QUERY`] with the newest fingerprint. The sender asks again if it needs a later one.
-    pub(in crate::node::driver) fn answer(&mut self, query: &[u8]) -> ForwardOutcome {
+    pub(crate) fn answer(&mut self, query: &[u8]) -> ForwardOutcome {
         if let Some(Ok(index)) = query.strip_prefix(FINGERPRINT_QUERY).map(TryInto::try_into) {
             self.asked = self.asked.max(LogIndex::from_le_bytes(index));
         }
@@ -133,53 +132,57 @@ impl Fingerprints {
     }
 }
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    /// Makes the comparisons of a serde state that lead to advice.
-    pub(super) fn compare_serde_states(&mut self, now: Now) {
-        if self.shared.machine.digest_tag == 0 {
-            return;
-        }
-        let digests = self.core.digests_differ_in_upgrade();
-        self.shared
-            .advise(Check::Digests, digests.map(Finding::Digests));
-        if self.shared.takes_fingerprints() && self.failure.is_none() && !self.stopping {
-            self.compare_fingerprints(now.mono);
-        }
-    }
+/// What a comparison of serde states needs next.
+#[derive(Default)]
+pub(crate) struct FingerprintWork {
+    /// The applier is to take a fingerprint.
+    pub(crate) takes_own: bool,
+    pub(crate) queries: Vec<(NodeId, Forward)>,
+}
 
-    fn compare_fingerprints(&mut self, now: Micros) {
-        let Some(members) = self.core.configuration().cloned() else {
-            return;
+impl Fingerprints {
+    /// Makes the comparisons of a serde state that lead to advice.
+    pub(crate) fn check(
+        &mut self,
+        facts: &Facts<'_, impl Medium>,
+        is_taking_snapshot: bool,
+    ) -> FingerprintWork {
+        let (now, core, shared) = (facts.now, facts.core, facts.shared);
+        let mut work = FingerprintWork::default();
+        if shared.machine.digest_tag == 0 {
+            return work;
+        }
+        let digests = core.digests_differ_in_upgrade();
+        shared.advise(Check::Digests, digests.map(Finding::Digests));
+        let compares = shared.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
+        let Some(members) = core.configuration().filter(|_| compares) else {
+            return work;
         };
-        let applied = self.shared.applied_index();
+        let applied = shared.applied_index();
         let version = members.versions().machine;
         // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
-        let rests = self.rests_among_others(applied) && !self.snapshots.is_taking();
+        let rests = rests_among_others(facts, applied) && !is_taking_snapshot;
         let others = members.members().map(|member| member.replica);
-        let voters = others
-            .filter(|replica| replica.node != self.shared.me.node && members.is_voter(*replica));
+        let voters =
+            others.filter(|replica| replica.node != shared.me.node && members.is_voter(*replica));
         let mut voters: Vec<_> = voters.map(|replica| replica.node).collect();
-        let prints = &mut self.health.fingerprints;
-        if std::mem::replace(&mut prints.version, version) != version {
+        if std::mem::replace(&mut self.version, version) != version {
             // `upgrade` may fill in the fields that differed.
-            prints.differing.clear();
-            prints.own = None;
-            prints.version_since = self.core.configured_at();
+            self.differing.clear();
+            self.own = None;
+            self.version_since = core.configured_at();
         }
-        prints.compare();
-        prints.differing.retain(|node, _| voters.contains(node));
-        self.shared.advise(Check::Fingerprints, prints.finding());
-        if rests && prints.begin(now, applied) {
-            (self.apply)(ApplyJob::Fingerprint);
+        self.compare();
+        self.differing.retain(|node, _| voters.contains(node));
+        shared.advise(Check::Fingerprints, self.finding());
+        work.takes_own = rests && self.begin(now, applied);
+        let current = self.index == applied || now < self.begun_at + self.took + GRACE;
+        if (self.running || self.own.is_some()) && current && now >= self.next_query {
+            self.next_query = now + QUERY_INTERVAL;
+            voters.retain(|node| !self.settled.contains(node));
+            work.queries = Vec::from_iter(voters.into_iter().map(|node| (node, self.query(node))));
         }
-        let current = prints.index == applied || now < prints.begun_at + prints.took + GRACE;
-        if (prints.running || prints.own.is_some()) && current && now >= prints.next_query {
-            prints.next_query = now + QUERY_INTERVAL;
-            voters.retain(|node| !prints.settled.contains(node));
-            for node in voters {
-                self.query(node, self.health.fingerprints.query(node));
-            }
-        }
+        work
     }
 }
 

@@ -6,9 +6,9 @@ use prost::Message as _;
 
 use super::lag::Lag;
 use super::repeated_query::RepeatedQuery;
-use crate::core::{Input, Message, PeerProgress, RaftCore};
-use crate::network::RaftNetwork;
-use crate::node::driver::{Cause, Driver, Now};
+use crate::core::{Message, PeerProgress, RaftCore};
+use crate::network::Forward;
+use crate::node::facts::Facts;
 use crate::node::status::{Retried, Stale};
 use crate::proto::StatusResponse;
 use crate::types::{LogIndex, Micros, NodeId};
@@ -29,7 +29,7 @@ const ASK_INTERVAL: Micros = 2_000_000;
 
 /// Measures the lag of this node, and how long each follower of a leader has made no progress.
 #[derive(Debug, Default)]
-pub(in crate::node::driver) struct Progress {
+pub(crate) struct Progress {
     /// A leader was heard since the last look.
     heard: bool,
     leaderless_for: Micros,
@@ -54,12 +54,12 @@ struct Follower {
 }
 
 impl Progress {
-    pub(in crate::node::driver) fn note_commit(&mut self, index: LogIndex) {
+    pub(crate) fn note_commit(&mut self, index: LogIndex) {
         self.known_commit = self.known_commit.max(index);
     }
 
     /// Notes a message of the current term. Only its leader sends appends and heartbeats.
-    pub(in crate::node::driver) fn note_message(&mut self, message: &Message) {
+    pub(crate) fn note_message(&mut self, message: &Message) {
         match message {
             Message::Append(append) => self.note_commit(append.commit),
             Message::Heartbeat(_) => {}
@@ -69,8 +69,10 @@ impl Progress {
     }
 
     /// Returns how long a follower of this leader has been silent, or has lacked entries and received none.
-    pub(in crate::node::driver) fn follower_stalled_for(&self, node: NodeId) -> Micros {
-        self.followers.get(&node).map_or(0, |it| it.stalled_for)
+    pub(crate) fn follower_stalled_for(&self, node: NodeId) -> Micros {
+        self.followers
+            .get(&node)
+            .map_or(0, |follower| follower.stalled_for)
     }
 
     fn staleness(&self, core: &RaftCore, is_behind: bool) -> Option<Stale> {
@@ -88,7 +90,7 @@ impl Progress {
         core: &RaftCore,
         chunks: u64,
         recipients: &[NodeId],
-        now: Now,
+        now: Micros,
         elapsed: Micros,
     ) -> Vec<String> {
         let (node, last, limit) = (
@@ -105,7 +107,7 @@ impl Progress {
             let advances =
                 match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
             // Without writes, a dead member lacks no entry.
-            let answers = now.mono.saturating_sub(peer.last_contact) <= core.stall_limit();
+            let answers = now.saturating_sub(peer.last_contact) <= core.stall_limit();
             let stalled_for = if advances || match_index >= last && answers {
                 0
             } else {
@@ -144,27 +146,99 @@ impl Progress {
     }
 }
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
-    pub(super) fn check_progress(&mut self, now: Now, elapsed: Micros) {
-        self.follow_leader(now, elapsed);
-        let is_behind = self.check_lag(now, elapsed);
-        let (progress, node) = (&mut self.health.progress, self.shared.me.node);
-        let chunks = self.snapshots.counters().chunks_sent;
-        let recipients = self.snapshots.export_recipients();
-        let mut stalls = progress.stalled_followers(&self.core, chunks, &recipients, now, elapsed);
-        let failed = self.failure.as_ref().map(|_| Stale::Failed);
-        let stale = failed.or(progress.staleness(&self.core, is_behind));
-        let (lag, commit) = (&progress.lag, progress.known_commit);
+/// The result of [`Progress::follow_leader`].
+pub(crate) struct Contact {
+    /// No leader was heard for an election timeout.
+    pub(crate) is_leaderless: bool,
+    /// The node was without a leader for longer than an ordinary election, so it has to catch up again.
+    pub(crate) was_away: bool,
+    /// The leader is to be asked for its commit index.
+    pub(crate) asks_for_commit: bool,
+}
+
+impl Progress {
+    /// Notes whether a leader was heard in the `elapsed` time since the last look.
+    pub(crate) fn follow_leader(
+        &mut self,
+        core: &RaftCore,
+        now: Micros,
+        elapsed: Micros,
+    ) -> Contact {
+        let heard = std::mem::take(&mut self.heard);
+        let led = heard || core.is_leader();
+        self.leaderless_for = if led {
+            0
+        } else {
+            self.leaderless_for + elapsed
+        };
+        // Unlike staleness, this counts a pause of the process: the others have gone on meanwhile.
+        let was_away = now >= self.led_at + longest_election(core);
+        if led {
+            self.led_at = now;
+        }
+        self.unasked_for += elapsed;
+        let asks_for_commit = heard && self.unasked_for >= ASK_INTERVAL;
+        if asks_for_commit {
+            self.unasked_for = 0;
+        }
+        Contact {
+            is_leaderless: self.leaderless_for > core.stall_limit(),
+            was_away,
+            asks_for_commit,
+        }
+    }
+
+    /// Measures the lag of this node. Returns a query for that of its leader, if one is due.
+    pub(crate) fn measure_lag(
+        &mut self,
+        facts: &Facts<'_, impl Medium>,
+        elapsed: Micros,
+    ) -> Option<(NodeId, Forward)> {
+        let (core, applied) = (facts.core, facts.shared.applied_index());
+        if applied != self.lag.applied() {
+            facts.shared.clear_failure(Retried::Restore);
+        }
+        self.note_commit(core.commit());
+        self.lag.observe(elapsed, self.known_commit, applied);
+        let status = self.leader_status.take_response();
+        let other = if core.is_leader() {
+            core.applied_by_followers(facts.now)
+        } else {
+            status.and_then(|status| Some(StatusResponse::decode(status).ok()?.applied_index))
+        };
+        if let Some(applied) = other {
+            self.lag.compare_with(applied);
+        }
+        let asks = !core.is_leader() && self.lag.own() >= lag_limit(core) / 2;
+        let leader = core.leader().filter(|_| asks)?;
+        Some((leader, self.leader_status.due(facts.now, STATUS_QUERY)?))
+    }
+
+    /// Publishes whether this node is stale, and which of its followers stall. It has sent `chunks` of snapshots so far,
+    /// and `recipients` need an export of its store.
+    pub(crate) fn report(
+        &mut self,
+        facts: &Facts<'_, impl Medium>,
+        elapsed: Micros,
+        chunks: u64,
+        recipients: &[NodeId],
+    ) {
+        let (core, shared, node) = (facts.core, facts.shared, facts.shared.me.node);
+        let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
+        let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
+        let failed = facts.has_failed.then_some(Stale::Failed);
+        let stale = failed.or(self.staleness(core, is_behind));
+        let (lag, commit) = (&self.lag, self.known_commit);
         let (applied, lag_seconds) = (lag.applied(), lag.own() / 1_000_000);
-        self.shared.metrics.lag.set(lag.own() as f64 / 1e6);
+        shared.metrics.lag.set(lag.own() as f64 / 1e6);
         if stale == Some(Stale::Behind) {
             stalls.push(format!(
                 "this node lags by {lag_seconds} s: it has applied entry {applied}, and {commit} is committed"
             ));
         }
-        self.shared.published().stalls = stalls;
+        shared.published().stalls = stalls;
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
-        if self.shared.stale.send_if_modified(differs) {
+        if shared.stale.send_if_modified(differs) {
             match stale {
                 Some(why @ Stale::Behind) => {
                     tracing::warn!(node, lag_seconds, applied, commit, "{why}")
@@ -174,63 +248,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
         }
     }
+}
 
-    fn follow_leader(&mut self, now: Now, elapsed: Micros) {
-        let progress = &mut self.health.progress;
-        let lasted = |holds: bool, before: Micros| if holds { before + elapsed } else { 0 };
-        let heard = std::mem::take(&mut progress.heard);
-        let led = heard || self.core.is_leader();
-        progress.leaderless_for = lasted(!led, progress.leaderless_for);
-        if progress.leaderless_for > self.core.stall_limit() {
-            // No successor has come to commit the last proposals of this node.
-            self.shared.pending.abandon_after(self.core.commit());
-        }
-        if !self.core.is_leader() {
-            self.shared.clear_failure(Retried::Timers);
-        }
-        // Unlike staleness, this counts a pause of the process: the others have gone on meanwhile.
-        if now.mono >= progress.led_at + longest_election(&self.core) {
-            (self.readiness).start_over(&mut self.shared.published().standing);
-        }
-        if led {
-            progress.led_at = now.mono;
-        }
-        progress.unasked_for += elapsed;
-        if heard && progress.unasked_for >= ASK_INTERVAL {
-            progress.unasked_for = 0;
-            let id = self.reads.next_attempt();
-            self.step(now, Input::Read { id }, Cause::Other);
-        }
-    }
-
-    /// Returns whether this node is behind.
-    fn check_lag(&mut self, now: Now, elapsed: Micros) -> bool {
-        let (progress, applied) = (&mut self.health.progress, self.shared.applied_index());
-        if applied != progress.lag.applied() {
-            self.shared.clear_failure(Retried::Restore);
-        }
-        progress.note_commit(self.core.commit());
-        progress
-            .lag
-            .observe(elapsed, progress.known_commit, applied);
-        let (leads, limit) = (self.core.is_leader(), MAX_LAG.max(self.core.stall_limit()));
-        let status = progress.leader_status.take_response();
-        let other = if leads {
-            self.core.applied_by_followers(now.mono)
-        } else {
-            status.and_then(|it| Some(StatusResponse::decode(it).ok()?.applied_index))
-        };
-        if let Some(applied) = other {
-            progress.lag.compare_with(applied);
-        }
-        if let Some(leader) = self.core.leader().filter(|_| !leads)
-            && progress.lag.own() >= limit / 2
-            && let Some(query) = progress.leader_status.due(now.mono, STATUS_QUERY)
-        {
-            self.query(leader, query);
-        }
-        self.health.progress.lag.judge(limit, leads)
-    }
+fn lag_limit(core: &RaftCore) -> Micros {
+    MAX_LAG.max(core.stall_limit())
 }
 
 /// The time without a leader that is more than an ordinary election.
@@ -241,7 +262,7 @@ fn longest_election(core: &RaftCore) -> Micros {
 /// The other members, if this node leads.
 fn followers(core: &RaftCore) -> BTreeMap<NodeId, PeerProgress> {
     let led = core.configuration().filter(|_| core.is_leader());
-    let members = led.into_iter().flat_map(|it| it.members());
+    let members = led.into_iter().flat_map(|all| all.members());
     let nodes = members.map(|member| member.replica.node);
     let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
     peers.collect()

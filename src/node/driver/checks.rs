@@ -1,0 +1,192 @@
+//! Runs the checks of `health`, and carries out what they decide.
+
+use bytes::Bytes;
+
+use super::{Cause, Driver, Now, STATUS_INTERVAL};
+use crate::core::Input;
+use crate::network::RaftNetwork;
+use crate::node::apply::applier::ApplyJob;
+use crate::node::health::PauseChange;
+use crate::node::proposal::pending::{PendingProposal, Reply};
+use crate::node::status::Retried;
+use crate::types::{EntryKind, Micros};
+use crate::wal::Medium;
+
+impl<M: Medium, N: RaftNetwork> Driver<M, N> {
+    /// Notes the start of a turn, before anything in it measures a time.
+    pub(super) fn note_wakeup(&mut self, now: Now) {
+        let heartbeat = self.core.heartbeat_interval();
+        if let Some(paused) = self.health.speed.note_wakeup(now.mono, heartbeat)
+            && self.log.oldest_unsynced().is_some()
+        {
+            self.health.disk.excuse(paused);
+        }
+    }
+
+    /// Looks a few times a second, so that a busy turn pays only for a comparison.
+    pub(super) fn check_health(&mut self, now: Now) {
+        let elapsed = now.mono.saturating_sub(self.checked_at);
+        if elapsed < STATUS_INTERVAL {
+            if self.core.is_out_of_room() {
+                // Commands are refused until the transfer begins, so an answer must not wait for the next look.
+                self.ask_successors(now);
+            }
+            return;
+        }
+        self.checked_at = now.mono;
+        // Time in which the process was paused says nothing about its disk or its peers.
+        let elapsed = elapsed.min(STATUS_INTERVAL + self.core.stall_limit());
+        self.check_claims(now);
+        self.membership.warn_of_single(&self.core);
+        self.advise_if_too_old();
+        self.compare_states(now);
+        let is_out_of_room = self.health.room.check(&facts!(self, now), elapsed);
+        self.core.set_out_of_room(is_out_of_room);
+        self.end_room_per_sync(now);
+        self.ask_successors(now);
+        if let Some((leader, query)) = self.health.room.ask_leader(&facts!(self, now)) {
+            self.query(leader, query);
+        }
+        self.check_progress(now, elapsed);
+        self.check_pause(now, elapsed);
+        self.log_stretch(now);
+    }
+
+    fn compare_states(&mut self, now: Now) {
+        let facts = facts!(self, now);
+        if self.health.idle_digest.check(&facts) {
+            (self.apply)(ApplyJob::Digest);
+        }
+        let work = (self.health.fingerprints).check(&facts, self.snapshots.is_taking());
+        if work.takes_own {
+            (self.apply)(ApplyJob::Fingerprint);
+        }
+        for (node, query) in work.queries {
+            self.query(node, query);
+        }
+    }
+
+    fn ask_successors(&mut self, now: Now) {
+        self.shared.published().fitness = self.core.fitness(now.mono);
+        let me = self.shared.me.node;
+        for voter in self.health.successors.update(&self.core) {
+            if let Some(has_room) = self.health.successors.take_room(voter) {
+                self.core.note_room(now.mono, voter, has_room);
+                self.step(now, Input::Tick, Cause::Other);
+            }
+            if let Some(fitness) = self.health.successors.take_fitness(me, voter) {
+                self.core.note_fitness(now.mono, voter, fitness);
+            }
+            for query in self.health.successors.due(&self.core, now.mono, voter) {
+                self.query(voter, query);
+            }
+        }
+    }
+
+    fn check_progress(&mut self, now: Now, elapsed: Micros) {
+        let contact = (self.health.progress).follow_leader(&self.core, now.mono, elapsed);
+        if contact.is_leaderless {
+            // No successor has come to commit the last proposals of this node.
+            self.shared.pending.abandon_after(self.core.commit());
+        }
+        if !self.core.is_leader() {
+            self.shared.clear_failure(Retried::Timers);
+        }
+        if contact.was_away {
+            (self.readiness).start_over(&mut self.shared.published().standing);
+        }
+        if contact.asks_for_commit {
+            let id = self.reads.next_attempt();
+            self.step(now, Input::Read { id }, Cause::Other);
+        }
+        if let Some((leader, query)) = self
+            .health
+            .progress
+            .measure_lag(&facts!(self, now), elapsed)
+        {
+            self.query(leader, query);
+        }
+        let chunks = self.snapshots.counters().chunks_sent;
+        let recipients = self.snapshots.export_recipients();
+        (self.health.progress).report(&facts!(self, now), elapsed, chunks, &recipients);
+    }
+
+    fn check_pause(&mut self, now: Now, elapsed: Micros) {
+        let is_paused = self.log_time.is_paused();
+        match (self.health.pause).check(&facts!(self, now), elapsed, is_paused) {
+            Some(PauseChange::Begin) => {
+                self.log_time.pause(now);
+                tracing::warn!(
+                    node = self.shared.me.node,
+                    "this leader can commit nothing: until it can, no lease or session expires"
+                );
+            }
+            Some(PauseChange::End) => self.end_pause(now),
+            None => {}
+        }
+    }
+
+    fn end_pause(&mut self, now: Now) {
+        let reply = Reply::Callback(Box::new(drop));
+        let no_op = PendingProposal::new(EntryKind::Noop, Bytes::new(), reply, Micros::MAX);
+        // The budget for uncommitted entries does not apply: under overload the pause would never end.
+        if no_op.frame_len() > self.log.ready_bytes() || self.core.is_transferring() {
+            return;
+        }
+        self.log_time.resume();
+        self.append(now, &mut vec![no_op]);
+        tracing::info!(node = self.shared.me.node, "this leader commits again");
+    }
+
+    /// The core measures in real time, so it takes a pause of this process for a slow disk or peer.
+    fn log_stretch(&mut self, now: Now) {
+        let Some((by, why)) = self.core.take_stretch() else {
+            return;
+        };
+        // A stretch is twice the measured time, so such a pause was at least half of that.
+        let since = now.mono.saturating_sub(by + STATUS_INTERVAL);
+        let why = if self.health.speed.was_paused(since, by / 4) {
+            "this process was paused or lacked processor time".to_owned()
+        } else {
+            why.to_string()
+        };
+        let node = self.shared.me.node;
+        tracing::info!(
+            node,
+            by_ms = by / 1000,
+            "election timeouts are stretched: {why}"
+        );
+    }
+
+    /// Tells the core when the disk stalls, and when it answers again.
+    pub(super) fn check_disk_stall(&mut self, now: Now) {
+        let check = self.health.disk.check(&facts!(self, now));
+        if let Some(stalls) = check.change {
+            self.step(now, Input::DiskStalls(stalls), Cause::Other);
+        }
+        if check.has_logged_stall && self.core.is_leader() && !self.core.is_transferring() {
+            tracing::warn!(
+                node = self.shared.me.node,
+                "leads on and waits for its disk: no other voter could take over"
+            );
+        }
+    }
+
+    /// Times a leader's entries, and tells the core how slow this node is.
+    pub(super) fn measure_speed(&mut self, now: Now) {
+        if self.health.speed.time_entries(&facts!(self, now)) {
+            self.core.poll_voters(now.mono, &mut self.scratch);
+            self.outputs.extend(self.scratch.drain(..));
+            self.execute_all(now, &mut Cause::Other);
+        }
+        if let Some(slowness) = self.health.speed.sample(&facts!(self, now)) {
+            self.core.set_slowness(slowness);
+        }
+    }
+
+    /// Lets a test see which part of a sync's time counts against the disk.
+    #[cfg(test)]
+    pub(in crate::node) fn without_pauses(&self, took: std::time::Duration) -> std::time::Duration {
+        self.health.disk.without_pauses(took)
+    }
+}

@@ -1,0 +1,42 @@
+//! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits,
+//! a node that is slow.
+//!
+//! Each part owns its state, takes [facts](super::facts::Facts) and returns a decision. The driver's `checks` carry it out.
+
+mod apply_race;
+mod disk;
+mod fingerprints;
+mod idle_digest;
+mod lag;
+mod pause;
+mod progress;
+mod repeated_query;
+mod room;
+mod slowness;
+mod successors;
+mod wakeups;
+
+use disk::Disk;
+use fingerprints::Fingerprints;
+use idle_digest::IdleDigest;
+use pause::Pause;
+pub(super) use pause::PauseChange;
+use progress::Progress;
+pub(super) use repeated_query::RepeatedQuery;
+use room::Room;
+pub(super) use room::{NO_ROOM, lacks_room, room_answer};
+use slowness::Speed;
+use successors::Successors;
+
+/// The condition of this node's disk and of the members' progress.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    pub(super) disk: Disk,
+    pub(super) room: Room,
+    pub(super) speed: Speed,
+    pub(super) successors: Successors,
+    pub(super) idle_digest: IdleDigest,
+    pub(super) fingerprints: Fingerprints,
+    pub(super) progress: Progress,
+    pub(super) pause: Pause,
+}
