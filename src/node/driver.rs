@@ -20,6 +20,7 @@ macro_rules! facts {
             core: &$driver.core,
             log: &$driver.log,
             shared: &$driver.shared,
+            skips: &$driver.applying.skips,
             has_failed: $driver.failure.is_some(),
             is_stopping: $driver.stopping,
         }
@@ -56,6 +57,7 @@ use super::health::Health;
 use super::inbox::Queues;
 use super::metrics::DriverMetrics;
 use super::proposal::pending::PendingProposal;
+use super::snapshots::Snapshots;
 use crate::core::{ChangeError, Input, Message, Output, RaftCore};
 use crate::entry::EntryBatch;
 use crate::error::{ProposeError, ReadError, TransferError};
@@ -68,7 +70,6 @@ use proposals::Proposals;
 pub(crate) use proposals::decoding::Decoder;
 use readiness::Readiness;
 use reads::Reads;
-use snapshots::Snapshots;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
 use transfer::Transfer;
 
@@ -90,6 +91,7 @@ pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     log: LogStorage<M>,
     network: N,
     apply: ApplySink,
+    snapshot_jobs: SnapshotSink,
     shared: Arc<NodeContext>,
     metrics: DriverMetrics,
     facts: LocalFacts,
@@ -173,13 +175,20 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let proposals = Proposals::new(shared.budgets.queued);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
-        let snapshots = Snapshots::new(snapshots, shared.me.node, shared.labels());
+        let snapshot_jobs = snapshots.jobs;
+        let snapshots = Snapshots::new(
+            &shared,
+            snapshots.options,
+            snapshots.stored,
+            snapshots.unused,
+        );
         let readiness = Readiness::new(shared.began_empty);
         let mut driver = Self {
             core,
             log,
             network,
             apply,
+            snapshot_jobs,
             metrics: DriverMetrics::new(shared.labels()),
             shared,
             facts,
@@ -203,13 +212,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             failure: None,
             stopping: false,
         };
-        driver.note_opened_store();
+        let now = Now { mono: 0, wall: 0 };
+        driver.carry_out_all(now);
         driver.core.set_digest_tag(driver.shared.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
         driver.check_own_address();
         driver.dial();
         driver.announce_facts();
-        driver.publish(Now { mono: 0, wall: 0 });
+        driver.publish(now);
         driver
     }
 
@@ -401,15 +411,29 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             Output::Event(event) => self.event(now, event),
             Output::OfferSnapshot { to, mark } => self.offer_snapshot(now, to, mark),
-            Output::SendChunks { to, id, offset } => self.send_chunks(now, to, id, offset),
-            Output::CheckSnapshot { mark } => self.check_snapshot(mark),
-            Output::TakeOffer { from, offer } => self.take_offer(now, from, offer),
+            Output::SendChunks { to, id, offset } => {
+                self.with_snapshots(now, |snapshots, _| {
+                    snapshots.send_chunks(now.mono, to, id, offset)
+                });
+            }
+            Output::CheckSnapshot { mark } => {
+                self.with_snapshots(now, |snapshots, _| snapshots.check(mark));
+            }
+            Output::TakeOffer { from, offer } => {
+                self.with_snapshots(now, |snapshots, facts| {
+                    snapshots.take_offer(facts, from, offer)
+                });
+            }
             Output::TakeChunk { from, chunk } => {
                 if let Cause::Chunk(bytes) = cause {
-                    self.take_chunk(from, chunk, bytes);
+                    self.with_snapshots(now, |snapshots, _| {
+                        snapshots.take_chunk(from, chunk, bytes)
+                    });
                 }
             }
-            Output::Restore { mark } => self.restore(now, mark),
+            Output::Restore { mark } => {
+                self.with_snapshots(now, |snapshots, facts| snapshots.restore(facts, mark));
+            }
             Output::Install { id, last } => self.install(now, id, last),
             Output::Repair { id, floor } => self.repair(now, id, floor),
         }

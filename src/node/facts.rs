@@ -1,5 +1,8 @@
 //! What the parts of a driver that only decide may read of it.
 
+use std::sync::Arc;
+
+use super::apply::skips::Skips;
 use super::context::NodeContext;
 use crate::core::RaftCore;
 use crate::types::Micros;
@@ -11,7 +14,8 @@ pub(super) struct Facts<'a, M: Medium> {
     pub(super) now: Micros,
     pub(super) core: &'a RaftCore,
     pub(super) log: &'a LogStorage<M>,
-    pub(super) shared: &'a NodeContext,
+    pub(super) shared: &'a Arc<NodeContext>,
+    pub(super) skips: &'a Skips,
     /// The node has failed, or its state machine has stopped.
     pub(super) has_failed: bool,
     pub(super) is_stopping: bool,

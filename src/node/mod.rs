@@ -23,6 +23,7 @@ pub(crate) mod metrics;
 pub(crate) mod panics;
 pub(crate) mod proposal;
 pub mod recover;
+mod snapshots;
 pub(crate) mod start;
 mod status;
 #[cfg(test)]

@@ -273,6 +273,8 @@ pub struct LogStorage<M: Medium> {
     pub(super) pool: Vec<FreeSegment>,
     pub(super) spare: Spare,
     pub(super) budget: SpaceBudget,
+    /// Whether the pool may grow within `budget`. Otherwise `pool_segments` is a fixed limit.
+    pub(super) pool_grows: bool,
     pub(super) trim: Trim,
     /// Number of the last closed batch.
     pub(super) batch_seq: u64,

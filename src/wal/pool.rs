@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::LogOptions;
 use super::io::{Event, Files, Lane, Medium, MediumEvent};
 use super::log::{LogStorage, SpaceBudget};
 
@@ -28,10 +27,9 @@ impl<M: Medium> LogStorage<M> {
     /// The number of free files that may be kept now.
     pub(super) fn pool_limit(&self) -> usize {
         let configured = self.options.pool_segments;
-        let is_default = configured == LogOptions::default().pool_segments;
         let free = self.disk.room.map_or(u64::MAX, |room| room.free);
         let has_room = !self.disk_full && free >= self.budget.free_bytes;
-        if !is_default || !has_room || self.budget.log_bytes == 0 {
+        if !self.pool_grows || !has_room || self.budget.log_bytes == 0 {
             return configured;
         }
         let in_budget = self.budget.log_bytes / self.options.segment_bytes + PARTLY_USED;

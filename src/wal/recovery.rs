@@ -97,6 +97,8 @@ impl<M: Medium> LogStorage<M> {
         let mut log = Self {
             files: Arc::clone(medium.files()),
             medium,
+            // The option is public and cannot tell a default from a choice.
+            pool_grows: options.pool_segments == LogOptions::default().pool_segments,
             options,
             meta,
             meta_dirty: false,

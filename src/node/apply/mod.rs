@@ -15,6 +15,7 @@ pub(super) mod rebuild;
 pub(super) mod replica_error;
 pub(crate) mod replica_state;
 pub(crate) mod sessions;
+pub(crate) mod skips;
 pub(crate) mod snapshotter;
 pub(crate) mod state_view;
 pub(super) mod store;

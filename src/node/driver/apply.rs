@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use super::{APPLY_BACKLOG, APPLY_PIECE, Cause, DUE_INTERVAL, Driver, Now};
-use crate::core::{ChangeError, Input, RaftCore};
+use crate::core::{ChangeError, Input};
 use crate::network::RaftNetwork;
 use crate::node::apply::applier::ApplyJob;
 use crate::node::apply::full_disk::names_full_disk;
 use crate::node::apply::replica_error::MAKE_ROOM;
+use crate::node::apply::skips::Skips;
 use crate::node::events::NodeEvent;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
@@ -34,36 +35,6 @@ impl Applying {
             dispatched: applied,
             ..Self::default()
         }
-    }
-}
-
-/// The skips that the applier knows.
-#[derive(Debug, Default)]
-pub(super) struct Skips {
-    known: Vec<LogIndex>,
-    /// The index of the configuration with the newest skip. A snapshot below it could hold the skipped entry.
-    settled_at: LogIndex,
-}
-
-impl Skips {
-    /// Whether a snapshot of the state at `applied` has a configuration that lists all skips in it.
-    pub(super) fn allow_snapshot(&self, applied: LogIndex) -> bool {
-        applied >= self.settled_at
-    }
-
-    /// Takes over the skips of the snapshot that the state was restored from.
-    pub(super) fn restore(&mut self, core: &RaftCore) {
-        let applied = core.applied();
-        // The newest committed configuration may be later than the snapshot.
-        let mut newest_first = core.configurations().iter().rev();
-        if let Some((_, known)) = newest_first.find(|(index, _)| *index <= applied) {
-            self.known.clone_from(&known.skipped);
-        }
-    }
-
-    /// Whether the configuration at `applied` lists all entries that a store has skipped, also before this start.
-    pub(super) fn are_listed_at(&self, core: &RaftCore, applied: LogIndex) -> bool {
-        self.allow_snapshot(applied) && applied <= core.last_applicable(&self.known)
     }
 }
 

@@ -4,10 +4,10 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use super::snapshots::SnapshotObserver;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
+use crate::node::snapshots::SnapshotObserver;
 use crate::node::status::SnapshotCounters;
 use crate::types::{LogId, LogIndex, Micros, Term};
 use crate::wal::Medium;
@@ -104,7 +104,9 @@ impl DriverObserver {
         let wrong = driver.wrong_status().or(stale);
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
         if !driver.core.failed() {
-            let wrong_snapshots = first_false(self.snapshots.check(driver, now));
+            let (core, applied) = (&driver.core, driver.shared.applied_index());
+            let wrong_snapshots =
+                first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
             wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
         }
         self.repairing = driver.core.is_repairing();
@@ -180,6 +182,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let runs = self.failure.is_none() && !self.stopping && !self.core.failed();
         let begins = self.core.is_leader() && self.shared.leading.borrow().is_none();
         runs && (begins || self.applying.dispatched < self.core.commit())
+    }
+
+    /// Whether a leader holds an export although all peers can continue from its log.
+    pub(crate) fn has_unused_export(&self) -> bool {
+        self.snapshots.has_unused_export(&self.core)
     }
 
     /// The part of the status that every turn publishes.

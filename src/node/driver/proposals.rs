@@ -208,7 +208,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let applied = self.shared.applied_index();
         let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
         self.proposals.admission.measure(now.mono, work, idle);
-        self.note_apply_time(work, applied);
+        if let Some(work) = work {
+            self.snapshots.note_apply_time(work.took, applied);
+        }
         let holds = self.route_proposals(now, applied, proposals);
         self.proposals.admission.set_hold(holds, applied);
     }

@@ -14,6 +14,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             log,
             network: _,
             apply: _,
+            snapshot_jobs: _,
             shared,
             metrics: _,
             facts: _,

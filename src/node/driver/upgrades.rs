@@ -7,8 +7,8 @@ use crate::core::{Change, ChangeError, Input, RaftCore, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
 use crate::node::events::NodeEvent;
-use crate::node::versions::{MemberSupport, versions_in};
-use crate::types::{LogIndex, ReplicaId};
+use crate::node::versions::MemberSupport;
+use crate::types::ReplicaId;
 use crate::wal::Medium;
 use crate::wire::query::FINALIZE_QUERY;
 
@@ -86,23 +86,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.finalize_upgrade(now, Versions::unpack(u32::from_le_bytes(word)));
         }
         ForwardOutcome::Unknown { index: 0, term: 0 }
-    }
-
-    /// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction
-    /// keeps no tail before it, because a program that has dropped the old version could not join from there.
-    pub(super) fn last_upgrade(&self, covered: LogIndex) -> LogIndex {
-        if self.shared.machine.newest_version == 1 {
-            return 0;
-        }
-        // After a start, the core knows no configuration before that of the snapshot.
-        let known = self.core.configurations();
-        let mut earlier = self.log.configurations();
-        earlier.retain(|entry| known.first().is_some_and(|it| entry.id.index < it.0));
-        let earlier = (earlier.iter()).map(|it| (it.id.index, versions_in(&it.payload)));
-        let all = earlier.chain(known.iter().map(|(index, it)| (*index, it.versions())));
-        let all: Vec<_> = all.filter(|it| it.0 <= covered).collect();
-        let rise = all.windows(2).rfind(|it| it[0].1.machine < it[1].1.machine);
-        rise.map_or(0, |it| it[1].0)
     }
 
     /// Refuses a change that adds a node whose hello shows that its state machine is too old.

@@ -189,8 +189,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.health.disk.note_answer(now.mono);
                 self.step(now, Input::Durable { id }, Cause::Other);
                 self.send_deferred(id);
-                self.forget_old_snapshots(id);
-                self.import_installed(id);
+                self.with_snapshots(now, |snapshots, facts| snapshots.log_is_durable(facts, id));
             }
             Ok(None) => {}
             Err(error) => self.fail(now, error.to_string()),

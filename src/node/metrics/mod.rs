@@ -14,7 +14,6 @@ use metrics::{
 };
 
 use self::peers::PeerMetrics;
-use self::transfers::TransferMetrics;
 use super::events::NodeEvent;
 use super::status::PublishedStatus;
 use crate::config::Budgets;
@@ -110,7 +109,6 @@ pub(crate) struct DriverMetrics {
     /// Free bytes and size. The series begin once these are known, since 0 would mean a full disk.
     disk_room: OnceLock<[Gauge; 2]>,
     pub(crate) peers: PeerMetrics,
-    pub(crate) transfers: TransferMetrics,
 }
 
 impl DriverMetrics {
@@ -121,7 +119,6 @@ impl DriverMetrics {
         Self {
             disk_room: OnceLock::new(),
             peers: PeerMetrics::new(node),
-            transfers: TransferMetrics::new(node),
         }
     }
 

@@ -98,7 +98,7 @@ fn each_event_and_transfer_has_its_own_counter() {
     assert_eq!(figures.gauge("disk_stalls", 1), 1.0);
     shared.metrics.count(&Of::DiskAnswers);
     assert_eq!(figures.gauge("disk_stalls", 1), 0.0);
-    let transfers = DriverMetrics::new(shared.labels()).transfers;
+    let transfers = crate::node::metrics::transfers::TransferMetrics::new(shared.labels());
     for (how, labels) in [
         (Transfer::Sent, "1/sent"),
         (Transfer::GivenUp, "1/given_up"),

@@ -1,15 +1,14 @@
 //! What has to be true of snapshots after every turn.
 
-use super::compaction::{live_peers, peers};
-use crate::core::SnapshotMark;
-use crate::network::RaftNetwork;
-use crate::node::driver::Driver;
+use super::Snapshots;
+use super::peers::{live_peers, peers};
+use super::store::Store;
+use crate::core::{RaftCore, SnapshotMark};
 use crate::types::{LogIndex, Micros, NodeId};
-use crate::wal::Medium;
 
 /// The figures after the previous turn.
 #[derive(Default)]
-pub(in crate::node::driver) struct SnapshotObserver {
+pub(crate) struct SnapshotObserver {
     newest: LogIndex,
     start: LogIndex,
     offered: Vec<(NodeId, SnapshotMark)>,
@@ -19,18 +18,20 @@ pub(in crate::node::driver) struct SnapshotObserver {
 
 impl SnapshotObserver {
     /// Returns each subject, and whether the driver is right about it.
-    pub(in crate::node::driver) fn check<M: Medium, N: RaftNetwork>(
+    pub(crate) fn check(
         &mut self,
-        driver: &Driver<M, N>,
+        snapshots: &Snapshots,
+        core: &RaftCore,
+        applied: LogIndex,
         now: Micros,
     ) -> [(&'static str, bool); 5] {
-        let (core, snapshots) = (&driver.core, &driver.snapshots);
+        let store = snapshots.backing.store();
         let offered = |(node, _)| Some((node, core.snapshot_for(node)?));
         let current = Self {
             newest: snapshots.newest().map_or(0, |last| last.index),
             start: core.log_start().index,
-            offered: peers(&driver.core).filter_map(offered).collect(),
-            exported: snapshots.store.exporting.as_ref().map(|it| it.after),
+            offered: peers(core).filter_map(offered).collect(),
+            exported: store.and_then(Store::exported_after),
         };
         let before = std::mem::replace(self, current);
         let covers = self.newest >= before.newest.max(self.start);
@@ -38,15 +39,15 @@ impl SnapshotObserver {
         let offers = self.offered.iter().all(|offer| {
             let last = offer.1.last;
             let recent = last.index >= before.newest || before.offered.contains(offer);
-            snapshots.sending.is_sent(last) && (recent || driver.shared.machine.on_disk)
+            snapshots.sending.is_sent(last) && (recent || store.is_some())
         });
         let begins = before.exported.is_none() && self.exported.is_some();
-        let wanted = peers(&driver.core).any(|(node, _)| core.needs_snapshot(node));
-        let receives = live_peers(&driver.core, now).any(|(node, peer)| {
+        let wanted = peers(core).any(|(node, _)| core.needs_snapshot(node));
+        let receives = live_peers(core, now).any(|(node, peer)| {
             peer.snapshot.is_some() && core.needs_snapshot(node) && peer.match_index < before.start
         });
         let kept = snapshots.options.keep_for_peers_entries;
-        let usable = |after| after >= before.start && driver.shared.applied_index() <= after + kept;
+        let usable = |after| after >= before.start && applied <= after + kept;
         let cut_off = receives && self.exported.is_none() && before.exported.is_some_and(usable);
         let installs = snapshots.receiving.whole.is_some();
         [
@@ -59,11 +60,16 @@ impl SnapshotObserver {
     }
 }
 
-impl<M: Medium, N: RaftNetwork> Driver<M, N> {
+impl Snapshots {
     /// Whether a leader holds an export although all peers can continue from its log.
-    pub(crate) fn has_unused_export(&self) -> bool {
-        let start = self.core.log_start().index;
-        let served = peers(&self.core).all(|(_, peer)| peer.match_index >= start);
-        self.snapshots.store.exporting.is_some() && self.core.is_leader() && served
+    pub(crate) fn has_unused_export(&self, core: &RaftCore) -> bool {
+        let start = core.log_start().index;
+        let served = peers(core).all(|(_, peer)| peer.match_index >= start);
+        self.backing
+            .store()
+            .and_then(Store::exported_after)
+            .is_some()
+            && core.is_leader()
+            && served
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::compaction::live_peers;
+use super::peers::live_peers;
 use crate::core::RaftCore;
 use crate::network::Forward;
 use crate::node::health::RepeatedQuery;
