@@ -65,7 +65,6 @@ pub(crate) struct NodeContext {
     pub(crate) digests: StateDigests,
     pub(super) serde_checks: SerdeChecks,
     pub(super) budgets: Budgets,
-    #[cfg(feature = "grpc")]
     pub(super) footprint: super::footprint::Footprint,
     /// Statistics of the connections; none over a network without them.
     pub(crate) transport: Option<TransportObserver>,
@@ -151,7 +150,6 @@ impl NodeContext {
             digests: StateDigests::default(),
             serde_checks: SerdeChecks::ALL,
             budgets: Budgets::default(),
-            #[cfg(feature = "grpc")]
             footprint: Default::default(),
             transport: None,
             hub: None,
@@ -245,7 +243,6 @@ impl NodeContext {
 
     /// Whether an import is known to need room on the log's disk. This blocks.
     pub(super) fn import_needs_room(&self) -> bool {
-        #[cfg(feature = "grpc")]
         if let Some(shares_disk) = self.footprint.store_shares_disk() {
             // An empty store has to grow.
             return shares_disk && (self.machine.import_needs_room || self.applied_index() == 0);

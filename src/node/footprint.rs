@@ -52,7 +52,10 @@ impl Footprint {
 
     /// This blocks. Only a store in the usual directory is found.
     pub(super) fn measure_store(&self) {
-        let bytes = size_of_files(self.dir.join(STORE)).filter(|_| self.on_disk);
+        let bytes = self
+            .on_disk
+            .then(|| size_of_files(self.dir.join(STORE)))
+            .flatten();
         self.store_bytes
             .store(bytes.unwrap_or(0), Ordering::Relaxed);
     }
@@ -68,6 +71,7 @@ impl Footprint {
     }
 
     /// The free bytes that the directory needs, if its log and snapshots take `used` now and the state takes `state`.
+    #[cfg_attr(not(feature = "grpc"), allow(dead_code, reason = "backups ask for it"))]
     pub(crate) fn reserve(&self, used: u64, state: u64) -> u64 {
         // A store writes no snapshots, and its log grows with it only while a peer needs an export.
         let snapshot = if self.on_disk { 0 } else { state };

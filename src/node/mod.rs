@@ -14,7 +14,6 @@ mod event_loop;
 mod events;
 mod facts;
 mod findings;
-#[cfg(feature = "grpc")]
 pub(crate) mod footprint;
 pub(crate) mod handle;
 mod health;

@@ -87,14 +87,10 @@ fn absent_members(facts: &Facts<'_, impl Medium>, store: &Store) -> Option<Absen
         }
     });
     let room = facts.log.usable_room().filter(|room| room.size > 0);
-    #[cfg(feature = "grpc")]
-    let store_bytes = facts.shared.footprint.store_bytes();
-    #[cfg(not(feature = "grpc"))]
-    let store_bytes = None;
     Some(Absent {
         needed: needs.min()?,
         free_bytes: room.map(|room| room.free),
-        store_bytes,
+        store_bytes: facts.shared.footprint.store_bytes(),
         quick_replay: store.replay_time.start(),
     })
 }

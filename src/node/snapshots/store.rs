@@ -123,7 +123,6 @@ impl Store {
         let (now, core) = (facts.now, facts.core);
         let queries = self.recipients.update(core, now).into_iter();
         actions.extend(queries.map(|(node, query)| Action::Query(node, query)));
-        #[cfg(feature = "grpc")]
         (facts.shared.footprint).set_exporting(self.exporting.is_some());
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {

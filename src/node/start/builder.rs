@@ -20,7 +20,6 @@ use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Parts, SnapshotParts};
 use crate::node::event_loop;
 use crate::node::findings::SerdeChecks;
-#[cfg(feature = "grpc")]
 use crate::node::footprint::Footprint;
 use crate::node::handle::{AnyNode, RaftNode};
 use crate::node::inbox::{Inbox, Request};
@@ -482,11 +481,8 @@ fn launch<M: Medium, N: RaftNetwork>(
     shared.digests.every = builder.digest_every;
     shared.serde_checks = builder.serde_checks;
     shared.limit(builder.budgets, applied);
-    #[cfg(feature = "grpc")]
-    {
-        let on_disk = shared.machine.on_disk;
-        shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
-    }
+    let on_disk = shared.machine.on_disk;
+    shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
     (shared.transport, shared.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
     // a member that has lost its volume.

@@ -124,7 +124,6 @@ impl<S: StateMachine> Applier<S> {
         self.note_store_works();
         let took = begun.elapsed().as_secs_f64();
         self.shared.metrics.snapshots_took.record(took);
-        #[cfg(feature = "grpc")]
         self.shared.footprint.measure_store();
         self.report(SnapshotEvent::Synced(current.at, current.time_us));
         Ok(())
