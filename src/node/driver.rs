@@ -10,7 +10,7 @@
 //! * Changes of the cluster: `membership`, `transfer` and `upgrades`.
 //! * The log's ends: `snapshots` and `repair`.
 //! * Reports: `events` publishes the status, and `checks` acts on the lasting trouble that `health` finds.
-//! * For tests: `invariants` and `resources`.
+//! * For tests and debug builds: `consistency`, `invariants` and `resources`.
 
 /// The [`Facts`](super::facts::Facts) of a driver. A method would borrow all of it, and so also the part that takes them.
 macro_rules! facts {
@@ -29,6 +29,8 @@ macro_rules! facts {
 
 mod apply;
 mod checks;
+#[cfg(any(test, debug_assertions, feature = "sim"))]
+mod consistency;
 mod events;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod invariants;
@@ -224,18 +226,37 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Handles everything in `queues`, and timers. Returns when to call again at the latest.
+    ///
+    /// The four stages depend on this order. Within a stage, comments name the steps that depend on theirs.
     pub(crate) fn turn(&mut self, now: Now, queues: &mut Queues) -> Micros {
+        self.pass_time(now);
+        self.take_arrivals(now, queues);
+        self.start_work(now);
+        self.report(now);
+        #[cfg(debug_assertions)]
+        self.assert_consistent();
+        let forwarded = self.shared.forwarded.expire(now.mono);
+        let own = forwarded.min(self.health.speed.deadline());
+        self.next_deadline(now.mono).min(own)
+    }
+
+    /// Timers come before arrivals: after the machine slept, an expired lease must not answer anything.
+    fn pass_time(&mut self, now: Now) {
+        // A pause of the process has to be known before anything measures a time.
         self.note_wakeup(now);
         if self.log_time.clock_jumped(now) {
             self.core.clock_jumped(now.mono);
         }
-        // Timers first: after the machine slept, an expired lease must not answer anything.
         if now.mono >= self.core.deadline() {
             self.step(now, Input::Tick, Cause::Other);
         }
         self.shared.pending.expire(now.mono);
         self.proposals
             .expire_queued(now.mono, self.health.disk.stalls());
+    }
+
+    /// Passes all that has arrived to the core.
+    fn take_arrivals(&mut self, now: Now, queues: &mut Queues) {
         queues
             .requests
             .drain(..)
@@ -254,6 +275,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             .for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
         self.release_import_waiters(now);
+        // Commands and reads follow the events and these checks, so that they meet the present role, room and log time.
         self.check_health(now);
         self.raise_version_if_sole_member(now);
         self.decode_proposals(now, &mut queues.proposals);
@@ -265,7 +287,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for (index, digest) in self.shared.digests.take() {
             self.step(now, Input::Digest { index, digest }, Cause::Other);
         }
+        // This is last, so that all arrivals share the messages that it causes.
         self.step(now, Input::Settle, Cause::Other);
+    }
+
+    /// Gives the applier, the snapshotter and the log what the arrivals have made due.
+    fn start_work(&mut self, now: Now) {
+        // The applier has to know a skip before it reaches that entry.
         self.dispatch_skips();
         self.dispatch(now);
         self.drive_snapshots(now);
@@ -273,19 +301,21 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.drive_membership(now);
         self.discover_members(now);
         self.request_due_command(now);
+        // The log follows the steps that write to it, so that their writes share a sync.
         self.log.note_commit(self.core.commit());
         self.log.tick(now.mono);
         self.log.pump_awaited(|| self.core.held_by_others());
+        // These time the writes and entries of this turn too.
         self.check_disk_stall(now);
         self.measure_speed(now);
+    }
+
+    fn report(&mut self, now: Now) {
         // The status is published before any caller hears of it.
         self.publish(now);
         self.publish_readiness();
         self.transfer.complete(&self.core, &self.shared);
         self.membership.complete_change(&self.core);
-        let forwarded = self.shared.forwarded.expire(now.mono);
-        let deadline = self.next_deadline(now.mono).min(forwarded);
-        deadline.min(self.health.speed.deadline())
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.

@@ -4,6 +4,7 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use super::consistency::first_false;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
@@ -254,16 +255,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn wrong_memory(&self, now: Micros, deadline: Micros) -> Option<&'static str> {
-        let (core, log) = (&self.core, &self.log);
-        let in_log = (log.snapshot(), log.last(), log.hard_state());
-        let in_core = (core.log_start(), core.last(), core.hard_state());
-        let open = core.commit() + 1..=core.last().index;
-        let batches = || self.proposals.uncommitted.iter();
-        let uncommitted = batches().all(|it| it.bytes > 0 && open.contains(&it.last))
-            && batches().map(|it| it.bytes).sum::<usize>() == self.proposals.uncommitted_bytes;
-        let dispatched = self.applying.dispatched <= core.commit()
-            && (self.applying.backlog.back())
-                .is_none_or(|(last, _)| *last == self.applying.dispatched);
+        let core = &self.core;
         let awaited = self.transfer.begun || self.transfer.caller.is_some();
         let transfer = !core.is_leader() || !awaited || core.is_transferring();
         let queued = self
@@ -278,26 +270,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         ];
         let reads = self.reads.len() == 0 || self.reads.deadline() < Micros::MAX;
         let wakes = reads && queued.chain(timers).all(|due| deadline <= due.max(now));
-        first_false([
-            ("its log", in_log == in_core),
-            ("its log's commit index", log.commit() >= core.commit()),
+        self.inconsistency().or(first_false([
             (
                 "what is applied",
                 core.applied() >= self.shared.applied_index(),
             ),
-            ("what is uncommitted", uncommitted),
-            ("what the applier has", dispatched),
             (
                 "a change",
                 self.membership.change.is_none() || core.is_leader(),
             ),
             ("a transfer", transfer),
             ("its next turn", wakes),
-        ])
+        ]))
     }
-}
-
-/// The first of these statements that is false.
-fn first_false<const N: usize>(all: [(&'static str, bool); N]) -> Option<&'static str> {
-    all.into_iter().find(|(_, holds)| !holds).map(|it| it.0)
 }
