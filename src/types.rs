@@ -6,6 +6,7 @@ mod term_runs;
 pub(crate) mod test_tier;
 #[cfg(test)]
 mod tests;
+mod timing;
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,6 +14,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 
 pub(crate) use term_runs::TermRuns;
+pub(crate) use timing::{Backoff, Timeouts};
 
 /// The id of a node, at least 1. Zero stands for "none", such as a vote that was not given.
 pub type NodeId = u64;

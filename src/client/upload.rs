@@ -20,14 +20,14 @@ use crate::proto::backup_client::BackupClient;
 use crate::proto::{
     BackupFailed, GetUploadRequest, GetUploadResponse, Overloaded, SnapshotChunk, SnapshotMetadata,
 };
+use crate::types::Backoff;
 
 /// Largest chunk that nodes accept, bytes.
 const CHUNK: usize = 256 << 10;
 /// Chunks read ahead of the network.
 const AHEAD: usize = 4;
 /// Pause after the first failed attempt; doubled by each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const BACKOFF: Backoff = Backoff::between(Duration::from_millis(100), Duration::from_secs(5));
 /// Timeout of the request for the current offset.
 const ASKING: Duration = Duration::from_secs(10);
 
@@ -89,7 +89,7 @@ pub async fn upload_backup(
         tried: false,
         furthest: 0,
         since: Instant::now(),
-        pause: FIRST_PAUSE,
+        pauses: 0,
     };
     loop {
         if let Some(taken) = upload.step().await? {
@@ -132,7 +132,7 @@ struct Uploading {
     /// Highest offset that the node reported, and when it last rose.
     furthest: u64,
     since: Instant,
-    pause: Duration,
+    pauses: u32,
 }
 
 impl Uploading {
@@ -160,7 +160,7 @@ impl Uploading {
         };
         if from > self.furthest {
             (self.furthest, self.since) = (from, Instant::now());
-            self.pause = FIRST_PAUSE;
+            self.pauses = 0;
         }
         match self.send(from).await? {
             Ok(taken) => Ok(Some(taken)),
@@ -220,8 +220,9 @@ impl Uploading {
             });
         }
         let asked = overloaded.map_or(0, |overloaded| overloaded.retry_after_ms);
-        tokio::time::sleep(self.pause.max(Duration::from_millis(asked))).await;
-        self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        let pause = BACKOFF.duration(self.pauses);
+        tokio::time::sleep(pause.max(Duration::from_millis(asked))).await;
+        self.pauses = self.pauses.saturating_add(1);
         Ok(None)
     }
 }

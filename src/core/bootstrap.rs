@@ -15,7 +15,7 @@ use super::peer::Peer;
 use super::{
     AppendSource, Configuration, EntrySummary, Event, MemberInfo, Output, RaftCore, RaftRole,
 };
-use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId};
+use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
 
 /// The advice of a node that knows that it was removed.
 pub(crate) const REMOVED: &str = "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
@@ -24,7 +24,7 @@ pub(crate) const REMOVED: &str = "this node was removed from its cluster: stop i
 pub(crate) const LEFT_OUT: &str = "this node's data directory is empty";
 
 /// Election timeouts after a leader's heartbeat for which a blank node counts as added. They outlast an election.
-const ADDED_TIMEOUTS: Micros = 5;
+const ADDED_TIMEOUTS: Timeouts = Timeouts(5);
 
 /// The term of entry 1. The founder's first campaign is for the next term.
 const BOOTSTRAP_TERM: u64 = 1;
@@ -106,7 +106,7 @@ impl RaftCore {
     fn continue_bootstrap(&mut self, now: Micros, out: &mut Vec<Output>) {
         self.heartbeat_due = now + self.settings.heartbeat_interval;
         if self.is_blank() {
-            if !self.no_room {
+            if !self.lacks_reserve {
                 self.create_first_entry(now, out);
             }
         } else {

@@ -59,7 +59,7 @@ impl RaftCore {
     /// Whether this node may start an election. During the bootstrap only the founder may, see
     /// `campaign_if_all_stored`.
     pub(super) fn may_campaign(&self) -> bool {
-        let able = !self.disk_stalls && !self.no_room;
+        let able = !self.disk_stalls && !self.lacks_reserve;
         self.is_electable() && !self.is_repairing() && !self.bootstrap_is_incomplete() && able
     }
 
@@ -323,7 +323,7 @@ impl RaftCore {
             return;
         }
         // A leader must append a no-op (section 8). Without room for it, another voter should lead.
-        if self.no_room {
+        if self.lacks_reserve {
             return self.step_down(
                 now,
                 "its log has no room for the first entry of the term",

@@ -235,7 +235,7 @@ impl RaftCore {
         if self.is_leader()
             && self.is_voter()
             && self.may_change()
-            && !self.no_room
+            && !self.lacks_reserve
             && (self.proven_support(now)).is_some_and(|all| all.newest.covers(target))
             && let Some(next) = self.configuration().and_then(|it| raise(it, target))
         {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::peer::Peer;
 use super::priority::{MAX_DOUBLINGS, PROVEN_TIMEOUTS, SETTLE_TIMEOUTS};
 use super::{Output, RaftCore, ReplicaState};
-use crate::types::{Micros, NodeId, ReplicaId};
+use crate::types::{Backoff, Micros, NodeId, ReplicaId};
 
 /// The time between the first two handovers of a slow node, which then doubles. If leading makes every node slow,
 /// leadership goes round once and then stays.
@@ -58,7 +58,7 @@ pub(crate) struct Fitness {
     pub(crate) is_slow: bool,
 }
 
-/// Exponential backoff between the handovers for one reason.
+/// The series of handovers for one reason, and the wait until the next.
 #[derive(Clone, Debug, Default)]
 struct Cooldown {
     until: Micros,
@@ -75,6 +75,11 @@ impl Cooldown {
         } else {
             0
         };
+    }
+
+    /// The present wait of a series whose first is `first`.
+    fn wait(&self, first: Micros) -> Micros {
+        Backoff::doubling(first, MAX_DOUBLINGS).micros(self.doublings)
     }
 }
 
@@ -131,7 +136,7 @@ impl Handover {
             self.term.slow_attempts = 0;
         }
         self.term.slow_attempts += 1;
-        self.after_slowness.until = now + (SLOW_COOLDOWN << self.after_slowness.doublings);
+        self.after_slowness.until = now + self.after_slowness.wait(SLOW_COOLDOWN);
     }
 }
 
@@ -264,7 +269,7 @@ impl RaftCore {
         let wait = SETTLE_TIMEOUTS * timeout;
         let cooldown = &mut self.handover.after_stall;
         cooldown.count(now, wait + PROVEN_TIMEOUTS * timeout);
-        cooldown.until = now + (wait << cooldown.doublings) - wait;
+        cooldown.until = now + cooldown.wait(wait) - wait;
     }
 
     /// Whether its priority has brought this voter back during that backoff. Leaders before 0.1.9 do that, and only an

@@ -1,12 +1,12 @@
 //! How long a peer takes to answer a heartbeat and to store an entry, as its leader measures it.
 
-use crate::types::{LogIndex, Micros};
+use crate::types::{LogIndex, Micros, Timeouts};
 
 /// A slow write is remembered for this long, since a throttled disk is fast now and then.
 const PEAK_LASTS: Micros = 10_000_000;
 /// The most timeouts that an append waits longer for a slow disk. A peer whose disk then hangs must be probed, and say so,
 /// well before its leader takes the silence for a broken link.
-const DISK_TIMEOUTS: Micros = 3;
+const DISK_TIMEOUTS: Timeouts = Timeouts(3);
 
 /// The measurements of one peer in one term.
 #[derive(Clone, Debug, Default)]

@@ -38,7 +38,7 @@ impl RaftCore {
         if expected.is_some_and(|expected| expected != *index) {
             return Err(ChangeError::Changed { now: *index });
         }
-        if self.no_room {
+        if self.lacks_reserve {
             return Err(ChangeError::NoRoom);
         }
         if !self.may_change() {
@@ -86,7 +86,7 @@ impl RaftCore {
         let current = Arc::clone(current);
         if current.outgoing.is_empty() && !current.is_voter(self.me) {
             self.leave_cluster(now, out);
-        } else if self.no_room {
+        } else if self.lacks_reserve {
             // Finished later, by this leader or the next.
         } else if !current.outgoing.is_empty() {
             self.append_configuration(current.left_joint(), out);

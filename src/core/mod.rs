@@ -140,7 +140,7 @@ pub(crate) use features::{Support, Unproven, Unsupported, Versions};
 use handover::Handover;
 pub(crate) use handover::{Fitness, SLOW_COOLDOWN, Slowness};
 use peer::Peer;
-use priority::Backoff;
+use priority::Takeovers;
 use reads::Reads;
 use repair::Repair;
 use snapshots::Snapshots;
@@ -202,7 +202,7 @@ pub struct RaftCore {
     reads: Reads,
     transfer: Transfer,
     handover: Handover,
-    backoff: Backoff,
+    takeovers: Takeovers,
     snapshots: Snapshots,
     digests: Digests,
     /// Set while the log lacks entries after a repair: until then this replica does not count.
@@ -234,7 +234,7 @@ pub struct RaftCore {
     disk_stalls: bool,
     stall_reported_at: Micros,
     /// The log has no room for an entry that the core itself appends.
-    no_room: bool,
+    lacks_reserve: bool,
     /// The log cannot take the commands of clients, so this replica accepts no transfer of leadership.
     out_of_room: bool,
     /// The state machine stopped at this entry.
@@ -275,7 +275,7 @@ impl RaftCore {
             reads: Reads::default(),
             transfer: Transfer::default(),
             handover: Handover::default(),
-            backoff: Backoff::default(),
+            takeovers: Takeovers::default(),
             snapshots: Snapshots::new(recovered.stored),
             digests: Digests::default(),
             repair: recovered.repairing.map(Repair::new),
@@ -301,7 +301,7 @@ impl RaftCore {
             clock_jumped_at: None,
             disk_stalls: false,
             stall_reported_at: 0,
-            no_room: false,
+            lacks_reserve: false,
             out_of_room: false,
             quarantined: None,
             features: FEATURES,
@@ -367,7 +367,7 @@ impl RaftCore {
             Input::HandOver { to } => self.begin_transfer(now, to, out),
             Input::Change { expected, changes } => self.change(now, expected, &changes, out),
             Input::DiskStalls(stalls) => self.on_disk_stalls(now, stalls, out),
-            Input::NoRoom(no_room) => self.no_room = no_room,
+            Input::NoRoom(lacks) => self.lacks_reserve = lacks,
             Input::Snapshot(input) => self.on_snapshot_input(input, out),
             Input::Applied { index } => self.on_applied(index),
             Input::Digest { index, digest } => self.note_digest(now, index, digest, out),
@@ -660,9 +660,9 @@ impl RaftCore {
         self.durable
     }
 
-    /// Whether the log has no room; see [`Input::NoRoom`].
-    pub(crate) fn has_no_room(&self) -> bool {
-        self.no_room
+    /// Whether the log has no room for the core's own entries; see [`Input::NoRoom`].
+    pub(crate) fn lacks_reserve(&self) -> bool {
+        self.lacks_reserve
     }
 
     /// A write that waits for longer than this means that the disk has stalled, microseconds.

@@ -10,24 +10,24 @@ use std::collections::BTreeMap;
 
 use super::RaftCore;
 use super::peer::Peer;
-use crate::types::{LogIndex, Micros, NodeId, ReplicaId, Term};
+use crate::types::{Backoff, LogIndex, Micros, NodeId, ReplicaId, Term, Timeouts};
 
 /// Election timeouts for which a voter must have been ready.
-pub(super) const SETTLE_TIMEOUTS: Micros = 10;
+pub(super) const SETTLE_TIMEOUTS: Timeouts = Timeouts(10);
 /// Each failed attempt doubles the wait, at most this many times.
 pub(super) const MAX_DOUBLINGS: u32 = 6;
 /// Election timeouts for which a preferred voter must lead before its attempts are forgotten.
-pub(super) const PROVEN_TIMEOUTS: Micros = 50;
+pub(super) const PROVEN_TIMEOUTS: Timeouts = Timeouts(50);
 
 /// The attempts to move leadership to voters of a higher priority than this replica's.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Backoff {
+pub(super) struct Takeovers {
     /// The attempts of each voter since it last kept leadership.
     attempts: BTreeMap<NodeId, u32>,
     /// The term of the last campaign that was noted.
     term: Term,
     /// The candidate and the time of that campaign, if it was such an attempt.
-    takeover: Option<(NodeId, Micros)>,
+    last: Option<(NodeId, Micros)>,
 }
 
 impl RaftCore {
@@ -42,9 +42,10 @@ impl RaftCore {
             _ => now,
         };
         self.transfer.preferred = Some((who, since));
-        let attempts = self.backoff.attempts.get(&who.node).copied();
+        let attempts = self.takeovers.attempts.get(&who.node).copied();
         let wait = SETTLE_TIMEOUTS * self.settings.election_timeout_max;
-        let is_settled = now - since >= wait << attempts.unwrap_or(0);
+        let is_settled =
+            now - since >= Backoff::doubling(wait, MAX_DOUBLINGS).micros(attempts.unwrap_or(0));
         self.transfer.preferred.take_if(|_| is_settled).map(|_| who)
     }
 
@@ -88,7 +89,7 @@ impl RaftCore {
     pub(super) fn count_attempt(&mut self, target: ReplicaId) -> bool {
         let is_preferred = self.preferred_voters().any(|(_, who)| who == target);
         if is_preferred {
-            let attempts = self.backoff.attempts.entry(target.node).or_default();
+            let attempts = self.takeovers.attempts.entry(target.node).or_default();
             *attempts = MAX_DOUBLINGS.min(*attempts + 1);
         }
         is_preferred
@@ -97,17 +98,17 @@ impl RaftCore {
     /// Notes a campaign for the current term, which ends the term of the last takeover. That has succeeded if its
     /// voter has led for long, or hands leadership on by itself.
     pub(super) fn note_campaign(&mut self, now: Micros, candidate: ReplicaId, transfer: bool) {
-        if std::mem::replace(&mut self.backoff.term, self.hard.term) == self.hard.term {
+        if std::mem::replace(&mut self.takeovers.term, self.hard.term) == self.hard.term {
             return;
         }
         let proven = PROVEN_TIMEOUTS * self.settings.election_timeout_max;
-        if let Some((node, since)) = self.backoff.takeover.take()
+        if let Some((node, since)) = self.takeovers.last.take()
             && (transfer || now >= since + proven)
         {
-            self.backoff.attempts.remove(&node);
+            self.takeovers.attempts.remove(&node);
         }
         if transfer && self.count_attempt(candidate) {
-            self.backoff.takeover = Some((candidate.node, now));
+            self.takeovers.last = Some((candidate.node, now));
         }
     }
 }

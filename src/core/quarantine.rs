@@ -7,10 +7,10 @@
 //! skips the poisoned one could never be committed.
 
 use super::{Change, RaftCore, RaftRole, ReplicaState, Versions};
-use crate::types::{LogIndex, Micros};
+use crate::types::{LogIndex, Micros, Timeouts};
 
 /// Additional election timeouts before it campaigns.
-const EXTRA_TIMEOUTS: Micros = 4;
+const EXTRA_TIMEOUTS: Timeouts = Timeouts(4);
 
 /// The feature level from which on every member tells where it has stopped. Earlier releases tell some index before.
 const TELLS_STOP: u32 = 2;

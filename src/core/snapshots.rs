@@ -10,7 +10,9 @@ use super::interface::{SnapshotInput, SnapshotMark};
 use super::message::{Message, SnapshotAck, SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use super::peer::{Peer, Progress};
 use super::{Configuration, Event, Output, RaftCore, RaftRole};
-use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, TermRuns, WriteId};
+use crate::types::{
+    Backoff, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, TermRuns, WriteId,
+};
 
 /// Simultaneous transfers to peers.
 const MAX_TRANSFERS: usize = 2;
@@ -48,7 +50,7 @@ impl Snapshots {
 impl Peer {
     /// How long to wait for an answer. A chunk may take longer than an election timeout to arrive.
     fn answer_timeout(&self, shortest: Micros) -> Micros {
-        shortest << self.snapshot_offers.saturating_sub(1).min(MAX_DOUBLINGS)
+        Backoff::doubling(shortest, MAX_DOUBLINGS).micros(self.snapshot_offers.saturating_sub(1))
     }
 }
 

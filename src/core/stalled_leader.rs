@@ -15,12 +15,12 @@
 use super::peer::{Peer, Progress};
 use super::stretch::MAX_STRETCH;
 use super::{Output, RaftCore, RaftRole};
-use crate::types::{LogIndex, Micros, NodeId};
+use crate::types::{LogIndex, Micros, NodeId, Timeouts};
 
 /// Election timeouts without an answer. Entries are sent again after each.
-const UNANSWERED_TIMEOUTS: Micros = 10;
+const UNANSWERED_TIMEOUTS: Timeouts = Timeouts(10);
 /// Another disk is better if it is faster by this factor. Equal disks differ, since a write needs one to three syncs.
-const BETTER_FACTOR: Micros = 4;
+const BETTER_FACTOR: u64 = 4;
 
 impl Peer {
     /// Notes since when the peer has lacked entries without answering.

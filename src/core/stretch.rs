@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 
 use super::message::{VoteReply, VoteRequest};
 use super::{RaftCore, RaftRole, Settings};
-use crate::types::{Micros, ReplicaId, Term};
+use crate::types::{Backoff, Micros, ReplicaId, Term, Timeouts};
 
 /// The most that a timeout is stretched by. Election timeouts get up to half as much again, at random.
 pub(super) const MAX_STRETCH: Micros = 5_000_000;
@@ -18,7 +18,7 @@ const FREE_FAILURES: u32 = 2;
 /// A vote that is older than this says nothing about the present election.
 const FORGET_AFTER: Micros = 3 * MAX_STRETCH;
 /// Further election timeouts for the target of a transfer, which has no pre-vote to measure the round trip by.
-const TRANSFER_TIMEOUTS: Micros = 4;
+const TRANSFER_TIMEOUTS: Timeouts = Timeouts(4);
 
 /// Why timeouts were stretched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -134,7 +134,7 @@ impl RaftCore {
         };
         let failures = seen.votes - 1;
         let doublings = failures.checked_sub(FREE_FAILURES + 1);
-        let backoff = doublings.map_or(0, |times| longest << times.min(16));
+        let backoff = doublings.map_or(0, |times| Backoff::doubling(longest, 16).micros(times));
         let (by, cause) = (self.settings.allowance(write + seen.answer_time), slower)
             .max((seen.late, StretchCause::LateAnswers))
             .max((backoff, StretchCause::Failures(failures)));

@@ -14,7 +14,7 @@ use super::interface::Settings;
 use crate::types::Micros;
 
 /// New entries wait for a pending append for this fraction of the mean round trip.
-const DEPTH: Micros = 16;
+const DEPTH: u64 = 16;
 /// Their least wait if the peer is near or busy, in microseconds. More appends would then cost more wake-ups than they
 /// gain.
 const PACE: Micros = 2_000;
@@ -25,9 +25,9 @@ const DISTANT: Micros = 10_000;
 /// An append to a distant peer may have this many bytes, or the fraction `1 / DEPTH` of those in flight.
 const DISTANT_APPEND: usize = 32 << 10;
 /// A peer is busy while its answers take more than this many times as long as its fastest.
-const BUSY: Micros = 2;
+const BUSY: u64 = 2;
 /// The weight of one answer in the moving mean is 1 / SMOOTHING.
-const SMOOTHING: Micros = 8;
+const SMOOTHING: u64 = 8;
 
 /// An append without an answer.
 #[derive(Clone, Copy, Debug)]

@@ -57,7 +57,7 @@ pub(crate) struct NodeContext {
     pub(crate) pending: PendingProposals,
     pub(super) forwarded: ForwardedProposals,
     /// What pipelines may have on the way to the leader while this node does not lead.
-    pub(super) forward_room: Arc<Semaphore>,
+    pub(super) forward_permits: Arc<Semaphore>,
     pub(crate) apply_time: ApplyTime,
     /// The commands that may wait for one sync of the log without holding each other up.
     pub(super) commands_per_sync: Arc<AtomicU64>,
@@ -140,7 +140,7 @@ impl NodeContext {
             inbox,
             pending: PendingProposals::default(),
             forwarded: ForwardedProposals::new(machine.response_from_peer),
-            forward_room: in_use.semaphore(
+            forward_permits: in_use.semaphore(
                 "pipelined proposals on their way to the leader",
                 limits::MAX_FORWARDS_IN_FLIGHT,
             ),

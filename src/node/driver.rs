@@ -391,9 +391,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn step(&mut self, now: Now, input: Input, mut cause: Cause<'_>) {
-        let no_room = !self.log.has_reserve();
-        if no_room != self.core.has_no_room() {
-            self.feed(now, Input::NoRoom(no_room));
+        let lacks_reserve = !self.log.has_reserve();
+        if lacks_reserve != self.core.lacks_reserve() {
+            self.feed(now, Input::NoRoom(lacks_reserve));
         }
         self.feed(now, input);
         self.execute_all(now, &mut cause);

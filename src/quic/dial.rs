@@ -15,7 +15,7 @@ use quinn::{
 };
 use tokio::runtime::Handle;
 
-use super::backoff::Backoff;
+use super::dial_failures::DialFailures;
 use super::family::warn_of_other_family;
 use super::forward::dialer::forward;
 use super::identity::{IdentityError, peer_dns_name};
@@ -98,7 +98,7 @@ pub(super) struct Dialer {
     class: LinkClass,
     /// Epoch of the next stream.
     epoch: u64,
-    backoff: Backoff,
+    dial_failures: DialFailures,
 }
 
 impl Dialer {
@@ -117,7 +117,7 @@ impl Dialer {
             peer,
             class,
             epoch,
-            backoff: Backoff::default(),
+            dial_failures: DialFailures::default(),
         }
     }
 
@@ -155,7 +155,7 @@ impl Dialer {
             };
             if before.as_ref() != Some(&target) {
                 // Failures at the previous address say nothing about this one.
-                self.backoff = Backoff::default();
+                self.dial_failures = DialFailures::default();
                 before = Some(target.clone());
                 has_warned = false;
             }
@@ -179,7 +179,7 @@ impl Dialer {
                     peer.counters.class(class).connects += 1;
                     self.state(LinkState::Up);
                     let reason = self.serve(dialled, &target).await;
-                    self.backoff.lasted(since.elapsed());
+                    self.dial_failures.lasted(since.elapsed());
                     reason
                 }
                 Err(reason) => {
@@ -192,7 +192,7 @@ impl Dialer {
                 peer.counters.class(class).down(reason.name());
             }
             let jitter = |limit| lock(&self.shared.random).up_to(limit);
-            let wait = self.backoff.after(&reason, jitter);
+            let wait = self.dial_failures.after(&reason, jitter);
             self.note(&reason, wait);
             if class == LinkClass::Forward {
                 self.peer.forwards.down(wait);

@@ -17,12 +17,12 @@
 //! * Reports: `stats` and `metrics`.
 
 mod accept;
-mod backoff;
 pub mod certs;
 pub mod company;
 mod compression;
 mod congestion;
 mod dial;
+mod dial_failures;
 mod family;
 mod forward;
 #[cfg(any(test, feature = "sim"))]

@@ -3,7 +3,7 @@
 //! They are kept in the log's directory and written through its [`Files`](crate::wal::Files), so that a simulation can
 //! crash them too.
 
-mod backoff;
+mod attempts;
 mod export;
 mod file;
 mod folder;
@@ -13,7 +13,7 @@ mod reserve;
 mod verify;
 mod window;
 
-pub(crate) use backoff::Backoff;
+pub(crate) use attempts::CopyAttempts;
 pub(crate) use export::Export;
 pub(crate) use file::{FileError, Pace, REPLICA_FORMAT, SnapshotFile, SnapshotHead, SnapshotSum};
 pub(crate) use folder::{ChooseError, Intact, Refusal, SnapshotFolder, StoredSnapshot};

@@ -12,7 +12,7 @@ use crate::config::limits::{MAX_INFLIGHT, MAX_INFLIGHT_APPENDS};
 use crate::types::Micros;
 
 /// An answer counts for this many round trips of the offer. The repair of a lost packet delays answers by one or two.
-const ROUND_TRIPS: Micros = 4;
+const ROUND_TRIPS: u64 = 4;
 /// And for this long besides, which covers the work on a chunk between near peers.
 const SLACK: Micros = 5_000;
 

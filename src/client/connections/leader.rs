@@ -22,10 +22,10 @@ use crate::grpc::PROPOSE_STREAM;
 use crate::grpc::details::is_final;
 use crate::in_use::InUse;
 use crate::proto::propose_outcome::Outcome;
+use crate::types::Backoff;
 
-/// After `n` failures in a row, the search pauses for `PAUSE * 2^min(n - 1, DOUBLINGS)`.
-const PAUSE: Duration = Duration::from_millis(5);
-const DOUBLINGS: u32 = 5;
+/// The pauses of the search after failures in a row.
+const BACKOFF: Backoff = Backoff::between(Duration::from_millis(5), Duration::from_millis(160));
 /// A search for a node holds the state lock until it succeeds. Calls that give up a connection meanwhile only wait
 /// this long for the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(10);
@@ -344,7 +344,7 @@ fn pause(failures: u32, hinted: bool) -> Duration {
     match (failures, hinted) {
         // Two nodes may each take the other for the leader, so only the first hint is followed at once.
         (0, _) | (1, true) => Duration::ZERO,
-        _ => PAUSE * (1 << (failures - 1).min(DOUBLINGS)),
+        _ => BACKOFF.duration(failures - 1),
     }
 }
 

@@ -28,13 +28,12 @@ use crate::proto::machine_watch_response::Event;
 use crate::proto::{
     Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchEndReason, WatchRequest,
 };
-use crate::types::Incarnation;
+use crate::types::{Backoff, Incarnation};
 
 /// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
 const MAX_WAIT: Duration = Duration::from_secs(15);
 /// First pause after all nodes have failed; doubled by each further round.
-const PAUSE: Duration = Duration::from_millis(10);
-const DOUBLINGS: u32 = 6;
+const BACKOFF: Backoff = Backoff::between(Duration::from_millis(10), Duration::from_millis(640));
 /// How long a client that follows the members has for finding one, once all nodes that it has reached were removed.
 const SEARCH_FOR_MEMBERS: Duration = Duration::from_secs(15);
 /// Largest message: the changes of one entry are never split.
@@ -333,7 +332,7 @@ impl MachineWatcher {
         let failures = self.failures;
         let count = self.nodes.count();
         let pause = (failures > 0 && failures.is_multiple_of(count))
-            .then(|| PAUSE * (1 << (failures / count - 1).min(DOUBLINGS)));
+            .then(|| BACKOFF.duration(failures / count - 1));
         self.endpoint = self.nodes.nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
         self.connect(permit.is_some(), permit, pause);

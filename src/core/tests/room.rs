@@ -10,9 +10,9 @@ fn a_node_without_room_does_not_campaign() {
     one.feed(Input::NoRoom(true));
     one.time_out();
     assert_eq!(one.core.role(), RaftRole::Follower);
-    assert!(one.core.has_no_room());
+    assert!(one.core.lacks_reserve());
     one.feed(Input::NoRoom(false));
-    assert!(!one.core.has_no_room());
+    assert!(!one.core.lacks_reserve());
     one.lead(2);
 }
 

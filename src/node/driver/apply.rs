@@ -52,13 +52,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let end = self.core.last_applicable(&self.applying.skips.known);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
-        let (end, room) = if self.shared.machine.on_disk {
+        let (end, most_bytes) = if self.shared.machine.on_disk {
             (end.min(self.core.durable()), 1)
         } else {
             (end, APPLY_BACKLOG)
         };
         while self.applying.dispatched < end
-            && bytes < room
+            && bytes < most_bytes
             && self.failure.is_none()
             && !self.core.is_installing()
         {

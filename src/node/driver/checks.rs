@@ -42,7 +42,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.compare_states(now);
         let is_out_of_room = self.health.room.check(&facts!(self, now), elapsed);
         self.core.set_out_of_room(is_out_of_room);
-        self.end_room_per_sync(now);
+        self.end_commands_per_sync(now);
         self.ask_successors(now);
         if let Some((leader, query)) = self.health.room.ask_leader(&facts!(self, now)) {
             self.query(leader, query);

@@ -13,7 +13,7 @@ use crate::wal::Medium;
 /// Attempts in progress at a time; later callers wait for the next.
 const MAX_ATTEMPTS: usize = 4;
 /// Heartbeats after which a follower asks its leader again.
-const RETRY_HEARTBEATS: Micros = 2;
+const RETRY_HEARTBEATS: u64 = 2;
 
 /// One confirmation that was requested from the core, and the callers that wait for it.
 struct Attempt {

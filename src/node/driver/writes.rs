@@ -140,23 +140,23 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Tells the client edge how many commands may wait for a sync that takes this long.
-    fn publish_room_per_sync(&mut self, took: Duration) {
+    fn publish_commands_per_sync(&mut self, took: Duration) {
         let (applied, last) = (self.shared.applied_index(), self.core.last().index);
         let unapplied = last.saturating_sub(applied);
-        let mut room = self.proposals.admission.per_sync(took, unapplied);
-        if room > 0 {
+        let mut commands = self.proposals.admission.per_sync(took, unapplied);
+        if commands > 0 {
             let entry_bytes = self.log.stored_bytes(applied, last) / unapplied.max(1);
             let nodes = self
                 .core
                 .configuration()
                 .map_or(1, |all| all.members().count());
-            room = room.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
+            commands = commands.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
         }
-        self.shared.commands_per_sync.store(room, Relaxed);
+        self.shared.commands_per_sync.store(commands, Relaxed);
     }
 
-    /// Takes that room back after a burst, since the commands of the next one may be larger or more costly.
-    pub(super) fn end_room_per_sync(&self, now: Now) {
+    /// Takes that number back after a burst, since the commands of the next one may be larger or more costly.
+    pub(super) fn end_commands_per_sync(&self, now: Now) {
         let is_idle = self.shared.applied_index() >= self.core.last().index;
         if is_idle && now.mono > self.health.disk.answered_at() + STATUS_INTERVAL {
             self.shared.commands_per_sync.store(0, Relaxed);
@@ -169,7 +169,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let syncs = &self.shared.metrics.log_syncs_took;
             let took = self.health.disk.without_pauses(took);
             syncs.record(took.as_secs_f64());
-            self.publish_room_per_sync(took);
+            self.publish_commands_per_sync(took);
             // A job that ends within a large write completes none, but shows that the disk works.
             self.health.disk.note_answer(now.mono);
         }

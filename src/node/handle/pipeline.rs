@@ -22,7 +22,7 @@ use crate::types::EntryKind;
 #[cfg(feature = "grpc")]
 use crate::types::LogIndex;
 
-/// Payload bytes for each permit of `NodeContext::forward_room`, so that the permits limit both number and bytes.
+/// Payload bytes for each permit of `NodeContext::forward_permits`, so that the permits limit both number and bytes.
 const FORWARD_GRAIN: usize = MAX_FORWARD_BYTES / MAX_FORWARDS_IN_FLIGHT;
 
 /// Submits commands in order; their outcomes arrive at one [`Outcomes`]. See [`RaftNode::pipeline`].
@@ -193,10 +193,10 @@ impl UntypedPipeline {
         let len = payload.as_ref().map_or(0, Bytes::len);
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + timeout.min(FOREVER);
-        let room = Arc::clone(&self.node.shared().forward_room);
+        let permits = Arc::clone(&self.node.shared().forward_permits);
         let permit =
-            room.acquire_many_owned(
-                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32
+            permits.acquire_many_owned(
+                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32,
             );
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await;

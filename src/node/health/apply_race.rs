@@ -10,7 +10,7 @@ use crate::types::{LogIndex, Micros};
 const SPACING: Micros = 200_000;
 /// The leader is late if it takes more than this share of the others' time. Among equal disks one may take twice as
 /// long as another, since a write can wait for the sync before its own.
-const LATE_PERCENT: Micros = 250;
+const LATE_PERCENT: u64 = 250;
 /// A smaller difference is not worth another leader.
 const MIN_DIFFERENCE: Micros = 10_000;
 /// The age at which the voters are first asked about an entry, which then doubles. Regular heartbeats are too rare to

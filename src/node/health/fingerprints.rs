@@ -23,7 +23,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long slower members are still asked after writes have resumed.
 const GRACE: Micros = 10_000_000;
 /// Fingerprints that others ask for are at least this many times as far apart as one takes.
-const ASKED_SPACING: Micros = 20;
+const ASKED_SPACING: u64 = 20;
 
 /// This node's newest fingerprint, and how it compares.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use crate::wal::Medium;
 /// How long nothing must have been applied.
 const PAUSE: Micros = 1_000_000;
 /// Two of these digests are this many times as far apart as one takes.
-const SPACING: Micros = 50;
+const SPACING: u64 = 50;
 
 #[derive(Debug, Default)]
 pub(crate) struct IdleDigest {

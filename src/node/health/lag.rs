@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use crate::types::{LogIndex, Micros};
 
 /// Samples are at least this fraction of the lag apart, so their number grows only with its logarithm.
-const RESOLUTION: Micros = 64;
+const RESOLUTION: u64 = 64;
 /// Nodes that all apply nothing for this many times the limit are taken to hang.
-const HANG_LIMITS: Micros = 6;
+const HANG_LIMITS: u64 = 6;
 
 /// Measures the lag, and decides whether the node is behind.
 #[derive(Debug, Default)]

@@ -8,11 +8,11 @@
 //! Overload is no pause, since entries are still committed.
 
 use crate::node::facts::Facts;
-use crate::types::{LogIndex, Micros};
+use crate::types::{LogIndex, Micros, Timeouts};
 use crate::wal::Medium;
 
 /// Election timeouts without a commit after which a pause begins, and the shortest such time.
-const BLOCKED_TIMEOUTS: Micros = 3;
+const BLOCKED_TIMEOUTS: Timeouts = Timeouts(3);
 const MIN_BLOCKED: Micros = 1_000_000;
 /// Renewals may be refused once a log that prepares no more segments has less room than this.
 const ROOM_FOR_RENEWALS: usize = 64 << 10;

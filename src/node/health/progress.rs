@@ -11,15 +11,15 @@ use crate::network::Forward;
 use crate::node::facts::Facts;
 use crate::node::status::{Retried, Stale};
 use crate::proto::StatusResponse;
-use crate::types::{LogIndex, Micros, NodeId};
+use crate::types::{LogIndex, Micros, NodeId, Timeouts};
 use crate::wal::Medium;
 use crate::wire::query::STATUS_QUERY;
 
 /// Election timeouts without a leader after which the node is stale, and the shortest such time.
-const LEADERLESS_TIMEOUTS: Micros = 5;
+const LEADERLESS_TIMEOUTS: Timeouts = Timeouts(5);
 const MIN_LEADERLESS: Micros = 3_000_000;
 /// Election timeouts after which a member that is silent, or lacks entries and gets none, has stalled, and the shortest such time.
-const STALL_TIMEOUTS: Micros = 10;
+const STALL_TIMEOUTS: Timeouts = Timeouts(10);
 const MIN_STALL: Micros = 5_000_000;
 /// The [lag](Lag) at which a node is behind, unless an election timeout is longer.
 const MAX_LAG: Micros = 5_000_000;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::repeated_query::RepeatedQuery;
 use crate::network::{Forward, ForwardOutcome};
 use crate::node::facts::Facts;
-use crate::types::{Micros, NodeId};
+use crate::types::{Micros, NodeId, Timeouts};
 use crate::wal::{LogStorage, Medium};
 use crate::wire::query::ROOM_QUERY;
 
@@ -17,7 +17,7 @@ pub(crate) const NO_ROOM: &[u8] = &[0];
 pub(super) const HAS_ROOM: &[u8] = &[1];
 const UNFIT_TO_LEAD: &[u8] = &[2];
 /// Election timeouts without new room after which the disk is taken to hang.
-const HANG_TIMEOUTS: Micros = 10;
+const HANG_TIMEOUTS: Timeouts = Timeouts(10);
 
 /// Follows how the log prepares room.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use crate::types::Micros;
 /// A probe is late beyond this delay. Timers have a resolution of 1 ms, and a scheduler's slice lasts a few more.
 const MAX_DELAY: Micros = 10_000;
 /// The interval of probes in hundredths of a heartbeat. The golden ratio spreads them evenly over round periods.
-const INTERVAL_PERCENT: Micros = 162;
+const INTERVAL_PERCENT: u64 = 162;
 /// The longest interval at a node that writes. It is below 100 ms, from which on a sync counts as slow.
 const MAX_BUSY_INTERVAL: Micros = 81_000;
 /// The longest interval at an idle node, which leaves a probe for each second.

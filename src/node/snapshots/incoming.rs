@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::network::ForwardOutcome;
-use crate::snapshot::Backoff;
+use crate::snapshot::CopyAttempts;
 use crate::types::{LogIndex, Micros};
 
 /// The time without an offer or a chunk after which a transfer is no longer shown. Its leader may be gone.
@@ -17,7 +17,7 @@ pub(super) struct Incoming {
     pub(super) arrival: Option<Arrival>,
     /// Why exports are refused. It is set from a failure until `failures` allows the next attempt.
     pub(super) refusal: Option<String>,
-    failures: Backoff,
+    failures: CopyAttempts,
 }
 
 /// The bytes of an export that is on its way.

@@ -1,10 +1,10 @@
 //! The members for which snapshots and entries are kept.
 
 use crate::core::{PeerProgress, RaftCore};
-use crate::types::{Micros, NodeId};
+use crate::types::{Micros, NodeId, Timeouts};
 
 /// Election timeouts after which a silent peer does not delay compaction any more.
-const SILENCE: Micros = 10;
+const SILENT_TIMEOUTS: Timeouts = Timeouts(10);
 
 /// The other members.
 pub(super) fn peers(core: &RaftCore) -> impl Iterator<Item = (NodeId, PeerProgress)> {
@@ -19,6 +19,6 @@ pub(super) fn live_peers(
     core: &RaftCore,
     now: Micros,
 ) -> impl Iterator<Item = (NodeId, PeerProgress)> {
-    let timeout = SILENCE * core.stall_limit();
+    let timeout = SILENT_TIMEOUTS * core.stall_limit();
     peers(core).filter(move |(_, peer)| peer.last_contact + timeout > now)
 }

@@ -9,8 +9,8 @@ use super::peers::live_peers;
 use crate::core::RaftCore;
 use crate::network::Forward;
 use crate::node::health::RepeatedQuery;
-use crate::snapshot::Backoff;
-use crate::types::{Micros, NodeId};
+use crate::snapshot::CopyAttempts;
+use crate::types::{Micros, NodeId, Timeouts};
 use crate::wire::query::EXPORT_QUERY;
 
 /// The time without progress after which a peer is asked whether it lacks room. A healthy transfer causes no queries.
@@ -20,7 +20,7 @@ const ANSWER_LIFETIME: Micros = 10_000_000;
 /// The time without a new chunk after which a transfer stands still. A chunk needs less even at 40 kbit/s.
 const STANDSTILL_TIME: Micros = 60_000_000;
 /// That time is at least this many election timeouts, which is the core's longest wait for an answer.
-const STANDSTILL_TIMEOUTS: Micros = 64;
+const STANDSTILL_TIMEOUTS: Timeouts = Timeouts(64);
 /// A peer answers nothing while it verifies the whole file. It gets the time for that at this rate, in bytes a second.
 const SLOWEST_VERIFY_RATE: u64 = 2 << 20;
 
@@ -35,7 +35,7 @@ pub(super) struct Recipient {
     pub(super) refusal: Option<(String, Micros)>,
     query: RepeatedQuery,
     /// Counts its transfers that stood still. A peer that reconnects starts afresh.
-    standstills: Backoff,
+    standstills: CopyAttempts,
 }
 
 impl Recipient {

@@ -14,7 +14,9 @@ use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::apply::store::StoreCut;
 use crate::node::facts::Facts;
 use crate::node::status::Retried;
-use crate::snapshot::{Backoff, Export, SnapshotOptions, StoredSnapshot, no_room, takes_reserve};
+use crate::snapshot::{
+    CopyAttempts, Export, SnapshotOptions, StoredSnapshot, no_room, takes_reserve,
+};
 use crate::types::{LogId, LogIndex, Micros, WriteId};
 use crate::wal::Medium;
 
@@ -35,7 +37,7 @@ pub(super) struct Store {
     pub(super) replay_time: ReplayTime,
     pub(super) recipients: Recipients,
     /// Counts the exports that have failed at this node since no peer needed one.
-    failures: Backoff,
+    failures: CopyAttempts,
     /// Snapshots that the store has yet to import, each with the write of the log that it still waits for.
     pub(super) imports: Vec<(Option<WriteId>, StoredSnapshot)>,
     /// The bytes that the store has read of the first of `imports`.
@@ -126,7 +128,7 @@ impl Store {
         (facts.shared.footprint).set_exporting(self.exporting.is_some());
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {
-            self.failures = Backoff::default();
+            self.failures = CopyAttempts::default();
             facts.shared.clear_failure(Retried::Export);
         }
         if self.exporting.is_none() {
@@ -223,7 +225,7 @@ impl Store {
     ) {
         let failed = self.exporting.as_ref();
         if failed.is_some_and(|failed| failed.has_cost_little(facts.now)) {
-            self.failures = Backoff::default();
+            self.failures = CopyAttempts::default();
         }
         let free = failed.and_then(|failed| failed.free_before);
         let again_in_s = self.failures.fail(facts.now, free) / 1_000_000;

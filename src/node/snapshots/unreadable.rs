@@ -3,18 +3,17 @@
 use metrics::{Gauge, describe_gauge, gauge};
 
 use crate::labels::NodeLabels;
-use crate::types::Micros;
+use crate::types::{Backoff, Micros};
 
 const NAME: &str = "conveyor_raft_snapshot_unreadable";
-const FIRST_PAUSE: Micros = 2_000_000;
-const LONGEST_PAUSE: Micros = 600_000_000;
+const BACKOFF: Backoff = Backoff::new(2_000_000, 600_000_000);
 
 /// The attempts since the last snapshot that could be read.
 pub(super) struct UnreadableSnapshots {
     node: NodeLabels,
     /// The series of the field that failed last.
     gauge: Gauge,
-    pause: Micros,
+    failures: u32,
 }
 
 impl UnreadableSnapshots {
@@ -27,12 +26,12 @@ impl UnreadableSnapshots {
         Self {
             node,
             gauge,
-            pause: 0,
+            failures: 0,
         }
     }
 
     pub(super) fn any(&self) -> bool {
-        self.pause > 0
+        self.failures > 0
     }
 
     /// Counts a failure, and returns the pause before the next attempt.
@@ -40,13 +39,13 @@ impl UnreadableSnapshots {
         self.gauge.set(0.0);
         self.gauge = gauge!(NAME, &self.node.with(&[("field", field)]));
         self.gauge.set(1.0);
-        self.pause = (2 * self.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-        self.pause
+        self.failures = self.failures.saturating_add(1);
+        BACKOFF.micros(self.failures - 1)
     }
 
     pub(super) fn clear(&mut self) {
         self.gauge.set(0.0);
-        self.pause = 0;
+        self.failures = 0;
     }
 }
 

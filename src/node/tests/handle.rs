@@ -204,7 +204,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
             .submit(at, 0, payload, for_a_minute(forward), true)
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;
-    let used = || all - node.shared().forward_room.available_permits();
+    let used = || all - node.shared().forward_permits.available_permits();
     let mut held = Vec::new();
     for (len, total) in [(0, 1), (256, 2), (257, 4), ((4 << 20) - 1024, all)] {
         submit(len, true).await;

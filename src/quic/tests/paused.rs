@@ -18,10 +18,10 @@ use super::{hello, options};
 use crate::concurrency::lock;
 use crate::core::{Class, Message, SnapshotChunk};
 use crate::network::{LinkClass, NetworkEvent, PeerAddress, SendOutcome};
-use crate::quic::backoff::Backoff;
 use crate::quic::certs::reload::server_config;
 use crate::quic::certs::{GeneratedCerts, generate};
 use crate::quic::dial::{Dialer, client_config};
+use crate::quic::dial_failures::DialFailures;
 use crate::quic::limits::{
     CONNECTIONS_OVER, CONNECTIONS_PER_PEER, HELLO_TIMEOUT, MAX_HANDSHAKES, QUICK, RETRY_FROM, STALL,
 };
@@ -260,7 +260,7 @@ async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
     for port in 2..5 {
         let two = local.listen(port);
         local.configure(port);
-        let (mut call, mut backoff) = (Call::next(&two).await, Backoff::default());
+        let (mut call, mut backoff) = (Call::next(&two).await, DialFailures::default());
         for failure in 0..7 {
             // Neither a short connection nor a hello that a newer one has overtaken resets it.
             let mut code = CloseCode::Overloaded;

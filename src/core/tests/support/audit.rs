@@ -59,7 +59,10 @@ fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out
     }
     assert_eq!(core.is_leader(), core.leader == Some(core.me.node));
     if before.role == RaftRole::Follower && core.role != before.role && before.term() > 1 {
-        assert!(!core.disk_stalls && !core.no_room, "it could not write");
+        assert!(
+            !core.disk_stalls && !core.lacks_reserve,
+            "it could not write"
+        );
         let urged = matches!(message, Some(Message::TimeoutNow(_)));
         assert!(!urged || core.quarantined.is_none(), "it could not apply");
     }
@@ -140,7 +143,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Outp
                     .configuration()
                     .is_some_and(|c| !c.outgoing.is_empty());
                 assert!(before.configured_at() <= core.commit && core.has_committed_in_term());
-                assert!(!core.no_room && (joint || !before.is_transferring()));
+                assert!(!core.lacks_reserve && (joint || !before.is_transferring()));
             }
         }
         _ => {}

@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 use crate::backup::{Automatic, BackupId, Compression};
 use crate::grpc::details::detail;
 use crate::proto::BackupFailed;
-use crate::snapshot::Backoff;
+use crate::snapshot::CopyAttempts;
 use crate::types::Micros;
 
 use super::attempt::Attempt;
@@ -40,7 +40,7 @@ struct Retries {
     /// The origin of the times of `backoff`.
     epoch: Instant,
     first_pause: Micros,
-    backoff: Backoff,
+    attempts: CopyAttempts,
     /// The free bytes of the disk at the last look, before any attempt.
     free: Option<u64>,
     /// The attempt since the last look.
@@ -53,7 +53,7 @@ impl Retries {
         Self {
             epoch: Instant::now(),
             first_pause,
-            backoff: Backoff::starting_at(first_pause),
+            attempts: CopyAttempts::starting_at(first_pause),
             free: None,
             attempt: Arc::default(),
         }
@@ -64,7 +64,7 @@ impl Retries {
     }
 
     fn is_due(&self) -> bool {
-        self.backoff.is_due(self.now(), self.free)
+        self.attempts.is_due(self.now(), self.free)
     }
 
     /// Ends a look. Returns the pause before the next attempt, if a costly one has failed.
@@ -73,13 +73,13 @@ impl Retries {
             return None;
         }
         let Some(failure) = failure else {
-            self.backoff = Backoff::starting_at(self.first_pause);
+            self.attempts = CopyAttempts::starting_at(self.first_pause);
             return None;
         };
         let is_too_large =
             detail::<BackupFailed>(failure).is_some_and(|failed| failed.reason == "TooLarge");
         let free = self.free.filter(|_| !is_too_large);
-        Some(Duration::from_micros(self.backoff.fail(self.now(), free)))
+        Some(Duration::from_micros(self.attempts.fail(self.now(), free)))
     }
 }
 

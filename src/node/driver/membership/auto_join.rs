@@ -60,7 +60,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let ends = self.stopping || self.failure.is_some();
         if ends
             || self.membership.is_changing()
-            || self.core.has_no_room()
+            || self.core.lacks_reserve()
             || !self.core.may_change()
         {
             return;

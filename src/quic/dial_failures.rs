@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use super::limits::{BACKOFF_LONG, BACKOFF_MAX, BACKOFF_MIN};
 use super::refusals::Reason;
+use crate::types::Backoff;
 use crate::wire::{CloseCode, Redial, SLOW_RETRY};
 
 /// Consecutive failures to connect to one address.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Backoff {
+pub(super) struct DialFailures {
     failures: u32,
     malformed: u32,
 }
 
-impl Backoff {
+impl DialFailures {
     /// Resets the backoff after a connection that was up for `time`. A short one counts as a failure:
     /// otherwise two nodes that close each other's connections would dial without a pause.
     pub(super) fn lasted(&mut self, time: Duration) {
@@ -57,7 +58,7 @@ impl Backoff {
 fn doubled(failures: u32, max: Duration) -> Duration {
     match failures.checked_sub(2) {
         None => Duration::ZERO,
-        Some(more) => BACKOFF_MIN.saturating_mul(1 << more.min(16)).min(max),
+        Some(more) => Backoff::between(BACKOFF_MIN, max).duration(more),
     }
 }
 
@@ -66,14 +67,14 @@ mod tests {
     use super::*;
 
     /// The limits after consecutive failures.
-    fn waits(backoff: &mut Backoff, reason: &Reason, count: usize) -> Vec<u128> {
+    fn waits(backoff: &mut DialFailures, reason: &Reason, count: usize) -> Vec<u128> {
         let wait = |_| backoff.after(reason, |limit| limit).as_millis();
         (0..count).map(wait).collect()
     }
 
     #[test]
     fn waits_double_and_begin_anew_after_each_connection_that_lasted() {
-        let mut backoff = Backoff::default();
+        let mut backoff = DialFailures::default();
         for _ in 0..2 {
             let waits = waits(&mut backoff, &Reason::Timeout, 10);
             assert_eq!(waits, [0, 20, 40, 80, 160, 320, 640, 1280, 2000, 2000]);
@@ -86,7 +87,7 @@ mod tests {
 
     #[test]
     fn what_was_malformed_counts_for_itself_and_is_forgotten_too() {
-        let mut backoff = Backoff::default();
+        let mut backoff = DialFailures::default();
         let malformed = Reason::Ours(CloseCode::Malformed, String::new());
         for _ in 0..2 {
             assert_eq!(waits(&mut backoff, &malformed, 3), [320, 640, 1280]);
@@ -97,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_refusal_has_a_fixed_wait() {
-        let mut backoff = Backoff::default();
+        let mut backoff = DialFailures::default();
         let revoked = Reason::Theirs(CloseCode::Revoked);
         assert_eq!(waits(&mut backoff, &revoked, 3), [30_000; 3]);
         let wiped = Reason::Theirs(CloseCode::WrongDestination);

@@ -1,6 +1,6 @@
 //! Exponential backoff for a copy of the state, which ends early when its disk has gained room.
 
-use crate::types::Micros;
+use crate::types::{Backoff, Micros};
 
 /// The first pause by default. A copy reads the whole state, so even one repetition is costly.
 const FIRST_PAUSE: Micros = 10_000_000;
@@ -13,24 +13,25 @@ const MAX_GAIN: u64 = 64 << 20;
 
 /// When a copy that has failed may be tried again.
 #[derive(Debug)]
-pub(crate) struct Backoff {
-    /// The pause after the next failure. It never exceeds [`LONGEST_PAUSE`].
-    next_pause: Micros,
+pub(crate) struct CopyAttempts {
+    backoff: Backoff,
+    failures: u32,
     retry_at: Micros,
     /// The free bytes that the last attempt had, if more of them could help.
     failed_with: Option<u64>,
 }
 
-impl Default for Backoff {
+impl Default for CopyAttempts {
     fn default() -> Self {
         Self::starting_at(FIRST_PAUSE)
     }
 }
 
-impl Backoff {
+impl CopyAttempts {
     pub(crate) fn starting_at(first_pause: Micros) -> Self {
         Self {
-            next_pause: first_pause.min(LONGEST_PAUSE),
+            backoff: Backoff::new(first_pause, LONGEST_PAUSE),
+            failures: 0,
             retry_at: 0,
             failed_with: None,
         }
@@ -38,8 +39,8 @@ impl Backoff {
 
     /// Counts the failure of an attempt that had `free` bytes, and returns the pause.
     pub(crate) fn fail(&mut self, now: Micros, free: Option<u64>) -> Micros {
-        let pause = self.next_pause;
-        self.next_pause = (2 * pause).min(LONGEST_PAUSE);
+        let pause = self.backoff.micros(self.failures);
+        self.failures = self.failures.saturating_add(1);
         self.retry_at = now + pause;
         self.failed_with = free;
         pause
@@ -57,7 +58,7 @@ impl Backoff {
 #[cfg(test)]
 #[test]
 fn pauses_double_and_only_a_clear_gain_of_room_ends_one_early() {
-    let mut backoff = Backoff::default();
+    let mut backoff = CopyAttempts::default();
     assert!(backoff.is_due(0, None));
     let seconds = [(); 8].map(|()| backoff.fail(0, Some(160 << 20)) / 1_000_000);
     assert_eq!(seconds, [10, 20, 40, 80, 160, 320, 600, 600]);
