@@ -64,6 +64,18 @@ fn there_is_a_manual_page_for_each_command() {
 }
 
 #[test]
+fn the_program_lists_its_commands_in_groups() {
+    for flag in ["--help", "-h", "help"] {
+        let text = stdout(&run(&[flag]));
+        let (general, router) = text
+            .split_once("Commands for Conveyor's router:")
+            .expect(&text);
+        assert!(general.contains("\n  members "), "{text}");
+        assert!(router.contains("\n  pipelines "), "{text}");
+    }
+}
+
+#[test]
 fn commands_are_listed_with_a_line_each() {
     for (command, about) in [
         ("certs", "Show the certificates in a directory: subject,"),

@@ -74,7 +74,7 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
         let head = entry.lines().next().unwrap_or_default();
         let head = head.split("  ").next().unwrap_or_default();
         match *section {
-            "Commands:" if name != "help" => {
+            heading if heading.starts_with("Commands") && name != "help" => {
                 for name in [name].into_iter().chain(noted(entry, "aliases")) {
                     found.insert(with(name));
                 }

@@ -9,6 +9,7 @@ mod completions;
 mod dev;
 mod fleet;
 mod health;
+mod help;
 mod identity;
 mod import;
 mod input;
@@ -37,7 +38,7 @@ use conveyor_raft::server::program::{Host, ServeArgs, config_check, process, rec
 
 use failure::Failure;
 
-/// A replicated log and state machine for Conveyor's router cluster.
+/// Operate and call any conveyor-raft cluster, or run one as Conveyor's router.
 ///
 /// Several nodes keep one state: a command is applied once a majority has it on disk, and each node applies the same
 /// commands in the same order. One node leads and takes the commands; if it fails, the others elect another within a
@@ -61,40 +62,46 @@ struct Cli {
     log: process::LogArgs,
 }
 
+// The order decides under which heading `help::grouped` lists a command.
 #[derive(Debug, Subcommand)]
 enum Command {
     Dev(dev::DevArgs),
-    Certs(certs::CertsArgs),
     Serve(ServeArgs),
+    Config(config_check::ConfigArgs),
+    Certs(certs::CertsArgs),
+
     Propose(propose::ProposeArgs),
     Query(query::QueryArgs),
-    State(state::StateArgs),
     Watch(watch::WatchArgs),
+
+    Status(status::StatusArgs),
+    Top(top::TopArgs),
+    Health(health::HealthArgs),
+    Members(members::MembersArgs),
+    #[command(visible_alias = "transfer")]
+    TransferLeadership(leadership::TransferArgs),
+    Leave(leadership::LeaveArgs),
+    Snapshot(snapshot::SnapshotArgs),
+    Upgrade(upgrade::UpgradeArgs),
+
+    Backup(backup::BackupArgs),
+    Wal(wal::WalArgs),
+    Recover(recover::RecoverArgs),
+
+    State(state::StateArgs),
     Pipelines(fleet::pipelines::PipelinesArgs),
     Sidecars(fleet::sidecars::SidecarsArgs),
     Groups(fleet::groups::GroupsArgs),
     Offsets(fleet::offsets::OffsetsArgs),
-    Status(status::StatusArgs),
-    Top(top::TopArgs),
-    Members(members::MembersArgs),
-    #[command(visible_alias = "transfer")]
-    TransferLeadership(leadership::TransferArgs),
-    Health(health::HealthArgs),
-    Leave(leadership::LeaveArgs),
-    Snapshot(snapshot::SnapshotArgs),
-    Upgrade(upgrade::UpgradeArgs),
-    Backup(backup::BackupArgs),
     Import(import::ImportArgs),
-    Wal(wal::WalArgs),
-    Recover(recover::RecoverArgs),
-    Config(config_check::ConfigArgs),
+
     Completions(completions::CompletionsArgs),
     Man(completions::ManArgs),
 }
 
 fn main() -> ExitCode {
     conveyor_raft::server::program::own_heap();
-    let matches = Cli::command().get_matches();
+    let matches = help::grouped(Cli::command()).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     process::run(&matches, run(cli, &matches))
 }
