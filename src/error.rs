@@ -26,6 +26,9 @@ pub enum StartError {
 }
 
 /// Whether a proposal may have taken effect.
+///
+/// The errors of an embedded node have this type. Those of gRPC calls and of the Rust client have
+/// [`proto::Certainty`](crate::proto::Certainty).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
     /// It has not taken effect and never will.

@@ -34,10 +34,10 @@
 //!     let cluster = Cluster::single(data_dir, credentials);
 //!     let builder = RaftNode::builder(RaftConfig::default());
 //!     let node = builder.start(InMemory::new(Stock(10)), cluster).await?;
-//!     node.wait_until_leading().await?;
 //!
-//!     assert_eq!(node.propose(7).await?, Some(3));
-//!     assert_eq!(node.propose(7).await?, None);
+//!     // The call waits for a leader, works at any node, and applies the command exactly once.
+//!     assert_eq!(node.propose_once(7).await?, Some(3));
+//!     assert_eq!(node.propose_once(7).await?, None);
 //!     assert_eq!(node.state().await.0, 3);
 //!
 //!     node.shutdown().await;

@@ -20,6 +20,8 @@ use crate::types::ReplicaId;
 use crate::wal::{DirReader, META_FILE, OpenError};
 
 /// Why a backup cannot be restored, or a restored directory not be put in place.
+///
+/// A state machine that cannot read a snapshot returns the [`RestoreError`](crate::RestoreError) at the crate's root.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The new directory cannot be created.

@@ -4,6 +4,8 @@ use super::configuration::{Configuration, MemberInfo, Promotion};
 use crate::types::{LogIndex, MAX_CONFIGURATION, NodeId, ReplicaId};
 
 /// One change of the members. Several can be made in one step.
+///
+/// A change of a record, which a watch delivers, is a [`state_machine::Change`](crate::state_machine::Change).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Adds a learner: it receives the log and does not vote.

@@ -176,9 +176,9 @@ pub struct PeerProgress {
     pub snapshot: Option<LogIndex>,
 }
 
-/// The Raft protocol of one replica, as a pure state machine without clock, file or socket.
+/// The Raft protocol of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) drives it.
 ///
-/// A [`RaftNode`](crate::RaftNode) drives one, so applications do not use it directly. Its inputs and outputs are in the
+/// It is a pure state machine without clock, file or socket. Its inputs and outputs are in the
 /// module `conveyor_raft::core`, which is left out of the documentation; its source explains how to drive it.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]

@@ -11,6 +11,9 @@ use crate::quic::{self, ClientRole, Identity};
 use crate::types::ClusterId;
 
 /// What a caller may do. Each role includes those before it.
+///
+/// This is the role that a service demands. [`quic::Role`] says whom a certificate names, and
+/// [`proto::Role`](crate::proto::Role) whether a node leads or follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     /// Reads, status.

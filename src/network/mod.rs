@@ -220,9 +220,9 @@ impl fmt::Debug for Held {
 /// dropped. Called from the network's threads; must not block.
 pub type EventSink = Arc<dyn Fn(&mut Vec<NetworkEvent>) + Send + Sync>;
 
-/// A node's transport to its peers, owned by its driver.
+/// The interface of a node's transport to its peers, which most applications do not need.
 ///
-/// A [`RaftNode`](crate::RaftNode) starts its own QUIC transport, so applications do not implement this trait.
+/// A [`RaftNode`](crate::RaftNode) starts its own QUIC transport, which its driver owns.
 pub trait RaftNetwork: Send + 'static {
     /// Tries to send `message`, followed by `body` (entry frames or a chunk of a snapshot), to node `to`.
     ///

@@ -2,6 +2,10 @@
 //!
 //! The program prints them as JSON by `serde`, except commands: see [`router::json`](crate::router::json).
 //!
+//! Two names also exist elsewhere in the crate. [`Certainty`] belongs to gRPC calls, and [`crate::Certainty`] to an
+//! embedded node. [`Role`] says whether a node leads or follows, whereas `grpc::Role` says what a caller may do, and
+//! [`quic::Role`](crate::quic::Role) whom a certificate names.
+//!
 //! The code is generated from `proto/` and committed. After a change there, run
 //! `UPDATE_PROTO=1 cargo test --no-default-features --test proto_generated`.
 

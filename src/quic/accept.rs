@@ -22,8 +22,9 @@ use crate::core::Class;
 use crate::types::ReplicaId;
 use crate::wire::{CloseCode, Hello};
 
-/// Accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on
-/// one of its threads.
+/// The receiving side of the QUIC transport, which most applications do not need.
+///
+/// It accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on one of its threads.
 pub struct RaftTransportService {
     shared: Arc<Shared>,
     endpoint: Endpoint,

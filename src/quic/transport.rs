@@ -60,8 +60,9 @@ pub enum TransportError {
     Addresses,
 }
 
-/// The QUIC transport of a node: dials peers and sends messages. Its [`RaftTransportService`]
-/// receives on the same socket.
+/// The QUIC transport, which most applications do not need, since a [`RaftNode`](crate::RaftNode) starts its own.
+///
+/// It dials peers and sends messages. Its [`RaftTransportService`] receives on the same socket.
 ///
 /// It has threads of its own, so that a busy host program causes no election; the node's driver runs on the first.
 /// Their number follows the [machine's cores](crate::NodeBuilder::network_threads). Dropping it closes every connection

@@ -26,6 +26,8 @@ pub enum Cause {
 }
 
 /// One changed record.
+///
+/// The [`Change`](crate::Change) at the crate's root is a change of the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change<'a> {
     /// Index of the entry that changed it.

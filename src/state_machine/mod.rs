@@ -66,6 +66,8 @@ pub struct CommandError {
 }
 
 /// A snapshot that cannot be restored.
+///
+/// A state machine returns this error. The restore of a backup fails with `backup::RestoreError`.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// Reading it failed.

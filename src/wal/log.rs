@@ -248,7 +248,9 @@ pub(super) struct SpaceBudget {
     pub(super) free_bytes: u64,
 }
 
-/// The log of one replica: entries, term, vote and log start.
+/// The log of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) opens its own.
+///
+/// It stores the entries, the term, the vote and the log's start.
 ///
 /// It is synchronous and has one owner. Only [`open`](Self::open), [`close`](Self::close) and reads of
 /// old segments wait for the disk: [`write`](Self::write) copies into memory that is already mapped,

@@ -93,9 +93,9 @@ impl BackupOptions {
     }
 }
 
-/// The service `conveyor.raft.v1.Backup`: backups of a node's state, one file each in a directory of the node.
+/// The service `conveyor.raft.v1.Backup`, which most applications do not need, since the client edge serves it for them.
 ///
-/// Every call needs the role operator.
+/// It keeps backups of a node's state, one file each in a directory of the node. Every call needs the role operator.
 pub struct BackupServiceImpl<S = DefaultStateMachine> {
     node: RaftNode<S>,
     empty: Arc<MakeReplica>,
