@@ -4,11 +4,9 @@
 
 use std::error::Error;
 use std::net::{SocketAddr, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use conveyor_raft::{
-    Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
-};
+use conveyor_raft::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine};
 
 const NODES: [u64; 3] = [1, 2, 3];
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,6 +32,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         nodes.push(builder.start(RouterStateMachine::new(), cluster).await?);
     }
 
+    // A cluster is founded once all its nodes have met.
+    tokio::time::timeout(TIMEOUT, nodes[0].wait_for_leader()).await??;
     let index = register(&nodes[0], "mask-0").await?;
     for node in &nodes {
         // Any node can be read once it has applied the index.
@@ -58,23 +58,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Registers a service through any node, and returns the index of its entry. Registering is idempotent, so it is
-/// repeated if the leader changes meanwhile.
+/// Registers a service through any node, exactly once even if the leader changes, and returns the index of its entry.
 async fn register(node: &RaftNode, service: &str) -> Result<u64, Box<dyn Error>> {
-    let options = ProposeOptions {
-        forward: true,
-        ..ProposeOptions::default()
-    };
-    let give_up = Instant::now() + TIMEOUT;
-    loop {
-        tokio::time::timeout(TIMEOUT, node.wait_for_leader()).await??;
-        let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
-        match node.propose_with(command, options).await {
-            Ok(response) => return Ok(response.index),
-            Err(error) if Instant::now() > give_up => return Err(error.into()),
-            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    }
+    let command = RouterCommand::register_service(service, "transform", "10.0.1.5:8081");
+    Ok(node.propose_once(command).await?.index)
 }
 
 /// Free ports, below those that the system hands out by itself and so could give to the first node's own sockets.

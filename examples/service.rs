@@ -16,9 +16,6 @@ impl SerdeStateMachine for Map {
 fn main() -> std::process::ExitCode {
     ServerBuilder::new(InMemory::<Map>::default)
         .deny_unknown_fields()
-        .queries(|map, key| {
-            let value = map.0.get(&*String::from_utf8_lossy(key));
-            Ok(value.cloned().unwrap_or_default().into_bytes())
-        })
+        .typed_queries(|map, key: String| Ok(map.0.get(&key).cloned()))
         .run()
 }

@@ -205,8 +205,9 @@ fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
             done.expect("applied");
         },
         |node, word| {
-            let read = runtime.block_on(client(node).query(word, ReadConsistency::Linearizable));
-            read.expect("answered").answer == b"stored"
+            let client = client(node);
+            let read = client.typed_query::<Option<String>>(word, ReadConsistency::Linearizable);
+            runtime.block_on(read).expect("answered").1.as_deref() == Some("stored")
         },
     );
 }

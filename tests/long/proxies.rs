@@ -339,8 +339,9 @@ async fn stored(node: &Client, machine: Machine, end: u64) -> BTreeSet<u64> {
     }
     let (mut found, numbers) = (BTreeSet::new(), Vec::from_iter(0..end));
     let look = async |number: &u64| {
-        let read = node.query(insert(*number).0, Linearizable).await;
-        (!read.expect("read").answer.is_empty()).then_some(*number)
+        let key = insert(*number).0;
+        let read = node.typed_query::<Option<String>>(&key, Linearizable).await;
+        read.expect("read").1.map(|_| *number)
     };
     for chunk in numbers.chunks(256) {
         found.extend(join_all(chunk.iter().map(look)).await.into_iter().flatten());
