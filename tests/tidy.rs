@@ -92,6 +92,15 @@ fn documents_name_what_exists() {
 }
 
 #[test]
+fn the_page_on_stores_quotes_its_example() {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let page = include_str!("../docs/stores.md");
+    let block = page.split("```").find_map(|part| part.strip_prefix("rust"));
+    let example = words(include_str!("../examples/disk.rs"));
+    assert!(example.contains(&words(block.expect("a block of Rust"))));
+}
+
+#[test]
 fn names_of_tests_begin_with_a_word() {
     assert_none(links::coded_names);
 }

@@ -51,7 +51,7 @@ pub enum OpenError {
     },
     /// The directory holds the log of another program.
     #[error(
-        "{directory} is a RocksDB database, which Conveyor's former node uses for its log: this program does not read or change it; give this node an empty data_dir of its own, and see docs/moving.md for how to move the state"
+        "{directory} is a RocksDB database, which Conveyor's former node uses for its log: this program does not read or change it; give this node an empty data_dir of its own, and see docs/conveyor/moving.md for how to move the state"
     )]
     FormerNode {
         /// The database's directory.

@@ -13,7 +13,10 @@ const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../../README.md");
 const EMBEDDING: &str = include_str!("../../docs/embedding.md");
 const OPERATIONS: &str = include_str!("../../docs/embedded-operations.md");
-const CLIENT: &str = include_str!("../../docs/client.md");
+const CLIENT: &str = concat!(
+    include_str!("../../docs/client.md"),
+    include_str!("../../docs/conveyor/client.md"),
+);
 /// The pages whose Rust blocks continue the README's state machine.
 const PAGES: [&str; 6] = [
     EMBEDDING,

@@ -153,7 +153,7 @@ fn the_directory_of_conveyors_former_node_is_refused_and_unchanged() {
         "raft-log-1",
         "RocksDB",
         "an empty data_dir",
-        "docs/moving.md",
+        "docs/conveyor/moving.md",
     ] {
         assert!(said.contains(part), "{part} in {said}");
     }

@@ -1,4 +1,4 @@
-//! `pipelines`, `sidecars`, `groups` and `offsets` as in `docs/pipelines.md`, all called at a follower.
+//! `pipelines`, `sidecars`, `groups` and `offsets` as in `docs/conveyor/pipelines.md`, all called at a follower.
 
 use std::fs;
 use std::process::{Command, Output, Stdio};
@@ -16,7 +16,7 @@ use crate::common::processes::{BINARY, Running, Site, stderr, stdout};
 use crate::support::client::operator;
 use crate::support::metrics::{get, scraped, until, value};
 
-const PAGE: &str = include_str!("../../docs/pipelines.md");
+const PAGE: &str = include_str!("../../docs/conveyor/pipelines.md");
 
 struct Cluster {
     _nodes: Vec<Running>,

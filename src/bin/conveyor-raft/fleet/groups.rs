@@ -55,7 +55,7 @@ enum Command {
         conveyor-raft groups describe maskers -o json -c client.toml > before.json\n  \
         conveyor-raft groups reset maskers --source orders --shift-by -1000 --dry-run -c client.toml\n  \
         conveyor-raft groups reset maskers --from-file before.json -c client.toml\n\
-        All steps of a replay: docs/pipelines.md")]
+        All steps of a replay: docs/conveyor/pipelines.md")]
     Reset(ResetArgs),
     /// Delete groups without members, and their offsets.
     Delete(DeleteArgs),

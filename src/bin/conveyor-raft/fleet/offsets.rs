@@ -47,7 +47,7 @@ enum Command {
         conveyor-raft offsets reset --source orders -p 0,1 --to-offset 5000 --dry-run -c client.toml\n  \
         conveyor-raft offsets reset --source orders --kind offset,watermark --to-earliest -c client.toml\n  \
         conveyor-raft offsets reset --from-file before.json -c client.toml\n\
-        All steps of a replay: docs/pipelines.md")]
+        All steps of a replay: docs/conveyor/pipelines.md")]
     Reset(ResetArgs),
     /// Delete the offsets and watermarks of sources, or the checkpoints of services.
     #[command(after_help = "Examples:\n  \

@@ -2,7 +2,7 @@
 //! two namespaces use the same names. After every step, a batch that is pushed at any source passes every stage once,
 //! within its namespace, or is refused. `CONVEYOR_SCHEDULER_SEEDS` is the number of runs.
 //!
-//! This rests on the assumptions that `docs/placement.md` states:
+//! This rests on the assumptions that `docs/conveyor/placement.md` states:
 //!
 //! 1. The batch's entry is not lost, or has had an answer since.
 //! 2. No sidecar that the batch reaches has missed the answers to its last two counted heartbeats. One that has
