@@ -3,7 +3,8 @@
 //! While an append is pending, new proposals are batched for the next one. The next append waits for the
 //! answer to the one before, but at most for a fraction of the mean round trip: a near peer gets one large
 //! append at a time, a distant one a pipeline. Under load the pipeline thins out, since large appends cost less
-//! processor time. Entries that did not fit an append follow at once.
+//! processor time. Entries that did not fit an append follow at once. After a timeout, the leader asks the peer
+//! where its log ends before it sends any entry again.
 //!
 //! A peer stores an append only once all of it has arrived. So a distant peer gets a burst in small appends, and syncs
 //! the first while the others travel. They grow with the bytes in flight, so that the window can still fill.

@@ -2,6 +2,22 @@
 //!
 //! `CONVEYOR_REWRITE=1 cargo test --test core` rewrites the results in them, to be reviewed as a diff.
 //! `docs/testing.md` has an example, [`command`] lists the commands.
+//!
+//! | notation | meaning |
+//! |---|---|
+//! | `3:x` | an entry of term 3 with the payload x |
+//! | `3.2` | the entry of term 3 at index 2 |
+//! | `w5` | the node's fifth write |
+//! | `stores`, `writes` | a write that is durable at once, and one that waits for `persist` |
+//! | `#1.0` | the epoch of a stream, and the message's number in it |
+//! | `{1,2}->{1,3}+{4}` | joint configuration, old voters first, and a learner |
+//! | `4^`, `4^3` | a learner that becomes a voter, or replaces node 3, once it has stored the leader's log |
+//!
+//! A script always fails if a term has two leaders, if nodes commit different entries at one index, if a node votes twice
+//! in a term, or if a vote or acknowledgement is sent before it is durable.
+//!
+//! To add a script, write its comments, commands and lines of dashes into a new file. Then rewrite the file, and review
+//! the results that are filled in.
 
 mod change;
 mod command;
