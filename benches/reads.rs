@@ -7,11 +7,10 @@ mod common;
 use std::time::{Duration, Instant};
 
 use common::BenchCluster;
+use common::harness::{self, ARGS};
 use common::medium::media;
 use conveyor_raft::{RaftNode, ReadConsistency};
-use criterion::{
-    BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
-};
+use criterion::{BenchmarkId, Throughput};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
@@ -53,13 +52,13 @@ async fn read(node: &RaftNode, consistency: ReadConsistency, tasks: usize, count
     start.elapsed()
 }
 
-fn reads(criterion: &mut Criterion) {
+fn main() {
+    if !ARGS.runs_criterion(&[]) {
+        return;
+    }
     let runtime = Runtime::new().expect("a runtime");
-    let mut group = criterion.benchmark_group("reads");
-    group
-        .warm_up_time(Duration::from_millis(500))
-        .measurement_time(Duration::from_secs(2));
-    group.sample_size(20).sampling_mode(SamplingMode::Flat);
+    let mut criterion = harness::criterion(20, 2);
+    let mut group = harness::group(&mut criterion, "reads");
     group.throughput(Throughput::Elements(1));
     let mut cluster = None;
     for (name, consistency) in READS {
@@ -77,6 +76,3 @@ fn reads(criterion: &mut Criterion) {
         runtime.block_on(cluster.verify_and_stop());
     }
 }
-
-criterion_group!(benches, reads);
-criterion_main!(benches);

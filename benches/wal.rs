@@ -4,33 +4,60 @@
 //!   syncing. An element is an entry.
 //! * `wal_append/disk/N` does the same on the disk, and `wal_append/sync/N` syncs each group before the next.
 //! * `wal_open/1GiB` opens a log and checks its entries.
+//! * `steady/log` appends entries of 128 bytes in one thread, and counts only the appends that nothing disturbed.
 
 mod common;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use common::log::{Group, OwnLog, SIZES, options, short};
+use common::harness::{self, ARGS, short};
+use common::log::{Group, OwnLog, SIZES};
 use common::medium::media;
-use conveyor_raft::wal::SyncPolicy;
-use criterion::{
-    BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main,
-};
+use conveyor_raft::wal::{LogOptions, SyncPolicy};
+use criterion::{BenchmarkId, Throughput};
 use tempfile::TempDir;
 
 const UNSYNCED: SyncPolicy = SyncPolicy::UnsafeNoSync;
+const SMALL_SEGMENT: u64 = 16 << 20;
 
-fn wal_append(criterion: &mut Criterion) {
-    let [ram, disk] = media().map(|medium| medium.folder());
-    let mut group = criterion.benchmark_group("wal_append");
-    group
-        .warm_up_time(Duration::from_millis(500))
-        .measurement_time(Duration::from_secs(2));
-    group.sample_size(20).sampling_mode(SamplingMode::Flat);
+/// What a node takes by default.
+fn options(sync: SyncPolicy) -> LogOptions {
+    let mut options = LogOptions {
+        sync,
+        ..LogOptions::default()
+    };
+    if short() {
+        options.segment_bytes = SMALL_SEGMENT;
+    }
+    options
+}
+
+fn steady_log() {
+    const GROUPS: u64 = 16;
+    let ([ram, _], batch, mut log) = (media(), Group::new(128), None);
+    let mut criterion = harness::steady_criterion();
+    let mut group = harness::group(&mut criterion, "steady");
+    group.throughput(Throughput::Elements(GROUPS * batch.len() as u64));
+    group.bench_function("log", |bencher| {
+        let log = log.get_or_insert_with(|| OwnLog::single_threaded(&ram.folder(), SMALL_SEGMENT));
+        let mut append = || {
+            let start = Instant::now();
+            (0..GROUPS).for_each(|_| log.append(&batch));
+            start.elapsed()
+        };
+        bencher.iter_custom(|count| harness::undisturbed(count, &mut append));
+    });
+}
+
+fn wal_append() {
+    let [ram, disk] = media();
+    let mut criterion = harness::criterion(20, 2);
+    let mut group = harness::group(&mut criterion, "wal_append");
     for size in SIZES {
         let batch = Group::new(size);
         group.throughput(Throughput::Elements(batch.len() as u64));
-        for (name, folder, sync) in [
+        for (name, medium, sync) in [
             ("mem", &ram, UNSYNCED),
             ("disk", &disk, UNSYNCED),
             ("sync", &disk, SyncPolicy::Sync),
@@ -38,7 +65,7 @@ fn wal_append(criterion: &mut Criterion) {
             // Made by the first sample, so that a list or a filter makes nothing.
             let mut log = None;
             group.bench_function(BenchmarkId::new(name, size), |bencher| {
-                let log = log.get_or_insert_with(|| OwnLog::new(folder, sync));
+                let log = log.get_or_insert_with(|| OwnLog::new(&medium.folder(), options(sync)));
                 bencher.iter(|| log.append(&batch));
             });
         }
@@ -69,18 +96,15 @@ impl Filled {
 }
 
 /// 1 GiB of entries of 1 KiB.
-fn wal_open(criterion: &mut Criterion) {
-    let [_, disk] = media().map(|medium| medium.folder());
-    let mut group = criterion.benchmark_group("wal_open");
-    group
-        .warm_up_time(Duration::from_millis(500))
-        .measurement_time(Duration::from_secs(5));
-    group.sample_size(10).sampling_mode(SamplingMode::Flat);
+fn wal_open() {
+    let [_, disk] = media();
+    let mut criterion = harness::criterion(10, 5);
+    let mut group = harness::group(&mut criterion, "wal_open");
     let bytes = if short() { 16 << 20 } else { 1 << 30 };
     let mut filled = None;
     group.throughput(Throughput::Bytes(bytes));
     group.bench_function("1GiB", |bencher| {
-        let filled = filled.get_or_insert_with(|| Filled::new(&disk, 1024, bytes));
+        let filled = filled.get_or_insert_with(|| Filled::new(&disk.folder(), 1024, bytes));
         bencher.iter_custom(|count| (0..count).map(|_| time_open(filled)).sum());
     });
     group.finish();
@@ -96,5 +120,13 @@ fn time_open(filled: &Filled) -> Duration {
     took
 }
 
-criterion_group!(benches, wal_append, wal_open);
-criterion_main!(benches);
+fn main() {
+    if short() {
+        harness::check();
+    }
+    if ARGS.runs_criterion(&[]) {
+        steady_log();
+        wal_append();
+        wal_open();
+    }
+}

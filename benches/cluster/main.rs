@@ -4,6 +4,9 @@
 //! system every sync call is issued but nothing is kept, so those figures show the software alone.
 //!
 //! * `cluster_commit/{ram,disk}/N` has N clients at the leader, with commands of 128 bytes.
+//!
+//! The others run only when they are named:
+//!
 //! * `cluster_payload/{ram,disk}/BYTES` varies the size of a command, with 64 clients, or 8 for 1 MiB.
 //! * `cluster_lz4/{ram,disk}/BYTES` is the same with compression. Both send records of the example day.
 //! * `cluster_state/{btree,imbl,router}` has 300,000 keys, 1,024 clients and a linearizable reader at each node, on
@@ -23,10 +26,10 @@ mod store;
 
 use std::time::Duration;
 
-use common::log::short;
+use common::harness::{self, ARGS, short};
 use common::medium::{Medium, media};
 use conveyor_raft::PeerCompression;
-use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
+use criterion::{BenchmarkId, Throughput};
 use load::{Load, Role, Sample};
 use tokio::runtime::Runtime;
 
@@ -42,20 +45,13 @@ fn cases<T: Copy>(all: &[T]) -> impl Iterator<Item = T> {
     all.iter().copied().take(count)
 }
 
-fn track(
-    criterion: &mut Criterion,
-    runtime: &Runtime,
-    name: &str,
-    all: &[(usize, usize)],
-    compression: PeerCompression,
-) {
+fn track(runtime: &Runtime, name: &str, all: &[(usize, usize)], compression: PeerCompression) {
     let varies_size = all == PAYLOADS;
-    let mut group = criterion.benchmark_group(name);
-    group
-        .warm_up_time(Duration::from_secs(1))
-        .measurement_time(Duration::from_secs(4));
-    group.sample_size(20).sampling_mode(SamplingMode::Flat);
-    for medium in media() {
+    let mut criterion = harness::criterion(20, 3);
+    let mut group = harness::group(&mut criterion, name);
+    // The group `cluster_commit` shows that both media work.
+    let skipped = usize::from(short() && varies_size);
+    for medium in media().into_iter().skip(skipped) {
         for (clients, bytes) in cases(all) {
             group.throughput(Throughput::ElementsAndBytes {
                 elements: 1,
@@ -86,7 +82,7 @@ async fn compare_roles(disk: &Medium) {
     for (clients, bytes) in cases(&CLIENTS[..3]) {
         let mut load = Load::start(disk, clients, bytes, PeerCompression::None).await;
         let mut rounds = Vec::new();
-        for _ in 0..if short() { 1 } else { ROUNDS } {
+        for _ in 0..if ARGS.is_brief() { 1 } else { ROUNDS } {
             let at_leader = load.run_for(Role::Leader, SAMPLE_TIME).await;
             rounds.push((at_leader, load.run_for(Role::Follower, SAMPLE_TIME).await));
         }
@@ -134,30 +130,36 @@ async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
 
 fn main() {
     let runtime = Runtime::new().expect("a runtime");
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    if let ["turns", medium, clients, bytes, role, ..] = args[..] {
+    let words: Vec<&str> = ARGS.words.iter().map(String::as_str).collect();
+    if let ["turns", medium, clients, bytes, role, ..] = words[..] {
         return runtime.block_on(take_turns(medium, clients, bytes, role));
     }
-    let mut criterion = Criterion::default().configure_from_args();
-    for (name, all, compression) in [
-        ("cluster_commit", &CLIENTS[..], PeerCompression::None),
-        ("cluster_payload", &PAYLOADS, PeerCompression::None),
-        ("cluster_lz4", &PAYLOADS, PeerCompression::Lz4),
-    ] {
-        track(&mut criterion, &runtime, name, all, compression);
+    if ARGS.runs_criterion(&["follower", "store"]) {
+        track(&runtime, "cluster_commit", &CLIENTS, PeerCompression::None);
+        if ARGS.includes_long() {
+            track(
+                &runtime,
+                "cluster_payload",
+                &PAYLOADS,
+                PeerCompression::None,
+            );
+            track(&runtime, "cluster_lz4", &PAYLOADS, PeerCompression::Lz4);
+            states::track(&runtime);
+        }
     }
-    states::track(&mut criterion, &runtime);
-    criterion.final_summary();
-    let is_chosen = |part| {
-        args.iter()
-            .all(|arg| ["--bench", "--test", part].contains(arg))
-    };
+    let long = [
+        "cluster_payload",
+        "cluster_lz4",
+        "cluster_state",
+        "follower",
+        "store",
+    ];
+    ARGS.mention("cluster", &long);
     let [_, disk] = media();
-    if is_chosen("follower") {
+    if ARGS.runs_load("follower") {
         runtime.block_on(compare_roles(&disk));
     }
-    if is_chosen("store") {
+    if ARGS.runs_load("store") {
         runtime.block_on(store::print_table(&disk));
     }
 }

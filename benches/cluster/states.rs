@@ -9,12 +9,12 @@ use conveyor_raft::{
     ApplyContext, InMemory, PeerCompression, RaftNode, ReadConsistency, RouterCommand, RouterState,
     RouterStateMachine, SerdeStateMachine, StateMachine,
 };
-use criterion::{Criterion, SamplingMode, Throughput};
+use criterion::Throughput;
 use imbl::OrdMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::runtime::Runtime;
 
-use crate::common::log::short;
+use crate::common::harness::{self, short};
 use crate::common::medium::{Medium, media};
 use crate::common::{BenchCluster, TIMEOUT, eventually};
 use crate::map::{self, DiskBytes, KEYS, Keys, Tree};
@@ -235,17 +235,14 @@ impl<S: Keyed> Load<S> {
     }
 }
 
-fn track_one<S: Keyed>(criterion: &mut Criterion, runtime: &Runtime, name: &str) {
+fn track_one<S: Keyed>(runtime: &Runtime, name: &str) {
     let (keys, commands) = if short() {
         (SHORT_RUN_SIZE, SHORT_RUN_SIZE)
     } else {
         (KEYS, COMMANDS)
     };
-    let mut group = criterion.benchmark_group("cluster_state");
-    group
-        .warm_up_time(Duration::from_secs(1))
-        .measurement_time(Duration::from_secs(30));
-    group.sample_size(SAMPLES).sampling_mode(SamplingMode::Flat);
+    let mut criterion = harness::criterion(SAMPLES, 30);
+    let mut group = harness::group(&mut criterion, "cluster_state");
     group.throughput(Throughput::Elements(commands));
     let ([_, disk], mut load) = (media(), None);
     group.bench_function(name, |bencher| {
@@ -259,8 +256,8 @@ fn track_one<S: Keyed>(criterion: &mut Criterion, runtime: &Runtime, name: &str)
     group.finish();
 }
 
-pub(crate) fn track(criterion: &mut Criterion, runtime: &Runtime) {
-    track_one::<InMemory<Tree>>(criterion, runtime, "btree");
-    track_one::<InMemory<Persistent>>(criterion, runtime, "imbl");
-    track_one::<RouterStateMachine>(criterion, runtime, "router");
+pub(crate) fn track(runtime: &Runtime) {
+    track_one::<InMemory<Tree>>(runtime, "btree");
+    track_one::<InMemory<Persistent>>(runtime, "imbl");
+    track_one::<RouterStateMachine>(runtime, "router");
 }

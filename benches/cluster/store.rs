@@ -13,7 +13,7 @@ use example::{Map, Put};
 use redb::ReadableTableMetadata;
 use tokio::task::JoinSet;
 
-use crate::common::log::short;
+use crate::common::harness::ARGS;
 use crate::common::medium::Medium;
 use crate::common::{BenchCluster, eventually};
 use crate::map::{RECORDS, slot};
@@ -28,7 +28,7 @@ type Node = RaftNode<OnDisk<Map>>;
 fn megabytes() -> u64 {
     match std::env::var("CONVEYOR_BENCH_STORE_MB") {
         Ok(set) => set.parse().expect("a number"),
-        Err(_) if short() => 1,
+        Err(_) if ARGS.is_brief() => 1,
         Err(_) => 250,
     }
 }

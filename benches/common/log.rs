@@ -93,21 +93,6 @@ impl Medium for Inline {
     }
 }
 
-/// Whether each benchmark is only to be run once, to show that it works (`--test`).
-pub(crate) fn short() -> bool {
-    std::env::args().any(|arg| arg == "--test")
-}
-
-/// What a log here is opened with: what a node takes by default.
-pub(crate) fn options(sync: SyncPolicy) -> LogOptions {
-    let segment_bytes = LogOptions::default().segment_bytes;
-    LogOptions {
-        sync,
-        segment_bytes: if short() { 16 << 20 } else { segment_bytes },
-        ..LogOptions::default()
-    }
-}
-
 const IDENTITY: LogIdentity = LogIdentity {
     cluster: ClusterId([7; 16]),
     node: 1,
@@ -128,9 +113,9 @@ pub(crate) struct OwnLog<M: Medium = MappedDir> {
 
 impl OwnLog {
     /// A new log in a folder of its own, which goes with it.
-    pub(crate) fn new(folder: &Path, sync: SyncPolicy) -> Self {
+    pub(crate) fn new(folder: &Path, options: LogOptions) -> Self {
         let dir = tempfile::tempdir_in(folder).expect("a folder");
-        let mut own = Self::open(dir.path(), options(sync));
+        let mut own = Self::open(dir.path(), options);
         own.dir = Some(dir);
         own
     }
@@ -148,14 +133,15 @@ pub(crate) fn single_threaded_options(segment_bytes: u64) -> LogOptions {
     LogOptions {
         ready_window_bytes: segment_bytes as usize,
         segment_bytes,
-        ..options(SyncPolicy::UnsafeNoSync)
+        sync: SyncPolicy::UnsafeNoSync,
+        ..LogOptions::default()
     }
 }
 
 impl OwnLog<Inline> {
     /// Everything on the caller's thread, see [`single_threaded_options`].
-    pub(crate) fn single_threaded(folder: &Path) -> Self {
-        let options = single_threaded_options(512 << 20);
+    pub(crate) fn single_threaded(folder: &Path, segment_bytes: u64) -> Self {
+        let options = single_threaded_options(segment_bytes);
         let dir = tempfile::tempdir_in(folder).expect("a folder");
         let (sink, events) = sink();
         let medium = Inline::open(dir.path(), sink, &options);

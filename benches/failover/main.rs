@@ -3,6 +3,8 @@
 //! * `failover/kill` kills the leader with SIGKILL, and measures the time until the first new commit.
 //! * `failover/transfer` transfers leadership under load, and measures the longest time between two commits.
 //!
+//! They run only when they are named, as in `cargo bench --bench failover -- failover`.
+//!
 //! Each prints its quantiles after criterion's figures. `CONVEYOR_FAILOVER_KILLS` and `CONVEYOR_FAILOVER_TRANSFERS` set
 //! the repetitions (at least 10), and `CONVEYOR_BENCH_DISK` chooses the folder.
 
@@ -14,7 +16,7 @@ mod parent;
 
 use std::time::Duration;
 
-use criterion::{Criterion, SamplingMode};
+use common::harness::{self, ARGS};
 use node::{HEARTBEAT_MS, TIMEOUT_MAX_MS, TIMEOUT_MIN_MS};
 use parent::Processes;
 
@@ -28,36 +30,46 @@ fn main() {
     if let Some(task) = node::task() {
         return node::run(task);
     }
-    // `cargo test --benches` only wants to know that it builds.
-    if !std::env::args().any(|argument| argument == "--bench") {
+    ARGS.mention("failover", &["failover"]);
+    if !ARGS.includes_long() || !ARGS.runs_criterion(&[]) {
         return;
     }
+    let mut processes = None;
+    let kills = times("CONVEYOR_FAILOVER_KILLS", 100);
+    measure("kill", kills, &mut processes, kill);
+    let transfers = times("CONVEYOR_FAILOVER_TRANSFERS", 30);
+    measure("transfer", transfers, &mut processes, transfer);
+}
+
+fn start() -> Processes {
     let [_, disk] = common::medium::media();
     println!(
         "election timeouts {TIMEOUT_MIN_MS} to {TIMEOUT_MAX_MS} ms, heartbeats every {HEARTBEAT_MS} ms"
     );
-    let mut processes = Processes::start(&disk.folder());
+    let processes = Processes::start(&disk.folder());
     disk.print_floor();
-    let kills = times("CONVEYOR_FAILOVER_KILLS", 100);
-    measure("kill", kills, || kill(&mut processes));
-    let transfers = times("CONVEYOR_FAILOVER_TRANSFERS", 30);
-    measure("transfer", transfers, || transfer(&mut processes));
+    processes
 }
 
 /// Has criterion do it so often, each time once, and prints the quantiles of what `once` returns, in
 /// microseconds.
-fn measure(name: &str, count: usize, mut once: impl FnMut() -> u64) {
-    let mut criterion = Criterion::default().configure_from_args();
-    let mut group = criterion.benchmark_group("failover");
+fn measure(
+    name: &str,
+    count: usize,
+    processes: &mut Option<Processes>,
+    once: fn(&mut Processes) -> u64,
+) {
+    let mut criterion = harness::criterion(count, 1);
+    let mut group = harness::group(&mut criterion, "failover");
     // Nothing is to be warmed up, and no sample is to be of more than one.
     group.warm_up_time(Duration::from_nanos(1));
     group.measurement_time(Duration::from_nanos(1));
-    group.sample_size(count).sampling_mode(SamplingMode::Flat);
     let mut times = Vec::new();
     group.bench_function(name, |bencher| {
+        let processes = processes.get_or_insert_with(start);
         bencher.iter_custom(|count| {
             let new = times.len();
-            times.extend((0..count).map(|_| once()));
+            times.extend((0..count).map(|_| once(processes)));
             Duration::from_micros(times[new..].iter().sum())
         });
     });

@@ -1,7 +1,9 @@
 //! A fleet of Conveyor's sidecars against three `serve` processes with their default settings, and beside etcd.
 //!
-//! `cargo bench --bench fleet -- [shipped] [load] [overload] [placement] [write]` runs the parts that are named, or all.
-//! `write` also puts the results into `docs/benchmarks.md`, with a plot and a page of details.
+//! `headline/router` is a benchmark of the router's writes from 900 connections.
+//!
+//! `cargo bench --bench fleet -- [shipped] [load] [overload] [placement] [write]` runs the parts that are named. `write` also
+//! puts the results into `docs/benchmarks.md`, with a plot and a page of details. By itself, it runs all parts.
 //!
 //! * `shipped` makes the calls of Conveyor's own programs, with a sidecar on each connection and a pipeline for every 20.
 //! * `load` assumes services that commit offsets.
@@ -22,7 +24,7 @@
 //! | `OTHER` | the program of `other`, such as an earlier release | none |
 //! | `ETCD` | the program of `etcd` | `etcd`, if installed |
 //! | `RATES` | a list of calls a second | 2,000 to 36,000 |
-//! | `CONNECTIONS` | connections to all nodes together | 10,000, and 900 for `overload` |
+//! | `CONNECTIONS` | connections to all nodes together | 10,000, and 900 for `overload` and `headline/router` |
 //! | `SECONDS` | the time for which `load` measures a rate | 5 |
 //! | `ROUNDS` | runs of each side in `load`, of which the median counts | 1 |
 //! | `CORES` | the processor time of each node in `overload` | 0.2 |
@@ -33,6 +35,9 @@ mod etcd;
 #[path = "../common/etcd_messages.rs"]
 mod etcd_messages;
 mod generator;
+#[path = "../common/harness.rs"]
+mod harness;
+mod headline;
 mod hpack;
 mod http2;
 mod load;
@@ -54,42 +59,38 @@ use std::path::Path;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
+use harness::ARGS;
 use options::Options;
 
 const PARTS: [&str; 4] = ["shipped", "load", "overload", "placement"];
 
 fn main() {
-    let has = |word: &str| std::env::args().any(|argument| argument == word);
-    // `cargo test --benches` only checks that the bench builds.
-    if !has("--bench") {
+    if ARGS.runs_criterion(&[&PARTS[..], &["write"]].concat()) {
+        headline::track(allow_connections);
+    }
+    ARGS.mention("fleet", &PARTS);
+    let [shipped, load, overload, placement] = PARTS.map(|part| {
+        ARGS.runs_load(part) || ARGS.words == ["write"] && ARGS.runs_unless_listed(part)
+    });
+    if !(shipped || load || overload || placement) {
         return;
     }
-    // Cargo passes a filter that is meant for another bench to this one too.
-    let mut filters = std::env::args().skip(1);
-    let is_filtered = filters.any(|it| !it.starts_with('-') && it != "write");
-    let [shipped, load, overload, placement] = PARTS.map(|part| !is_filtered || has(part));
-    if !(shipped || load || overload || placement) {
-        return println!("fleet has the parts {}", PARTS.join(", "));
-    }
-    let options = Options::read(has("--test"));
+    let options = Options::read(ARGS.is_brief());
     let connections = if shipped || load || placement {
         options.connections
     } else {
         options.overload_connections
     };
-    allow_open_files(connections as u64 + 100);
+    allow_connections(connections);
     hpack::check();
     http2::check();
 
     let mut docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
-    let copy = tempfile::tempdir().expect("a directory");
-    if options.is_test || !has("write") {
-        fs::create_dir(copy.path().join("benchmarks")).expect("a directory");
-        for page in [report::OVERVIEW, report::DETAILS] {
-            fs::copy(docs.join(page), copy.path().join(page)).expect("a copy");
-        }
-        docs = copy.path().to_owned();
+    let scratch = tempfile::tempdir().expect("a directory");
+    if options.is_test || !ARGS.names("write") {
+        docs = scratch.path().to_owned();
     }
+    fs::create_dir_all(docs.join("benchmarks")).expect("a directory");
 
     if load {
         let sweeps = load::run(&options);
@@ -121,7 +122,8 @@ fn main() {
 }
 
 /// Raises the limit of open files as far as allowed, for this process and for the servers.
-fn allow_open_files(needed: u64) {
+fn allow_connections(connections: usize) {
+    let needed = connections as u64 + 100;
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).expect("a higher limit of open files");

@@ -23,6 +23,15 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn read(is_test: bool) -> Self {
+        let default = if is_test {
+            "ours,ours-tls,other,etcd"
+        } else {
+            "ours,ours-tls,other,etcd,etcd-tls"
+        };
+        Self::with_sides(is_test, variable("SIDES").as_deref().unwrap_or(default))
+    }
+
+    pub(crate) fn with_sides(is_test: bool, sides: &str) -> Self {
         let text = |name, usual: &str, in_test: &str| {
             variable(name).unwrap_or_else(|| if is_test { in_test } else { usual }.to_owned())
         };
@@ -32,12 +41,7 @@ impl Options {
                 .as_deref()
                 .unwrap_or(env!("CARGO_BIN_EXE_conveyor-raft")),
         );
-        let sides = text(
-            "SIDES",
-            "ours,ours-tls,other,etcd,etcd-tls",
-            "ours,ours-tls,other,etcd",
-        );
-        let sides = list(&sides).filter_map(|name| side(name, &program));
+        let sides = list(sides).filter_map(|name| side(name, &program));
         let rates = text("RATES", RATES, "20,40");
         let mut rates: Vec<f64> = list(&rates).map(|it| positive("RATES", it)).collect();
         rates.sort_by(f64::total_cmp);

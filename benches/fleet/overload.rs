@@ -204,7 +204,7 @@ fn closed_loop_rate(fleet: &mut Fleet, [shallow, deep]: [usize; 2], seconds: f64
 }
 
 /// The calls a second that are answered with `depth` calls in flight.
-fn rate_at(fleet: &mut Fleet, depth: usize, seconds: f64) -> f64 {
+pub(crate) fn rate_at(fleet: &mut Fleet, depth: usize, seconds: f64) -> f64 {
     fleet.keep_in_flight(depth);
     fleet.run_for(seconds / 3.0);
     let start = fleet.now();

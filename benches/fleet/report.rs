@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::load::{Point, Sweep};
@@ -12,7 +13,7 @@ use crate::table::{Table, thousands};
 
 /// The pages with results, below `docs`.
 pub(crate) const OVERVIEW: &str = "benchmarks.md";
-pub(crate) const DETAILS: &str = "benchmarks/fleet.md";
+const DETAILS: &str = "benchmarks/fleet.md";
 
 /// The line that ends the results of a part in the manual.
 const END: &str = "<!-- to here -->";
@@ -75,15 +76,23 @@ fn machine() -> String {
     )
 }
 
-/// Replaces the results of a part in a page.
+/// Replaces the results of a part in a page. If the page or its markers are missing, it adds them.
 pub(crate) fn write_part(
     file: &Path,
     part: &str,
     results: impl Display,
 ) -> Result<(), Box<dyn Error>> {
     let start = format!("<!-- `cargo bench --bench fleet -- {part} write` writes from here -->");
-    let page = std::fs::read_to_string(file)?;
-    let (before, rest) = page.split_once(&start).ok_or(start.as_str())?;
+    let page = match std::fs::read_to_string(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        page => page?,
+    };
+    let Some((before, rest)) = page.split_once(&start) else {
+        return Ok(std::fs::write(
+            file,
+            format!("{page}\n{start}\n\n{results}\n{END}\n"),
+        )?);
+    };
     let (_, after) = rest.split_once(END).ok_or(END)?;
     Ok(std::fs::write(
         file,

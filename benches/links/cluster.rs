@@ -136,7 +136,6 @@ impl<S: StateMachine> Nodes<S> {
     }
 
     /// The applied index of the slowest node and of the fastest.
-    #[allow(dead_code, reason = "benches/peers uses it")]
     pub(crate) fn progress(&self) -> [u64; 2] {
         let applied = || self.nodes.iter().map(RaftNode::applied_index);
         [applied().min(), applied().max()].map(Option::unwrap_or_default)

@@ -157,6 +157,21 @@ impl Load {
         }
     }
 
+    /// The time of a run for each of its calls.
+    pub(crate) async fn time_per_call(
+        self,
+        store: &impl Store,
+        servers: &Servers,
+        sizes: Sizes,
+    ) -> Duration {
+        let began = Instant::now();
+        let outcomes = self.run(store, servers, sizes).await;
+        if let Some(error) = outcomes.errors.first() {
+            panic!("{}: a call failed: {error}", self.name);
+        }
+        began.elapsed() / outcomes.latencies.len() as u32
+    }
+
     /// Returns once every call has ended, so that the slowest calls count too.
     async fn run(self, store: &impl Store, servers: &Servers, sizes: Sizes) -> Outcomes {
         let ended = Arc::new(AtomicBool::new(false));

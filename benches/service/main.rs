@@ -1,11 +1,13 @@
 //! A map as a service of three processes with their default settings, called by the Rust client, and beside etcd.
 //!
-//! `cargo bench --bench service` prints the table of `docs/benchmarks.md`. Each side runs with and without TLS for its
-//! clients. In each round, every side gets a new cluster, which is filled and then measured under each load. Commands
-//! go on until each of our nodes has taken three snapshots, and are also measured with a persistent map. The nodes are
-//! this program, started with the command `serve`.
+//! `headline/service/{commands,queries,mixed}` are benchmarks of our side without TLS.
 //!
-//! The variables below start with `CONVEYOR_SERVICE_`.
+//! `cargo bench --bench service -- service` prints the table of `docs/benchmarks.md`. Each side runs with and without TLS
+//! for its clients. In each round, every side gets a new cluster, which is filled and then measured under each load.
+//! Commands go on until each of our nodes has taken three snapshots, and are also measured with a persistent map. The nodes
+//! are this program, started with the command `serve`.
+//!
+//! The variables below start with `CONVEYOR_SERVICE_`. The first two also apply to the benchmarks.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
@@ -18,20 +20,27 @@
 mod etcd;
 #[path = "../common/etcd_messages.rs"]
 mod etcd_messages;
+#[path = "../common/harness.rs"]
+mod harness;
+mod headline;
 mod load;
 mod map;
 #[path = "../common/servers.rs"]
 mod servers;
 
 use std::num::NonZeroU64;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use conveyor_raft::grpc::EdgeIdentity;
+use tokio::runtime::Runtime;
 
+use harness::{ARGS, short};
 use load::{Figures, LOADS, Load, Sizes, Store};
 use servers::{Servers, Side};
+
+const CERTS_PROGRAM: &str = env!("CARGO_BIN_EXE_conveyor-raft");
 
 /// The few commands of a test must cause snapshots too.
 const TEST_SETTINGS: [(&str, &str); 2] = [
@@ -57,37 +66,75 @@ impl Service {
 }
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if arguments.first().is_some_and(|first| first == "serve") {
+    if std::env::args()
+        .nth(1)
+        .is_some_and(|first| first == "serve")
+    {
         return map::serve();
     }
-    let has = |word: &str| arguments.iter().any(|argument| argument == word);
-    // Cargo passes a filter that is meant for another bench to this one too.
-    let is_filtered = arguments.iter().any(|argument| !argument.starts_with('-'));
-    // Without `--bench`, `cargo test --benches` only checks that the bench builds.
-    if has("--bench") && (!is_filtered || has("service")) {
-        compare(has("--test"));
+    if ARGS.runs_criterion(&["service"]) {
+        let runtime = runtime();
+        headline::track(&runtime, sizes(short()), || {
+            let side = Side {
+                name: "conveyor-raft".to_owned(),
+                program: this_program(),
+                is_etcd: false,
+                has_tls: false,
+            };
+            let servers = Servers::start(&side, Path::new(CERTS_PROGRAM), short());
+            let _context = runtime.enter();
+            let store = map::MapClient::new(endpoints(&side, &servers), None);
+            (servers, store)
+        });
     }
+    if ARGS.runs_load("service") {
+        compare(ARGS.is_brief());
+    }
+    ARGS.mention("service", &["service"]);
     ExitCode::SUCCESS
 }
 
-fn compare(is_test: bool) {
-    let number = |name: &str, usual: u64, in_test: u64| match variable(name) {
-        Some(text) => match text.trim().parse::<NonZeroU64>() {
-            Ok(number) => number.get(),
-            Err(_) => panic!("CONVEYOR_SERVICE_{name}: {text:?} is not a positive number"),
-        },
-        None if is_test => in_test,
-        None => usual,
-    };
-    let sizes = Sizes {
-        callers: number("CALLERS", 1024, 16),
-        keys: number("KEYS", 300_000, 200),
-        duration: Duration::from_secs(number("SECONDS", 5, 0)),
-        snapshots: 3,
-    };
-    let rounds = number("ROUNDS", 1, 1);
+fn number(name: &str, default: u64) -> u64 {
+    variable(name).map_or(default, |text| match text.trim().parse::<NonZeroU64>() {
+        Ok(number) => number.get(),
+        Err(_) => panic!("CONVEYOR_SERVICE_{name}: {text:?} is not a positive number"),
+    })
+}
 
+fn sizes(is_test: bool) -> Sizes {
+    let [callers, keys, seconds] = if is_test {
+        [16, 200, 0]
+    } else {
+        [1024, 300_000, 5]
+    };
+    Sizes {
+        callers: number("CALLERS", callers),
+        keys: number("KEYS", keys),
+        duration: Duration::from_secs(number("SECONDS", seconds)),
+        snapshots: 3,
+    }
+}
+
+fn this_program() -> PathBuf {
+    std::env::current_exe().expect("the path of this program")
+}
+
+/// One thread, so that the callers leave the other cores to the nodes.
+fn runtime() -> Runtime {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_all().build().expect("a runtime")
+}
+
+fn endpoints(side: &Side, servers: &Servers) -> Vec<String> {
+    let scheme = if side.has_tls { "https" } else { "http" };
+    let addresses = servers.addresses.iter();
+    addresses
+        .map(|address| format!("{scheme}://{address}"))
+        .collect()
+}
+
+fn compare(is_test: bool) {
+    let (sizes, rounds) = (sizes(is_test), number("ROUNDS", 1));
     let services = services();
     let mut runs = vec![Vec::new(); services.len()];
     // The sides alternate, because the speed of a shared machine drifts.
@@ -123,8 +170,7 @@ fn services() -> Vec<Service> {
             services.push(service(", persistent map", false, true));
         }
     };
-    let this_program = std::env::current_exe().expect("the path of this program");
-    add("conveyor-raft", &this_program, false);
+    add("conveyor-raft", &this_program(), false);
     let etcd = servers::locate(variable("ETCD").as_deref().unwrap_or("etcd"));
     match servers::etcd_version(&etcd) {
         Some(version) => add(&format!("etcd {version}"), &etcd, true),
@@ -143,20 +189,12 @@ fn run_service(service: &Service, sizes: Sizes, is_test: bool) -> Vec<Figures> {
     if is_test {
         variables.extend(TEST_SETTINGS);
     }
-    let certs_program = Path::new(env!("CARGO_BIN_EXE_conveyor-raft"));
-    let mut servers = Servers::start_with(side, certs_program, is_test, &variables);
-    let scheme = if side.has_tls { "https" } else { "http" };
-    let addresses = servers.addresses.iter();
-    let endpoints: Vec<_> = addresses
-        .map(|address| format!("{scheme}://{address}"))
-        .collect();
+    let mut servers = Servers::start_with(side, Path::new(CERTS_PROGRAM), is_test, &variables);
+    let endpoints = endpoints(side, &servers);
     let load_identity = || EdgeIdentity::load(&servers.client_files()).expect("a certificate");
     let identity = side.has_tls.then(load_identity);
 
-    // One thread, so that the callers leave the other cores to the nodes.
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build().expect("a runtime");
-    let figures = runtime.block_on(async {
+    let figures = runtime().block_on(async {
         if side.is_etcd {
             let store = etcd::Etcd::connect(&endpoints, identity.as_ref()).await;
             // It has its state on disk, and writes no copy of it.

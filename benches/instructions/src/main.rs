@@ -54,7 +54,7 @@ fn counted_applies(router: &mut Router, batches: &[Vec<Vec<u8>>]) {
 
 fn append(size: usize, groups: u64) -> u64 {
     let [ram, _] = media();
-    let mut own = OwnLog::single_threaded(&ram.folder());
+    let mut own = OwnLog::single_threaded(&ram.folder(), 512 << 20);
     let group = Group::new(size);
     // Everything has been run once, the first batch included.
     (0..2).for_each(|_| own.append(&group));
