@@ -50,8 +50,8 @@ fn track(runtime: &Runtime, name: &str, all: &[(usize, usize)], compression: Pee
     let mut criterion = harness::criterion(20, 3);
     let mut group = harness::group(&mut criterion, name);
     // The group `cluster_commit` shows that both media work.
-    let skipped = usize::from(short() && varies_size);
-    for medium in media().into_iter().skip(skipped) {
+    let count = if short() && varies_size { 1 } else { 2 };
+    for medium in media().into_iter().take(count) {
         for (clients, bytes) in cases(all) {
             group.throughput(Throughput::ElementsAndBytes {
                 elements: 1,

@@ -244,7 +244,7 @@ fn track_one<S: Keyed>(runtime: &Runtime, name: &str) {
     let mut criterion = harness::criterion(SAMPLES, 30);
     let mut group = harness::group(&mut criterion, "cluster_state");
     group.throughput(Throughput::Elements(commands));
-    let ([_, disk], mut load) = (media(), None);
+    let (disk, mut load) = (harness::disk_unless_short(media()), None);
     group.bench_function(name, |bencher| {
         let load = load.get_or_insert_with(|| runtime.block_on(Load::<S>::start(&disk, keys)));
         bencher.iter_custom(|count| runtime.block_on(load.run(count * commands)));

@@ -140,6 +140,11 @@ pub(crate) fn short() -> bool {
     ARGS.is_test()
 }
 
+/// Of the RAM file system and the disk, the one for a benchmark on disk. A test saves the seconds that new segments take.
+pub(crate) fn disk_unless_short<T>([ram, disk]: [T; 2]) -> T {
+    if short() { ram } else { disk }
+}
+
 fn configured(samples: usize, seconds: u64, noise: f64) -> Criterion {
     let time = Duration::from_secs(seconds);
     // A group's settings would override the arguments, so these are made here.

@@ -78,7 +78,8 @@ impl Load {
 
 pub(crate) fn track(setup: impl Fn() -> Setup) {
     let (keys, commands) = if short() { (100, 100) } else { (KEYS, 20_000) };
-    let (runtime, [_, disk], mut load) = (Runtime::new().expect("a runtime"), media(), None);
+    let runtime = Runtime::new().expect("a runtime");
+    let (disk, mut load) = (harness::disk_unless_short(media()), None);
     let mut criterion = harness::criterion(10, 20);
     let mut group = harness::group(&mut criterion, "headline");
     group.throughput(Throughput::Elements(commands));

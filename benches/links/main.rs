@@ -95,7 +95,8 @@ fn bench(
     setup: impl Fn(Case) -> Setup,
     sample: impl AsyncFn(&mut Nodes) -> Duration,
 ) {
-    let (runtime, [_, disk]) = (Runtime::new().expect("a runtime"), medium::media());
+    let runtime = Runtime::new().expect("a runtime");
+    let disk = harness::disk_unless_short(medium::media());
     let mut criterion = harness::criterion(10, 10);
     let mut group = harness::group(&mut criterion, group);
     group.throughput(amount);
