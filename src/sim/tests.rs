@@ -64,8 +64,15 @@ fn everyday_seeds_break_no_invariant() {
 #[test]
 fn a_seed_repeats_bit_for_bit() {
     let plan = Plan::draw(&options(1_001));
-    let first = run_faults(LedgerWorkload, &plan);
-    assert_eq!(first, run_faults(LedgerWorkload, &plan));
+    let run = || {
+        if by_tier(false, true) {
+            return run_faults(LedgerWorkload, &plan);
+        }
+        let mut world = World::new(LedgerWorkload, plan.clone());
+        assert_eq!(world.run(plan.chaos_us / 2, |_| false), Ok(false), "{plan}");
+        world.report()
+    };
+    assert_eq!(run(), run());
 }
 
 /// No further segment is ever prepared, so commands that do not fit the first one wait in the driver.
@@ -88,7 +95,7 @@ fn a_command_without_room_ends_at_its_deadline() {
 
 #[test]
 fn a_cluster_on_slow_disks_or_long_links_elects_a_leader_that_stays() {
-    for slow in [(500_000, 0), (0, 400_000)] {
+    for slow in first_or_all([(500_000, 0), (0, 400_000)]) {
         let mut plan = Plan::draw(&options(1));
         (plan.nodes, plan.spares, plan.chaos_us) = (3, 0, 0);
         plan.strikes.clear();
@@ -176,7 +183,8 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
     for file in std::fs::read_dir(folder).expect("the scripts are there") {
         let path = file.expect("a file").path();
         let text = std::fs::read_to_string(&path).expect("readable");
-        let plan: Plan = text.parse().expect("a script");
+        let mut plan: Plan = text.parse().expect("a script");
+        plan.truth_every = by_tier(97, plan.truth_every);
         // The quick tier runs only the scripts with few commands.
         if plan.rates.proposals.start < by_tier(50_000, 0) {
             continue;
@@ -366,7 +374,9 @@ fn a_command_that_cannot_be_applied_is_skipped() {
     let stopped = world.run(10_000_000, |world| world.stopped_at().is_some());
     assert_eq!(stopped, Ok(true), "{plan}");
     simulate_plan(LedgerWorkload, &plan).unwrap_or_else(|why| panic!("{why}"));
-    run_faults(RegisterWorkload, &plan);
+    if by_tier(false, true) {
+        run_faults(RegisterWorkload, &plan);
+    }
 }
 
 /// Node by node, with one downgrade in between. The level rises once all nodes know it; a node that is

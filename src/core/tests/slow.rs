@@ -6,6 +6,7 @@ use super::election::led;
 use super::seeds::leader;
 use super::support::cores::{Cores, MS, T_MAX, T_MIN};
 use super::support::script::{Script, grant, heartbeat, matched, request};
+use crate::types::test_tier::by_tier;
 use crate::types::{LogId, Micros, NodeId};
 
 const SECOND: Micros = 1_000 * MS;
@@ -43,7 +44,7 @@ fn serving(cores: &mut Cores, within: Micros) -> NodeId {
 #[test]
 fn a_leader_is_elected_within_ten_seconds_and_stays() {
     for slow in SLOW_TIMINGS {
-        for seed in 0..24 {
+        for seed in 0..by_tier(8, 24) {
             let mut cores = slowed(seed, slow);
             let old = leader(&cores).expect("led");
             cores.crash(old);

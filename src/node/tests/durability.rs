@@ -2,7 +2,7 @@
 
 use tokio::sync::oneshot;
 
-use super::drivers::{Answer, Drivers, arrival, led};
+use super::drivers::{Answer, Drivers, Journal, arrival, led, with_leader};
 use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
@@ -10,7 +10,7 @@ use crate::entry::EntryBatch;
 use crate::error::{Budget, ProposeError, ReadError};
 use crate::node::inbox::ReadWaiter;
 use crate::types::{LogIndex, NodeId};
-use crate::wal::{MemoryDisk, SyncPolicy};
+use crate::wal::{LogOptions, MemoryDisk, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
 
@@ -326,10 +326,22 @@ fn a_cluster_of_one_waits_for_its_disk() {
     assert_eq!(drivers.node(1).shared.published().term, term);
 }
 
+/// For tests that fill a budget, after which a snapshot would take most of their time.
+fn led_without_snapshots() -> (Drivers, NodeId) {
+    let options = LogOptions {
+        segment_bytes: 8 << 20,
+        sync: SyncPolicy::Sync,
+        ..LogOptions::default()
+    };
+    with_leader(Drivers::of(Journal::default, 3, options, |snapshots| {
+        snapshots.every_bytes = 128 << 20;
+    }))
+}
+
 #[test]
 fn uncommitted_bytes_are_limited() {
     const MIB: usize = 1 << 20;
-    let (mut drivers, leader) = led();
+    let (mut drivers, leader) = led_without_snapshots();
     for node in (1..=3).filter(|node| *node != leader) {
         drivers.node_mut(node).disk_stalls = true;
     }
@@ -360,7 +372,7 @@ fn uncommitted_bytes_are_limited() {
 #[test]
 fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
     for (mebibytes, all_succeed) in [(60, true), (70, false)] {
-        let (mut drivers, leader) = led();
+        let (mut drivers, leader) = led_without_snapshots();
         for node in 1..=3 {
             drivers.node_mut(node).disk_stalls = node != leader;
         }

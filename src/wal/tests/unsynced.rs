@@ -206,7 +206,7 @@ fn any_subset_of_unsynced_pages_and_sectors_recovers() {
     let cut = cut_after(6, false);
     assert_eq!(cut.dirty.len(), 4, "{:?}", cut.dirty);
     for torn in 0..4 {
-        for sectors in 1..u8::MAX {
+        for sectors in (1..u8::MAX).step_by(by_tier(7, 1)) {
             for others in [0, u8::MAX] {
                 cut.check(|nth| if nth == torn { sectors } else { others });
             }

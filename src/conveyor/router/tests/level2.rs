@@ -372,6 +372,9 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
         let line = line.replace('#', &draw(2, 3).to_string());
         let outcome = checked.apply_line(&line.replace('%', &draw(3, 9).to_string()));
         applied[nth] += usize::from(matches!(outcome, Outcome::Applied(_)));
+        if by_tier(step >= 300, false) && applied.iter().all(|count| *count > 5) {
+            break;
+        }
     }
     assert!(applied.iter().all(|count| *count > 5), "{applied:?}");
 }

@@ -357,7 +357,7 @@ impl Run {
 #[test]
 fn a_batch_passes_every_stage_once_or_is_refused() {
     let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS")
-        .map_or(by_tier(4, 12), |it| it.parse().expect("a number"));
+        .map_or(by_tier(2, 12), |it| it.parse().expect("a number"));
     let mut acknowledged = 0;
     for seed in 0..seeds {
         println!("seed {seed}");
