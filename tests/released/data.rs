@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::common::certs::{Leaf, ca_of};
 use crate::common::clusters::leader;
-use crate::told::{Release, releases};
+use crate::told::{Release, releases_with};
 use crate::{common, told, write};
 
 /// A file that is kept compressed.
@@ -96,7 +96,7 @@ fn assert_same(now: &BTreeSet<String>, before: &BTreeSet<String>) {
 
 #[test]
 fn the_program_reads_released_directories_and_backups() {
-    for release in releases() {
+    for release in releases_with("cluster.tar.gz") {
         let dir = extracted(&release.kept("cluster.tar.gz"));
         told::follow(
             &release.kept("data.txt"),
@@ -110,7 +110,7 @@ fn the_program_reads_released_directories_and_backups() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_goes_on_with_its_state_and_sessions() {
     let _guard = common::real_time_guard();
-    for release in releases() {
+    for release in releases_with("cluster.tar.gz") {
         go_on(&release).await;
     }
 }
@@ -154,7 +154,7 @@ async fn go_on(release: &Release) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_cluster_begins_with_a_released_backup() {
     let _guard = common::real_time_guard();
-    for release in releases() {
+    for release in releases_with("cluster.tar.gz") {
         begin_with_backups(&release).await;
     }
 }

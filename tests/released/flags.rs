@@ -3,7 +3,7 @@
 //! `flags.txt` has a command line each: with `--help` behind it nothing is done, and what is unknown is refused all
 //! the same. `$NAME` stands for a variable that the help of the command names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
@@ -25,12 +25,48 @@ const VALUES: &[&str] = &[
 
 fn is_taken(line: &str) -> bool {
     let here = Path::new(".");
-    match line.rsplit_once('$') {
-        Some((command, name)) => help(command.trim()).contains(&format!("[env: {name}=")),
-        None => run(here, line.split(' ').chain(["--help"]))
-            .status
-            .success(),
+    run(here, line.split(' ').chain(["--help"]))
+        .status
+        .success()
+}
+
+/// The lines that are not taken. Starting the program costs the most, so one call tries many options of a command.
+fn not_taken(lines: &BTreeSet<String>) -> Vec<&str> {
+    let mut gone = Vec::new();
+    let mut helps = BTreeMap::new();
+    // By command and round. The values of an option go into different rounds, since it may be given only once.
+    let mut calls: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut rounds = BTreeMap::new();
+    for line in lines.iter().map(String::as_str) {
+        let (command, last) = line.rsplit_once(' ').unwrap_or(("", line));
+        if let Some(name) = last.strip_prefix('$') {
+            let text = helps.entry(command).or_insert_with(|| help(command));
+            gone.extend((!text.contains(&format!("[env: {name}="))).then_some(line));
+        } else if last.starts_with("--") {
+            let name = match last {
+                // Either ends the parsing, so they cannot share a call.
+                "--version" => "--help",
+                _ => last.split('=').next().unwrap_or(last),
+            };
+            let round = rounds.entry((command, name)).or_insert(0);
+            let call = calls.entry((command, *round)).or_default();
+            call.push((name == "--help", last, line));
+            *round += 1;
+        } else if !is_taken(line) {
+            gone.push(line);
+        }
     }
+    for ((command, _), mut options) in calls {
+        // The option that ends the parsing comes last.
+        options.sort_unstable();
+        let together = Vec::from_iter(options.iter().map(|(_, option, _)| *option));
+        if !is_taken(format!("{command} {}", together.join(" ")).trim()) {
+            // An option and its alias are refused together, although each is taken.
+            let each = options.into_iter().map(|(_, _, line)| line);
+            gone.extend(each.filter(|line| !is_taken(line)));
+        }
+    }
+    gone
 }
 
 fn help(command: &str) -> String {
@@ -133,6 +169,22 @@ fn released_commands_flags_and_variables_are_taken() {
         let lines: Vec<_> = lines.into_iter().map(|line| line + "\n").collect();
         return fs::write(&file, lines.concat()).expect("written");
     }
-    let gone: Vec<_> = lines.into_iter().filter(|line| !is_taken(line)).collect();
+    let gone = not_taken(&lines);
     assert!(gone.is_empty(), "not taken any more:\n{}", gone.join("\n"));
+}
+
+#[test]
+fn what_the_program_lacks_is_found_among_what_it_takes() {
+    let lacking = [
+        "no-such-command",
+        "status $NO_SUCH_VARIABLE",
+        "status --output=zzz",
+        "status --zzz",
+    ];
+    let taken = ["--help", "--json", "--output=text", "--version"];
+    let mut lines = BTreeSet::from(lacking.map(str::to_owned));
+    lines.extend(taken.map(|option| format!("status {option}")));
+    let mut gone = not_taken(&lines);
+    gone.sort_unstable();
+    assert_eq!(gone, lacking);
 }

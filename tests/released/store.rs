@@ -7,7 +7,7 @@ use redb::ReadableTable;
 
 use crate::common;
 use crate::data::extracted;
-use crate::told::{promised, releases};
+use crate::told::{promised, releases_with};
 use crate::write_serde;
 use crate::write_store::{COMMANDS, derived, put, start};
 
@@ -20,7 +20,7 @@ fn a_secret_gives_the_released_cluster_id_and_cas() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_store_goes_on_with_its_state_and_sessions() {
     let _guard = common::real_time_guard();
-    for release in releases().filter(|release| release.has("store.tar.gz")) {
+    for release in releases_with("store.tar.gz") {
         let dir = extracted(&release.kept("store.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
         let session = session.parse().expect("a number");
@@ -44,7 +44,7 @@ async fn a_released_store_goes_on_with_its_state_and_sessions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
     let _guard = common::waiting_guard();
-    for release in releases().filter(|release| release.has("serde.tar.gz")) {
+    for release in releases_with("serde.tar.gz") {
         let dir = extracted(&release.kept("serde.tar.gz"));
         let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
         let session = session.parse().expect("a number");

@@ -11,6 +11,7 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 use crate::common::processes::BINARY;
+use crate::common::test_tier::by_tier;
 
 /// Names the program of a release that is to be kept: then answers are written down in place of compared.
 const RECORD: &str = "CONVEYOR_RECORD_FROM";
@@ -43,20 +44,22 @@ impl Release {
     pub(crate) fn kept(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
-
-    /// Older releases lack the files of later features.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.kept(name).exists()
-    }
 }
 
-/// All releases, or the one that is recorded. Each is printed in its turn, so that a failed test names it.
-pub(crate) fn releases() -> impl Iterator<Item = Release> {
-    let names = match std::env::var("CONVEYOR_RECORD_TO") {
+/// The releases that have this archive, or the one that is recorded. The quick tier takes the oldest and the newest of
+/// them. Each is printed in its turn, so that a failed test names it.
+pub(crate) fn releases_with(archive: &str) -> impl Iterator<Item = Release> {
+    let mut names = match std::env::var("CONVEYOR_RECORD_TO") {
         Ok(name) => vec![name],
         Err(_) => RELEASES.iter().copied().map(str::to_owned).collect(),
     };
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
+    // Older releases lack the files of later features.
+    names.retain(|name| tests.join(name).join(archive).exists());
+    assert!(!names.is_empty(), "no release has {archive}");
+    if by_tier(names.len() > 2, false) {
+        names.drain(1..names.len() - 1);
+    }
     let names = names.into_iter().inspect(|name| println!("release {name}"));
     names.map(move |name| Release(tests.join(name)))
 }
