@@ -10,17 +10,21 @@ fn pause(begun: Instant, timeout: Duration, why: impl Display) -> Duration {
     (waited / 10).clamp(Duration::from_millis(2), Duration::from_millis(20))
 }
 
-/// Blocks until an attempt succeeds. A failure of the test names the last error.
+/// Blocks until an attempt succeeds. A failure of the test names the last error. A slow attempt, such as one that starts
+/// a program, is followed by a longer pause, so that waiting leaves the processors to other tests.
 pub(crate) fn retry<T, E: Display>(
     timeout: Duration,
     mut attempt: impl FnMut() -> Result<T, E>,
 ) -> T {
     let begun = Instant::now();
     loop {
-        match attempt() {
+        let attempted = Instant::now();
+        let why = match attempt() {
             Ok(found) => return found,
-            Err(why) => std::thread::sleep(pause(begun, timeout, why)),
-        }
+            Err(why) => why,
+        };
+        let rest = (3 * attempted.elapsed()).min(Duration::from_millis(150));
+        std::thread::sleep(pause(begun, timeout, why).max(rest));
     }
 }
 

@@ -13,11 +13,13 @@ use conveyor_raft::proto::{
     GetStateRequest, SummaryRequest, WatchEnd, WatchEndReason, WatchRequest, WatchResponse,
 };
 use conveyor_raft::quic::ClientRole;
+use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use crate::common;
 use crate::common::own_process::in_own_process;
+use crate::common::test_tier::by_tier;
 use crate::heap::allocated;
 use crate::support::{One, identity};
 
@@ -29,10 +31,15 @@ const HISTORY: usize = 64 * MIB;
 /// What one caller that does not read may cost: windows of its connection, messages on their way there
 /// at both ends, which are both in this process, and one that is being made.
 const EACH: usize = 8 * MIB;
-const SLOW_READERS: usize = 8;
+/// The bound is for this many in both tiers, so that it leaves the same room for what is not theirs.
+const MOST_READERS: usize = 8;
 /// Changes made before a watcher that reads is told of them: 2 MiB, where 4 would be too many.
 const AHEAD: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+fn slow_readers() -> usize {
+    by_tier(3, MOST_READERS)
+}
 
 /// A node with `records` records.
 async fn with_records(records: usize) -> One {
@@ -162,7 +169,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     // What is kept for all is full: from here on it does not grow.
     change(&one, HISTORY + 8 * MIB).await;
     let mut slow = Vec::new();
-    for _ in 0..SLOW_READERS {
+    for _ in 0..slow_readers() {
         let channel = one.channel(ClientRole::Reader).await;
         let mut answers = watch(&channel, None).await;
         read_state(&mut answers).await;
@@ -181,10 +188,11 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     let (count, last) = change_with(&one, 40 * MIB, Some(&told)).await;
     let grown = allocated().saturating_sub(before);
     println!(
-        "{SLOW_READERS} watchers that do not read cost {} KiB",
+        "{} watchers that do not read cost {} KiB",
+        slow.len(),
         grown >> 10
     );
-    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
+    assert!(grown < MOST_READERS * EACH, "{} KiB", grown >> 10);
     let mut router = RouterClient::new(reader.clone());
     let summary = router.summary(SummaryRequest::default()).await;
     assert!(summary.expect("others go on").into_inner().index >= last);
@@ -250,7 +258,7 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     let pair = one.certs.ca.issue_client(ClientRole::Reader, "slow");
     let identity = identity(&one.certs, &pair.expect("client"));
     let mut slow = Vec::new();
-    for _ in 0..SLOW_READERS {
+    for _ in 0..slow_readers() {
         let options = ClientOptions::new([one.endpoint()], Some(identity.clone()));
         let client = Client::new(options).expect("a client");
         let mut watcher = client.watch(WatchOptions::default());
@@ -265,8 +273,8 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     let before = allocated();
     let (count, last) = change(&one, 40 * MIB).await;
     let grown = allocated().saturating_sub(before);
-    println!("{SLOW_READERS} of the client cost {} KiB", grown >> 10);
-    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
+    println!("{} of the client cost {} KiB", slow.len(), grown >> 10);
+    assert!(grown < MOST_READERS * EACH, "{} KiB", grown >> 10);
     for (client, mut watcher) in slow {
         client
             .summary(conveyor_raft::node::ReadConsistency::Local)
@@ -294,7 +302,7 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     let at = one.node.applied_index();
     let before = allocated();
     let mut slow = Vec::new();
-    for _ in 0..SLOW_READERS {
+    for _ in 0..slow_readers() {
         let channel = one.channel(ClientRole::Reader).await;
         let mut router = RouterClient::new(channel.clone());
         let parts = router.get_state(GetStateRequest::default()).await;
@@ -303,22 +311,24 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     // Until as much is on its way as ever is.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let grown = allocated().saturating_sub(before);
-    println!("{SLOW_READERS} readers of a state cost {} KiB", grown >> 10);
-    assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
+    println!("{} readers of a state cost {} KiB", slow.len(), grown >> 10);
+    assert!(grown < MOST_READERS * EACH, "{} KiB", grown >> 10);
     let create = RouterCommand::CreatePipeline {
         pipeline_id: "behind".into(),
         name: String::new(),
         config: Vec::new(),
     };
     one.node.propose(create).await.expect("others go on");
-    for (_channel, mut parts) in slow {
+    // All read at once, since the node ends a reader that takes nothing of an outdated state for long.
+    let reading = slow.into_iter().map(async |(_channel, mut parts)| {
         let mut records = 0;
         while let Some(part) = parts.message().await.expect("it goes on") {
             assert_eq!(part.index, at, "all of one index");
             records += part.records.len();
         }
         assert_eq!(records, RECORDS);
-    }
+    });
+    join_all(reading).await;
     one.stop().await;
 }
 

@@ -10,9 +10,11 @@ mod hosts;
 mod pages;
 mod proxies;
 mod resources;
+mod sessions;
 mod stalled_streams;
+mod state_limits;
 #[path = "../serve/support/mod.rs"]
-#[allow(dead_code, reason = "the program `serve` uses all of it")]
+#[allow(dead_code, reason = "the program `serve` uses the rest")]
 mod support;
 mod torture;
 mod upgrades;

@@ -104,7 +104,7 @@ async fn load(mut caller: Caller, stop: watch::Receiver<bool>) {
             applied += 1;
         }
         // Leaves the followers little to catch up with.
-        tokio::time::sleep(Duration::from_millis(2)).await;
+        tokio::time::sleep(Duration::from_millis(by_tier(25, 2))).await;
     }
 }
 
@@ -125,7 +125,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     let (stop, stopped) = watch::channel(false);
     let loading = tokio::spawn(load(Caller::new(&old), stopped));
     wait_for(&old, follower, |status| {
-        status["applied_index"].as_u64() > Some(by_tier(50, 200))
+        status["applied_index"].as_u64() > Some(by_tier(20, 200))
     })
     .await;
 

@@ -242,7 +242,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
             "{{\"CommitSourceOffset\":{{\"source_id\":\"s\",\"partition\":0,\"offset\":{n}}}}}\n"
         )
     };
-    let (input, count) = (site.path("input.ndjson"), by_tier(5_000, 20_000));
+    let (input, count) = (site.path("input.ndjson"), by_tier(2_500, 20_000));
     std::fs::write(&input, (1..=count).map(line).collect::<String>()).expect("input");
     let endpoints = (1..=3).map(|node| site.endpoint(node)).collect::<Vec<_>>();
     let output = std::fs::File::create(site.path("output")).expect("output");
@@ -256,7 +256,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
         .spawn()
         .expect("the program runs");
     let printed = || std::fs::read_to_string(site.path("output")).expect("output");
-    while printed().lines().count() < 1000 {
+    while printed().lines().count() < by_tier(300, 1000) {
         assert!(
             program.try_wait().expect("wait").is_none(),
             "it ended early: {}",

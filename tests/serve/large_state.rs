@@ -1,27 +1,16 @@
-//! Lists that are too long for a worker of the runtime, a state that nears a limit, and a slow snapshot.
+//! Lists that are too long for a worker of the runtime, and a slow snapshot.
 
-use conveyor_raft::client::BATCH;
 use conveyor_raft::grpc::connect;
 use conveyor_raft::proto::conveyor_etl::registry::ListServicesRequest;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
-use conveyor_raft::router::{ServiceFilter, limits};
+use conveyor_raft::router::ServiceFilter;
 use conveyor_raft::{ReadConsistency, RouterCommand};
 
 use crate::common;
 use crate::common::clusters::lasting;
 use crate::common::noise::noise;
 use crate::common::processes::{Site, TIMEOUT, run, stdout};
-use crate::support::client::{Caller, library, operator};
-use crate::support::metrics::{get, scraped, until, value};
-
-async fn apply_all(site: &Site, commands: impl Iterator<Item = RouterCommand>) {
-    let client = library(site, TIMEOUT);
-    let session = client.open_session().await.expect("a session");
-    for batch in Vec::from_iter(commands).chunks(BATCH) {
-        let outcomes = session.propose_batch(batch.to_vec()).await;
-        assert!(outcomes.expect("sent").iter().all(Result::is_ok));
-    }
-}
+use crate::support::client::{apply_all, library, operator};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_lists_and_long_searches_are_complete() {
@@ -70,27 +59,6 @@ async fn long_lists_and_long_searches_are_complete() {
         let listed = Vec::from_iter(list.services.into_iter().map(|one| one.service_id));
         assert_eq!(listed, expected);
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_warns_before_the_state_reaches_a_limit() {
-    let _guard = common::waiting_guard();
-    let site = Site::new(1);
-    let port = scraped(&site, 1);
-    let _node = site.start(1);
-    let create = |nth| RouterCommand::CreatePipeline {
-        pipeline_id: format!("p{nth}"),
-        name: String::new(),
-        config: Vec::new(),
-    };
-    apply_all(&site, (0..limits::MAX_PIPELINES * 4 / 5).map(create)).await;
-    let warning = "pipelines are close to their limit";
-    until("a warning", || site.log(1).contains(warning).then_some(()));
-    let status = Caller::new(&site).status(&site.endpoint(1)).await;
-    assert!(status.expect("a status").advice().contains(warning));
-    let (_, figures) = get(port, "GET /metrics").expect("metrics");
-    let series = "conveyor_raft_state_limit_used_ratio{node=\"1\",section=\"pipelines\"}";
-    assert_eq!(value(&figures, series), Some(0.8));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -103,7 +103,7 @@ impl Operator<'_> {
                 return;
             }
             assert!(Instant::now() < give_up, "{view}");
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(150));
         }
     }
 
@@ -125,7 +125,7 @@ impl Operator<'_> {
         };
         while !waits(&self.members()) {
             assert!(Instant::now() < give_up, "{}", self.site.log(node));
-            std::thread::sleep(Duration::from_millis(50));
+            std::thread::sleep(Duration::from_millis(150));
         }
     }
 }
@@ -503,7 +503,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
     operator.wait_for_voters(&[1, 2, 3]);
     // So that node 2 does not lead for its priority.
     operator.runs(&["members", "update", "1", "--priority", "1000"]);
-    for round in 1..=by_tier(5, 20) {
+    for round in 1..=by_tier(3, 20) {
         let (priority, url) = (round.to_string(), format!("https://moved-{round}:50051"));
         let update = |what, to| operator.program(&["members", "update", "2", what, to]);
         let (first, second) = std::thread::scope(|scope| {

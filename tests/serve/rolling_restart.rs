@@ -12,8 +12,8 @@ use crate::support::history::History;
 
 async fn load(mut caller: Caller, stop: watch::Receiver<bool>) -> History {
     let mut history = History::begin(&mut caller).await;
-    while !*stop.borrow() {
-        history.send(&mut caller).await;
+    while !*stop.borrow() || history.acknowledged.len() <= 20 {
+        history.send_and_pause(&mut caller).await;
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     history
@@ -40,7 +40,7 @@ async fn until(site: &Site, node: u64, args: &[&str]) {
             "{args:?} at {node}: {}",
             stderr(&output)
         );
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 

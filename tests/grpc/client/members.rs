@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::{CONNECTIONS, watched};
+use crate::common::test_tier::by_tier;
 use crate::common::waiting_guard;
 use crate::support::scripted::{Scripted, in_time};
 use crate::support::{One, identity, settled, sidecar};
@@ -149,6 +150,10 @@ impl Site {
         for _ in 0..NODES {
             is_answered &= client.propose_bytes([1]).await.is_ok();
             is_answered &= client.summary(Local).await.is_ok();
+            // A call that fails has already made many attempts.
+            if by_tier(!is_answered, false) {
+                break;
+            }
         }
         let called = std::mem::take(&mut self.script.lock().expect("no panic").called);
         (is_answered, called.into_iter().collect())

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::client::{Client, ClientOptions};
+use conveyor_raft::client::{BATCH, Client, ClientOptions};
 use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
@@ -34,6 +34,16 @@ pub(crate) fn library(site: &Site, deadline: Duration) -> Client {
     let mut options = ClientOptions::new(endpoints, Some(operator(site)));
     options.deadline = deadline;
     Client::new(options).expect("a client")
+}
+
+/// Applies commands in batches, each exactly once.
+pub(crate) async fn apply_all(site: &Site, commands: impl Iterator<Item = RouterCommand>) {
+    let client = library(site, TIMEOUT);
+    let session = client.open_session().await.expect("a session");
+    for batch in Vec::from_iter(commands).chunks(BATCH) {
+        let outcomes = session.propose_batch(batch.to_vec()).await;
+        assert!(outcomes.expect("sent").iter().all(Result::is_ok));
+    }
 }
 
 /// What a caller knows of a command.
