@@ -24,8 +24,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The first subject on which the parts of a driver that has not failed disagree.
     pub(super) fn inconsistency(&self) -> Option<&'static str> {
         let (core, log) = (&self.core, &self.log);
-        let in_log = (log.snapshot(), log.last(), log.hard_state());
-        let in_core = (core.log_start(), core.last(), core.hard_state());
+        let in_log = (log.snapshot(), log.last());
+        let in_core = (core.log_start(), core.last());
         let snapshot = self.snapshots.newest().map_or(0, |last| last.index);
         let open = core.commit() + 1..=core.last().index;
         let batches = || self.proposals.uncommitted.iter();

@@ -280,6 +280,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.membership.change.is_none() || core.is_leader(),
             ),
             ("a transfer", transfer),
+            // A node with `start_above_term` breaks this until it campaigns, so debug builds cannot assert it.
+            (
+                "its term and vote",
+                self.log.hard_state() == core.hard_state(),
+            ),
             ("its next turn", wakes),
         ]))
     }
