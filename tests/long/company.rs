@@ -288,7 +288,8 @@ async fn certificates_of_a_minute_are_renewed_under_load_for_each_kind_of_name()
     if !common::needs("openssl", common::has_program("openssl")) {
         return;
     }
-    let (_guard, mut clusters) = (common::waiting_guard(), JoinSet::new());
+    // Each renewal has half a minute before the certificates expire.
+    let (_guard, mut clusters) = (common::real_time_guard(), JoinSet::new());
     clusters.spawn(renew_five_times(
         "shop-{ordinal}.shop.prod.svc",
         RSA_PKCS1,

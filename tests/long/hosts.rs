@@ -60,7 +60,8 @@ fn the_router_example_passes_the_tests_of_pods_reload_shutdown_and_restore() {
         "backup::",
         "lost_quorum::",
     ];
-    let mut tests = cargo("test --test serve --");
+    // The other tests of this program run at the same time, and have as many threads as the processors can bear.
+    let mut tests = cargo("test --test serve -- --test-threads 2");
     tests.args(modules).env(HOST_VARIABLE, example("router"));
     let ran = succeeded(tests.output());
     assert!(modules.iter().all(|it| ran.contains(it)), "{ran}");
