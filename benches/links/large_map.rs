@@ -1,4 +1,4 @@
-//! The map of the README's first table, set up as in `benches/peers`.
+//! The README's large map, set up as in `benches/peers`.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -4,7 +4,7 @@
 //! makes no system calls, and its timers add up to a millisecond each way. `benches/peers/run network` sends the same
 //! loads through the kernel.
 //!
-//! `headline/map` and `headline/counter/BYTES` are the loads of the README's first table, and `steady/driver` is the
+//! `headline/map` and `headline/counter/BYTES` are the README's map and counter, and `steady/driver` is the
 //! processor time of the drivers alone. The groups `leader`, `follower`, `busiest_thread` and `snapshot` run only when they
 //! are named.
 //!
