@@ -341,7 +341,11 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
         plan.rates.snapshot_every = snapshot_every;
         plan.rates.proposals = 3_000..4_000;
         plan.rates.work = 0..1;
-        plan.strikes[0].long = 2_000_000;
+        // The node returns in time to get a snapshot before the run ends.
+        plan.chaos_us = by_tier(2_000_000, 5_000_000);
+        (plan.strikes[0].at, plan.strikes[1].at) =
+            by_tier((800_000, 900_000), (2_000_000, 2_400_000));
+        plan.strikes[0].long = by_tier(800_000, 2_000_000);
         let report = run_faults(LedgerWorkload, &plan);
         assert_eq!(report.faults.of(FaultKind::Kill), kills, "{plan}");
     }

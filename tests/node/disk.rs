@@ -334,8 +334,8 @@ async fn a_store_is_synced_while_it_is_sent() {
         watched(node.await.expect("starts"))
     };
     let leader = start(1, places.cluster(1), hook).await;
-    // A minute of transfer.
-    for key in 0..60 {
+    // Each takes a second to transfer.
+    for key in 0..by_tier(30, 60) {
         put(&leader, &[key], &vec![key; 1 << 20]).await;
     }
     compact(&leader).await;

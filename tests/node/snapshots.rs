@@ -217,13 +217,13 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
     for id in 1..=3 {
         nodes.push(start(&places, id).await);
     }
-    fill(&nodes, 0, 400).await;
+    fill(&nodes, 0, by_tier(200, 400)).await;
     let new = start(&places, 4).await;
     let leads = leader(&nodes).await;
     let load = {
         let leads = leads.clone();
         tokio::spawn(async move {
-            for number in 0..300 {
+            for number in 0..by_tier(100, 300) {
                 let service = format!("late-{number}");
                 let command = lasting(RouterCommand::register_service(
                     service,

@@ -21,6 +21,8 @@ const CALLERS: usize = 64;
 const RECORD: usize = 64 << 10;
 /// How long commits are measured without a transfer.
 const QUIET: Duration = Duration::from_secs(1);
+/// The rest of each caller between its commands in the quick tier, without which they use up the processors.
+const QUICK_PAUSE: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn cuts() -> u64 {
@@ -90,6 +92,9 @@ impl Load {
                     );
                     leads.propose(update).await.expect("applied");
                     took.push(begun.elapsed());
+                    if by_tier(true, false) {
+                        tokio::time::sleep(QUICK_PAUSE).await;
+                    }
                 }
                 took
             })

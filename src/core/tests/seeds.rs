@@ -237,7 +237,7 @@ fn run(seed: u64) -> Cores {
 #[test]
 fn s_invariants_hold_and_the_cluster_recovers_on_every_seed() {
     let (mut events, mut committed, mut elections) = (0, 0, 0);
-    for_seeds(0, by_tier(30, 300), |seed| {
+    for_seeds(0, by_tier(12, 300), |seed| {
         let cores = run(seed);
         events += cores.events;
         committed += cores.observer.committed();
@@ -302,7 +302,7 @@ fn at_rest(cores: &Cores) -> bool {
 #[test]
 fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members() {
     let mut installs = 0;
-    for_seeds(15_000, 18, |seed| {
+    for_seeds(15_000, by_tier(6, 18), |seed| {
         let mut cores = Cores::blank(seed, [3, 4, 5][(seed % 3) as usize]);
         cores.audited = true;
         cores.run_for(T_MAX);
@@ -342,7 +342,7 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
 #[test]
 fn a_crash_after_every_event_breaks_no_promise() {
     for node in 1..=3 {
-        for event in 0..120 {
+        for event in (0..120).step_by(by_tier(3, 1)) {
             let _named = Named(event);
             let mut cores = Cores::blank(2, 3);
             cores.faults.disk = (3 * MS, 6 * MS);

@@ -10,6 +10,7 @@ use crate::core::Change;
 use crate::node::inbox::{ReadWaiter, Request};
 use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::Reply;
+use crate::types::test_tier::by_tier;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::Crash;
 
@@ -111,14 +112,15 @@ impl Drivers {
 #[test]
 fn every_way_to_end_a_wait_releases_its_budget() {
     use {Asked as A, End as E};
-    for asked in [
+    let requests = [
         A::Propose,
         A::ProposeAtFollower,
         A::Read,
         A::ReadAtFollower,
         A::Transfer,
         A::Remove,
-    ] {
+    ];
+    for asked in requests.into_iter().step_by(by_tier(3, 1)) {
         for end in [
             E::Answered,
             E::AskerGone,

@@ -99,11 +99,11 @@ fn prefer(drivers: &Cluster, node: NodeId) {
 
 #[test]
 fn by_default_a_slow_leader_names_the_cause_and_stays() {
-    for (trouble, cause) in [
+    for (trouble, cause) in first_or_all([
         (Trouble::Pause, "wakes late"),
         (Trouble::Apply, "its state machine"),
         (Trouble::Sync, "its disk"),
-    ] {
+    ]) {
         let (mut drivers, leader) = cluster(3, false);
         load(&mut drivers, 5, trouble, &[leader]);
         assert_eq!(advice(&drivers, leader), "", "it is too early");

@@ -73,17 +73,10 @@ const APART: [Start; 3] = [
     },
 ];
 
-const COMPLETE: &str = "two terms";
-
 /// Explores, and tells what it saw. Whether all states were seen, or fewer were asked for than the
 /// bound of the long tier.
 fn run(name: &str, bounds: Bounds, states: usize, notes: &[Note]) -> bool {
-    // The quick tier explores one world completely, and the first states of the others.
-    let usual = if name == COMPLETE {
-        states
-    } else {
-        by_tier(1_000, states)
-    };
+    let usual = by_tier(1_000, states);
     let budget = std::env::var("CONVEYOR_SMALL_STATES").ok();
     let budget = budget.and_then(|text| text.parse().ok()).unwrap_or(usual);
     let report: Report = explore(bounds, budget);
@@ -110,7 +103,7 @@ fn small_scope_two_terms() {
         Note::Conflict,
         Note::DeferredDropped,
     ];
-    assert!(run(COMPLETE, BASE, 20_000, &notes));
+    assert!(run("two terms", BASE, 20_000, &notes));
 }
 
 #[test]
