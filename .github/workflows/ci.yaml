@@ -63,3 +63,5 @@ jobs:
       # Without the variable CI, the tests that need Python's packages or an earlier release are skipped.
       - name: Run the tests
         run: sudo env -u CI "PATH=$PATH" "HOME=$HOME" cargo test --no-fail-fast
+      - name: Run the tests of procedures, loads and releases
+        run: sudo env -u CI "PATH=$PATH" "HOME=$HOME" cargo test --no-fail-fast --test procedures --test loads --test released

@@ -11,8 +11,6 @@ mod cluster;
 mod common;
 mod conveyor;
 mod foundings;
-#[path = "../common/heap.rs"]
-mod heap;
 #[cfg(feature = "testing")]
 mod http2;
 mod lifetime;
@@ -27,8 +25,6 @@ mod lost_quorum;
 mod machine;
 mod names;
 mod ordinary_clients;
-#[cfg(feature = "testing")]
-mod overload;
 mod permissions;
 #[cfg(feature = "conveyor")]
 mod pods;
@@ -43,7 +39,6 @@ mod restore;
 mod roles;
 mod router;
 mod sessions;
-mod slow_readers;
 mod snapshots;
 mod stale;
 mod stream;

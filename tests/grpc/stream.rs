@@ -1,6 +1,5 @@
 //! Streams of proposals, sessions and reads with a consistency, through gRPC.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
@@ -11,26 +10,14 @@ use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
     Certainty, CloseSessionRequest, Consistency, GetStateRequest, InSession, Invalid,
     KeepAliveRequest, OpenSessionRequest, Overloaded, ProposeBatchRequest, ProposeItem,
-    ProposeRequest, ProposeResponse, ProposeStreamRequest, ProposeStreamResponse, ReplicaFailed,
-    SessionRefused, SummaryRequest, WatchRequest,
+    ProposeRequest, ProposeResponse, ReplicaFailed, SessionRefused, SummaryRequest, WatchRequest,
 };
 use conveyor_raft::quic::ClientRole;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Status};
 
+use crate::support::streams::{Caller, TIMEOUT, item};
 use crate::support::{One, propose, sidecar};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
-
-fn item(id: u64, command: RouterCommand) -> ProposeItem {
-    ProposeItem {
-        id,
-        command: Some(command.into()),
-        ..ProposeItem::default()
-    }
-}
 
 fn renew() -> RouterCommand {
     RouterCommand::RenewLease {
@@ -51,52 +38,6 @@ fn create() -> RouterCommand {
         pipeline_id: "p".into(),
         name: String::new(),
         config: Vec::new(),
-    }
-}
-
-/// A caller's two sides of a stream.
-struct Caller {
-    send: Option<mpsc::Sender<ProposeStreamRequest>>,
-    answers: Streaming<ProposeStreamResponse>,
-}
-
-impl Caller {
-    async fn open(router: &mut RouterClient<Channel>) -> Result<Self, Status> {
-        let (send, receive) = mpsc::channel(1);
-        let answers = router.propose_stream(ReceiverStream::new(receive)).await?;
-        let answers = answers.into_inner();
-        let send = Some(send);
-        Ok(Self { send, answers })
-    }
-
-    async fn send(&mut self, items: Vec<ProposeItem>) {
-        let send = self.send.as_ref().expect("open");
-        let sent = send.send(ProposeStreamRequest { items }).await;
-        sent.expect("the stream is open");
-    }
-
-    /// All further outcomes, and how the stream ends.
-    async fn finish(mut self) -> (BTreeMap<u64, Outcome>, Result<(), Status>) {
-        self.send = None;
-        self.rest().await
-    }
-
-    async fn rest(&mut self) -> (BTreeMap<u64, Outcome>, Result<(), Status>) {
-        let mut outcomes = BTreeMap::new();
-        loop {
-            let message = tokio::time::timeout(TIMEOUT, self.answers.message()).await;
-            match message.expect("in time") {
-                Ok(Some(message)) => {
-                    for told in message.outcomes {
-                        let outcome = told.outcome.and_then(|outcome| outcome.outcome);
-                        let before = outcomes.insert(told.id, outcome.expect("an outcome"));
-                        assert!(before.is_none(), "{} is answered twice", told.id);
-                    }
-                }
-                Ok(None) => return (outcomes, Ok(())),
-                Err(status) => return (outcomes, Err(status)),
-            }
-        }
     }
 }
 
@@ -279,40 +220,6 @@ async fn a_resumed_watch_tells_that_it_has_caught_up() {
         ("changes", index + 1),
     ];
     assert_eq!(told, expected);
-    one.stop().await;
-}
-
-#[tokio::test]
-async fn a_stream_whose_outcomes_are_not_read_is_paused() {
-    let one = One::start().await;
-    let mut router = one.router(ClientRole::Writer).await;
-    let mut caller = Caller::open(&mut router).await.expect("stream");
-    let send = caller.send.take().expect("open");
-    let feeding = tokio::spawn(async move {
-        for message in 0..400 {
-            let items = (0..500).map(|n| item(message * 500 + n, RouterCommand::Noop));
-            let items = items.collect();
-            if send.send(ProposeStreamRequest { items }).await.is_err() {
-                return;
-            }
-        }
-    });
-    // Until no more is taken.
-    let (mut before, mut since) = (0, Instant::now());
-    let begun = Instant::now();
-    while since.elapsed() < Duration::from_millis(700) {
-        assert!(begun.elapsed() < TIMEOUT, "everything is taken");
-        let applied = one.node.applied_index();
-        if applied != before {
-            (before, since) = (applied, Instant::now());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    assert!(!feeding.is_finished() && before < 190_000, "{before}");
-    let (outcomes, end) = caller.rest().await;
-    end.expect("it ends well");
-    assert_eq!(outcomes.len(), 200_000);
-    feeding.await.expect("all is sent");
     one.stop().await;
 }
 

@@ -61,7 +61,7 @@ fn the_router_example_passes_the_tests_of_pods_reload_shutdown_and_restore() {
         "lost_quorum::",
     ];
     // The other tests of this program run at the same time, and have as many threads as the processors can bear.
-    let mut tests = cargo("test --test serve -- --test-threads 2");
+    let mut tests = cargo("test --test serve --test procedures -- --test-threads 2");
     tests.args(modules).env(HOST_VARIABLE, example("router"));
     let ran = succeeded(tests.output());
     assert!(modules.iter().all(|it| ran.contains(it)), "{ran}");

@@ -14,7 +14,6 @@ mod sessions;
 mod stalled_streams;
 mod state_limits;
 #[path = "../serve/support/mod.rs"]
-#[allow(dead_code, reason = "the program `serve` uses the rest")]
 mod support;
 mod torture;
 mod upgrades;

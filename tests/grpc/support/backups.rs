@@ -13,8 +13,8 @@ use conveyor_raft::quic::ClientRole;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
+use super::{One, propose, sidecar};
 use crate::common::noise::noise;
-use crate::support::{One, propose, sidecar};
 
 pub(crate) const CHUNK: usize = 256 << 10;
 
@@ -133,4 +133,29 @@ pub(crate) async fn late<M: Default>(
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     panic!("no answer in time");
+}
+
+pub(crate) fn fetch(id: &str, offset: u64) -> StreamSnapshotRequest {
+    StreamSnapshotRequest {
+        snapshot_id: id.into(),
+        offset,
+    }
+}
+
+/// What a refusal says, which had no effect.
+pub(crate) fn failed<T>(result: Result<Response<T>, Status>) -> (Code, String, bool) {
+    let status = result.map(drop).expect_err("refused");
+    let detail: BackupFailed = detail(&status).unwrap_or_else(|| panic!("no detail: {status:?}"));
+    assert_eq!(detail.certainty(), Certainty::NotApplied, "{status:?}");
+    assert!(
+        status.message().contains("; "),
+        "what to do next: {status:?}"
+    );
+    let is_about_one = ["NotFound", "Exists", "Damaged", "TooLarge"].contains(&&*detail.reason);
+    assert_eq!(!detail.snapshot_id.is_empty(), is_about_one, "{detail:?}");
+    (status.code(), detail.reason, detail.retryable)
+}
+
+pub(crate) fn is(code: Code, reason: &str, retryable: bool) -> (Code, String, bool) {
+    (code, reason.to_owned(), retryable)
 }

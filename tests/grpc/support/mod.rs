@@ -8,6 +8,7 @@ pub(crate) mod failing_nodes;
 pub(crate) mod long_calls;
 pub(crate) mod reflection;
 pub(crate) mod scripted;
+pub(crate) mod streams;
 pub(crate) mod tls_client;
 
 use std::time::{Duration, Instant};

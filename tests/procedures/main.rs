@@ -1,0 +1,22 @@
+//! The procedures of the manual on clusters of processes, mostly under load: `cargo test --test procedures`.
+
+mod automatic_backups;
+mod backup;
+mod backup_names;
+mod backup_resources;
+mod certs;
+#[path = "../common/mod.rs"]
+mod common;
+mod large_state;
+mod lost_quorum;
+mod members;
+mod one_address;
+mod pods;
+mod repair;
+mod rolling_restart;
+mod split;
+mod status;
+mod steering;
+#[path = "../serve/support/mod.rs"]
+mod support;
+mod watches;
