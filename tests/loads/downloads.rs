@@ -8,6 +8,7 @@ use conveyor_raft::proto::Overloaded;
 use conveyor_raft::quic::ClientRole;
 use tonic::Code;
 
+use crate::common::real_time_guard;
 use crate::support::backups::{client, create, failed, fetch, is};
 use crate::support::{One, propose};
 
@@ -33,6 +34,7 @@ async fn fill_large(one: &One) -> u64 {
 /// Each download holds an open file and chunks in memory, so only eight run at a time.
 #[tokio::test]
 async fn the_ninth_concurrent_download_is_refused() {
+    let _guard = real_time_guard();
     let one = One::start().await;
     assert!(fill_large(&one).await > 24 << 20);
     let mut caller = client(&one).await;
@@ -70,6 +72,7 @@ async fn the_ninth_concurrent_download_is_refused() {
 /// Clients take a stream that ends without an error for a complete file.
 #[tokio::test]
 async fn an_unread_download_is_ended_with_an_error() {
+    let _guard = real_time_guard();
     let one = One::start_with(|options| {
         if let Some(backup) = &mut options.backup {
             backup.patience = Duration::from_millis(300);

@@ -19,6 +19,7 @@ use tonic::codegen::http::Request;
 use tonic::{Code, Status};
 
 use crate::common::clusters::until;
+use crate::common::real_time_guard;
 
 const USUAL_LIMIT: usize = 1024;
 const CONNECTIONS: usize = 32;
@@ -156,6 +157,7 @@ impl Crowd {
 
 #[tokio::test]
 async fn a_quiet_client_passes_a_crowd() {
+    let _guard = real_time_guard();
     let slow = Slow::start().await;
     let _crowd = Crowd::flood(&slow).await;
     let quiet = slow.client().await;
@@ -176,6 +178,7 @@ async fn a_quiet_client_passes_a_crowd() {
 
 #[tokio::test]
 async fn a_gateway_beside_a_few_hundred_callers_keeps_its_limit() {
+    let _guard = real_time_guard();
     let slow = Slow::start().await;
     let gateway = slow.client().await;
     assert_eq!(code(send(&gateway, "Work", "1H")).await, Code::Ok);
@@ -198,6 +201,7 @@ async fn a_gateway_beside_a_few_hundred_callers_keeps_its_limit() {
 
 #[tokio::test]
 async fn a_crowd_gets_its_limits_back_when_idle() {
+    let _guard = real_time_guard();
     let slow = Slow::start().await;
     let idle = Crowd::flood(&slow).await.end().await;
     let is_usual = |client: &SendRequest<Bytes>| client.current_max_send_streams() == USUAL_LIMIT;
@@ -206,6 +210,7 @@ async fn a_crowd_gets_its_limits_back_when_idle() {
 
 #[tokio::test]
 async fn a_backlog_is_served_after_a_heartbeat_except_for_late_and_cancelled_calls() {
+    let _guard = real_time_guard();
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     // These all leave before the client learns of a lower limit.
@@ -232,6 +237,7 @@ async fn a_backlog_is_served_after_a_heartbeat_except_for_late_and_cancelled_cal
 
 #[tokio::test]
 async fn long_polls_leave_a_connection_its_share() {
+    let _guard = real_time_guard();
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     let client = &crowd.clients[0];

@@ -10,11 +10,13 @@ use conveyor_raft::quic::ClientRole;
 use tokio::task::JoinSet;
 use tonic::Code;
 
+use crate::common::real_time_guard;
 use crate::support::One;
 
 /// A new session never replaces an open one; the refusal says when to retry.
 #[tokio::test]
 async fn no_session_opens_at_the_limit_until_one_is_closed() {
+    let _guard = real_time_guard();
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let options = ProposeOptions {

@@ -164,7 +164,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     if !in_own_process() {
         return;
     }
-    let _guard = common::waiting_guard();
+    let _guard = common::real_time_guard();
     let one = with_records(4).await;
     // What is kept for all is full: from here on it does not grow.
     change(&one, HISTORY + 8 * MIB).await;
@@ -252,7 +252,7 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     if !in_own_process() {
         return;
     }
-    let _guard = common::waiting_guard();
+    let _guard = common::real_time_guard();
     let one = with_records(4).await;
     change(&one, HISTORY + 8 * MIB).await;
     let pair = one.certs.ca.issue_client(ClientRole::Reader, "slow");
@@ -297,7 +297,7 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     if !in_own_process() {
         return;
     }
-    let _guard = common::waiting_guard();
+    let _guard = common::real_time_guard();
     let one = with_records(RECORDS).await;
     let at = one.node.applied_index();
     let before = allocated();

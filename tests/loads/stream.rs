@@ -6,11 +6,13 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::ProposeStreamRequest;
 use conveyor_raft::quic::ClientRole;
 
+use crate::common::real_time_guard;
 use crate::support::One;
 use crate::support::streams::{Caller, TIMEOUT, item};
 
 #[tokio::test]
 async fn a_stream_whose_outcomes_are_not_read_is_paused() {
+    let _guard = real_time_guard();
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let mut caller = Caller::open(&mut router).await.expect("stream");
