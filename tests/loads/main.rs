@@ -1,6 +1,6 @@
 //! The client edge at its limits, which take seconds of processor time to reach: `cargo test --test loads`.
 //!
-//! The tests take turns. A caller that they starve together would look like one that has stopped reading.
+//! The tests take turns, since each keeps the processors busy.
 
 #[path = "../common/mod.rs"]
 mod common;

@@ -48,7 +48,8 @@ async fn with_records(records: usize) -> One {
         let create = RouterCommand::CreatePipeline {
             pipeline_id: format!("p-{nth}"),
             name: String::new(),
-            config: vec![b'x'; RECORD],
+            // The scheduler's decoding ends at a zero, whereas it would skip letters two at a time as unknown fields.
+            config: vec![0; RECORD],
         };
         one.node.propose(create).await.expect("applied");
     }
