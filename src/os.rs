@@ -114,6 +114,15 @@ pub(crate) fn populate(map: &MmapRaw, range: &Range<usize>) -> io::Result<()> {
     }
 }
 
+/// Asks for transparent huge pages in a range of anonymous memory. The kernel may lack them, or be set to give none.
+#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+pub(crate) fn prefer_huge_pages(map: &MmapRaw, range: &Range<usize>) {
+    either! {
+        linux: _ = map.advise_range(memmap2::Advice::HugePage, range.start, range.len()),
+        portable: {},
+    }
+}
+
 /// Keeps reads and mappings of a file from updating its access time, if the system allows that. The update may wait for
 /// the file system's journal, and `mmap` would hold the lock of the address space meanwhile.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]

@@ -143,7 +143,13 @@ impl Mapping {
 
     /// Sets how a new private mapping is written to its file.
     pub(super) fn with_direct(mut self: Arc<Self>, direct: Option<DirectSegment>) -> Arc<Self> {
-        Arc::get_mut(&mut self).expect("the mapping is new").direct = direct;
+        let map = Arc::get_mut(&mut self).expect("the mapping is new");
+        if direct.is_some() {
+            // The device gets each run of adjacent pages as a piece of its own, and scattered ones make a write much slower.
+            let anonymous = *map.read_only.get_mut()..map.len();
+            os::prefer_huge_pages(&map.raw, &anonymous);
+        }
+        map.direct = direct;
         self
     }
 

@@ -160,3 +160,30 @@ fn with_direct_writes_only_the_pages_of_readers_stay() {
     assert_eq!(stay(), [0, 0, 0, 0, 1]);
     assert!(map.into_pages().is_err(), "some are read-only");
 }
+
+/// Whether the mapping at this address has the flag `hg`, see proc_pid_smaps(5).
+fn prefers_huge_pages(address: usize) -> bool {
+    let smaps = std::fs::read_to_string("/proc/self/smaps").expect("the mappings");
+    let range = |line: &str| {
+        let (start, end) = line.split(' ').next()?.split_once('-')?;
+        Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
+    };
+    let is_other = |line: &&str| !range(line).is_some_and(|range| range.contains(&address));
+    let mut lines = smaps.lines().skip_while(is_other);
+    let flags = lines.find(|line| line.starts_with("VmFlags:"));
+    flags.expect("flags").split(' ').any(|flag| flag == "hg")
+}
+
+#[test]
+fn only_memory_that_is_written_directly_asks_for_huge_pages() {
+    let exist =
+        !os::PORTABLE && std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+    let (page, (file, _)) = (page_size(), filled());
+    for is_direct in [false, true] {
+        let direct = is_direct.then(|| file.try_clone().and_then(DirectSegment::new));
+        let map = Mapping::private(&file, page).expect("mapped");
+        let map = map.with_direct(direct.transpose().expect("a descriptor"));
+        let asks = [0, 1, 3].map(|nth| prefers_huge_pages(map.raw.as_ptr().addr() + nth * page));
+        assert_eq!(asks, [false, is_direct && exist, is_direct && exist]);
+    }
+}
