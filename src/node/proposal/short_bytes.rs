@@ -6,10 +6,12 @@ use std::cell::Cell;
 use bytes::{Bytes, BytesMut};
 
 /// The length up to which a copy costs less than an allocation.
-const SHORT: usize = 1024;
+const SHORT: usize = 2 << 10;
+/// The size of a shared allocation.
+const SHARED: usize = 8 << 10;
 
 thread_local! {
-    static ROOM: Cell<BytesMut> = Cell::new(BytesMut::with_capacity(8 * SHORT));
+    static ROOM: Cell<BytesMut> = Cell::new(BytesMut::with_capacity(SHARED));
 }
 
 /// A copy of `bytes` in a shared allocation, if they are short.
