@@ -10,7 +10,6 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::exclusive::ExclusiveLinks;
 use super::link::{Link, NODE_TIMEOUT};
 use super::nodes::Nodes;
 use crate::client::error::ClientError;
@@ -42,7 +41,6 @@ pub(in crate::client) type ProposeStream = CallStream<Option<Outcome>>;
 pub(in crate::client) struct Connection {
     pub(in crate::client) endpoint: String,
     pub(in crate::client) link: Link,
-    pub(in crate::client) exclusive: Arc<ExclusiveLinks>,
     pub(in crate::client) prober: Arc<Prober>,
     /// Opened by the first command.
     stream: OnceCell<ProposeStream>,
@@ -61,10 +59,6 @@ impl Connection {
 
     fn is_open(&self) -> bool {
         !self.left.load(Ordering::Relaxed) && self.stream.get().is_none_or(ProposeStream::is_open)
-    }
-
-    pub(in crate::client) fn is_usable(&self, nodes: &Nodes) -> bool {
-        self.is_open() && nodes.may_use(&self.endpoint, &self.link) && !self.link.ignores_calls()
     }
 
     /// Notes that a call begins, unless the connection is of no more use.
@@ -116,27 +110,15 @@ impl Leader {
         &self,
         until: Instant,
     ) -> Result<Arc<Connection>, ClientError> {
-        if Instant::now() < until
-            && let Some(connection) = self.current_connection()
-        {
-            return Ok(connection);
-        }
-        // Boxed, since every command in flight keeps this future and few have to search.
-        let connection = Box::pin(self.search(until)).await?;
-        connection.link.begin_call();
-        Ok(connection)
-    }
-
-    /// As [`connection`](Self::connection), but no call begins on its link, so the node owes no answer there.
-    pub(in crate::client) async fn search(
-        &self,
-        until: Instant,
-    ) -> Result<Arc<Connection>, ClientError> {
         // A timeout alone would return an open connection at any time.
         if Instant::now() >= until {
             return Err(self.deadline_error());
         }
-        let found = tokio::time::timeout_at(until, self.find()).await;
+        if let Some(connection) = self.current_connection() {
+            return Ok(connection);
+        }
+        // Boxed, since every command in flight keeps this future and few have to search.
+        let found = Box::pin(tokio::time::timeout_at(until, self.find())).await;
         found.unwrap_or_else(|_| Err(self.deadline_error()))
     }
 
@@ -211,7 +193,7 @@ impl Leader {
         let mut state = self.state.lock().await;
         loop {
             if let Some(connection) = &state.current {
-                if connection.is_usable(&self.nodes) {
+                if connection.begin_call(&self.nodes) {
                     return Ok(Arc::clone(connection));
                 }
                 self.nodes.forget(&connection.endpoint);
@@ -223,10 +205,9 @@ impl Leader {
             // Followers name a dead leader until they have elected another.
             let hint = state.hint.take().filter(|hint| !self.nodes.avoids(hint));
             let endpoint = hint.unwrap_or_else(|| self.nodes.next());
-            match self.nodes.link_for_later(&endpoint).await {
+            match self.nodes.link(&endpoint).await {
                 Ok(link) => {
                     state.current = Some(Arc::new(Connection {
-                        exclusive: ExclusiveLinks::new(&endpoint),
                         endpoint,
                         link,
                         prober: Arc::default(),
@@ -404,7 +385,6 @@ mod tests {
         Connection {
             endpoint: endpoint.to_owned(),
             link: Link::unused(endpoint),
-            exclusive: ExclusiveLinks::new(endpoint),
             prober: Arc::default(),
             stream: OnceCell::new(),
             left: AtomicBool::new(false),

@@ -8,12 +8,12 @@
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
@@ -68,8 +68,6 @@ struct Activity {
     greeted: Notify,
     /// Each watch on the link holds a clone.
     watches: Arc<()>,
-    /// The place of an exclusive link among those of its endpoint.
-    room: OnceLock<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug, Default)]
@@ -141,17 +139,6 @@ impl Link {
 
     pub(in crate::client) fn is_connected(&self) -> bool {
         lock(&self.activity.times).opened.is_some()
-    }
-
-    /// Whether the next call can use the open connection.
-    pub(in crate::client) fn takes_calls(&self) -> bool {
-        let times = lock(&self.activity.times);
-        times.opened.is_some() && !times.is_going_away
-    }
-
-    /// Holds `room` as long as the connection, which a caller's stream may keep open after the link is dropped.
-    pub(in crate::client) fn hold(&self, room: OwnedSemaphorePermit) {
-        self.activity.room.get_or_init(|| room);
     }
 
     /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no fault of the link.

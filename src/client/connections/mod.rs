@@ -2,7 +2,6 @@
 
 pub(super) mod call_limit;
 pub(super) mod certificate_reload;
-pub(super) mod exclusive;
 pub(super) mod follow;
 pub(super) mod leader;
 pub(super) mod link;

@@ -228,20 +228,6 @@ impl Nodes {
         dialled.unwrap_or_else(|| Err(no_answer(endpoint)))
     }
 
-    /// As [`link`](Self::link), but no call begins, so the node owes no answer on it.
-    pub(in crate::client) async fn link_for_later(
-        self: &Arc<Self>,
-        endpoint: &str,
-    ) -> Result<Link, String> {
-        match self.current_link(endpoint) {
-            Some(link) if !link.ignores_calls() => {
-                lock(&self.not_accepted).0 = 0;
-                Ok(link)
-            }
-            _ => self.link(endpoint).await,
-        }
-    }
-
     /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a proxy,
     /// and each failure would start them all again.
     fn join_dial(self: &Arc<Self>, endpoint: &str) -> Dial {
@@ -282,7 +268,7 @@ impl Nodes {
     }
 
     /// Connects, and checks the cluster of an endpoint that a client which follows the members was not given.
-    pub(in crate::client) async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
+    async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
         let ping_limit = (lock(&self.ping_limits)
             .entry(endpoint.to_owned())
             .or_default())

@@ -220,7 +220,7 @@ async fn an_unknown_outcome_is_not_retried_and_a_broken_connection_not_reused() 
         ..Default::default()
     };
     let mut nodes = Scripted::start(1);
-    let (client, mut connections) = (nodes.client(), 2);
+    let (client, mut connections) = (nodes.client(), 1);
     // Without a status the node is silent.
     for (status, broken) in [
         (Some(Status::unavailable("cut")), true),
@@ -238,8 +238,7 @@ async fn an_unknown_outcome_is_not_retried_and_a_broken_connection_not_reused() 
             None
         });
         assert_eq!(ended.expect_err("failed").certainty(), Certainty::Unknown);
-        // The connection of `at_leader` is not kept once its node was left, but the shared one is.
-        connections += 1 + usize::from(broken);
+        connections += usize::from(broken);
     }
 }
 

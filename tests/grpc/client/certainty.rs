@@ -169,63 +169,22 @@ async fn refuse((runs, calls): (JoinSet<Certainty>, Vec<Call>)) -> usize {
     ended.filter(|end| *end != Certainty::NotApplied).count()
 }
 
-/// Returns the node that has applied it, and the number of its connections so far.
-async fn apply_command(nodes: &mut Scripted, client: &Client) -> (usize, usize) {
-    let (result, place) = join!(client.propose_bytes([1]), async {
-        let mut call = nodes.call("Propose").await;
-        call.send(&MachineProposeResponse::default());
-        (call.node, call.connections)
-    });
-    result.expect("applied");
-    place
-}
-
+/// Further connections could fill a node or a proxy, reach another node, or belong to a runtime that rests.
 #[tokio::test(start_paused = true)]
-async fn other_calls_count_for_at_leader_only_beyond_its_limit_of_connections() {
+async fn runs_of_at_leader_share_one_connection_and_count_for_each_other() {
     let mut nodes = Scripted::start(1);
     let client = nodes.client();
-    // The connections are reused, and a rest closes them and frees their places.
-    for (rest, runs, connections, unknown) in
-        [(0, 3, 4, 0), (0, 3, 4, 0), (0, 10, 9, 2), (5, 8, 17, 0)]
-    {
-        nodes.assert_quiet(Duration::from_secs(rest)).await;
-        let running = begin_runs(&mut nodes, &client, runs).await;
-        assert_eq!(apply_command(&mut nodes, &client).await, (0, connections));
-        assert_eq!(refuse(running).await, unknown);
-    }
+    let running = begin_runs(&mut nodes, &client, 3).await;
+    assert!(running.1.iter().all(|call| call.connections == 1));
+    // No request was sent during the last one but its own.
+    assert_eq!(refuse(running).await, 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_leader_does_not_make_the_shared_connection_seem_silent() {
-    let mut nodes = Scripted::start(2);
-    let client = nodes.client();
-    apply_command(&mut nodes, &client).await;
-    nodes.assert_quiet(Duration::from_secs(5)).await;
-    let running = begin_runs(&mut nodes, &client, 1).await;
-    nodes.assert_quiet(Duration::from_secs(3)).await;
-    assert_eq!(apply_command(&mut nodes, &client).await, (0, 2));
-    assert_eq!(refuse(running).await, 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn at_leader_shares_the_connection_if_it_gets_no_other() {
+async fn the_calls_of_another_client_do_not_count_for_at_leader() {
     let mut nodes = Scripted::start(1);
-    let client = nodes.client();
-    apply_command(&mut nodes, &client).await;
-    std::fs::remove_file(nodes.dir.path().join("0")).expect("removed");
-    assert_eq!(refuse(begin_runs(&mut nodes, &client, 1).await).await, 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_slow_handshake_does_not_keep_at_leader_from_an_idle_connection() {
-    let mut nodes = Scripted::start(1);
-    let client = nodes.client();
-    apply_command(&mut nodes, &client).await;
-    let path = nodes.dir.path().join("0");
-    std::fs::remove_file(&path).expect("removed");
-    let _never_accepts = tokio::net::UnixListener::bind(path).expect("bound");
-    for _ in 0..2 {
-        nodes.assert_quiet(Duration::from_secs(3)).await;
-        assert_eq!(refuse(begin_runs(&mut nodes, &client, 1).await).await, 0);
-    }
+    let clients = [nodes.client(), nodes.client()];
+    let first = begin_runs(&mut nodes, &clients[0], 1).await;
+    let second = begin_runs(&mut nodes, &clients[1], 1).await;
+    assert_eq!(refuse(first).await + refuse(second).await, 0);
 }

@@ -9,11 +9,9 @@ use std::time::Duration;
 use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
-use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    CallOutcome, CallOutcomes, Certainty, GetStateRequest, MachineProposeRequest,
-    MachineProposeResponse, MachineReadResponse, OpenSessionResponse, ReadItems, StatusRequest,
-    SubmitItems,
+    CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse,
+    MachineReadResponse, OpenSessionResponse, ReadItems, StatusRequest, SubmitItems,
 };
 use h2::Reason;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -324,24 +322,11 @@ async fn concurrent_commands_keep_their_order_after_a_rest() {
 #[tokio::test(start_paused = true)]
 async fn a_goaway_does_not_make_at_leader_run_its_function_again() {
     let mut proxied = Proxied::start().await;
-    let client = proxied.client.clone();
+    proxied.begin_query();
+    let _open = proxied.node.call("Read").await;
+    proxied.go_away().await;
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
-    // A stream that an earlier run has returned keeps the connection open.
-    let watch = async |channel| {
-        RouterClient::new(channel)
-            .get_state(GetStateRequest::default())
-            .await
-    };
-    let _open = join!(client.at_leader(watch), async {
-        let mut call = proxied.node.call("GetState").await;
-        call.accept();
-        call
-    });
-    let ask_late = async |channel| {
-        proxied.go_away().await;
-        ask(channel).await
-    };
-    let error = client.at_leader(ask_late).await.expect_err("not sent");
+    let error = proxied.client.at_leader(ask).await.expect_err("not sent");
     assert!(matches!(error, ClientError::Refused(_)), "{error}");
     assert_eq!(error.certainty(), Certainty::Unknown);
 }
@@ -520,11 +505,9 @@ async fn at_leader_ends_as_unknown_if_only_its_last_request_was_not_processed() 
             sleep(MOMENT).await;
             if can_connect {
                 let _second = proxied.node.call("Status").await;
-                proxied.go_away_after(1, Reason::NO_ERROR).await;
+                proxied.go_away_after(3, Reason::NO_ERROR).await;
             } else {
                 std::fs::remove_file(proxied.node.dir.path().join("proxy")).expect("removed");
-                // The second connection is that of `at_leader`.
-                proxied.close_connection();
                 proxied.close_connection();
             }
             proxied.node.assert_quiet(10 * MOMENT).await;
@@ -628,6 +611,6 @@ async fn at_leader_ends_as_not_applied_if_it_could_not_connect_at_all() {
     proxied.node.assert_quiet(MOMENT).await;
     let ask = async |channel| ClusterClient::new(channel).status(StatusRequest {}).await;
     let error = proxied.client.at_leader(ask).await.expect_err("not sent");
-    assert!(matches!(error, ClientError::Deadline { .. }), "{error}");
+    assert!(matches!(error, ClientError::Refused(_)), "{error}");
     assert_eq!(error.certainty(), Certainty::NotApplied);
 }
