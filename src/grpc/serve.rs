@@ -338,8 +338,7 @@ impl EdgeBuilder {
     /// is 256 MiB. The excess is refused as overload and has no effect, but one request is always admitted. At a node
     /// with large commands, messages above 2 MiB in streams of commands or queries count too, and wait for room.
     ///
-    /// Requests to [your own services](Self::add_service) count too. So does the first message of a stream whose
-    /// response has not begun, unless [descriptors](Self::add_descriptors) show that its method takes a stream.
+    /// Requests to [your own services](Self::add_service) do not count, so limit those yourself.
     pub fn request_budget_bytes(mut self, bytes: usize) -> Self {
         self.request_budget_bytes = bytes;
         self

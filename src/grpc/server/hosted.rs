@@ -5,8 +5,6 @@ use std::convert::Infallible;
 use std::io;
 
 use bytes::Bytes;
-use prost::Message;
-use prost_types::FileDescriptorSet;
 use tonic::body::Body;
 use tonic::codegen::StdError;
 use tonic::codegen::http::{Request, Response};
@@ -40,15 +38,12 @@ const OWN_STREAMS: [&str; 4] = [
 #[derive(Clone)]
 pub(crate) struct RequestKinds {
     hosted_services: BTreeSet<String>,
-    /// The paths of their methods that take a stream, as far as the host has described them.
-    hosted_streams: BTreeSet<String>,
 }
 
 impl RequestKinds {
     pub(super) fn of(&self, path: &str) -> RequestKind {
         let service = path.split('/').nth(1).unwrap_or_default();
         match self.hosted_services.contains(service) {
-            true if self.hosted_streams.contains(path) => RequestKind::Stream,
             true => RequestKind::Hosted,
             false if OWN_STREAMS.iter().any(|end| path.ends_with(end)) => RequestKind::Stream,
             false => RequestKind::Unary,
@@ -128,22 +123,8 @@ impl Hosted {
     }
 
     pub(crate) fn request_kinds(&self) -> RequestKinds {
-        let files = |set: &&[u8]| FileDescriptorSet::decode(*set).unwrap_or_default().file;
-        let mut hosted_streams = BTreeSet::new();
-        for file in self.descriptors.iter().flat_map(files) {
-            for service in &file.service {
-                let name = format!("{}.{}", file.package(), service.name());
-                let name = name.trim_start_matches('.');
-                let streams = service
-                    .method
-                    .iter()
-                    .filter(|method| method.client_streaming());
-                hosted_streams.extend(streams.map(|method| format!("/{name}/{}", method.name())));
-            }
-        }
         RequestKinds {
             hosted_services: self.names().collect(),
-            hosted_streams,
         }
     }
 

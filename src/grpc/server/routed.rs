@@ -99,6 +99,11 @@ impl RoutedCalls {
         }
     }
 
+    /// Whether the budget in bytes would count this request.
+    pub(super) fn counts(&self, request: &Request<RecvStream>) -> bool {
+        self.kinds.of(request.uri().path()) != RequestKind::Hosted
+    }
+
     /// Ends a call that has not begun.
     pub(super) fn refuse(
         &self,
@@ -211,11 +216,7 @@ impl http_body::Body for RequestBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let Poll::Ready(data) = self.poll_data(context)? else {
-            self.counter.pause();
-            return Poll::Pending;
-        };
-        let counted = match data {
+        let counted = match ready!(self.poll_data(context))? {
             Some(data) => self.counter.pass(data).map(Some),
             None => self.counter.end().map(|()| None),
         };

@@ -233,8 +233,7 @@ async fn a_command_whose_caller_has_left_counts_while_the_node_keeps_it() {
 }
 
 #[tokio::test]
-async fn the_requests_of_a_host_count_until_they_are_cancelled_unless_they_are_described_as_streams()
- {
+async fn the_requests_of_a_host_neither_count_nor_are_refused() {
     let cluster = TestCluster::start(1, |_| <Count>::default()).await;
     let node = cluster.leader().await;
     let (seen, mut handled) = tokio::sync::mpsc::unbounded_channel();
@@ -247,35 +246,13 @@ async fn the_requests_of_a_host_count_until_they_are_cancelled_unless_they_are_d
         let handler = handler.clone();
         async move { Ok::<Response<Body>, Infallible>(grpc.unary(handler, request).await) }
     });
-    let mut file = prost_types::FileDescriptorProto {
-        name: Some("shop.proto".to_owned()),
-        package: Some("shop".to_owned()),
-        service: vec![Default::default()],
-        ..Default::default()
-    };
-    file.service[0].name = Some("Files".to_owned());
-    file.service[0]
-        .method
-        .push(prost_types::MethodDescriptorProto {
-            name: Some("Upload".to_owned()),
-            client_streaming: Some(true),
-            ..Default::default()
-        });
-    let descriptors = prost_types::FileDescriptorSet { file: vec![file] }.encode_to_vec();
     let edge = edge(1).add_service("shop.Files", Role::Writer, service);
-    let served = Served::with(node.clone(), edge.add_descriptors(descriptors.leak())).await;
-    let call = async |path| {
-        RawCall::begin(&served, path, &command(SIZE), 0)
-            .await
-            .finish()
-    };
-
-    let first = call("shop.Files/Put").await;
-    in_time("the first request", handled.recv()).await;
-    assert_overloaded(call("shop.Files/Put").await.refusal().await);
-    assert!(handled.is_empty());
-    let _stream = call("shop.Files/Upload").await;
-    in_time("the stream", handled.recv()).await;
-    drop(first);
-    until("the room is free", || counted(&node) == 0).await;
+    let served = Served::with(node.clone(), edge).await;
+    let mut calls = Vec::new();
+    for _ in 0..2 {
+        let call = RawCall::begin(&served, "shop.Files/Put", &command(SIZE), 0).await;
+        calls.push(call.finish());
+        in_time("the request", handled.recv()).await;
+    }
+    assert_eq!(counted(&node), 0);
 }

@@ -22,7 +22,7 @@ pub(crate) enum RequestKind {
     Unary,
     /// A stream of messages, which has limits of its own.
     Stream,
-    /// It goes to a host's service, and may be either. Only its first message counts.
+    /// It goes to a host's service, and does not count: its handler may act before it has read the message.
     Hosted,
 }
 
@@ -31,8 +31,6 @@ enum Stage {
     Small,
     Arriving(Tick),
     Complete(usize),
-    /// A host's service has a message of this size, and waits for more. That may take for ever, so it does not count.
-    Suspended(usize),
     Refused,
     Released,
 }
@@ -46,9 +44,6 @@ struct Account {
 
 impl Account {
     fn advance(&self, arrived: usize, size: usize) -> Result<(), NoRoom> {
-        // A host's service may take a message of any size and work on it for minutes, which must not shut out commands.
-        let most = self.budget.max_message.max(self.budget.limit / 4 * 3);
-        let (arrived, size) = (arrived.min(most), size.min(most));
         let mut stage = lock(&self.stage);
         let mut ledger = lock(&self.budget.ledger);
         if *stage == Stage::Small {
@@ -64,26 +59,11 @@ impl Account {
 
     fn finish(&self) -> Result<(), NoRoom> {
         let mut stage = lock(&self.stage);
-        match *stage {
-            Stage::Arriving(id) => {
-                let size = lock(&self.budget.ledger).finish(id);
-                *stage = size.map_or(Stage::Refused, Stage::Complete);
-            }
-            Stage::Suspended(size) => {
-                lock(&self.budget.ledger).complete += size;
-                *stage = Stage::Complete(size);
-            }
-            _ => {}
+        if let Stage::Arriving(id) = *stage {
+            let size = lock(&self.budget.ledger).finish(id);
+            *stage = size.map_or(Stage::Refused, Stage::Complete);
         }
         (*stage != Stage::Refused).then_some(()).ok_or(NoRoom)
-    }
-
-    fn suspend(&self) {
-        let mut stage = lock(&self.stage);
-        if let Stage::Complete(size) = *stage {
-            self.budget.release(size);
-            *stage = Stage::Suspended(size);
-        }
     }
 
     /// Stops counting. A refusal stays, since the service may still read the body in another task.
@@ -198,7 +178,7 @@ impl BodyCounter {
     fn must_hold(&self) -> bool {
         let budget = &self.account.budget;
         let len = message_len(self.prefix);
-        let is_unfinished = self.kind != RequestKind::Stream && self.seen - PREFIX < len;
+        let is_unfinished = self.seen - PREFIX < len;
         if !is_unfinished || len <= STEP || len > budget.max_message {
             return false;
         }
@@ -210,7 +190,7 @@ impl BodyCounter {
     }
 
     fn count(&mut self, mut data: &[u8]) -> Result<(), NoRoom> {
-        if self.kind == RequestKind::Stream {
+        if self.kind != RequestKind::Unary {
             return Ok(());
         }
         while self.seen < PREFIX {
@@ -221,12 +201,8 @@ impl BodyCounter {
             self.seen += 1;
         }
         let missing = message_len(self.prefix) - (self.seen - PREFIX);
-        let (part, later_messages) = data.split_at(data.len().min(missing));
-        if self.kind == RequestKind::Hosted && !later_messages.is_empty() {
-            self.account.release()?;
-            self.kind = RequestKind::Stream;
-            self.compressed = Vec::new();
-        } else if !part.is_empty() {
+        let part = &data[..data.len().min(missing)];
+        if !part.is_empty() {
             self.count_part(part)?;
         }
         Ok(())
@@ -253,30 +229,15 @@ impl BodyCounter {
         if size > STEP {
             self.account.advance(size, size)?;
         }
-        match self.kind {
-            RequestKind::Hosted => self.account.finish(),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     /// It is 0 for a message that tonic is going to refuse, since that refusal must not turn into an overload.
     fn expanded_len(&mut self, compression: Compression) -> usize {
         let message = std::mem::take(&mut self.compressed);
-        let measure = |limit| compression.expand(&message, limit, &mut io::sink()).ok();
         let max_message = self.account.budget.max_message;
-        let len = match self.kind {
-            // The limit of a host's service is unknown, but a small message must not cause unbounded work.
-            RequestKind::Hosted => measure(max_message.saturating_mul(4)),
-            _ => measure(max_message).filter(|len| *len <= max_message),
-        };
-        len.unwrap_or(0)
-    }
-
-    /// Notes that the service waits for more of the body.
-    pub(crate) fn pause(&self) {
-        if self.kind == RequestKind::Hosted {
-            self.account.suspend();
-        }
+        let len = compression.expand(&message, max_message, &mut io::sink());
+        len.ok().filter(|len| *len <= max_message).unwrap_or(0)
     }
 
     pub(crate) fn end(&self) -> Result<(), NoRoom> {
@@ -292,35 +253,12 @@ mod tests {
     const SIZE: usize = 2 * STEP;
 
     fn send(budget: &Arc<ByteBudget>, kind: RequestKind) -> Result<(Claim, BodyCounter), NoRoom> {
-        send_sized(budget, kind, SIZE)
-    }
-
-    fn send_sized(
-        budget: &Arc<ByteBudget>,
-        kind: RequestKind,
-        size: usize,
-    ) -> Result<(Claim, BodyCounter), NoRoom> {
         let (claim, mut body) = Claim::new(budget, kind, &HeaderMap::new());
-        let len = (size as u32).to_be_bytes();
-        for part in [&[0][..], &len, &vec![0; size]] {
+        let len = (SIZE as u32).to_be_bytes();
+        for part in [&[0][..], &len, &vec![0; SIZE]] {
             body.count(part)?;
         }
         Ok((claim, body))
-    }
-
-    #[test]
-    fn a_message_that_a_host_has_seen_is_never_refused_and_an_idle_stream_takes_no_room() {
-        let budget = ByteBudget::new(SIZE, SIZE, false, &InUse::default());
-        for (next_message, counted) in [(&[][..], SIZE), (&[0; PREFIX], 0)] {
-            let (claim, mut body) = send(&budget, RequestKind::Hosted).expect("room");
-            assert!(send(&budget, RequestKind::Unary).is_err());
-            body.pause();
-            let other = send(&budget, RequestKind::Hosted).expect("room");
-            assert_eq!(body.count(next_message).and(body.end()), Ok(()));
-            drop(other);
-            assert_eq!(lock(&budget.ledger).total(), counted);
-            assert_eq!(claim.release(), Ok(()));
-        }
     }
 
     #[test]
@@ -339,20 +277,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hosts_message_above_the_budget_leaves_room_for_commands() {
-        let budget = ByteBudget::new(4 * SIZE, SIZE, false, &InUse::default());
-        let import = || send_sized(&budget, RequestKind::Hosted, 5 * SIZE);
-        let _import = import().expect("one is always admitted");
-        assert!(import().is_err());
-        let (_claim, command) = send(&budget, RequestKind::Unary).expect("room");
-        assert_eq!(command.end(), Ok(()));
-    }
-
-    #[test]
     fn a_body_that_has_given_way_cannot_end() {
         let budget = ByteBudget::new(SIZE, SIZE, false, &InUse::default());
         let (claim, body) = send(&budget, RequestKind::Unary).expect("room");
-        send(&budget, RequestKind::Hosted).expect("room");
+        let (_later, complete) = send(&budget, RequestKind::Unary).expect("room");
+        assert_eq!(complete.end(), Ok(()));
         assert_eq!(claim.release(), Err(NoRoom));
         assert_eq!(body.end(), Err(NoRoom));
     }

@@ -149,6 +149,7 @@ impl Lane<'_> {
         while let Some((oldest, ..)) = self.calls.front_mut()
             && self.counted.total() > MAX_WAITING_WINDOWS
             && oldest.is_large()
+            && self.routed.counts(&oldest.request)
         {
             self.begin_oldest(begin);
         }
