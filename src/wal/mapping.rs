@@ -416,13 +416,13 @@ unsafe fn map_over(at: *mut c_void, len: usize, file: &File, offset: u64) -> io:
         // SAFETY: the kernel chooses a free address.
         let new = unsafe { mmap(std::ptr::null_mut(), len, read, private, file, offset)? };
         // SAFETY: nothing refers to the new pages, and the caller vouches for the old ones.
-        if let Err(error) = unsafe { mremap_fixed(new, len, len, MremapFlags::MAYMOVE, at) } {
-            abort_if_unmapped(at, len);
-            // SAFETY: a failed move leaves the new pages where they were.
-            let _ = unsafe { munmap(new, len) };
-            return Err(error.into());
+        if unsafe { mremap_fixed(new, len, len, MremapFlags::MAYMOVE, at) }.is_ok() {
+            return Ok(());
         }
-        return Ok(());
+        abort_if_unmapped(at, len);
+        // SAFETY: a failed move leaves the new pages where they were.
+        let _ = unsafe { munmap(new, len) };
+        // A sandbox may refuse the move. The file system has just agreed, so the call below is the next best.
     }
     // SAFETY: the caller vouches for the old pages.
     let mapped = unsafe { mmap(at, len, read, private | MapFlags::FIXED, file, offset) };
