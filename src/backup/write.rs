@@ -190,9 +190,13 @@ impl BackupStore {
         if suffix == PARTIAL {
             // A new file of this name replaces an interrupted upload.
             self.uploads.forget(id);
-            // This only saves work. Of two calls that both pass, the first to finish gets the name.
-            if self.incomplete(id)?.iter().any(|path| is_in_use(path)) {
-                return Err(BackupError::Exists(id.clone()));
+            for other in self.incomplete(id)? {
+                // This only saves work. Of two calls that both pass, only one gets the name.
+                if is_in_use(&other) {
+                    return Err(BackupError::Exists(id.clone()));
+                }
+                // A node that has crashed may not come back, and this backup may need the room of its file.
+                let _ = remove_unlocked(&other);
             }
         }
         let name = unique_name(id, suffix).map_err(|error| self.explain(id, self.dir(), error))?;
@@ -238,15 +242,7 @@ impl BackupStore {
         self.sync_dir().inspect_err(|_| {
             // A failed call leaves no backup.
             let _ = fs::remove_file(&named);
-        })?;
-        // A node that has crashed may not come back. If these files were removed any sooner, two nodes that cannot see
-        // each other's locks could keep each other from ever finishing.
-        for left in self.incomplete(id).unwrap_or_default() {
-            if !is_in_use(&left) {
-                let _ = remove_unlocked(&left);
-            }
-        }
-        Ok(())
+        })
     }
 
     /// As [`explain`](Self::explain), for an incomplete file, which another node may have removed.
@@ -258,7 +254,8 @@ impl BackupStore {
         if self.path(id, SUFFIX).exists() {
             return BackupError::Exists(id.clone());
         }
-        let why = "the incomplete file was removed, perhaps by a starting node that cannot see this one's locks";
+        let why =
+            "the incomplete file was removed, perhaps by a node that cannot see this one's locks";
         self.explain(id, path, io::Error::other(why))
     }
 }

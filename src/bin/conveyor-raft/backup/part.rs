@@ -13,6 +13,7 @@ use conveyor_raft::backup::{rename_new, sync_names};
 use ring::digest::{Context as Hash, SHA256};
 
 use crate::failure::{Context, Failure};
+use crate::output::note;
 
 /// These bytes identify a backup, since they include its head with the length and the checksum.
 const BEGINNING: usize = 512;
@@ -112,11 +113,16 @@ impl Part {
             fs::remove_file(out).context(out.display())?;
             return changed();
         }
-        match sync_names(&out.with_file_name(".")) {
-            // A directory that takes files need not be readable.
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
-            synced => synced.context(out.display()),
+        // A directory that takes files need not be readable, and some shares cannot sync one.
+        if let Err(error) = sync_names(&out.with_file_name("."))
+            && error.kind() != ErrorKind::PermissionDenied
+        {
+            note!(
+                "{}: its name may not survive a power cut: {error}",
+                out.display()
+            );
         }
+        Ok(())
     }
 }
 
