@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
 use tokio::net::{TcpStream, UnixStream};
@@ -295,16 +296,34 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().ok_or_else(incomplete)?;
     let addresses = crate::quic::resolve(&format!("{host}:{port}")).await?;
-    let stream = TcpStream::connect(&*addresses).await?;
-    stream.set_nodelay(true)?;
+    let open = || async {
+        let stream = TcpStream::connect(&*addresses).await?;
+        stream.set_nodelay(true).map(|()| stream)
+    };
+    let stream = open().await?;
     let Some(tls) = tls else {
         return Ok(Box::new(stream));
     };
     let tls = tls.renewed();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let connected = TlsConnector::from(tls.config).connect(name, stream).await;
+    let secured = handshake(stream, name.clone(), tls.config, tls.cluster).await;
+    match (secured, tls.fallback) {
+        (Err(error), Some(config)) if not_accepted(&error).is_some() => {
+            handshake(open().await?, name, config, tls.cluster).await
+        }
+        (secured, _) => secured,
+    }
+}
+
+async fn handshake(
+    stream: TcpStream,
+    name: ServerName<'static>,
+    config: Arc<ClientConfig>,
+    cluster: Option<ClusterId>,
+) -> io::Result<Box<dyn Stream>> {
+    let connected = TlsConnector::from(config).connect(name, stream).await;
     let stream = connected.map_err(classify_tls_error)?;
-    if let Some(cluster) = tls.cluster {
+    if let Some(cluster) = cluster {
         check_server(&stream, cluster)?;
     }
     // In TLS 1.3 the server checks the client certificate last. Its first data, the HTTP/2 settings, shows that it

@@ -104,6 +104,8 @@ pub struct EdgeIdentity {
 #[derive(Clone)]
 pub(super) struct ClientTls {
     pub(super) config: Arc<ClientConfig>,
+    /// The same with the previous certificate, while the new one may not be valid yet.
+    pub(super) fallback: Option<Arc<ClientConfig>>,
     /// The cluster whose edge the server's certificate must name. None if `config` checks the name.
     pub(super) cluster: Option<ClusterId>,
     reloading: Option<Reloading>,
@@ -348,6 +350,7 @@ impl EdgeIdentity {
         let cluster = self.company.cas.is_none().then(|| self.own_cluster());
         Ok(ClientTls {
             config: Arc::new(config),
+            fallback: None,
             cluster: cluster.transpose()?,
             reloading: self.reloading.clone(),
         })

@@ -191,7 +191,7 @@ pub(crate) enum TrustError {
     Untrusted(String),
 }
 
-/// Runs `verify` as of now, and after an error about dates again as of the chain's first moment.
+/// Runs `verify` as of now, and after an error about dates again as of the certificate's first moment.
 /// rustls checks dates before revocation, so an expired certificate would hide that it was revoked.
 pub(crate) fn verify_without_dates(
     leaf: &CertificateDer<'_>,
@@ -200,18 +200,9 @@ pub(crate) fn verify_without_dates(
 ) -> Result<(), TrustError> {
     let mut result = verify(now);
     if result.as_ref().is_err_and(is_date)
-        && let Some((mut from, _)) = validity(leaf)
+        && let Some((from, _)) = validity(leaf)
     {
         result = verify(from);
-        // Issuers backdate certificates, also to before their intermediates.
-        while let Err(rustls::Error::InvalidCertificate(error)) = &result
-            && let CertificateError::NotValidYetContext { not_before, .. } = *error
-            && from < not_before
-            && not_before < now
-        {
-            from = not_before;
-            result = verify(from);
-        }
     }
     match result {
         Ok(()) => Ok(()),

@@ -115,6 +115,7 @@ impl Certificates {
     ///
     /// The edge cannot verify its own chain, since it does not know which CAs its clients trust. So it goes by the peers'
     /// verdict on the same files. New CAs and lists do not wait for a usable certificate, as they may revoke a client.
+    /// But CAs that have replaced the old certificate's belong to the new one, and come or fail with it.
     pub(super) fn edge_after(
         &self,
         old: &EdgeIdentity,
@@ -128,15 +129,23 @@ impl Certificates {
         // Asked after the edge's files are read, so that files that turn bad in between are not taken for good ones.
         let peers_refuse =
             self.company_peers.files.paths().next().is_some() && self.peers().is_err();
+        // Unreadable CAs or lists of the peers say nothing about the certificate.
+        let has_verdict = peers_refuse && self.company_peers.files.cas().is_ok();
         let of_peers = of_peers.as_ref().map(CompanyCertificate::chain);
         let ((old_certificate, old_cas), mut kept) = (old.company_parts(), Vec::new());
-        if let Some(old) = old_certificate.filter(|old| old.check_for_edge().is_ok()) {
+        let may_stay = |old: &&CompanyCertificate| {
+            let fits = |cas: &CaBundle| {
+                Some(cas.cas()) == old_cas.map(CaBundle::cas) || cas.has_root_of(old.chain())
+            };
+            old.check_for_edge().is_ok() && cas.as_ref().is_none_or(fits)
+        };
+        if let Some(old) = old_certificate.filter(may_stay) {
             let is_revoked = cas.as_ref().is_some_and(|cas| cas.revokes_any(old.chain()));
             let why = match &certificate {
                 Err(why) => Some(why.to_string()),
                 Ok(Some(new)) if new.chain() != old.chain() => match new.check_for_edge() {
                     Err(why) => Some(why.to_string()),
-                    Ok(()) => (peers_refuse && of_peers == Some(new.chain()) && !is_revoked)
+                    Ok(()) => (has_verdict && of_peers == Some(new.chain()) && !is_revoked)
                         .then(|| "the new ones are refused for peers".to_owned()),
                 },
                 Ok(_) => None,

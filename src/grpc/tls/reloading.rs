@@ -13,8 +13,8 @@ pub(super) struct Reloading(Arc<Mutex<State>>);
 
 struct State {
     load: Box<dyn Fn() -> Result<EdgeIdentity, String> + Send>,
-    /// The identity whose certificate is presented.
-    presented: EdgeIdentity,
+    /// The identity with the certificate to fall back to.
+    previous: EdgeIdentity,
     /// What was last usable, after the first load.
     latest: Option<ClientTls>,
     /// Each run of failures is logged once.
@@ -26,8 +26,8 @@ impl EdgeIdentity {
     ///
     /// `load` is called now, and on a thread of the runtime for each new connection. It must make the whole identity.
     /// If it fails later, as while files are being replaced, the last usable identity is presented. While only the old
-    /// certificate is valid by its dates, that one is presented, and the new CAs and lists count. A node does not
-    /// call `load`: see `Edge::reload`.
+    /// certificate is valid by its dates, it is presented to a server that refuses the new one, and the new CAs and lists
+    /// count. A node does not call `load`: see `Edge::reload`.
     ///
     /// ```no_run
     /// use conveyor_raft::grpc::{EdgeIdentity, ExpectedServer};
@@ -51,7 +51,7 @@ impl EdgeIdentity {
         let load = move || load().map_err(|error| error.to_string());
         first.reloading = Some(Reloading(Arc::new(Mutex::new(State {
             load: Box::new(load),
-            presented: first.clone(),
+            previous: first.clone(),
             latest: None,
             is_failing: false,
         }))));
@@ -71,16 +71,17 @@ impl EdgeIdentity {
 
 impl State {
     fn renew(&mut self) -> Result<ClientTls, String> {
-        let (mut new, old) = ((self.load)()?, &self.presented);
-        // The issuer's clock may be ahead. The new CAs and lists must not wait for that.
+        let (mut new, old) = ((self.load)()?, &self.previous);
+        let mut tls = new.client().map_err(|error| error.to_string())?;
+        // The issuer's clock may be ahead. But this one may be behind, and the old certificate revoked, so the server decides.
         if !new.is_current() && old.is_current() {
             new.company.certificate.clone_from(&old.company.certificate);
             if old.company.certificate.is_none() {
                 (new.chain, new.key) = old.presented();
             }
+            tls.fallback = new.client().ok().map(|old| old.config);
         }
-        let tls = new.client().map_err(|error| error.to_string())?;
-        self.presented = new;
+        self.previous = new;
         Ok(tls)
     }
 }

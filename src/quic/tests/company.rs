@@ -337,9 +337,9 @@ fn a_certificate_that_is_issued_anew_from_the_secret_keeps_both_trusts() {
     two.up(vec![1]);
 }
 
-/// `strict_expiry` cuts a connection at once if only the dates of its chain are wrong.
+/// The expired one cannot be verified as of its first moment either, so it counts as untrusted.
 #[test]
-fn a_certificate_that_is_backdated_to_before_its_intermediate_expires_as_any_other() {
+fn a_certificate_that_is_backdated_to_before_its_intermediate_counts_only_until_it_expires() {
     let mut site = Site::new();
     let issuer = TestCa::valid(Some(&site.ca), "issuer", 1030, 1 << 33);
     let [valid, expired, revoked, never_valid] = [1 << 32, 2000, 2000, 1010]
@@ -350,8 +350,10 @@ fn a_certificate_that_is_backdated_to_before_its_intermediate_expires_as_any_oth
     let credentials = site.credentials(1, Step::Company);
     let recheck =
         |leaf: &Leaf, strict| credentials.reverify(leaf.certificate().chain(), 2, true, strict);
-    assert_eq!(recheck(&valid, true), Ok(()));
-    assert_eq!(recheck(&expired, false), Ok(()));
-    assert!(recheck(&expired, true).is_err() && recheck(&never_valid, false).is_err());
-    assert_eq!(recheck(&revoked, false), Err(TrustError::Revoked));
+    for strict in [false, true] {
+        assert_eq!(recheck(&valid, strict), Ok(()));
+        for leaf in [&expired, &revoked, &never_valid] {
+            assert!(recheck(leaf, strict).is_err());
+        }
+    }
 }

@@ -16,9 +16,9 @@ use crate::proto::{StatusRequest, cluster_client::ClusterClient};
 use crate::quic::Secret;
 use crate::quic::company::test_ca::{Leaf, TestCa};
 use crate::quic::tls::since_epoch;
-use crate::server::ServerBuilder;
 use crate::server::config::ServeArgs;
 use crate::server::start::{certificate_warnings, dry_run};
+use crate::server::{Server, ServerBuilder};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
 
 const SETTINGS: &str = "
@@ -119,6 +119,16 @@ impl Pod {
 
     fn builder(&self) -> ServerBuilder<InMemory<Total>> {
         ServerBuilder::new(InMemory::default).settings_file(self.settings(SETTINGS))
+    }
+
+    /// Starts the node, and returns it with its endpoint once it leads.
+    async fn start(&self, settings: &str) -> (Server<InMemory<Total>>, String) {
+        let builder = self.builder();
+        self.settings(settings);
+        let server = builder.start().await.expect("started");
+        let node = server.node().await.expect("a node");
+        node.wait_until_leading().await.expect("leading");
+        (server, node.leader().endpoint)
     }
 
     fn client(&self, leaf: &Leaf, expected: ExpectedServer) -> EdgeIdentity {
@@ -400,12 +410,8 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
         fs::write(pod.path("ca.crl"), pod.ca.list(&[]) + &list).expect("written");
     };
     install(&issuer.leaf(&NAMES).valid(0, end).issue(), issuer.list(&[]));
-    let builder = pod.builder();
-    pod.settings(&SETTINGS.replace("company_ca", "company_crl = 'ca.crl'\ncompany_ca"));
-    let server = builder.start().await.expect("started");
-    let node = server.node().await.expect("a node");
-    node.wait_until_leading().await.expect("leading");
-    let endpoint = node.leader().endpoint;
+    let settings = SETTINGS.replace("company_ca", "company_crl = 'ca.crl'\ncompany_ca");
+    let (server, endpoint) = pod.start(&settings).await;
     let connects = async |client: &Leaf, name: &str| {
         let identity = pod.client(client, ExpectedServer::Name(name.parse().expect("a name")));
         connect(&endpoint, Some(&identity)).await.is_ok()
@@ -450,5 +456,71 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
     install(&issuer.issue(&NAMES), issuer.list(&[]));
     server.reload().await.expect("usable");
     assert!(connects(&clients[4], NAMES[0]).await);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
+async fn the_cas_of_an_unusable_certificate_do_not_replace_those_of_the_old_one() {
+    let mut pod = Pod::new();
+    let (server, endpoint) = pod.start(SETTINGS).await;
+    let foreign = TestCa::new("foreign");
+    let clients = [&pod.ca, &foreign]
+        .map(|ca| pod.client(&ca.issue(&["billing.test"]), ExpectedServer::DialledHost));
+    pod.ca = foreign;
+    let mut with_another_key = pod.ca.issue(&NAMES);
+    with_another_key.key = pod.ca.issue(&NAMES).key;
+    for leaf in [pod.ca.leaf(&NAMES).valid(0, 1).issue(), with_another_key] {
+        pod.mount(&leaf);
+        server.reload().await.expect_err("refused");
+        for (client, is_trusted) in clients.iter().zip([true, false]) {
+            assert_eq!(connect(&endpoint, Some(client)).await.is_ok(), is_trusted);
+        }
+    }
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
+async fn a_broken_list_of_the_peers_does_not_hold_back_the_certificate_of_the_edge() {
+    let pod = Pod::new();
+    fs::write(pod.path("peers.crl"), pod.ca.list(&[])).expect("written");
+    let settings = SETTINGS.replacen("company_ca", "company_crl = 'peers.crl'\ncompany_ca", 1);
+    let (server, endpoint) = pod.start(&settings).await;
+    fs::write(pod.path("peers.crl"), "broken").expect("written");
+    pod.mount(&pod.ca.issue(&[NAMES[0], "renewed.test"]));
+    server.reload().await.expect_err("the peers refuse it");
+    let renewed = ExpectedServer::Name("renewed.test".parse().expect("a name"));
+    let client = pod.client(&pod.ca.issue(&["billing.test"]), renewed);
+    connect(&endpoint, Some(&client)).await.expect("connected");
+    server.stop().await.expect("stopped");
+}
+
+/// The clock of the test's thread is that of the client. The node goes by that of rustls.
+#[tokio::test]
+async fn a_client_presents_its_old_certificate_only_if_the_new_one_is_refused() {
+    use crate::quic::tls::WRONG_CLOCK;
+
+    let (pod, end) = (Pod::new(), 1 << 32);
+    fs::write(pod.path("ca.crl"), pod.ca.list(&[])).expect("written");
+    let settings = SETTINGS.replace("company_ca", "company_crl = 'ca.crl'\ncompany_ca");
+    let (server, endpoint) = pod.start(&settings).await;
+    let [old, early, new] =
+        [0, end, 1000].map(|from| pod.ca.leaf(&["billing.test"]).valid(from, 2 * end).issue());
+    let files = Arc::new(Mutex::new(pod.client(&old, ExpectedServer::DialledHost)));
+    let read = Arc::clone(&files);
+    let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone()));
+    let client = client.expect("loaded");
+
+    *lock(&files) = pod.client(&early, ExpectedServer::DialledHost);
+    connect(&endpoint, Some(&client))
+        .await
+        .expect("the old one");
+
+    fs::write(pod.path("ca.crl"), pod.ca.list(&[old.serial])).expect("written");
+    server.reload().await.expect("usable");
+    *lock(&files) = pod.client(&new, ExpectedServer::DialledHost);
+    WRONG_CLOCK.set(Some(Duration::from_secs(999)));
+    let connected = connect(&endpoint, Some(&client)).await;
+    WRONG_CLOCK.set(None);
+    connected.expect("the new one");
     server.stop().await.expect("stopped");
 }

@@ -119,7 +119,8 @@ async fn connect(
     host: &str,
     trust: &Trust,
 ) -> Result<(Authentication, Registration), String> {
-    let config = client.client().map_err(explain)?.renewed().config;
+    let tls = client.client().map_err(explain)?.renewed();
+    let config = tls.fallback.unwrap_or(tls.config);
     let host = ServerName::try_from(host.to_owned()).expect("a host");
     let ((near, far), used) = (tokio::io::duplex(1 << 16), trust.in_force());
     let dialled = TlsConnector::from(config).connect(host, near);

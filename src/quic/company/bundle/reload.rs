@@ -18,9 +18,7 @@ impl CaBundle {
         old: &Self,
         chains: &[&[CertificateDer<'static>]],
     ) -> Option<Self> {
-        let trusted = chains
-            .iter()
-            .filter(|chain| self.cas().iter().any(|ca| leads_to(chain, ca)));
+        let trusted = chains.iter().filter(|chain| self.has_root_of(chain));
         let intermediates = trusted
             .map(|chain| &chain[1..])
             .filter(|issuers| !self.revokes_any(issuers));
@@ -50,6 +48,11 @@ impl CaBundle {
             skipped: self.0.skipped.clone(),
         };
         Some(Self(Arc::new(inner), Arc::clone(&self.1)))
+    }
+
+    /// Whether the signatures of a node's chain lead to one of these CAs.
+    pub(crate) fn has_root_of(&self, chain: &[CertificateDer<'_>]) -> bool {
+        self.cas().iter().any(|ca| leads_to(chain, ca))
     }
 
     /// Whether the lists name one of these certificates.
