@@ -50,8 +50,8 @@ pub(crate) fn order(sides: usize, usual: usize) -> impl Iterator<Item = usize> {
     (0..rounds.max(1)).flat_map(move |_| 0..sides)
 }
 
-/// Prints the medians of a side's samples, and returns its rate.
-fn report(case: Case, (name, library): Named, samples: &[Sample]) -> f64 {
+/// Prints the medians of a side's samples.
+fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     let spread = |of: fn(&Sample) -> f64| spread(samples.iter().map(of));
     let [low, rate, high] = spread(|it| it.per_second);
     print!(
@@ -65,25 +65,18 @@ fn report(case: Case, (name, library): Named, samples: &[Sample]) -> f64 {
         // Its tasks move between threads.
         Library::Openraft(..) => println!(),
     }
-    rate
 }
 
-/// The sides alternate, so that all meet the same disturbances. Returns their median rates.
-async fn compare_sides(
-    servers: &Runtime,
-    folder: &Path,
-    libraries: &[(Named, Link)],
-    case: Case,
-) -> Vec<f64> {
+/// The sides alternate, so that all meet the same disturbances.
+async fn compare_sides(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], case: Case) {
     let timing = match case.round_trip_ms {
         0 | 1 => [150, 500],
         _ => [400, 800],
     };
     let timing = timing.map(Duration::from_millis);
     let mut sides = start(servers, folder, libraries, case, timing).await;
-    let rates = take_samples(&mut sides, case, timing).await;
+    take_samples(&mut sides, case, timing).await;
     finish(sides).await;
-    rates
 }
 
 /// Starts the sides, and only then warms them up, so that none rests for longer before its first sample.
@@ -106,15 +99,15 @@ async fn start(
     sides
 }
 
-/// Prints the sides' figures, and returns their median rates.
-async fn take_samples(sides: &mut [(Named, Side)], case: Case, timing: [Duration; 2]) -> Vec<f64> {
+/// Prints the sides' figures.
+async fn take_samples(sides: &mut [(Named, Side)], case: Case, timing: [Duration; 2]) {
     let mut samples: Vec<_> = sides.iter().map(|_| Vec::new()).collect();
     for nth in order(sides.len(), 9) {
         samples[nth].push(sides[nth].1.run(timing).await);
     }
-    let all = sides.iter().zip(&samples);
-    all.map(|((named, _), samples)| report(case, *named, samples))
-        .collect()
+    for ((named, _), samples) in sides.iter().zip(&samples) {
+        report(case, *named, samples);
+    }
 }
 
 async fn finish(sides: Vec<(Named, Side)>) {
@@ -123,54 +116,35 @@ async fn finish(sides: Vec<(Named, Side)>) {
     }
 }
 
-/// Each side has one long sample. Returns their rates at its end.
-async fn lasting(
-    servers: &Runtime,
-    folder: &Path,
-    libraries: &[(Named, Link)],
-    case: Case,
-) -> Vec<f64> {
-    let mut rates = Vec::new();
+/// Each side has one long sample.
+async fn lasting(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], case: Case) {
     for (named, link) in libraries {
         let mut side = Side::start(servers, folder, named.1, case, *link).await;
         Side::fill_logs(&[&side]).await;
-        rates.push(report(case, *named, &[side.run(LASTING).await]));
+        report(case, *named, &[side.run(LASTING).await]);
         side.finish().await;
     }
-    rates
 }
 
-/// Measures these rows of the table, counted from 1, or all. Draws the plot if they include those between regions.
+/// Measures these rows of [`CASES`], counted from 1, or all.
+///
+/// The last three are between regions, with a round trip of 30 to 34 ms. Each command takes a round trip, so 1,024 clients
+/// make at most 32,000 commits a second there. A quorum hides a slow follower, so each line also says how far the slowest
+/// one was behind.
 pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
-    let (mut distant, is_distant) = (Vec::new(), |case: &Case| case.round_trip_ms > 1);
     let chosen = |(row, _): &(usize, Case)| rows.is_empty() || rows.contains(row);
     for (_, case) in (1..).zip(CASES).filter(chosen) {
         let link = Link::of(case);
-        if is_distant(&case) {
-            let sides = DISTANT_SIDES.map(|it| {
-                (
-                    it,
-                    Link {
-                        wander: WANDER,
-                        ..link
-                    },
-                )
-            });
-            let rates = match case.lost_ppm {
+        if case.round_trip_ms > 1 {
+            let wander = WANDER;
+            let sides = DISTANT_SIDES.map(|it| (it, Link { wander, ..link }));
+            match case.lost_ppm {
                 0 => compare_sides(servers, folder, &sides, case).await,
                 _ => lasting(servers, folder, &sides, case).await,
-            };
-            distant.push((case, rates));
+            }
         } else {
             compare_sides(servers, folder, &SIDES.map(|it| (it, link)), case).await;
         }
-    }
-    if distant.len() == CASES.into_iter().filter(is_distant).count() {
-        let file = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../docs/benchmarks/network.svg"
-        );
-        crate::plot::draw(file, &DISTANT_SIDES.map(|it| it.0), &distant).expect("a plot");
     }
 }
 

@@ -37,7 +37,6 @@ mod openraft_serve;
 mod openraft_store;
 mod openraft_synced;
 mod openraft_tcp;
-mod plot;
 mod sides;
 mod tls;
 
