@@ -29,6 +29,9 @@ use crate::os::naming::rename_new;
 use crate::os::removal::LargeFile;
 use crate::state_machine::{Frozen, StateMachine, with_second_pass};
 
+/// An incomplete file matters little to the next backup if the free room is this many times its size.
+const AMPLE_ROOM: u64 = 8;
+
 impl BackupStore {
     /// Writes a backup. It is durable when this returns.
     ///
@@ -195,8 +198,9 @@ impl BackupStore {
                 if is_in_use(&other) {
                     return Err(BackupError::Exists(id.clone()));
                 }
-                // A node that has crashed may not come back, and this backup may need the room of its file.
-                let _ = remove_unlocked(&other);
+                if self.is_in_the_way(&other) {
+                    let _ = remove_unlocked(&other);
+                }
             }
         }
         let name = unique_name(id, suffix).map_err(|error| self.explain(id, self.dir(), error))?;
@@ -209,6 +213,13 @@ impl BackupStore {
             }),
             Err(error) => Err(self.explain(id, &path, error)),
         }
+    }
+
+    /// Whether a new backup may need the room of this file.
+    fn is_in_the_way(&self, path: &Path) -> bool {
+        let len = path.metadata().map_or(0, |file| file.len());
+        let free = rustix::fs::statvfs(self.dir());
+        free.is_ok_and(|free| free.f_bavail.saturating_mul(free.f_frsize) / AMPLE_ROOM < len)
     }
 
     /// Seals the head and gives the file its name.
@@ -242,7 +253,15 @@ impl BackupStore {
         self.sync_dir().inspect_err(|_| {
             // A failed call leaves no backup.
             let _ = fs::remove_file(&named);
-        })
+        })?;
+        // A node that has crashed may not come back. If its files were always removed sooner, two nodes that cannot see
+        // each other's locks could keep each other from ever finishing.
+        for left in self.incomplete(id).unwrap_or_default() {
+            if !is_in_use(&left) {
+                let _ = remove_unlocked(&left);
+            }
+        }
+        Ok(())
     }
 
     /// As [`explain`](Self::explain), for an incomplete file, which another node may have removed.

@@ -242,12 +242,10 @@ fn begin_unseen(store: &BackupStore, suffix: &str, content: &str) -> Partial {
 fn without_locks_a_node_gives_the_name_only_to_its_own_file() {
     for suffix in [PARTIAL, PACKING] {
         let (_dir, store) = store();
-        let first = begin_unseen(&store, suffix, "half");
-        let second = begin_unseen(&store, suffix, "whole");
-        store
-            .publish(&id("a"), &second.path, &job())
-            .expect("named");
-        let late = store.publish(&id("a"), &first.path, &job());
+        let first = begin_unseen(&store, suffix, "whole");
+        let second = begin_unseen(&store, suffix, "half");
+        store.publish(&id("a"), &first.path, &job()).expect("named");
+        let late = store.publish(&id("a"), &second.path, &job());
         assert!(matches!(late, Err(BackupError::Exists(_))), "{late:?}");
         drop((first, second));
         assert_eq!(bytes(&store, "a"), b"whole");
@@ -273,7 +271,8 @@ fn a_backup_gets_the_room_of_what_a_crashed_node_has_left_under_its_name() {
     let (_dir, store) = store();
     for (name, suffix) in [("a", PARTIAL), ("a", PACKING), ("b", PACKING)] {
         let name = unique_name(&id(name), suffix).expect("a name");
-        fs::write(store.dir().join(name), "left").expect("written");
+        let left = File::create(store.dir().join(name)).expect("created");
+        left.set_len(1 << 43).expect("a sparse file");
     }
     let _begun = store.begin_file(&id("a"), PARTIAL).expect("begun");
     assert_eq!(files(&store), ["a.partial", "b.packing"]);
