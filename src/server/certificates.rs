@@ -13,8 +13,12 @@ use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;
 use crate::quic::company::verifier::{Chain, Usage, explain};
 use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, NO_LIST, skipped_own_cas};
+use crate::quic::tls::{Clock, validity};
 use crate::quic::{CredentialFiles, KeyAccess, Secret};
 use crate::types::NodeId;
+
+/// The time of several checks of the files, in seconds.
+const EXPIRY_MARGIN_S: u64 = 10;
 
 /// The sources of a node's certificates. Files are read anew at each use.
 pub(super) struct Certificates {
@@ -141,11 +145,12 @@ impl Certificates {
         };
         if let Some(old) = old_certificate.filter(may_stay) {
             let is_revoked = cas.as_ref().is_some_and(|cas| cas.revokes_any(old.chain()));
+            let is_over = is_revoked || expires_soon(old);
             let why = match &certificate {
                 Err(why) => Some(why.to_string()),
                 Ok(Some(new)) if new.chain() != old.chain() => match new.check_for_edge() {
                     Err(why) => Some(why.to_string()),
-                    Ok(()) => (has_verdict && of_peers == Some(new.chain()) && !is_revoked)
+                    Ok(()) => (has_verdict && of_peers == Some(new.chain()) && !is_over)
                         .then(|| "the new ones are refused for peers".to_owned()),
                 },
                 Ok(_) => None,
@@ -290,6 +295,12 @@ impl Certificates {
             explain(checked.err()?)
         ))
     }
+}
+
+/// Whether it may expire before the files are checked again.
+fn expires_soon(certificate: &CompanyCertificate) -> bool {
+    let soon = Clock::system().now().as_secs() + EXPIRY_MARGIN_S;
+    validity(&certificate.chain()[0]).is_none_or(|(_, until)| until.as_secs() < soon)
 }
 
 fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failure> {

@@ -445,13 +445,13 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
         }
     }
 
-    // A certificate that only the peers refuse is better than one that has expired.
+    // A certificate that only the peers refuse is better than one that is about to expire.
     install(&issuer.issue(&["renewed.test"]), issuer.list(&[]));
-    for now in [end, end + 1] {
+    for now in [end - 10, end - 9] {
         WRONG_CLOCK.set(Some(Duration::from_secs(now)));
         server.reload().await.expect_err("refused");
         WRONG_CLOCK.set(None);
-        assert_eq!(connects(&clients[4], "renewed.test").await, now > end);
+        assert_eq!(connects(&clients[4], "renewed.test").await, now > end - 10);
     }
     install(&issuer.issue(&NAMES), issuer.list(&[]));
     server.reload().await.expect("usable");
