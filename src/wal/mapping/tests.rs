@@ -152,8 +152,8 @@ fn with_direct_writes_only_the_pages_of_readers_stay() {
         [0, 1, 2, 3, 4].map(|nth| bytes[nth * step + step / 2])
     };
     let across = map.run(2 * step - 8..2 * step + 8).expect("published");
-    let within = map.run(2 * step..3 * step).expect("published");
     assert_eq!(stay(), [0, 1, 1, 0, 1]);
+    let within = map.run(2 * step..3 * step).expect("published");
     drop(across);
     assert_eq!(stay(), [0, 0, 1, 0, 1]);
     drop(within);
