@@ -90,6 +90,8 @@ impl NodeBuilder {
     /// It needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or XFS, and pages of
     /// 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs are the same either
     /// way, so it may differ between members and between starts.
+    ///
+    /// The log's memory then asks for transparent huge pages, since a direct write from scattered pages is slower.
     pub fn direct_writes(mut self, wanted: bool) -> Self {
         self.direct_writes = wanted;
         self
