@@ -18,7 +18,7 @@ use conveyor_raft::server::ServerBuilder;
 use conveyor_raft::state_machine::{Cause, Changes};
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    ApplyContext, Change, InMemory, NodeBuilder, ProposeError, ProposeOptions, RaftNode,
+    ApplyContext, Certainty, Change, InMemory, NodeBuilder, ProposeError, ProposeOptions, RaftNode,
     ReadConsistency, SerdeStateMachine, WatchFrom,
 };
 use serde_json::Value;
@@ -371,10 +371,11 @@ async fn a_test_cluster_of_stores_takes_them_in_sessions_and_pipelines() {
     let leader = cluster.leader().await.id();
     let (follower, away) = (cluster.node(leader % 3 + 1), (leader + 1) % 3 + 1);
     cluster.kill(away).await;
-    follower
-        .propose_once_within("x".repeat(16 * MIB), TIMEOUT)
-        .await
-        .expect("applied");
+    let proposed = follower.propose_once_within("x".repeat(16 * MIB), TIMEOUT);
+    // This store keeps no responses, so the call has none if it had to repeat the command on a busy machine.
+    if let Err(error) = proposed.await {
+        assert_eq!(error.certainty(), Certainty::Applied, "{error}");
+    }
     let (pipeline, mut outcomes) = follower.pipeline();
     for len in [1, 5 * MIB, 2, 3 * MIB] {
         pipeline
