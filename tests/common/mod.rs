@@ -5,6 +5,7 @@ pub(crate) mod advice;
 pub(crate) mod any_bytes;
 pub(crate) mod breaking_proxy;
 pub(crate) mod certs;
+pub(crate) mod clock;
 pub(crate) mod clusters;
 pub(crate) mod counters;
 pub(crate) mod noise;

@@ -1,4 +1,6 @@
 //! Waits for a condition, and fails the test if it does not come about in time.
+//!
+//! tests/long/pages.rs also pastes this file into a crate that has only the manual's dependencies and features.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -38,19 +40,4 @@ pub(crate) async fn eventually(
     while !holds().await {
         tokio::time::sleep(pause(begun, timeout, what)).await;
     }
-}
-
-/// Runs `work` while Tokio's clock stands still, so that no timer of this runtime fires, however slow the machine is.
-pub(crate) async fn with_stopped_clock<T>(work: impl Future<Output = T>) -> T {
-    const TIMEOUT: Duration = Duration::from_secs(120);
-    let (_working, done) = std::sync::mpsc::channel::<()>();
-    // A paused clock jumps to the next timer whenever the runtime is idle, unless a blocking task is running.
-    let timeout = tokio::task::spawn_blocking(move || done.recv_timeout(TIMEOUT));
-    tokio::time::pause();
-    let result = tokio::select! {
-        result = work => result,
-        _ = timeout => panic!("not within {TIMEOUT:?} while the clock stands still"),
-    };
-    tokio::time::resume();
-    result
 }

@@ -18,10 +18,10 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::common;
+use crate::common::clock::with_stopped_clock;
 use crate::common::clusters::{Places, config, until};
 use crate::common::rest::watched;
 use crate::common::three::{Three, cluster, edge_of};
-use crate::common::wait::with_stopped_clock;
 use crate::support::sidecar;
 
 /// A call of each kind that answers from what the node has applied. The first tells whether the sidecar is there.

@@ -9,7 +9,7 @@ use conveyor_raft::proto::conveyor_etl::registry::{EventType, ServiceEvent, Watc
 use conveyor_raft::quic::ClientRole;
 use tonic::Streaming;
 
-use crate::common::wait::with_stopped_clock;
+use crate::common::clock::with_stopped_clock;
 use crate::support::One;
 
 const TIMEOUT: Duration = Duration::from_secs(20);

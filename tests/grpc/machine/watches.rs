@@ -26,9 +26,9 @@ use conveyor_raft::{
 use serde::{Deserialize, Serialize};
 use tonic::Request;
 
+use crate::common::clock::with_stopped_clock;
 use crate::common::clusters::{Places, builder, folder, leader, patient, until};
 use crate::common::rest::watched;
-use crate::common::wait::with_stopped_clock;
 use crate::common::waiting_guard;
 use crate::support::scripted::in_time;
 
