@@ -495,6 +495,8 @@ async fn watchers_that_do_not_read_hold_up_no_other_of_their_client() {
     }
     drop(busy);
     edge.shutdown().await;
+    // Their tasks end after their connections, and the guard's check does not let the runtime run them.
+    until("the watches end", || node.watchers() == 0).await;
     node.shutdown().await;
 }
 
