@@ -25,6 +25,7 @@ pub(crate) mod logs;
 #[path = "../../../src/quic/tests/memnet.rs"]
 pub(crate) mod memnet;
 pub(crate) mod messages;
+mod no_resets;
 pub(crate) mod raw;
 
 pub(crate) use raw::{ack, loopback};

@@ -1,6 +1,6 @@
 //! A peer made of bare quinn and rustls, which can present any certificate and send any bytes.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 
 use conveyor_raft::core::{AppendAck, AppendEntries, AppendStatus, Message, ReplicaState};
@@ -82,9 +82,10 @@ pub(crate) fn runtime() -> tokio::runtime::Runtime {
         .expect("runtime")
 }
 
-/// An endpoint that dials only.
+/// An endpoint that dials only, and keeps the code with which a connection was closed.
 pub(crate) fn client_endpoint() -> Endpoint {
-    Endpoint::client(loopback()).expect("endpoint")
+    let socket = UdpSocket::bind(loopback()).expect("bound");
+    super::no_resets::endpoint(socket).expect("endpoint")
 }
 
 pub(crate) fn server_endpoint(tls: ServerConfig) -> Endpoint {
