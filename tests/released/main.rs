@@ -30,6 +30,8 @@ mod v0_1_9;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
+mod write_large;
+#[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write_serde;
 #[allow(dead_code, reason = "a program of its own, run by `make`")]
 mod write_store;

@@ -2,14 +2,16 @@
 
 use std::fs;
 
-use conveyor_raft::ReadConsistency;
+use conveyor_raft::backup::{BackupLimits, verify_file};
+use conveyor_raft::node::recover::NewCluster;
+use conveyor_raft::{Credentials, InMemory, RaftNode, ReadConsistency};
 use redb::ReadableTable;
 
 use crate::common;
 use crate::data::extracted;
 use crate::told::{promised, releases_with};
-use crate::write_serde;
-use crate::write_store::{COMMANDS, derived, put, start};
+use crate::write_store::{COMMANDS, credentials, derived, put, secret, start};
+use crate::{write_large, write_serde};
 
 #[test]
 fn a_secret_gives_the_released_cluster_id_and_cas() {
@@ -61,4 +63,52 @@ async fn a_released_serde_state_goes_on_and_is_encoded_as_before() {
         assert_eq!(write_serde::encoded(&state).expect("it encodes"), before);
         node.shutdown().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_released_directory_and_backup_with_large_commands_go_on() {
+    let _guard = common::real_time_guard();
+    for release in releases_with("large.tar.gz") {
+        let dir = extracted(&release.kept("large.tar.gz"));
+        let session = fs::read_to_string(dir.path().join("session")).expect("it is there");
+        let session = session.parse().expect("a number");
+        let log = dir.path().join("log");
+        let node = write_large::start(&log, credentials().expect("credentials")).await;
+        let node = common::rest::watched(node.expect("it opens"));
+        // A command that was applied a second time would get a higher number.
+        for seq in 1..=write_large::COMMANDS {
+            let again = write_large::send(&node, session, seq).await;
+            assert_eq!(again.expect("an answer"), seq);
+        }
+        assert_has_large_commands(&node).await;
+        node.shutdown().await;
+
+        let file = dir.path().join("backups/large.snapshot");
+        let machine = InMemory::<write_large::Texts>::default();
+        let backup = verify_file(&file, machine, BackupLimits::default()).expect("it is whole");
+        let restored = dir.path().join("restored");
+        let other = Credentials::from_secret(&secret().expect("a secret"), "restored", 1)
+            .expect("credentials");
+        let founded = backup.found(&restored, &NewCluster::new(other.cluster(), 1));
+        founded.expect("it is made");
+        let node = common::rest::watched(
+            write_large::start(&restored, other)
+                .await
+                .expect("it opens"),
+        );
+        assert_has_large_commands(&node).await;
+        node.shutdown().await;
+    }
+}
+
+async fn assert_has_large_commands(node: &RaftNode<InMemory<write_large::Texts>>) {
+    let state = node.read(ReadConsistency::Linearizable).await;
+    let commands: Vec<_> = (1..=write_large::COMMANDS)
+        .map(write_large::command)
+        .collect();
+    assert!(
+        state.expect("it leads").view.0 == commands,
+        "the texts differ"
+    );
+    assert_eq!(node.status().feature_level, 4);
 }
