@@ -1,5 +1,7 @@
 //! Connects clients to the client edge of a node.
 
+mod greeting;
+
 use std::error::Error;
 use std::future::Future;
 use std::io;
@@ -12,7 +14,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -29,9 +31,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// A connection with open calls fails after this silence.
 const MAX_SILENCE: Duration = Duration::from_secs(20);
-
-/// Buffer for the server's first frame. Later reads are larger and bypass it.
-const FIRST_FRAME_BUFFER: usize = 64;
 
 /// Why a connection to a node failed.
 #[derive(Debug, thiserror::Error)]
@@ -326,13 +325,8 @@ async fn handshake(
     if let Some(cluster) = cluster {
         check_server(&stream, cluster)?;
     }
-    // In TLS 1.3 the server checks the client certificate last. Its first data, the HTTP/2 settings, shows that it
-    // accepted. Sending before that could turn its alert into a connection reset without a reason.
-    let mut stream = BufReader::with_capacity(FIRST_FRAME_BUFFER, stream);
-    match stream.fill_buf().await.map_err(classify_tls_error)? {
-        [] => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(Box::new(stream)),
-    }
+    let greeted = greeting::wait(stream).await;
+    Ok(Box::new(greeted.map_err(classify_tls_error)?))
 }
 
 fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result<()> {
