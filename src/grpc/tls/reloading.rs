@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
+use rustls_pki_types::UnixTime;
+
 use super::{ClientTls, EdgeIdentity};
 use crate::concurrency::lock;
 use crate::quic::tls::{Clock, validity};
@@ -17,6 +19,8 @@ struct State {
     previous: EdgeIdentity,
     /// What was last usable, after the first load.
     latest: Option<ClientTls>,
+    /// When the certificate of `latest` and its issuer's have both begun.
+    begins: Option<UnixTime>,
     /// Each run of failures is logged once.
     is_failing: bool,
 }
@@ -25,9 +29,9 @@ impl EdgeIdentity {
     /// The identity of a client whose certificates are renewed while it runs.
     ///
     /// `load` is called now, and on a thread of the runtime for each new connection. It must make the whole identity.
-    /// If it fails later, as while files are being replaced, the last usable identity is presented. While only the old
-    /// certificate is valid by its dates, it is presented to a server that refuses the new one, and the new CAs and lists
-    /// count. A node does not call `load`: see `Edge::reload`.
+    /// If it fails later, as while files are being replaced, the last usable identity is presented. While the new
+    /// certificate or its issuer's has not begun, the old one is presented to a server that refuses the new one, and the
+    /// new CAs and lists count. A node does not call `load`: see `Edge::reload`.
     ///
     /// ```no_run
     /// use conveyor_raft::grpc::{EdgeIdentity, ExpectedServer};
@@ -53,28 +57,32 @@ impl EdgeIdentity {
             load: Box::new(load),
             previous: first.clone(),
             latest: None,
+            begins: None,
             is_failing: false,
         }))));
         Ok(first)
     }
 
-    /// Whether the certificate is valid now, and its issuer's has begun. That may be a root, whose end does not count.
-    fn is_current(&self) -> bool {
-        let now = Clock::system().now();
-        let mut dates = self.presented_chain().iter().filter_map(validity);
-        dates
-            .next()
-            .is_some_and(|(from, until)| (from..=until).contains(&now))
-            && dates.next().is_none_or(|(from, _)| from <= now)
+    /// When the certificate and its issuer's have both begun.
+    fn begins(&self) -> Option<UnixTime> {
+        let dates = self.presented_chain().iter().take(2).filter_map(validity);
+        dates.map(|(from, _)| from).max()
+    }
+
+    /// The issuer may be a root, whose end does not count.
+    fn is_valid_at(&self, now: UnixTime) -> bool {
+        let dates = self.presented_chain().first().and_then(validity);
+        self.begins() <= Some(now) && dates.is_some_and(|(_, until)| now <= until)
     }
 }
 
 impl State {
-    fn renew(&mut self) -> Result<ClientTls, String> {
+    fn renew(&mut self, now: UnixTime) -> Result<ClientTls, String> {
         let (mut new, old) = ((self.load)()?, &self.previous);
         let mut tls = new.client().map_err(|error| error.to_string())?;
+        self.begins = new.begins();
         // The issuer's clock may be ahead. But this one may be behind, and the old certificate revoked, so the server decides.
-        if !new.is_current() && old.is_current() {
+        if self.begins > Some(now) && old.is_valid_at(now) {
             new.company.certificate.clone_from(&old.company.certificate);
             if old.company.certificate.is_none() {
                 (new.chain, new.key) = old.presented();
@@ -93,14 +101,18 @@ impl ClientTls {
             return self;
         };
         let mut state = lock(&state);
-        let loaded = state.renew();
+        let now = Clock::system().now();
+        let loaded = state.renew(now);
         let was_failing = std::mem::replace(&mut state.is_failing, loaded.is_err());
         match loaded {
             Ok(loaded) => state.latest = Some(loaded),
             Err(_) if was_failing => {}
             Err(why) => tracing::warn!(why, "certificates refused: the client keeps the old ones"),
         }
-        state.latest.clone().unwrap_or(self)
+        let mut tls = state.latest.clone().unwrap_or(self);
+        // The files may have been unusable since before the new certificate began.
+        tls.fallback = tls.fallback.filter(|_| state.begins > Some(now));
+        tls
     }
 }
 

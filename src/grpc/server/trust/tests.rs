@@ -388,3 +388,42 @@ async fn a_client_keeps_its_certificate_until_the_new_one_is_valid_but_takes_new
         assert!(format!("{caller:?}").contains(expected), "{caller:?}");
     }
 }
+
+#[test]
+fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun() {
+    use crate::quic::tls::WRONG_CLOCK;
+
+    let site = Site::new();
+    let late_issuer = TestCa::valid(Some(&site.clients), "late", 1000, 1 << 33);
+    let identity = |leaf: &Leaf| {
+        let identity = EdgeIdentity::from_company(leaf.certificate(), site.servers.bundle());
+        Ok(identity.expecting_server(ExpectedServer::DialledHost))
+    };
+    let old = site.clients.leaf(&[BILLING]).valid(0, 1 << 33).issue();
+    for new in [
+        site.clients.leaf(&[BILLING]).valid(1000, 2000).issue(),
+        late_issuer.leaf(&[BILLING]).valid(0, 2000).issue(),
+    ] {
+        // Each dial has its time, whether the files can be read, and whether it may fall back.
+        for dials in [
+            &[(999, true, true), (1000, true, false)][..],
+            &[(2001, true, false)],
+            &[(999, true, true), (999, false, true), (1000, false, false)],
+        ] {
+            let files = Arc::new(Mutex::new(identity(&old)));
+            let read = Arc::clone(&files);
+            let client = EdgeIdentity::reloading(move || lock(&read).clone()).expect("loaded");
+            for &(now, is_readable, falls_back) in dials {
+                *lock(&files) = if is_readable {
+                    identity(&new)
+                } else {
+                    Err("half replaced")
+                };
+                WRONG_CLOCK.set(Some(Duration::from_secs(now)));
+                let tls = client.client().expect("usable").renewed();
+                WRONG_CLOCK.set(None);
+                assert_eq!(tls.fallback.is_some(), falls_back, "at {now} of {dials:?}");
+            }
+        }
+    }
+}
