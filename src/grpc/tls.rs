@@ -3,7 +3,11 @@
 //! Set up here rather than through tonic, whose own TLS installs a process-wide crypto provider.
 
 mod company;
+#[cfg(feature = "server")]
+mod partial_reload;
 mod reloading;
+#[cfg(feature = "server")]
+mod revocations;
 
 use std::io;
 use std::path::{Path, PathBuf};

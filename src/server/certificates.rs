@@ -1,5 +1,7 @@
 //! Where the certificates of a node come from: files or a secret, a company's files, or both during a move.
 
+mod edge_reload;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
@@ -12,13 +14,12 @@ use crate::grpc::{EdgeFiles, EdgeIdentity, ExpectedServer};
 use crate::quic::Credentials;
 use crate::quic::certs::ClusterCa;
 use crate::quic::company::verifier::{Chain, Usage, explain};
-use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, NO_LIST, skipped_own_cas};
-use crate::quic::tls::{Clock, validity};
+use crate::quic::company::{CaBundle, CompanyError, NO_LIST, skipped_own_cas};
+use crate::quic::tls::Clock;
 use crate::quic::{CredentialFiles, KeyAccess, Secret};
 use crate::types::NodeId;
-
-/// The time of several checks of the files, in seconds.
-const EXPIRY_MARGIN_S: u64 = 10;
+pub(super) use edge_reload::Decision;
+use edge_reload::{Offer, PeersRefusal};
 
 /// The sources of a node's certificates. Files are read anew at each use.
 pub(super) struct Certificates {
@@ -107,73 +108,38 @@ impl Certificates {
 
     pub(super) fn edge(&self) -> Result<Option<EdgeIdentity>, Failure> {
         self.check_trusts_are_apart()?;
-        match &self.company_edge {
-            Some(company) => {
-                edge_identity(self.own_edge()?, company.cas()?, company.certificate()?)
-            }
-            None => Ok(None),
-        }
+        let Some(company) = &self.company_edge else {
+            return Ok(None);
+        };
+        let identity = match (self.own_edge()?, company.cas()?, company.certificate()?) {
+            (None, None, None) => return Ok(None),
+            (own, cas, certificate) => edge_identity(own, cas, certificate)?,
+        };
+        let checked = identity.check_company_certificate().map_err(Failure::new);
+        checked.context("[edge] company_cert")?;
+        Ok(Some(identity))
     }
 
-    /// The identity that follows `old` at a running edge, and why it keeps parts of `old`, if it does.
-    ///
-    /// The edge cannot verify its own chain, since it does not know which CAs its clients trust. So it goes by the peers'
-    /// verdict on the same files. New CAs and lists do not wait for a usable certificate, as they may revoke a client.
-    /// But CAs that have replaced the old certificate's belong to the new one, and come or fail with it.
-    pub(super) fn edge_after(
-        &self,
-        old: &EdgeIdentity,
-    ) -> Result<(Option<EdgeIdentity>, Vec<String>), Failure> {
+    /// What a running edge with the identity `old` takes of its files; none without TLS.
+    pub(super) fn edge_after(&self, old: &EdgeIdentity) -> Result<Option<Decision>, Failure> {
         let Some(files) = &self.company_edge else {
-            return Ok((None, Vec::new()));
+            return Ok(None);
         };
         self.check_trusts_are_apart()?;
-        let (mut cas, mut certificate) = (files.cas()?, files.certificate());
-        let of_peers = self.company_peers.files.certificate().ok().flatten();
-        // Asked after the edge's files are read, so that files that turn bad in between are not taken for good ones.
-        let peers_refuse =
-            self.company_peers.files.paths().next().is_some() && self.peers().is_err();
-        // Unreadable CAs or lists of the peers say nothing about the certificate.
-        let has_verdict = peers_refuse && self.company_peers.files.cas().is_ok();
-        let of_peers = of_peers.as_ref().map(CompanyCertificate::chain);
-        let ((old_certificate, old_cas), mut kept) = (old.company_parts(), Vec::new());
-        let may_stay = |old: &&CompanyCertificate| {
-            let fits = |cas: &CaBundle| {
-                Some(cas.cas()) == old_cas.map(CaBundle::cas) || cas.has_root_of(old.chain())
-            };
-            old.check_for_edge().is_ok() && cas.as_ref().is_none_or(fits)
+        let offer = Offer {
+            cas: files.cas()?,
+            certificate: files.certificate(),
+            own: self.own_edge()?,
         };
-        if let Some(old) = old_certificate.filter(may_stay) {
-            let is_revoked = cas.as_ref().is_some_and(|cas| cas.revokes_any(old.chain()));
-            let is_over = is_revoked || expires_soon(old);
-            let why = match &certificate {
-                Err(why) => Some(why.to_string()),
-                Ok(Some(new)) if new.chain() != old.chain() => match new.check_for_edge() {
-                    Err(why) => Some(why.to_string()),
-                    Ok(()) => (has_verdict && of_peers == Some(new.chain()) && !is_over)
-                        .then(|| "the new ones are refused for peers".to_owned()),
-                },
-                Ok(_) => None,
-            };
-            if let Some(why) = why {
-                kept.push(format!("its old certificate and key ({why})"));
-                certificate = Ok(Some(old.clone()));
-            }
-        }
-        let certificate = certificate?;
-        let chains: Vec<_> = certificate
-            .iter()
-            .map(CompanyCertificate::chain)
-            .chain(of_peers)
-            .collect();
-        if peers_refuse
-            && let Some((new, old)) = cas.as_ref().zip(old_cas)
-            && let Some(mixed) = new.keeping_lists_of(old, &chains)
-        {
-            kept.push("an old revocation list (its issuer has not signed the new one)".to_owned());
-            cas = Some(mixed);
-        }
-        Ok((edge_identity(self.own_edge()?, cas, certificate)?, kept))
+        let of_peers = &self.company_peers.files;
+        let certificate = of_peers.certificate().ok().flatten();
+        // Asked after the edge's files are read, so that files that turn bad in between are not taken for good ones.
+        let peers_refuse = of_peers.paths().next().is_some() && self.peers().is_err();
+        let refusal = peers_refuse.then(|| PeersRefusal {
+            certificate,
+            cas: of_peers.cas().ok().flatten(),
+        });
+        edge_reload::decide(old, offer, refusal.as_ref(), Clock::system().now()).map(Some)
     }
 
     /// A CA that one section knows as the company's must not be the cluster's own in the other. Each section reports its
@@ -295,12 +261,6 @@ impl Certificates {
             explain(checked.err()?)
         ))
     }
-}
-
-/// Whether it may expire before the files are checked again.
-fn expires_soon(certificate: &CompanyCertificate) -> bool {
-    let soon = Clock::system().now().as_secs() + EXPIRY_MARGIN_S;
-    validity(&certificate.chain()[0]).is_none_or(|(_, until)| until.as_secs() < soon)
 }
 
 fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failure> {

@@ -89,8 +89,8 @@ pub(super) fn edge_identity(
     own: Option<EdgeIdentity>,
     cas: Option<CaBundle>,
     certificate: Option<CompanyCertificate>,
-) -> Result<Option<EdgeIdentity>, Failure> {
-    let identity = match (own, cas, certificate) {
+) -> Result<EdgeIdentity, Failure> {
+    Ok(match (own, cas, certificate) {
         (Some(mut identity), cas, certificate) => {
             if let Some(cas) = cas {
                 identity = identity
@@ -103,17 +103,13 @@ pub(super) fn edge_identity(
             }
         }
         (None, Some(cas), Some(certificate)) => EdgeIdentity::from_company(certificate, cas),
-        (None, None, None) => return Ok(None),
         (None, ..) => {
             return Err(Failure::new(
                 "[edge] needs company_ca, company_cert and company_key, unless it has client_ca, cert and key or \
                  a secret",
             ));
         }
-    };
-    let checked = identity.check_company_certificate().map_err(Failure::new);
-    checked.context("[edge] company_cert")?;
-    Ok(Some(identity))
+    })
 }
 
 /// The settings of `[peers]` for a company's certificates.

@@ -9,12 +9,11 @@ use std::time::Duration;
 use ring::digest::{SHA256, digest};
 use tokio::sync::{mpsc, oneshot};
 
-use super::certificates::Certificates;
+use super::certificates::{Certificates, Decision};
 use super::failure::Failure;
-use crate::grpc::{Edge, EdgeIdentity};
+use crate::grpc::Edge;
 use crate::node::AnyNode;
 use crate::quic::certs::IssueTime;
-use crate::quic::company::{CaBundle, CompanyCertificate};
 
 /// Interval at which the files are checked.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -65,6 +64,7 @@ pub(super) async fn run(
     let (mut before, mut installed) = (started_with.clone(), started_with.clone());
     let mut peers = Watched::new("peers", started_with.peers);
     let mut clients = Watched::new("clients", started_with.edge);
+    let mut last_kept = None;
     loop {
         let request = tokio::select! {
             () = tokio::time::sleep(INTERVAL) => None,
@@ -83,7 +83,9 @@ pub(super) async fn run(
         // A renewal that was refused is tried again anyway, without a further line in the log.
         let renews = is_due && !clients.refused;
         let clients = clients.reload(now.edge, at_once || renews, || {
-            reload_edge(certificates, edge, is_new, || installed = before.clone())
+            reload_edge(certificates, edge, is_new, &mut last_kept, || {
+                installed = before.clone()
+            })
         });
         if let Some(request) = request {
             let _ = request.send(peers.and(clients));
@@ -134,41 +136,27 @@ fn reload_peers(certificates: &Certificates, node: &AnyNode) -> Result<(), Failu
 }
 
 /// Installs what is usable. It also fails if the edge keeps only a part of the old files, so that it is tried again.
+/// `last_kept` is what the last installation kept.
 fn reload_edge(
     certificates: &Certificates,
     edge: &Edge,
     is_new: bool,
+    last_kept: &mut Option<String>,
     on_install: impl FnOnce(),
 ) -> Result<(), Failure> {
     let Some(old) = edge.identity() else {
         return Ok(());
     };
-    let (Some(new), kept) = certificates.edge_after(&old)? else {
+    let Some(Decision { identity, kept }) = certificates.edge_after(&old)? else {
         return Ok(());
     };
-    // A reload verifies every connection, so a retry makes none unless it changes something.
-    if is_new || kept.is_empty() || !has_same_certificate_and_lists(&old, &new) {
-        edge.reload(&new)?;
+    // A reload verifies every connection, so a retry with the same files makes none unless the decision changes.
+    if is_new || kept.is_none() || kept != *last_kept {
+        edge.reload(&identity)?;
+        last_kept.clone_from(&kept);
         on_install();
     }
-    if kept.is_empty() {
-        return Ok(());
-    }
-    let kept = kept.join(" and ");
-    Err(Failure::new(format!(
-        "the edge keeps {kept}, and has installed the rest"
-    )))
-}
-
-fn has_same_certificate_and_lists(old: &EdgeIdentity, new: &EdgeIdentity) -> bool {
-    let [old, new] = [old, new].map(|identity| {
-        let (certificate, cas) = identity.company_parts();
-        (
-            certificate.map(CompanyCertificate::chain),
-            cas.map(CaBundle::crls),
-        )
-    });
-    old == new
+    kept.map_or(Ok(()), |kept| Err(Failure::new(kept)))
 }
 
 #[cfg(test)]

@@ -9,11 +9,14 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::{ClientConfig, ConfigBuilder, Error, WantsVerifier};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+#[cfg(feature = "server")]
+use super::revocations::Revocations;
 use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
 use crate::quic::company::verifier::{
     Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers,
 };
 use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
+use crate::quic::tls::Clock;
 
 /// The name that a client expects in a node's certificate from a company's CA. That CA also signs certificates for
 /// other servers, so there is no default.
@@ -52,6 +55,9 @@ pub(super) struct Company {
     pub(super) cas: Option<CaBundle>,
     pub(super) certificate: Option<CompanyCertificate>,
     server: Option<ExpectedServer>,
+    /// What a node refuses beside its lists, under either trust, until it takes a reload whole.
+    #[cfg(feature = "server")]
+    pub(super) also_revoked: Arc<Revocations>,
 }
 
 impl EdgeIdentity {
@@ -95,7 +101,9 @@ impl EdgeIdentity {
     /// Checks what clients would check of a node's certificate from a company, as far as that needs none of their CAs.
     pub(crate) fn check_company_certificate(&self) -> Result<(), String> {
         let certificate = self.company.certificate.as_ref();
-        let checked = certificate.map_or(Ok(()), CompanyCertificate::check_for_edge);
+        let checked = certificate.map_or(Ok(()), |certificate| {
+            certificate.check_for_edge(Clock::system().now())
+        });
         checked.map_err(|error| error.to_string())
     }
 
@@ -107,11 +115,17 @@ impl EdgeIdentity {
 
     /// Whom a node accepts as a client.
     pub(in crate::grpc) fn client_trust(&self) -> Result<ClientTrust, EdgeTlsError> {
-        Ok(match self.company.cas.clone() {
+        let trust = match self.company.cas.clone() {
             None => ClientTrust::Own(self.own_client_verifier()?),
             Some(cas) if self.ca.is_empty() => ClientTrust::Company(cas, None),
             Some(cas) => ClientTrust::Company(cas, Some(self.own_client_verifier()?)),
-        })
+        };
+        #[cfg(feature = "server")]
+        if !self.company.also_revoked.is_empty() {
+            let revoked = Arc::clone(&self.company.also_revoked);
+            return Ok(ClientTrust::Except(Box::new(trust), revoked));
+        }
+        Ok(trust)
     }
 
     /// Has a client accept a node by the company's CAs and the expected name, or as without them.
@@ -147,6 +161,9 @@ impl EdgeIdentity {
 pub(in crate::grpc) enum ClientTrust {
     Own(Arc<dyn ClientCertVerifier>),
     Company(CaBundle, Option<Arc<dyn ClientCertVerifier>>),
+    /// A trust without some certificates that its own lists do not name.
+    #[cfg(feature = "server")]
+    Except(Box<Self>, Arc<Revocations>),
 }
 
 impl ClientTrust {
@@ -167,6 +184,15 @@ impl ClientTrust {
                     .map(|own| by_own(own).and_then(|()| cas.check_absent(chain)));
                 either_trust(own, || cas.verify(chain, Usage::Client, at))
             }
+            #[cfg(feature = "server")]
+            Self::Except(trust, revoked) => {
+                let kind = trust.verify(chain, at)?;
+                let mut all = chain.intermediates.iter().chain([chain.leaf]);
+                if all.any(|certificate| revoked.names(certificate)) {
+                    return Err(rustls::CertificateError::Revoked.into());
+                }
+                Ok(kind)
+            }
         }
     }
 
@@ -176,6 +202,8 @@ impl ClientTrust {
             Self::Own(_) => Ok(TrustKind::Own),
             Self::Company(_, None) => Ok(TrustKind::Company),
             Self::Company(_, Some(_)) => self.verify(accepted, UnixTime::now()),
+            #[cfg(feature = "server")]
+            Self::Except(trust, _) => trust.kind_of(accepted),
         }
     }
 
@@ -189,6 +217,14 @@ impl ClientTrust {
                 hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
                 client_verifier(hints, false, move |chain, now| {
                     trust.verify(chain, now).map(drop)
+                })
+            }
+            #[cfg(feature = "server")]
+            Self::Except(trust, _) => {
+                let hints = trust.verifier().root_hint_subjects().to_vec();
+                let narrowed = self.clone();
+                client_verifier(hints, false, move |chain, now| {
+                    narrowed.verify(chain, now).map(drop)
                 })
             }
         }

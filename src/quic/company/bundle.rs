@@ -1,7 +1,7 @@
 //! The CAs of a company, and their revocation lists.
 
 #[cfg(feature = "server")]
-mod reload;
+pub(super) mod reload;
 
 use std::fmt;
 use std::path::Path;
@@ -39,8 +39,8 @@ struct Inner {
     roots: RootCertStore,
     crls: Vec<CertificateRevocationListDer<'static>>,
     parsed_crls: Vec<CertRevocationList<'static>>,
-    /// Lists that were not installed because of their signature. What they name is refused all the same.
-    unverified_crls: Vec<CertRevocationList<'static>>,
+    /// CAs of the file that are not trusted because they are revoked, and those that a partial reload has removed.
+    withdrawn: Vec<CertificateDer<'static>>,
     /// The bundle without its joined texts, if it has any and is valid so.
     verbatim: Option<Arc<Inner>>,
     /// The warning that joined texts were left out.
@@ -108,10 +108,11 @@ impl CaBundle {
     fn parse_verbatim(ca: &Pem, crl: Option<&Pem>) -> Result<Inner, CompanyError> {
         let mut cas: Vec<CertificateDer<'static>> = ca.all("CA certificate")?;
         let (mut crls, mut parsed_crls) = (Vec::new(), Vec::new());
+        let mut withdrawn = Vec::new();
         if let Some(crl) = crl {
             crls = crl.all("revocation list")?;
             parsed_crls = parse_lists(&crls).map_err(|why| crl.error(why))?;
-            drop_revoked(&mut cas, &parsed_crls);
+            withdrawn = drop_revoked(&mut cas, |ca| is_listed(ca, &parsed_crls));
         }
         let mut roots = RootCertStore::empty();
         for certificate in &cas {
@@ -137,7 +138,7 @@ impl CaBundle {
             roots,
             crls,
             parsed_crls,
-            unverified_crls: Vec::new(),
+            withdrawn,
             verbatim: None,
             skipped: None,
         })
@@ -183,12 +184,7 @@ impl CaBundle {
             revocation,
             None,
         );
-        path.map_err(|error| cause(error, usage))?;
-        let mut all = chain.intermediates.iter().chain([chain.leaf]);
-        if all.any(|certificate| is_listed(certificate, &self.0.unverified_crls)) {
-            return Err(CertificateError::Revoked.into());
-        }
-        Ok(())
+        path.map(drop).map_err(|error| cause(error, usage))
     }
 
     /// The bundle to trust beside the cluster's `own` CAs.
@@ -218,7 +214,8 @@ impl CaBundle {
     /// Refuses a chain that the cluster's own CAs have accepted, if it may lead there through one of these CAs. The other
     /// side chooses the intermediates, so it can present a signature that is in neither bundle.
     pub(crate) fn check_absent(&self, chain: Chain<'_>) -> Result<(), rustls::Error> {
-        if keys(chain.intermediates).any(|key| keys(self.cas()).any(|ours| ours == key)) {
+        let ours = || keys(self.cas()).chain(keys(&self.0.withdrawn));
+        if keys(chain.intermediates).any(|key| ours().any(|ours| ours == key)) {
             return Err(refusal(
                 "its chain leads through a company's CA to the cluster's own",
             ));
@@ -237,10 +234,11 @@ impl CaBundle {
     /// When the CA expires that a node's own `chain` leads to. If there are several, or none, the last one counts: a
     /// bundle is renewed by adding a CA, and often keeps the old one beyond its end.
     pub(crate) fn end(&self, name: &str, chain: &[CertificateDer<'_>]) -> Option<End> {
+        let now = UnixTime::now();
         let ends = self
             .cas()
             .iter()
-            .filter_map(|ca| Some((leads_to(chain, ca), End::of_company(name, ca)?)));
+            .filter_map(|ca| Some((leads_to(chain, ca, now), End::of_company(name, ca)?)));
         let last = ends.max_by_key(|(is_in_use, end)| (*is_in_use, end.at));
         last.map(|(_, end)| end)
     }
@@ -284,8 +282,12 @@ fn parse_lists(
 }
 
 /// Removes the CAs that their issuer has revoked, and those below them: webpki checks no trust anchor against a list.
-/// An error instead would keep an earlier bundle in force, which trusts them.
-fn drop_revoked(cas: &mut Vec<CertificateDer<'static>>, lists: &[CertRevocationList<'_>]) {
+/// An error instead would keep an earlier bundle in force, which trusts them. Returns the removed CAs.
+fn drop_revoked(
+    cas: &mut Vec<CertificateDer<'static>>,
+    is_named: impl Fn(&CertificateDer<'_>) -> bool,
+) -> Vec<CertificateDer<'static>> {
+    let mut removed = Vec::new();
     let mut dropped: Vec<Vec<u8>> = Vec::new();
     loop {
         let before = cas.len();
@@ -293,25 +295,26 @@ fn drop_revoked(cas: &mut Vec<CertificateDer<'static>>, lists: &[CertRevocationL
             let Ok(ca) = EndEntityCert::try_from(certificate) else {
                 return true;
             };
-            let is_revoked = dropped.iter().any(|subject| subject == ca.issuer())
-                || is_listed(certificate, lists);
+            let is_revoked =
+                dropped.iter().any(|subject| subject == ca.issuer()) || is_named(certificate);
             if is_revoked {
                 tracing::warn!(
                     ca = subject(certificate),
                     "a CA of the bundle is revoked, and is not trusted"
                 );
                 dropped.push(ca.subject().to_vec());
+                removed.push(certificate.clone());
             }
             !is_revoked
         });
         if cas.len() == before {
-            return;
+            return removed;
         }
     }
 }
 
 /// Whether the signatures of a node's chain lead to `ca`, whatever has expired or is revoked.
-fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>) -> bool {
+fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime) -> bool {
     let Some(chain) = Chain::of(chain) else {
         return false;
     };
@@ -334,7 +337,7 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>) -> bool {
         path.map(drop)
     };
     let verify = |at| verify(at).map_err(|error| cause(error, Usage::Server));
-    verify_without_dates(chain.leaf, UnixTime::now(), verify).is_ok()
+    verify_without_dates(chain.leaf, now, verify).is_ok()
 }
 
 /// Whether a list with the name of a certificate's issuer has its serial number. No signature is checked.

@@ -94,9 +94,11 @@ impl CompanyCertificate {
 
     /// Checks the dates and the usage, as clients would of a node's certificate.
     #[cfg(feature = "client")]
-    pub(crate) fn check_for_edge(&self) -> Result<(), CompanyError> {
-        use crate::quic::tls::{Clock, validity};
-        let now = Clock::system().now();
+    pub(crate) fn check_for_edge(
+        &self,
+        now: rustls_pki_types::UnixTime,
+    ) -> Result<(), CompanyError> {
+        use crate::quic::tls::validity;
         let checked = match validity(&self.chain()[0]) {
             Some((from, _)) if now < from => Err("it is not valid yet"),
             Some((_, until)) if now > until => Err("it has expired"),

@@ -354,9 +354,11 @@ fn an_old_list_is_kept_only_for_an_issuer_that_is_still_trusted() {
         (&root, root.list(&[]), false),
         (&next_root, next_root.list(&[]) + &next.list(&[]), false),
     ] {
-        let mixed = ca
-            .bundle_with(&lists)
-            .keeping_lists_of(&old, &[own.certificate().chain()]);
+        let mixed = ca.bundle_with(&lists).keeping_lists_of(
+            &old,
+            own.certificate().chain(),
+            rustls_pki_types::UnixTime::now(),
+        );
         assert_eq!(
             mixed.map(|cas| verdict(&cas, &own)).as_deref(),
             is_kept.then_some("ok")
