@@ -1,8 +1,8 @@
 //! Waits for a server's first bytes after the TLS handshake.
 //!
 //! In TLS 1.3 the server checks the client certificate last. Its first data, the HTTP/2 settings, shows that it
-//! accepted, so no call is sent before that. A node sends them at once. HAProxy first waits for the client's preface, as
-//! HTTP/2 allows.
+//! accepted, so no call is sent before that. A node sends them at once. HAProxy first waits for the client's
+//! preface, as HTTP/2 allows.
 
 use std::io;
 use std::pin::Pin;

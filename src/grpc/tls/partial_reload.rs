@@ -36,7 +36,7 @@ impl EdgeIdentity {
             .company
             .cas
             .map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
-        // The lists in force are more exact: they ignore a certificate that a client sends, but that its path does not use.
+        // The lists in force are more exact: they ignore a certificate that a client sends, but its path does not use.
         let mut in_force = Revocations::default();
         in_force.add_lists(self.all_lists());
         revoked.remove(&in_force);

@@ -30,8 +30,8 @@ impl EdgeIdentity {
     ///
     /// `load` is called now, and on a thread of the runtime for each new connection. It must make the whole identity.
     /// If it fails later, as while files are being replaced, the last usable identity is presented. While the new
-    /// certificate or its issuer's has not begun, the old one is presented to a server that refuses the new one, and the
-    /// new CAs and lists count. A node does not call `load`: see `Edge::reload`.
+    /// certificate or its issuer's has not begun, the old one is presented to a server that refuses the new one, and
+    /// the new CAs and lists count. A node does not call `load`: see `Edge::reload`.
     ///
     /// ```no_run
     /// use conveyor_raft::grpc::{EdgeIdentity, ExpectedServer};

@@ -3,7 +3,7 @@
 //! | the new certificate | the edge presents | CAs | lists |
 //! |---|---|---|---|
 //! | is unusable | the old one | the old ones, less those removed | the old ones |
-//! | is refused only by the peers | the old one while it is valid and not revoked | the new ones | the new ones, if signed |
+//! | is refused only by the peers | the old one while valid and not revoked | the new ones | the new ones, if signed |
 //! | is accepted | the new one | the new ones | the new ones |
 //!
 //! An edge that keeps anything also refuses what any list has named since it last took its files whole.
