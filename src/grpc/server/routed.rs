@@ -99,6 +99,11 @@ impl RoutedCalls {
         }
     }
 
+    /// The size of the budget for large requests.
+    pub(super) fn budget_bytes(&self) -> usize {
+        self.budget.limit
+    }
+
     /// Whether the budget in bytes would count this request.
     pub(super) fn counts(&self, request: &Request<RecvStream>) -> bool {
         self.kinds.of(request.uri().path()) != RequestKind::Hosted

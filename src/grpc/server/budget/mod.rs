@@ -26,7 +26,7 @@ pub(super) const STEP: usize = 64 << 10;
 
 /// The budget of one edge, which all its listeners share.
 pub(crate) struct ByteBudget {
-    limit: usize,
+    pub(super) limit: usize,
     /// The limit of the edge's own services for one message.
     max_message: usize,
     ledger: Mutex<Ledger>,

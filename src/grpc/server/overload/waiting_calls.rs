@@ -35,9 +35,6 @@ const URGENT_PATHS: [&str; 7] = [
 /// The calls that may wait on all connections. Beyond it, one that exceeds its connection's share is refused. That bounds
 /// their number if many clients send all their calls before they learn of the share.
 const MAX_WAITING_CALLS: usize = 65_536;
-/// Each waiting call may hold its window of 1 MiB. Beyond this many, a large one begins without a turn, so that the budget
-/// in bytes counts or refuses it.
-const MAX_WAITING_WINDOWS: usize = 128;
 
 /// A call whose headers were read.
 pub(crate) struct NewCall {
@@ -46,8 +43,9 @@ pub(crate) struct NewCall {
 }
 
 impl NewCall {
-    fn is_large(&mut self) -> bool {
-        self.request.body_mut().flow_control().used_capacity() > STEP
+    /// The part of the body that has arrived, which is at most the call's window.
+    fn held_bytes(&mut self) -> usize {
+        self.request.body_mut().flow_control().used_capacity()
     }
 
     fn is_cancelled(&mut self) -> bool {
@@ -146,11 +144,7 @@ impl Lane<'_> {
     }
 
     fn poll_turns(&mut self, context: &mut Context<'_>, begin: &mut impl FnMut(NewCall)) {
-        while let Some((oldest, ..)) = self.calls.front_mut()
-            && self.counted.total() > MAX_WAITING_WINDOWS
-            && oldest.is_large()
-            && self.routed.counts(&oldest.request)
-        {
+        while self.must_skip_turn() {
             self.begin_oldest(begin);
         }
         if let Some((oldest, arrival, _)) = self.calls.front() {
@@ -166,6 +160,18 @@ impl Lane<'_> {
             }
             self.flow.charge(CALL_WORK * begun as u64);
         }
+    }
+
+    /// Whether the oldest call is large, and the waiting calls would exceed the budget in bytes if all held as much.
+    /// It then begins without a turn, since the budget counts or refuses only calls that have begun.
+    fn must_skip_turn(&mut self) -> bool {
+        let Some((oldest, ..)) = self.calls.front_mut() else {
+            return false;
+        };
+        let held = oldest.held_bytes();
+        held > STEP
+            && held.saturating_mul(self.counted.total()) > self.routed.budget_bytes()
+            && self.routed.counts(&oldest.request)
     }
 
     /// Returns whether the call has begun. Otherwise its caller has left, or its time is over.
@@ -222,19 +228,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_a_large_call_in_a_crowd_begins_without_a_turn() {
+    async fn a_large_call_skips_its_turn_only_if_the_waiting_calls_exceed_the_budget() {
         let overload = Overload::for_tests();
         overload.make_late();
         let metrics = CallMetrics::new(NodeLabels::new(ClusterId::NONE, 1));
-        let budget = ByteBudget::new(1, 1, false, &Default::default());
+        let budget = ByteBudget::new(1000 * STEP, 1, false, &Default::default());
         let kinds = Hosted::default().request_kinds();
         let routed = RoutedCalls::new(Default::default(), metrics, &overload, budget, kinds);
-        for (len, others, left) in [(STEP, 200, 1), (STEP + 1, 100, 1), (STEP + 1, 200, 0)] {
+        for (len, others, left) in [
+            (STEP, 2000, 1),
+            (2 * STEP, 499, 1),
+            (2 * STEP, 500, 0),
+            (10 * STEP, 99, 1),
+            (10 * STEP, 100, 0),
+        ] {
             let _others = overload.waiting_calls.part(others);
             let mut waiting = WaitingCalls::new(&overload, &routed, false);
             assert!(waiting.admit(call(len).await).is_none());
             waiting.poll_turns(&mut Context::from_waker(Waker::noop()), drop);
-            assert_eq!(waiting.len(), left);
+            assert_eq!(waiting.len(), left, "{len} bytes beside {others} calls");
         }
     }
 }
