@@ -416,10 +416,10 @@ unsafe fn map_over(at: *mut c_void, len: usize, file: &File, offset: u64) -> io:
         // SAFETY: the kernel chooses a free address.
         let new = unsafe { mmap(std::ptr::null_mut(), len, read, private, file, offset)? };
         // SAFETY: nothing refers to the new pages, and the caller vouches for the old ones.
-        if unsafe { mremap_fixed(new, len, len, MremapFlags::MAYMOVE, at) }.is_ok() {
-            return Ok(());
+        match unsafe { mremap_fixed(new, len, len, MremapFlags::MAYMOVE, at) } {
+            Ok(_) => return Ok(()),
+            Err(error) => check_failed_move(error, at, len),
         }
-        abort_if_unmapped(at, len);
         // SAFETY: a failed move leaves the new pages where they were.
         let _ = unsafe { munmap(new, len) };
         // A sandbox may refuse the move. The file system has just agreed, so the call below is the next best.
@@ -428,6 +428,16 @@ unsafe fn map_over(at: *mut c_void, len: usize, file: &File, offset: u64) -> io:
     let mapped = unsafe { mmap(at, len, read, private | MapFlags::FIXED, file, offset) };
     mapped.inspect_err(|_| abort_if_unmapped(at, len))?;
     Ok(())
+}
+
+/// Looks for a hole after a failed `mremap`, unless the call was refused and so has removed nothing. A sandbox that
+/// refuses it may refuse the check too, which would pass for a hole.
+#[cfg(any(target_os = "linux", test))]
+fn check_failed_move(error: rustix::io::Errno, at: *mut c_void, len: usize) {
+    use rustix::io::Errno;
+    if !matches!(error, Errno::PERM | Errno::NOSYS) {
+        abort_if_unmapped(at, len);
+    }
 }
 
 /// Ends the process if a failed call has left a hole, in which readers would get whatever is mapped next. The kernel checks

@@ -77,6 +77,9 @@ struct Disk {
     bad_pages: u32,
     /// The unit of writing, if it is not the smallest.
     unit: Option<u32>,
+    /// Mappings are marked as with direct writes.
+    #[cfg(test)]
+    direct: bool,
 }
 
 #[derive(Debug, Default)]
@@ -312,6 +315,12 @@ impl MemoryDisk {
     #[cfg(test)]
     pub(crate) fn set_unit(&self, unit: u32) {
         self.lock().unit = Some(unit);
+    }
+
+    /// Marks new mappings as with direct writes.
+    #[cfg(test)]
+    pub(crate) fn set_direct(&self) {
+        self.lock().direct = true;
     }
 
     /// Makes every change after `operations` more fail, as if the process was killed there.
@@ -614,6 +623,8 @@ impl Files for MemoryDisk {
         let mut disk = self.lock();
         disk.allocates()?;
         let through = disk.through;
+        #[cfg(test)]
+        let is_direct = disk.direct;
         let inode = disk.inode(name)?;
         inode.settle_all();
         inode.copied = through;
@@ -625,6 +636,8 @@ impl Files for MemoryDisk {
                 }
             }
         })?;
+        #[cfg(test)]
+        let map = map.pretending_direct(is_direct);
         inode.map = Some(Arc::clone(&map));
         Ok(map)
     }

@@ -72,13 +72,14 @@ impl<M: Medium> LogStorage<M> {
 
     /// Whether direct writes have left an entry only on the disk.
     pub(super) fn is_uncached(&self, index: LogIndex) -> bool {
-        let is_direct = self
-            .tails
-            .back()
-            .is_some_and(|tail| tail.writer.map().direct().is_some());
-        is_direct
+        self.has_direct_writes()
             && find(&*self.files, &self.segments, index)
                 .is_some_and(|batch| batch.segment.map_at(batch.near.at).is_none())
+    }
+
+    pub(super) fn has_direct_writes(&self) -> bool {
+        let tail = self.tails.back();
+        tail.is_some_and(|tail| tail.writer.map().direct().is_some())
     }
 
     /// Live segments, and bytes of entry frames in them.

@@ -29,6 +29,27 @@ impl<M: Medium> LogStorage<M> {
         low
     }
 
+    /// How far, up to `last`, a reader may take the entries after `after` if it is to pin about `bytes` of memory. The
+    /// entry that reaches this limit is included.
+    ///
+    /// Only with direct writes does a reader pin pages, and then also their padding.
+    pub(crate) fn end_to_hold(&self, after: LogIndex, last: LogIndex, bytes: u64) -> LogIndex {
+        if !self.has_direct_writes() || self.stored_bytes(after, last) < bytes {
+            return last;
+        }
+        let mut low = after + 1;
+        let mut high = last;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.stored_bytes(after, middle) < bytes {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        high
+    }
+
     /// The bytes by which the log grows on the disk at a time.
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes

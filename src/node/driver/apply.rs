@@ -18,6 +18,9 @@ use crate::node::events::NodeEvent;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
+/// The memory of the log that the applier may pin. It suffices for the job in progress and the next one.
+const PINNED_BYTES: u64 = 2 * APPLY_PIECE as u64;
+
 /// What the applier has been given.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
@@ -50,6 +53,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         {}
         let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.applying.skips.known);
+        let end = self.log.end_to_hold(applied, end, PINNED_BYTES);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
         let (end, most_bytes) = if self.shared.machine.on_disk {

@@ -36,6 +36,37 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
     assert!(largest >= 28 * MIB, "the bound was never met: {largest}");
 }
 
+#[test]
+fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
+    const COUNT: usize = 200;
+    for (is_direct, expected) in [(false, COUNT..=COUNT), (true, 120..=128)] {
+        let (mut drivers, leader) = led();
+        let follower = leader % 3 + 1;
+        drivers.stop(follower);
+        let disk = &drivers.disks[follower as usize - 1];
+        // Each sync then takes a 128th of the 8 MiB that the applier may pin.
+        disk.set_unit(64 << 10);
+        if is_direct {
+            disk.set_direct();
+        }
+        drivers.start(follower);
+        drivers.run(SECOND, |_| false);
+        drivers.node_mut(follower).next_work = Micros::MAX;
+        let commit = |drivers: &Drivers| drivers.node(follower).shared.commit_index();
+        let mut waiting = Vec::new();
+        for _ in 0..COUNT {
+            let before = commit(&drivers);
+            drop(drivers.propose(leader, "small"));
+            assert!(drivers.run(SECOND, |drivers| commit(drivers) > before));
+            waiting.push(drivers.node(follower).backlog());
+        }
+        let entries = waiting[COUNT - 1] / waiting[0];
+        assert!(expected.contains(&entries), "{entries} entries wait");
+        drivers.node_mut(follower).next_work = 0;
+        assert!(drivers.run(SECOND, |drivers| drivers.applied(follower).len() == COUNT));
+    }
+}
+
 /// The commit latency of each of many commands, one after another, of three nodes of which one may
 /// be slower than the others.
 fn latencies(slow_pace: Micros) -> Vec<Micros> {

@@ -4,10 +4,23 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
+use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 
 use super::*;
 use crate::wal::holds::STEP;
+
+impl Mapping {
+    /// Marks a new mapping of a simulated disk as one with direct writes, if it `is_direct`.
+    pub(in crate::wal) fn pretending_direct(self: Arc<Self>, is_direct: bool) -> Arc<Self> {
+        let direct = is_direct.then(|| {
+            let file = tempfile::tempfile().expect("a file");
+            file.set_len(self.len() as u64).expect("sized");
+            DirectSegment::new(file).expect("a descriptor")
+        });
+        self.with_direct(direct)
+    }
+}
 
 /// Populating fails for pages beyond the end of the file, since a store there would raise SIGBUS.
 #[test]
@@ -122,7 +135,7 @@ fn a_hole_ends_the_process_with_one_line() {
     if std::env::var_os(IS_CHILD).is_some() {
         let (current, maximum) = (Some(0), Some(0));
         setrlimit(Resource::Core, Rlimit { current, maximum }).expect("no core file");
-        return abort_if_unmapped(std::ptr::null_mut(), page_size());
+        return check_failed_move(Errno::NOMEM, std::ptr::null_mut(), page_size());
     }
     let memory = Mapping::anonymous(page_size()).expect("memory");
     abort_if_unmapped(memory.raw.as_mut_ptr().cast(), memory.len());
@@ -132,6 +145,14 @@ fn a_hole_ends_the_process_with_one_line() {
     assert_eq!(ended.status.signal(), Some(Signal::ABORT.as_raw()));
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(said.starts_with("conveyor-raft: aborting, since"), "{said}");
+}
+
+/// The check fails at this address, as it does everywhere in a sandbox that refuses `msync`. It would end the process.
+#[test]
+fn a_refused_move_is_not_checked_for_a_hole() {
+    for refusal in [Errno::PERM, Errno::NOSYS] {
+        check_failed_move(refusal, std::ptr::null_mut(), page_size());
+    }
 }
 
 /// The file has only zeros, which shows where each step comes from.
