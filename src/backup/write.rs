@@ -71,6 +71,18 @@ impl BackupStore {
         job: &Job,
         check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
     ) -> Result<Listed, BackupError> {
+        let made = self.write_and_publish(id, state, how, job, check);
+        made.inspect_err(|error| self.free_space_after(id, error))
+    }
+
+    fn write_and_publish(
+        &self,
+        id: &BackupId,
+        state: Box<dyn Frozen>,
+        how: Compression,
+        job: &Job,
+        check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
+    ) -> Result<Listed, BackupError> {
         let plain = self.begin_file(id, PARTIAL)?;
         let limits = self.limits();
         let (info, body) = write_state(&plain.file, state, job, limits, check)
@@ -127,7 +139,9 @@ impl BackupStore {
         limits
             .allow(expected.len, expected.len)
             .map_err(|error| self.explain(id, self.dir(), error))?;
-        let (mut arrived, under_way) = self.open_upload(id, from, expected)?;
+        let free_space = |error: &BackupError| self.free_space_after(id, error);
+        let opened = self.open_upload(id, from, expected);
+        let (mut arrived, under_way) = opened.inspect_err(free_space)?;
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain_write(id, &arrived.partial.path, error));
         let taken =
@@ -138,7 +152,7 @@ impl BackupStore {
             // Removed before the name is released, for an upload that begins anew.
             Err(_) => drop(arrived),
         }
-        taken
+        taken.inspect_err(free_space)
     }
 
     /// Begins an upload, or resumes an interrupted one.
@@ -256,12 +270,24 @@ impl BackupStore {
         })?;
         // A node that has crashed may not come back. If its files were always removed sooner, two nodes that cannot see
         // each other's locks could keep each other from ever finishing.
+        self.remove_leftovers(id);
+        Ok(())
+    }
+
+    /// If a backup has lacked space, gives its next attempt the space that a crashed one still takes.
+    fn free_space_after(&self, id: &BackupId, error: &BackupError) {
+        if matches!(error, BackupError::Full { .. }) {
+            self.remove_leftovers(id);
+        }
+    }
+
+    /// Removes the incomplete files of this backup that are not locked.
+    fn remove_leftovers(&self, id: &BackupId) {
         for left in self.incomplete(id).unwrap_or_default() {
             if !is_in_use(&left) {
                 let _ = remove_unlocked(&left);
             }
         }
-        Ok(())
     }
 
     /// As [`explain`](Self::explain), for an incomplete file, which another node may have removed.

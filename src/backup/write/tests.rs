@@ -277,3 +277,55 @@ fn a_backup_gets_the_room_of_what_a_crashed_node_has_left_under_its_name() {
     let _begun = store.begin_file(&id("a"), PARTIAL).expect("begun");
     assert_eq!(files(&store), ["a.partial", "b.packing"]);
 }
+
+/// A state or an upload that fails with this error, while a node that is alive begins the same backup.
+struct Fails {
+    kind: io::ErrorKind,
+    other: std::sync::mpsc::Sender<File>,
+    dir: std::path::PathBuf,
+}
+
+impl Read for Fails {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        let locked = create_locked(&self.dir.join("a.packing"))?;
+        self.other.send(locked).expect("the test keeps it");
+        Err(self.kind.into())
+    }
+}
+
+impl Frozen for Fails {
+    fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        io::copy(&mut self, out).map(drop)
+    }
+}
+
+#[test]
+fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
+    for is_upload in [false, true] {
+        for (kind, left) in [
+            (io::ErrorKind::StorageFull, &["a.packing", "b.partial"][..]),
+            (
+                io::ErrorKind::Other,
+                &["a.packing", "a.partial", "b.partial"],
+            ),
+        ] {
+            let (_dir, store) = store();
+            for crashed in ["a.partial", "b.partial"] {
+                File::create(store.dir().join(crashed)).expect("created");
+            }
+            let (other, _locked) = std::sync::mpsc::channel();
+            let dir = store.dir().to_owned();
+            let mut fails = Fails { kind, other, dir };
+            let failed = if is_upload {
+                let machine = RouterStateMachine::new();
+                let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), machine);
+                taken.map(|(listed, _)| listed)
+            } else {
+                let check = |_: &mut dyn Read| Err("never asked".into());
+                store.create(&id("a"), Box::new(fails), Compression::None, &job(), check)
+            };
+            failed.expect_err("it fails");
+            assert_eq!(files(&store), left, "{kind}, upload: {is_upload}");
+        }
+    }
+}

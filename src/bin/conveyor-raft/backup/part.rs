@@ -37,12 +37,14 @@ impl Part {
 
     fn resume_or_create(path: &Path) -> io::Result<Self> {
         match Self::lock(path, false) {
-            Ok(mut part) if part.file.metadata()?.len() >= BEGINNING as u64 => {
+            Ok(mut part) => {
                 let beginning = part.beginning.insert([0; BEGINNING]);
-                part.file.read_exact_at(beginning, 0)?;
-                return Ok(part);
+                if part.file.read_exact_at(beginning, 0).is_ok() {
+                    return Ok(part);
+                }
+                // It is too short to compare, or lies in a mounted bucket, where no file can be continued.
+                fs::remove_file(path)?;
             }
-            Ok(_too_short_to_compare) => fs::remove_file(path)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -59,6 +61,11 @@ impl Part {
             }
             file => file?,
         };
+        Self::claim(file, path)
+    }
+
+    /// Locks a file that was opened as `path`.
+    fn claim(file: File, path: &Path) -> io::Result<Self> {
         // Any other error means that the file system has no locks.
         let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         let part = Self {
@@ -70,6 +77,14 @@ impl Part {
             return Err(io::Error::other(IN_USE));
         }
         Ok(part)
+    }
+
+    /// Closes the file, and opens it for reading only.
+    fn reopen(self) -> Result<Self, Failure> {
+        let Self { file, path, .. } = self;
+        drop(file);
+        let reopened = File::open(&path).and_then(|file| Self::claim(file, &path));
+        reopened.context(path.display())
     }
 
     fn has_its_name(&self) -> bool {
@@ -100,10 +115,17 @@ impl Part {
     }
 
     /// Reads the file back, and gives it the name `out` if it has this hash.
-    pub(super) fn finish(self, out: &Path, sha256: &[u8]) -> Result<(), Failure> {
-        let changed = || Err(Failure::new(CHANGED)).context(self.path.display());
+    pub(super) fn finish(mut self, out: &Path, sha256: &[u8]) -> Result<(), Failure> {
         self.file.sync_all().context(self.path.display())?;
-        let (len, hash) = self.read()?;
+        let (len, hash) = match self.read() {
+            Ok(read) => read,
+            // A mounted bucket reads no file that is open for writing. Elsewhere the file stays open, to keep its lock.
+            Err(_) => {
+                self = self.reopen()?;
+                self.read()?
+            }
+        };
+        let changed = || Err(Failure::new(CHANGED)).context(self.path.display());
         if hash.finish().as_ref() != sha256 || !self.has_its_name() {
             return changed();
         }
@@ -170,6 +192,18 @@ mod tests {
             assert_eq!(out.exists(), is_continued);
             assert_eq!(finish(second, from, &out).is_ok(), !is_continued);
             assert_eq!(fs::read(&out).expect("there"), WHOLE);
+        }
+    }
+
+    #[test]
+    fn a_part_that_cannot_be_read_while_it_is_written_is_checked_afterwards() {
+        for (from, is_whole) in [(0, true), (1, false)] {
+            let (_dir, out, mut part) = begin(0);
+            let write_only = File::options().write(true).open(&part.path);
+            part.file = write_only.expect("opened");
+            part.file.try_lock().expect("locked");
+            assert_eq!(finish(part, from, &out).is_ok(), is_whole);
+            assert_eq!(fs::read(&out).ok(), is_whole.then(|| WHOLE.to_vec()));
         }
     }
 
