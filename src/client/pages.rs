@@ -191,16 +191,12 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
         self.read_all().await
     }
 
-    /// As [`all`](Self::all), and also returns the endpoint and the connection that have answered. It is public for the
-    /// `conveyor-raft` program, and is no part of the API.
+    /// As [`all`](Self::all), and also returns the endpoint that has answered. It is public for the `conveyor-raft`
+    /// program, and is no part of the API.
     #[doc(hidden)]
-    pub async fn all_with_connection(
-        mut self,
-    ) -> Result<(Q::Answer, Option<(String, Channel)>), ClientError> {
+    pub async fn all_with_endpoint(mut self) -> Result<(Q::Answer, String), ClientError> {
         let all = self.read_all().await?;
-        let nodes = &self.client.inner.nodes;
-        let link = (self.endpoint.as_ref()).and_then(|endpoint| nodes.usable_link(endpoint));
-        Ok((all, self.endpoint.zip(link.map(|link| link.channel()))))
+        Ok((all, self.endpoint.unwrap_or_default()))
     }
 
     async fn read_all(&mut self) -> Result<Q::Answer, ClientError> {

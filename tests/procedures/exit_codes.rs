@@ -114,7 +114,7 @@ async fn the_certainty_counts_whatever_the_grpc_code() {
     ] {
         let mut status = Some(status);
         let play = async |call: Call| match call.method() {
-            "ListPipelines" => serve(call),
+            "ListPipelines" | "Membership" => serve(call),
             _ => call.fail(status.take().expect("no call follows")),
         };
         assert_exit(5, words, 2, play).await;
@@ -172,22 +172,36 @@ async fn a_rejection_does_not_hide_a_lost_answer_in_its_batch() {
     assert_exit(5, RESET, 1, play).await;
 }
 
+/// The connection of the read pings every second, for which a proxy may cut a slow write.
 #[tokio::test]
-async fn pipelines_apply_writes_on_the_connection_that_has_answered_its_read() {
-    let mut writes = Vec::new();
-    let play = async |mut call: Call| match (call.node, call.method()) {
-        (0, _) => call.cut(),
-        (node, "CreatePipeline") => {
-            writes.push((node, call.connections));
-            call.send(&proto::conveyor_etl::router::CreatePipelineResponse {
-                success: true,
-                ..Default::default()
-            });
-        }
-        _ => serve(call),
-    };
-    assert_exit(0, APPLY, 2, play).await;
-    assert_eq!(writes, [(1, 1)]);
+async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_answered_its_read() {
+    for may_ask_for_members in [true, false] {
+        let mut calls = Vec::new();
+        let play = async |mut call: Call| {
+            if call.node == 0 && calls.is_empty() {
+                return call.cut();
+            }
+            calls.push((call.node, call.connections, call.method().to_owned()));
+            match call.method() {
+                "Membership" if !may_ask_for_members => call.fail(Status::permission_denied("no")),
+                "CreatePipeline" => {
+                    call.send(&proto::conveyor_etl::router::CreatePipelineResponse {
+                        success: true,
+                        ..Default::default()
+                    });
+                }
+                _ => serve(call),
+            }
+        };
+        assert_exit(0, APPLY, 2, play).await;
+        let expected = [
+            (1, "ListPipelines"),
+            (2, "Membership"),
+            (2, "CreatePipeline"),
+        ];
+        let expected = expected.map(|(connections, method)| (1, connections, method.to_owned()));
+        assert_eq!(calls, expected);
+    }
 }
 
 #[tokio::test]

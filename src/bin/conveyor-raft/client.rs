@@ -98,6 +98,21 @@ pub(crate) struct Reached {
     pub(crate) view: MembershipResponse,
 }
 
+/// The endpoint that has answered last.
+pub(crate) struct Answered {
+    endpoint: String,
+    /// The connection of the last change. Those of the library's client would not do: they ping every second, for
+    /// which a proxy may cut a slow call.
+    channel: Option<Channel>,
+}
+
+impl Answered {
+    pub(crate) fn at(endpoint: String) -> Self {
+        let channel = None;
+        Self { endpoint, channel }
+    }
+}
+
 /// The status of a node, with what its message has no field for.
 #[derive(Serialize)]
 pub(crate) struct FullStatus {
@@ -275,29 +290,28 @@ impl Client {
 
     /// Makes a call that must not take effect twice. It goes to the next endpoint only while nothing was done.
     ///
-    /// A dead endpoint would leave the outcome unknown, so the call uses only a connection on which a node has answered.
-    /// `answered` is the last such connection, with its endpoint.
+    /// It begins where a node has `answered` last, and updates that.
     pub(crate) async fn once_at_any<T>(
         &self,
-        answered: &mut Option<(String, Channel)>,
+        answered: &mut Answered,
         call: impl AsyncFn(Channel) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        let first = answered.endpoint.clone();
+        let mut others: Vec<_> = self.endpoints.iter().collect();
+        // The first endpoint also comes last. It may be a proxy that has only asked for a new connection.
+        let position = others.iter().position(|endpoint| **endpoint == first);
+        others.rotate_left(position.map_or(0, |position| position + 1));
         let mut last = Failure::new("no endpoint given");
-        let mut endpoints: Vec<_> = self.endpoints.iter().collect();
-        if let Some((used, channel)) = answered {
-            match call(channel.clone()).await {
-                Err(failure) if failure.exit() == Exit::Unavailable => last = failure,
-                ended => return ended,
-            }
-            // That endpoint comes last. It may be a proxy that has only asked for a new connection.
-            let position = endpoints.iter().position(|endpoint| *endpoint == used);
-            endpoints.rotate_left(position.map_or(0, |position| position + 1));
-        }
-        for endpoint in endpoints {
+        for endpoint in [&first].into_iter().chain(others) {
             let attempt = async {
-                let node = self.reach(endpoint).await?;
-                *answered = Some((node.endpoint, node.channel.clone()));
-                call(node.channel).await
+                let channel = match answered.channel.take() {
+                    Some(channel) => channel,
+                    None => self.live_channel(endpoint).await?,
+                };
+                let outcome = call(channel.clone()).await?;
+                answered.endpoint.clone_from(endpoint);
+                answered.channel = Some(channel);
+                Ok::<_, Failure>(outcome)
             };
             match attempt.await {
                 Err(failure) if failure.exit() == Exit::Unavailable => last = failure,
@@ -305,6 +319,16 @@ impl Client {
             }
         }
         Err(last)
+    }
+
+    /// A new connection on which a call was answered, since a dead endpoint would leave a change's outcome unknown.
+    async fn live_channel(&self, endpoint: &str) -> Result<Channel, Failure> {
+        let channel = self.channel(endpoint).await?;
+        match self.reach_over(endpoint, channel.clone()).await {
+            Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
+            // A refusal is an answer too. A caller may be allowed to make its change, but not to ask for the members.
+            _ => Ok(channel),
+        }
     }
 
     /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so

@@ -11,12 +11,11 @@ use conveyor_raft::proto::conveyor_etl::router::{
 };
 use conveyor_raft::router::PipelineFilter;
 use prost::Message;
-use tonic::transport::Channel;
 
 use super::changes::{Change, ChangeArgs, Editor};
 use super::differences;
 use super::reads::{CURRENT, PAGE};
-use crate::client::{Client, answer, unanswered};
+use crate::client::{Answered, Client, answer, unanswered};
 use crate::failure::{Context, Failure};
 use crate::manifest::Manifests;
 use crate::output::{note, printable};
@@ -50,8 +49,9 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     tell_what_is_ignored(&manifests);
     let editor = Editor::new(args.change)?;
     let stored = (editor.client.cluster).list_pipelines(PipelineFilter::default(), CURRENT);
-    let read = stored.with_size(PAGE).all_with_connection().await;
-    let (stored, mut answered) = read.map_err(unanswered)?;
+    let read = stored.with_size(PAGE).all_with_endpoint().await;
+    let (stored, endpoint) = read.map_err(unanswered)?;
+    let mut answered = Answered::at(endpoint);
     let stored = stored.pipelines;
     let stored: HashMap<_, _> = stored.iter().map(|it| (&it.pipeline_id, it)).collect();
     let (mut changes, mut outcome) = (Vec::new(), Ok(()));
@@ -127,7 +127,7 @@ fn tell_what_is_ignored(manifests: &Manifests) {
 /// Makes the call that Conveyor's operator makes.
 async fn write(
     client: &Client,
-    answered: &mut Option<(String, Channel)>,
+    answered: &mut Answered,
     config: &PipelineConfig,
     exists: bool,
 ) -> Result<(), Failure> {
