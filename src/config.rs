@@ -187,6 +187,8 @@ pub struct Cluster {
     pub(crate) credentials: Credentials,
     pub(crate) listen: SocketAddr,
     pub(crate) advertise: Option<String>,
+    /// The start has taken `advertise` from `members`.
+    pub(crate) advertises_listed: bool,
     pub(crate) client_endpoint: String,
     pub(crate) members: Vec<Member>,
     pub(crate) single: bool,
@@ -227,6 +229,7 @@ impl Cluster {
             credentials,
             listen,
             advertise: None,
+            advertises_listed: false,
             client_endpoint: String::new(),
             members: members.collect(),
             single: false,
@@ -287,7 +290,10 @@ impl Cluster {
     /// The address that others dial, if it differs from the listener's.
     ///
     /// Without it, a node that listens on `0.0.0.0` or `[::]` takes its own address in the list of members, unless the
-    /// cluster has stored another one. [`NodeStatus::advice`](crate::NodeStatus::advice) reports addresses that cannot work.
+    /// cluster has stored another one. A loopback address counts only if the list has no other kind. A node behind NAT
+    /// needs this call, or a list without its own entry.
+    ///
+    /// [`NodeStatus::advice`](crate::NodeStatus::advice) reports addresses that cannot work.
     pub fn advertise(mut self, address: impl Into<String>) -> Self {
         self.advertise = Some(address.into());
         self

@@ -3,13 +3,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use conveyor_raft::{Change, Cluster, MembersError, NodeId, RaftNode, RouterStateMachine};
+use conveyor_raft::{
+    Change, Cluster, MembersError, NodeEvent, NodeId, RaftNode, RouterStateMachine,
+};
 
 use crate::common::advice::has_no_advice;
 use crate::common::clusters::{Places, builder, patient, until};
 use crate::common::rest::watched;
 use crate::common::wait::eventually;
-use crate::common::waiting_guard;
+use crate::common::{ports, waiting_guard};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -80,15 +82,18 @@ async fn founders_on_all_addresses_take_the_listed_ones_and_name_a_missing_found
 #[tokio::test]
 async fn a_member_keeps_its_stored_addresses_and_advises_until_they_are_updated() {
     let _guard = waiting_guard();
-    let places = Places::new(1);
+    let places = Places::growing(1, 2);
     let node = start(1, places.cluster(1).listen(([0, 0, 0, 0], 0).into())).await;
     node.wait_until_leading().await.expect("it leads");
+    assert!(has_no_advice(&node), "no peer dials it");
     node.shutdown().await;
 
     let listed = places.address(1).to_string();
     let cluster = joining(&places, 1, &[(1, listed.clone())]).listen(wildcard(&places, 1));
     let node = start(1, cluster.client_endpoint("unix:new.sock")).await;
     node.wait_until_leading().await.expect("it leads");
+    let learner = start(2, joining(&places, 2, &[(1, listed.clone())])).await;
+    node.add_learner(2, MINUTE).await.expect("added");
     advises(&node, "is stored at \"0.0.0.0:").await;
     advises(&node, "--client-endpoint unix:new.sock").await;
     let update = async |address: &str| {
@@ -97,11 +102,39 @@ async fn a_member_keeps_its_stored_addresses_and_advises_until_they_are_updated(
         let changed = node.change_members(vec![Change::Update(member)], Default::default());
         changed.await.expect("updated");
     };
-    update("elsewhere:1").await;
-    advises(&node, "but it is stored at elsewhere:1").await;
+    let elsewhere = format!("127.0.0.1:{}", ports::reserve());
+    update(&elsewhere).await;
+    advises(&node, &format!("but it is stored at {elsewhere}")).await;
     update(&listed).await;
     until("no advice", || has_no_advice(&node)).await;
+    learner.shutdown().await;
     node.shutdown().await;
+}
+
+#[tokio::test]
+async fn an_address_from_the_list_raises_no_event_if_the_host_stores_another() {
+    let _guard = waiting_guard();
+    let places = Places::growing(1, 2);
+    let first = start(1, places.cluster(1)).await;
+    // The listed address is the inner one of a NAT, at which the others reach nothing.
+    let inner = format!("127.0.0.1:{}", ports::reserve());
+    let list = [(1, first.peer_address().to_string()), (2, inner.clone())];
+    let second = start(2, joining(&places, 2, &list).listen(wildcard(&places, 2))).await;
+    let mut events = second.events();
+    first.wait_until_leading().await.expect("it leads");
+    until("it waits", || !first.waiting_nodes().is_empty()).await;
+    let mut new = first.waiting_nodes().remove(0);
+    assert_eq!(new.peer_address, inner);
+    new.peer_address = places.address(2).to_string();
+    let added = first.change_members(vec![Change::AddLearner(new)], Default::default());
+    added.await.expect("added");
+    advises(&second, &format!("stored at {}", places.address(2))).await;
+    second.shutdown().await;
+    while let Ok(event) = events.next().await {
+        let is_about_it = matches!(&event, NodeEvent::Advice(text) if text.contains(&inner));
+        assert!(!is_about_it, "{event:?}");
+    }
+    first.shutdown().await;
 }
 
 #[tokio::test]

@@ -90,7 +90,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let (advertised, configured) = (&self.facts.peer_address, &mine.peer_address);
         // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
         let is_alone = (self.core.configuration()).is_some_and(|it| it.members().count() == 1);
-        let matters = self.membership.has_fixed_address || !is_alone;
+        // Only the status mentions an address from the list: the host may have stored another one on purpose.
+        let addresses = self.shared.addresses.as_ref();
+        let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
+        let matters = !is_listed && (self.membership.has_fixed_address || !is_alone);
         let differs = matters && advertised != configured && can_be_dialled(advertised);
         let advice = differs.then(|| {
             format!(
