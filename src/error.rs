@@ -311,6 +311,13 @@ pub enum MembersError {
     /// The new node has the vote, but had not answered by the deadline.
     #[error("node {0} has taken over the vote, but does not answer: check that it runs")]
     Silent(NodeId),
+    /// No majority of the named voters could serve by the deadline, and this is one that could not. The other voters
+    /// have kept their votes.
+    #[error(
+        "node {0} does not answer, has failed or has not applied the log, so no voter was demoted. The new nodes vote \
+         already: before you stop them, call `set_voters` with the old voters"
+    )]
+    NotServing(NodeId),
     /// The change is not possible, for example because its quorum would need a voter that is lost.
     #[error(transparent)]
     Refused(ChangeError),

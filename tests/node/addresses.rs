@@ -28,6 +28,22 @@ pub(crate) async fn late_error(
     }
 }
 
+/// Repeats a call that must not succeed, with a deadline that grows until the call gets as far as this error.
+pub(crate) async fn fails_with(
+    expected: MembersError,
+    call: impl AsyncFn(Duration) -> Result<(), MembersError>,
+) {
+    let mut deadline = Duration::from_millis(200);
+    loop {
+        let why = call(deadline).await.expect_err("it cannot succeed");
+        if why == expected {
+            return;
+        }
+        assert!(deadline < MINUTE, "{why}");
+        deadline *= 2;
+    }
+}
+
 async fn start(id: NodeId, cluster: Cluster) -> RaftNode {
     let node = builder(patient(id)).start(RouterStateMachine::new(), cluster);
     watched(node.await.expect("it starts"))

@@ -2,13 +2,16 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::{Arc, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use conveyor_raft::testing::{TestCluster, example::Map};
-use conveyor_raft::{MembersError, NodeId, RaftNode, ReadConsistency};
+use conveyor_raft::{
+    ApplyContext, InMemory, MembersError, NodeId, RaftNode, ReadConsistency, SerdeStateMachine,
+};
 
-use crate::addresses::late_error;
+use crate::addresses::{fails_with, late_error};
 use crate::common::clusters::until;
 
 pub(crate) type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -190,5 +193,109 @@ async fn a_voter_that_is_lost_twice_is_replaced_twice() -> Outcome {
         node.replace_member(3, MINUTE).await?;
         assert!(node.membership().ok_or("a member")?.1.is_voter(new));
     }
+    Ok(())
+}
+
+/// Counts commands, unless its build is faulty. It waits while the test holds its gate.
+#[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+struct Count {
+    count: u64,
+    #[serde(skip)]
+    is_faulty: bool,
+    #[serde(skip)]
+    gate: Arc<RwLock<()>>,
+}
+
+impl SerdeStateMachine for Count {
+    type Command = ();
+    type Response = u64;
+
+    fn apply(&mut self, _: &ApplyContext, (): ()) -> u64 {
+        assert!(!self.is_faulty, "this build does not know the command");
+        drop(self.gate.read());
+        self.count += 1;
+        self.count
+    }
+}
+
+/// A cluster of one with a command in its log, and these learners.
+async fn with_learners(
+    learners: &[NodeId],
+    machine: impl Fn(NodeId) -> Count + Send + Sync + 'static,
+) -> TestCluster<InMemory<Count>> {
+    let mut cluster = TestCluster::start(1, move |id| InMemory::new(machine(id))).await;
+    cluster.propose(()).await.expect("applied");
+    for &id in learners {
+        cluster.start_blank(id).await;
+        let added = cluster.node(1).add_learner(id, MINUTE).await;
+        added.expect("added");
+    }
+    cluster
+}
+
+/// Calls `set_voters` until it gets as far as naming this node.
+async fn until_named<S>(node: &RaftNode<S>, ids: &[NodeId], named: NodeId) {
+    let call = async |deadline| node.set_voters(ids.to_vec(), deadline).await;
+    fails_with(MembersError::NotServing(named), call).await;
+}
+
+#[tokio::test]
+async fn votes_move_only_to_a_majority_whose_state_machines_run() -> Outcome {
+    let cluster = with_learners(&[2, 3, 4], |id| Count {
+        is_faulty: id == 4,
+        ..Count::default()
+    })
+    .await;
+    let first = cluster.node(1);
+    // The caller is the only voter to demote, and then a connected peer is.
+    until_named(&first, &[2, 4], 4).await;
+    until_named(&first, &[1, 4], 4).await;
+    assert_eq!(standing(&first), (vec![1, 2, 4], vec![3]));
+    assert_eq!(first.propose_once_within((), MINUTE).await?, 2);
+    first.set_voters([1], MINUTE).await?;
+    assert_eq!(standing(&first), (vec![1], vec![2, 3, 4]));
+
+    first.set_voters([1, 2, 3, 4], MINUTE).await?;
+    cluster.node(2).set_voters([2, 3, 4], MINUTE).await?;
+    assert_eq!(standing(&cluster.node(2)), (vec![2, 3, 4], vec![1]));
+    Ok(())
+}
+
+#[tokio::test]
+#[allow(clippy::await_holding_lock, reason = "it holds up a state machine")]
+async fn votes_move_only_once_the_new_voters_have_applied_the_log() -> Outcome {
+    let gate = Arc::new(RwLock::new(()));
+    let shared = Arc::clone(&gate);
+    let cluster = with_learners(&[2], move |id| match id {
+        2 => Count {
+            gate: Arc::clone(&shared),
+            ..Count::default()
+        },
+        _ => Count::default(),
+    })
+    .await;
+    let first = cluster.node(1);
+    let closed = gate.write().expect("no panic");
+    first.propose(()).await?;
+    until_named(&first, &[2], 2).await;
+    assert_eq!(standing(&first), (vec![1, 2], vec![]));
+    drop(closed);
+    first.set_voters([1, 2], MINUTE).await?;
+    cluster.node(2).set_voters([2], MINUTE).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lost_voter_is_demoted_whether_or_not_the_others_serve() -> Outcome {
+    let mut cluster = with_learners(&[2, 3], |id| Count {
+        is_faulty: id == 2,
+        ..Count::default()
+    })
+    .await;
+    let first = cluster.node(1);
+    first.set_voters([1, 2, 3], MINUTE).await?;
+    cluster.kill(3).await;
+    first.set_voters([1, 2], MINUTE).await?;
+    assert_eq!(standing(&first), (vec![1, 2], vec![3]));
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::node::context::NodeContext;
 use crate::node::inbox::Request;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, StatusResponse};
-use crate::types::{NodeId, ReplicaId};
+use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wire::query::{STATUS_DECLINES, STATUS_QUERY, STATUS_SLOW, UNPROVEN_QUERY};
 
 const NO_ANSWER: &str = "it does not answer in time";
@@ -78,17 +78,23 @@ impl<S> RaftNode<S> {
         all
     }
 
-    /// Whether a member runs with this data directory, and answers now.
-    pub(super) async fn answers(&self, member: ReplicaId) -> bool {
+    /// Whether a member runs with this data directory, answers now, has not failed and has applied entry `index`.
+    pub(super) async fn serves(&self, member: ReplicaId, index: LogIndex) -> bool {
+        let is_fit = |status: StatusResponse| {
+            status.incarnation == member.incarnation.to_string()
+                && status.failure.is_none()
+                && !status.stopping
+                && status.applied_index >= index
+        };
         if member == self.shared().me {
-            return true;
+            return is_fit(self.shared().status_proto(None));
         }
         let answer = self.query(member.node, STATUS_QUERY, DEFAULT_DEADLINE);
         let heard = tokio::time::timeout(DEFAULT_DEADLINE, answer).await;
-        let Some(Answer::Status(heard)) = heard.ok().and_then(Result::ok).map(status) else {
-            return false;
-        };
-        heard.incarnation == member.incarnation.to_string() && heard.failure.is_none()
+        match heard.ok().and_then(Result::ok).map(status) {
+            Some(Answer::Status(heard)) => is_fit(heard),
+            _ => false,
+        }
     }
 
     pub(super) fn query(

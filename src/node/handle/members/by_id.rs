@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::ChangeOptions;
@@ -11,7 +12,7 @@ use super::goal::{Goal, Incarnations, Step, Waiting};
 use crate::core::{Change, Configuration};
 use crate::error::{ChangeError, MembersError, ReadError};
 use crate::node::handle::{AnyNode, DEFAULT_DEADLINE, RaftNode};
-use crate::types::{LogIndex, NodeId};
+use crate::types::{LogIndex, NodeId, ReplicaId};
 
 /// The pause of a call that waits. Each round costs the leader a round of heartbeats.
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
@@ -35,6 +36,12 @@ impl<S> RaftNode<S> {
     /// The call waits until each of them is a member or [waits to be added](Self::waiting_nodes). It adds the waiting
     /// nodes and promotes the learners, so the deadline has to cover copying the state. Only when all of them vote does
     /// it make the other voters learners, in one step. It removes no member.
+    ///
+    /// Before that step, a majority of `ids` must answer, report no failure and have applied the committed members.
+    /// Otherwise the call ends with [`NotServing`](MembersError::NotServing). It skips this check only if this node
+    /// stays a voter and has no connection to any voter that it demotes.
+    ///
+    /// To replace a dead voter, [remove](Self::remove_member) it first, or it counts beside its successor for a while.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(1, async |cluster| {
@@ -136,11 +143,12 @@ impl Call {
             Ok(Step::Done) => return Ok(true),
             Ok(Step::DoneIfAnswers(member, why)) => {
                 self.obstacle = why;
-                return Ok(self.node.answers(member).await);
+                return Ok(self.node.serves(member, 0).await);
             }
             Err(why @ CatchingUp(_)) => self.obstacle = why,
             _ if !votes => return Err(MembersError::NotVoter),
             Ok(Step::Change(changes)) => return self.change(index, changes).await,
+            Ok(Step::Demote(leaving)) => return self.demote(index, &members, leaving).await,
             // One of several may be a dead process, whose connection is about to end.
             Err(why @ (NotWaiting(_) | SeveralWaiting(_))) => self.obstacle = why,
             Err(why) => return Err(why),
@@ -197,6 +205,61 @@ impl Call {
             info,
         });
         waiting.collect()
+    }
+
+    /// Takes the votes of `leaving` if the other voters can serve: no call could get them back from state machines that
+    /// have stopped. Returns whether that has reached the goal.
+    async fn demote(
+        &mut self,
+        index: LogIndex,
+        members: &Configuration,
+        leaving: Vec<NodeId>,
+    ) -> Result<bool, MembersError> {
+        // Lost voters serve no better than any others, and their votes only endanger the quorum.
+        if leaving.iter().any(|node| self.reaches(*node)) {
+            let voters = members.incoming.iter().map(|voter| voter.replica);
+            let staying = voters.filter(|voter| !leaving.contains(&voter.node));
+            // The limit makes the call read the members again, and keeps the answers fresh.
+            let serving = self.until_majority_serves(staying.collect(), index);
+            if timeout(DEFAULT_DEADLINE, serving).await != Ok(true) {
+                return Ok(false);
+            }
+        }
+        let changes = leaving.into_iter().map(Change::Demote).collect();
+        self.change(index, changes).await
+    }
+
+    fn reaches(&self, node: NodeId) -> bool {
+        let status = self.node.shared().published();
+        let mut peers = status.peers.iter();
+        node == self.node.id() || peers.any(|(id, peer)| *id == node && peer.connected)
+    }
+
+    /// Waits until a majority of `voters` serve and have applied entry `index`. Each is asked at its own pace, so that
+    /// one that hangs holds up no other. Returns false if the runtime ends.
+    async fn until_majority_serves(&mut self, voters: Vec<ReplicaId>, index: LogIndex) -> bool {
+        let mut asking = JoinSet::new();
+        for &voter in &voters {
+            let node = self.node.clone();
+            asking.spawn(async move {
+                while !node.serves(voter, index).await {
+                    sleep(ROUND_PAUSE).await;
+                }
+                voter.node
+            });
+        }
+        let mut missing = Vec::from_iter(voters.iter().map(|voter| voter.node));
+        while 2 * missing.len() >= voters.len() {
+            // A node that an earlier round has named is a better guess than one that was asked a moment ago.
+            if !matches!(self.obstacle, MembersError::NotServing(node) if missing.contains(&node)) {
+                self.obstacle = MembersError::NotServing(missing[0]);
+            }
+            let Some(Ok(serving)) = asking.join_next().await else {
+                return false;
+            };
+            missing.retain(|node| *node != serving);
+        }
+        true
     }
 
     /// Changes the members of entry `index`. Returns whether that has reached the goal.

@@ -31,6 +31,8 @@ pub(super) enum Step {
     /// The goal is reached if this member answers. Otherwise the call waits, for this reason.
     DoneIfAnswers(ReplicaId, MembersError),
     Change(Vec<Change>),
+    /// These voters become learners once those that stay can serve.
+    Demote(Vec<NodeId>),
 }
 
 /// The data directories that a call keeps to.
@@ -107,8 +109,11 @@ impl Incarnations {
             return Err(MembersError::CatchingUp(node));
         }
         let voters = members.incoming.iter().map(|voter| voter.replica.node);
-        let others = voters.filter(|node| !ids.contains(node));
-        Ok(changes(others.map(Change::Demote)))
+        let others = Vec::from_iter(voters.filter(|node| !ids.contains(node)));
+        if others.is_empty() {
+            return Ok(Step::Done);
+        }
+        Ok(Step::Demote(others))
     }
 
     fn replace(
@@ -237,7 +242,7 @@ fn find(members: &[MemberInfo], node: NodeId) -> Option<ReplicaId> {
 mod tests {
     use super::*;
     use crate::types::Incarnation;
-    use Change::{AddLearner, AddVoter, Demote, Promote, Remove};
+    use Change::{AddLearner, AddVoter, Promote, Remove};
     use MembersError::{CatchingUp, Changed, NotWaiting};
 
     fn life(node: NodeId, life: u8) -> MemberInfo {
@@ -294,7 +299,7 @@ mod tests {
         assert_eq!(next(members.clone(), &[]), Err(CatchingUp(4)));
         members.promotions.clear();
         members.incoming.append(&mut members.learners);
-        assert_eq!(next(members, &[]), Ok(changes([Demote(2), Demote(3)])));
+        assert_eq!(next(members, &[]), Ok(Step::Demote(vec![2, 3])));
     }
 
     #[test]
