@@ -3,13 +3,17 @@
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{NodeStatus, PeerStatus, PublishedStatus};
-use crate::core::RaftRole;
+use super::{NodeStatus, PeerStatus, PublishedStatus, Stale};
+use crate::core::{REMOVED, RaftRole};
 use crate::network::LinkClass;
 use crate::node::apply::applied::Summary;
 use crate::node::context::NodeContext;
 use crate::proto::{self, StatusResponse};
 use crate::quic::{DialledClass, LinkState, PeerTransport, PeerTransportStats, TransportObserver};
+
+/// The advice of a node that may have received the log from a leader whose successor dropped the addition.
+const STRANDED: &str = "this node has no vote and hears no leader: if the voters do not list it, it has been removed \
+                        or was never added, and it needs an empty data directory to be added";
 
 impl NodeContext {
     /// The published status, with the digest of the state if its summary is known.
@@ -34,6 +38,10 @@ impl NodeContext {
         let advice = published.all_advice().into_iter();
         let advice = advice.chain(self.other_addresses(&published));
         let advice = advice.chain(self.wrong_addresses(&published));
+        let advice = advice.chain(
+            self.may_be_stranded(&published)
+                .then(|| STRANDED.to_owned()),
+        );
         NodeStatus {
             id: self.me,
             cluster: self.cluster,
@@ -71,6 +79,14 @@ impl NodeContext {
             disk_stalls: published.disk_stalls,
             leaving: self.leaving.load(Ordering::Relaxed),
         }
+    }
+
+    /// Whether this node may be no member without knowing it. A voter would learn that when it campaigns.
+    fn may_be_stranded(&self, published: &PublishedStatus) -> bool {
+        let members = published.configuration.as_ref();
+        members.is_some_and(|members| !members.is_voter(self.me))
+            && *self.stale.borrow() == Some(Stale::NoLeader)
+            && published.advice.as_deref() != Some(REMOVED)
     }
 
     /// Sentences about the addresses in this node's settings.

@@ -400,6 +400,62 @@ fn advice_disappears_once_followed() {
     assert_eq!(drivers.node(wiped).shared.published().advice, None);
 }
 
+/// Adds a new node as a learner at `leader`, and waits until that node knows of it.
+fn offer_log(drivers: &mut Drivers, leader: NodeId, new: NodeId) {
+    let member = MemberInfo {
+        replica: drivers.node(new).shared.me,
+        peer_address: format!("node-{new}:1"),
+        ..entry(drivers, leader, leader)
+    };
+    drop(request(drivers, leader, Change::AddLearner(member)));
+    let has_log = |drivers: &Drivers| drivers.node(new).shared.published().configuration.is_some();
+    assert!(drivers.run(SECOND, has_log));
+}
+
+fn is_told_to_start_empty(drivers: &Drivers, node: NodeId) -> bool {
+    let advice = drivers.node(node).shared.status().advice;
+    advice.is_some_and(|advice| advice.contains("needs an empty data directory"))
+}
+
+#[test]
+fn a_node_whose_addition_was_dropped_says_that_it_needs_an_empty_directory() {
+    let (mut drivers, former) = led();
+    let new = drivers.start_another();
+    drivers.pass(SECOND);
+    drivers.hub.partition(&[former, new]);
+    offer_log(&mut drivers, former, new);
+    drivers.pass(2 * SECOND);
+    drivers.hub.heal();
+    assert!(drivers.run(10 * SECOND, |drivers| is_told_to_start_empty(drivers, new)));
+    let members = drivers
+        .node(former)
+        .shared
+        .published()
+        .configuration
+        .clone();
+    assert!(members.expect("a voter").member(new).is_none());
+    // The driver's advice is the one that raises events.
+    assert_eq!(drivers.node(new).shared.published().advice, None);
+}
+
+#[test]
+fn only_a_learner_gets_that_advice_and_only_while_it_hears_no_leader() {
+    let (mut drivers, leader) = led();
+    let learner = drivers.start_another();
+    drivers.pass(SECOND);
+    offer_log(&mut drivers, leader, learner);
+    let is_told = |drivers: &Drivers| is_told_to_start_empty(drivers, learner);
+    drivers.crash(leader, Crash::Kill);
+    assert!(!drivers.run(5 * SECOND, is_told), "an election is ordinary");
+    let voter = drivers.leader().expect("a successor");
+    drivers.hub.isolate(voter, true);
+    assert!(drivers.run(10 * SECOND, is_told));
+    drivers.pass(5 * SECOND);
+    assert!(!is_told_to_start_empty(&drivers, voter));
+    drivers.hub.isolate(voter, false);
+    assert!(drivers.run(5 * SECOND, |drivers| !is_told(drivers)));
+}
+
 /// A node with a new data directory.
 pub(super) fn blank(node: NodeId) -> MemberInfo {
     MemberInfo {
