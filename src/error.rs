@@ -276,7 +276,7 @@ pub enum MembersError {
     )]
     NotWaiting(NodeId),
     /// Several data directories still claimed this ID at the deadline. One that has stopped may count for 10 s more.
-    #[error("several nodes wait as node {0}: stop all but one, or give each its own id")]
+    #[error("several nodes run as node {0}: stop all but one, or give each its own id")]
     SeveralWaiting(NodeId),
     /// The waiting node advertises an address that cannot be dialled.
     #[error(

@@ -49,7 +49,7 @@ pub use start::builder::NodeBuilder;
 #[doc(hidden)]
 pub use start::restore::IN_MEMORY_FILE;
 #[doc(hidden)]
-pub use status::NO_SNAPSHOT_ADVICE;
+pub use status::{CONTESTED_ADVICE, NO_SNAPSHOT_ADVICE};
 pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
     ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent,

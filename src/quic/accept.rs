@@ -159,7 +159,10 @@ fn check_other_life(shared: &Shared, hello: &Hello) -> Result<(), Reason> {
     if expected == Some(hello.incarnation) {
         return Ok(());
     }
-    *lock(&other.peer.contested) = Some((other.replica.incarnation, Instant::now()));
+    // Only an empty directory can become a member, so an old one that has returned must hold up no change.
+    if hello.facts.blank {
+        *lock(&other.peer.contested) = Some((other.replica.incarnation, Instant::now()));
+    }
     let why = format!("{} is connected", other.replica);
     Err(Reason::Ours(CloseCode::SecondIncarnation, why))
 }

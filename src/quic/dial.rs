@@ -225,6 +225,10 @@ impl Dialer {
 
     fn note(&self, reason: &Reason, wait: Duration) {
         let node = self.peer.node;
+        if self.class == LinkClass::Control {
+            let is_second = matches!(reason, Reason::Theirs(CloseCode::SecondIncarnation));
+            self.peer.has_other_life.store(is_second, Ordering::Relaxed);
+        }
         if reason.is_refusal() {
             let who = Remote::Dialled(node);
             self.shared.refusals.record(who, None, reason);

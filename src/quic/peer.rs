@@ -37,8 +37,10 @@ pub(super) struct Peer {
     /// The source address of the last accepted connection. Peers dial from their listening port, so it
     /// survives a restart.
     pub(super) last_address: Mutex<Option<SocketAddr>>,
-    /// The connected data directory for which another one with this ID was last refused, and when.
+    /// The connected data directory for which an empty one with this ID was last refused, and when.
     pub(super) contested: Mutex<Option<(Incarnation, Instant)>>,
+    /// The last control connection to the peer was refused because another directory with this node's ID is connected.
+    pub(super) has_other_life: AtomicBool,
     /// The heartbeat interval in the last hello with which the peer answered.
     pub(super) heartbeat_ms: Mutex<Option<u32>>,
     /// A snapshot is being sent, which needs the bulk connection.
@@ -63,6 +65,7 @@ impl Peer {
             changed: Default::default(),
             last_address: Mutex::default(),
             contested: Mutex::default(),
+            has_other_life: AtomicBool::new(false),
             heartbeat_ms: Mutex::default(),
             bulk: AtomicBool::new(false),
             forwards: Forwards::default(),

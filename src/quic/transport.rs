@@ -436,7 +436,7 @@ impl TransportObserver {
         self.hellos(|link| link.facts.blank)
     }
 
-    /// Whether another data directory tries to connect under the ID of this one. It has no connection, and shows only
+    /// Whether an empty data directory tries to connect under the ID of this one. It has no connection, and shows only
     /// in attempts that it repeats at a fixed interval.
     pub(crate) fn is_contested(&self, replica: ReplicaId) -> bool {
         let peer = self.0.known_peer(replica.node);
@@ -444,6 +444,12 @@ impl TransportObserver {
         last.is_some_and(|(connected, at)| {
             connected == replica.incarnation && at.elapsed() < 2 * SECOND_LIFE_RETRY
         })
+    }
+
+    /// Whether a peer has last refused this node because another data directory with its ID is connected there.
+    pub(crate) fn has_other_life(&self, node: NodeId) -> bool {
+        let peer = self.0.known_peer(node);
+        peer.is_some_and(|peer| peer.has_other_life.load(Ordering::Relaxed))
     }
 
     /// Names the peers that become voters once they are reached. Those that are listed by IP address are dialled where

@@ -218,3 +218,57 @@ async fn two_nodes_with_one_id_are_reported_until_one_stops() {
     twin.shutdown().await;
     first.shutdown().await;
 }
+
+/// Starts node 3 with the directory and the port of another node. It lists only the first one.
+async fn third_at(places: &Places, place: NodeId) -> RaftNode {
+    let credentials = places.certs.credentials(3).expect("credentials");
+    let list = [(1, places.address(1).to_string())];
+    let cluster = Cluster::joining(places.dir(place), credentials, places.address(place), list);
+    start(3, cluster).await
+}
+
+#[tokio::test]
+async fn a_replacement_is_held_up_by_a_refused_empty_directory_but_not_by_an_old_one() {
+    let _guard = waiting_guard();
+    let places = Places::growing(3, 5);
+    let found = |id| start(id, places.cluster(id));
+    let (first, second, original) = tokio::join!(found(1), found(2), found(3));
+    original.set_voters(1..=3, MINUTE).await.expect("founded");
+    original.shutdown().await;
+    let voter = third_at(&places, 4).await;
+    first.replace_member(3, MINUTE).await.expect("replaced");
+    let is_known = || second.committed_membership() == first.committed_membership();
+    until("the replacement", is_known).await;
+    let is_connected = |node: &RaftNode| {
+        let peers = node.status().peers;
+        let mut links = peers.iter().flat_map(|peer| &peer.transport.links);
+        links.any(|link| link.peer == voter.status().id && !link.dialled)
+    };
+    until("its connections", || {
+        is_connected(&first) && is_connected(&second)
+    })
+    .await;
+
+    let returned = third_at(&places, 3).await;
+    until("its refusal", || {
+        let refusals = returned.status().refusals;
+        refusals
+            .iter()
+            .any(|(why, _)| why.starts_with("second live"))
+    })
+    .await;
+    first.replace_member(3, MINUTE).await.expect("repeated");
+    returned.shutdown().await;
+
+    let new = third_at(&places, 5).await;
+    advises(&new, "another data directory with its id is connected").await;
+    assert!(!new.status().advice.expect("advice").contains("UDP port"));
+    // Only the first node sees it.
+    for node in [&first, &second, &voter] {
+        let call = async |deadline| node.replace_member(3, deadline).await;
+        fails_with(MembersError::SeveralWaiting(3), call).await;
+    }
+    for node in [new, voter, second, first] {
+        node.shutdown().await;
+    }
+}

@@ -316,6 +316,28 @@ fn stays_outside(site: &Site, lost: u64) {
     std::fs::write(site.config(lost), settings).expect("settings");
 }
 
+/// The earlier replacement of a `voter` does not pass for that by a node which the members refuse.
+fn is_refused_beside_its_predecessor(operator: &Operator<'_>, voter: u64) {
+    let site = operator.site;
+    let settings = std::fs::read_to_string(site.config(voter)).expect("settings");
+    site.reset(voter, "\"data-", "\"new-data-");
+    for listen in settings.lines().filter(|line| line.starts_with("listen")) {
+        let elsewhere = format!("listen = \"127.0.0.1:{}\"", common::ports::reserve());
+        site.reset(voter, listen, &elsewhere);
+    }
+    let successor = site.start(voter);
+    until("the refusal", || {
+        let status = stdout(&operator.program(&["status"]));
+        status
+            .contains("refuses an empty data directory")
+            .then_some(())
+    });
+    let said = operator.refused(&["members", "replace", &voter.to_string()]);
+    assert!(said.contains("does not wait"), "{said}");
+    successor.kill();
+    std::fs::write(site.config(voter), settings).expect("settings");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
     let _guard = common::waiting_guard();
@@ -329,6 +351,7 @@ async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
         site: &site,
         nodes: (1..=3).filter(|node| *node != lost).collect(),
     };
+    operator.runs(&["members", "update", &lost.to_string(), "--priority", "1"]);
     // And once more, in its second life.
     for was_replaced in [false, true] {
         let at = nodes.iter().position(|running| running.node == lost);
@@ -346,7 +369,11 @@ async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
         operator.wait_for_voters(&[1, 2, 3]);
         let again = operator.runs(&replace);
         assert!(again.contains("votes already"), "{again}");
+        let members = &operator.members()["committed"]["members"];
+        let mut members = members.as_array().expect("members").iter();
+        assert!(members.any(|member| member["priority"] == 1));
     }
+    is_refused_beside_its_predecessor(&operator, lost);
     // It counts again: with another one gone, the two go on.
     let gone = nodes.iter().position(|running| running.node != lost);
     nodes.swap_remove(gone.expect("runs")).kill();

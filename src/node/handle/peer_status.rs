@@ -13,10 +13,14 @@ use super::{DEFAULT_DEADLINE, FOREVER, RaftNode};
 use crate::network::{Forward, ForwardOutcome, Forwarded, Unsent};
 use crate::node::context::NodeContext;
 use crate::node::inbox::Request;
+use crate::node::status::CONTESTED_ADVICE;
 use crate::proto::member_status::Answer;
 use crate::proto::{MemberStatus, StatusResponse};
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wire::query::{STATUS_DECLINES, STATUS_QUERY, STATUS_SLOW, UNPROVEN_QUERY};
+
+/// How long a member that hangs can hold up a replacement.
+const CONTEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_ANSWER: &str = "it does not answer in time";
 
@@ -95,6 +99,16 @@ impl<S> RaftNode<S> {
             Some(Answer::Status(heard)) => is_fit(heard),
             _ => false,
         }
+    }
+
+    /// Whether any member refuses an empty data directory because this one is connected. All are asked, since the
+    /// refused node dials only those in its list.
+    pub(super) async fn is_contested(&self, member: ReplicaId) -> bool {
+        let sentence = format!("{CONTESTED_ADVICE} {member}");
+        let all = self.status_of_all(CONTEST_TIMEOUT).await;
+        all.iter().any(|asked| {
+            matches!(&asked.answer, Some(Answer::Status(status)) if status.advice().contains(&sentence))
+        })
     }
 
     pub(super) fn query(

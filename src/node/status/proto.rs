@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::{NodeStatus, PeerStatus, PublishedStatus, Stale};
+use super::{CONTESTED_ADVICE, NodeStatus, PeerStatus, PublishedStatus, Stale};
 use crate::core::{REMOVED, RaftRole};
 use crate::network::LinkClass;
 use crate::node::apply::applied::Summary;
@@ -38,6 +38,7 @@ impl NodeContext {
         let advice = published.all_advice().into_iter();
         let advice = advice.chain(self.other_addresses(&published));
         let advice = advice.chain(self.wrong_addresses(&published));
+        let advice = advice.chain(self.contested_members(&published));
         let advice = advice.chain(
             self.may_be_stranded(&published)
                 .then(|| STRANDED.to_owned()),
@@ -100,9 +101,35 @@ impl NodeContext {
         if members.is_none() && published.leader.is_none() && published.advice.is_none() {
             let awaited = || published.awaited.iter();
             let is_connected = |node| awaited().any(|peer| peer.node == node && peer.connected);
-            advice.extend(addresses.missing_peers(is_connected));
+            let missing = || addresses.missing_peers(is_connected);
+            advice.extend(self.other_life(published).or_else(missing));
         }
         advice
+    }
+
+    /// A sentence about a peer that refuses this blank node, although the credentials and the port are in order.
+    fn other_life(&self, published: &PublishedStatus) -> Option<String> {
+        let transport = self.transport.as_ref()?;
+        let mut unconnected = published.awaited.iter().filter(|peer| !peer.connected);
+        let refusing = unconnected.find(|peer| transport.has_other_life(peer.node))?;
+        Some(format!(
+            "node {} refuses this node, because another data directory with its id is connected: stop that node if this \
+             one is to replace it. One that has died counts as connected for up to 10 s",
+            refusing.node
+        ))
+    }
+
+    /// A sentence about each member under whose ID this node refuses an empty data directory.
+    fn contested_members(&self, published: &PublishedStatus) -> Vec<String> {
+        let (Some(members), Some(transport)) = (&published.configuration, &self.transport) else {
+            return Vec::new();
+        };
+        let replicas = members.members().map(|member| member.replica);
+        let contested = replicas.filter(|replica| transport.is_contested(*replica));
+        let sentence = |replica| {
+            format!("{CONTESTED_ADVICE} {replica}, which has the same id: stop one of the two")
+        };
+        contested.map(sentence).collect()
     }
 
     /// A sentence about each member that this node reaches at another address than the configured one.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use conveyor_raft::client::ClientError;
 use conveyor_raft::grpc::detail;
+use conveyor_raft::node::CONTESTED_ADVICE;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_change::Change;
 use conveyor_raft::proto::{
@@ -288,8 +289,9 @@ async fn replace(
         let member = known_member(view, with, &new)?;
         // A voter of that id may also be the lost one, whose successor has not connected yet.
         let must_run = (new.wait || with == old) && member.standing() == Standing::Voter;
-        let is_done =
-            replaces(view, &member, old) && (!must_run || runs(&client, view, &member).await);
+        let is_done = replaces(view, &member, old)
+            && (!must_run || runs(&client, view, &member).await)
+            && !(with == old && new.incarnation.is_none() && is_contested(&client, &member).await);
         is_done.then_some(member)
     };
     let (view, added) = look_for(&client, with, &new, added).await?;
@@ -297,9 +299,12 @@ async fn replace(
         return already_done(&client, &view, member, new.wait).await;
     }
     let wait = new.wait;
-    let member = new_member(&view, with, new)?;
-    let awaited = wait.then(|| member.clone());
-    let new = Some(member);
+    let mut successor = new_member(&view, with, new)?;
+    if let Ok(predecessor) = member(&view, with) {
+        successor.priority = predecessor.priority;
+    }
+    let awaited = wait.then(|| successor.clone());
+    let new = Some(successor);
     let requested = Change::Replace(ReplaceMember { old, new });
     make(&client, requested, change.expected, awaited).await
 }
@@ -462,6 +467,17 @@ async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bo
     let leader = Some(&view.leader_endpoint).filter(|it| !client.endpoints().contains(it));
     let is_it = |it: &StatusResponse| it.incarnation == member.incarnation;
     find_status(client, leader, is_it).await.is_some()
+}
+
+/// Whether a member refuses an empty data directory because `member` is connected. The operator would take that one for
+/// the voter.
+async fn is_contested(client: &Client, member: &Member) -> bool {
+    let sentence = format!(
+        "{CONTESTED_ADVICE} {}@{}",
+        member.node_id, member.incarnation
+    );
+    let refuses = |status: &StatusResponse| status.advice().contains(&sentence);
+    find_status(client, None, refuses).await.is_some()
 }
 
 /// The first `wanted` status of a member that any of the endpoints, or `another`, can get.

@@ -82,7 +82,10 @@ impl<S> RaftNode<S> {
     /// Gives the vote of the voter `id`, which has lost its data directory, to the node that waits under the same ID.
     ///
     /// Start that node with [`Cluster::joining`](crate::Cluster::joining) and an empty directory. The call returns once
-    /// it votes and answers. The old directory can never be a member again.
+    /// it votes and answers. It keeps the voter's priority. The old directory can never be a member again.
+    ///
+    /// If the old node still runs, stop it first. The members refuse the new one until then, and the call does not
+    /// succeed while they do.
     ///
     /// # Errors
     /// See [`MembersError`] and the [common rules](#members-by-their-ids). A learner has no vote to take over, so remove
@@ -141,10 +144,7 @@ impl Call {
         let seen = self.seen.get_or_insert_with(|| Incarnations::new(&members));
         match seen.step(&self.goal, &members, &waiting) {
             Ok(Step::Done) => return Ok(true),
-            Ok(Step::DoneIfAnswers(member, why)) => {
-                self.obstacle = why;
-                return Ok(self.node.serves(member, 0).await);
-            }
+            Ok(Step::DoneIfAnswers(member, why)) => return Ok(self.stands(member, why).await),
             Err(why @ CatchingUp(_)) => self.obstacle = why,
             _ if !votes => return Err(MembersError::NotVoter),
             Ok(Step::Change(changes)) => return self.change(index, changes).await,
@@ -205,6 +205,23 @@ impl Call {
             info,
         });
         waiting.collect()
+    }
+
+    /// Whether the successor `member` answers and keeps out no newer one, which the caller would take for the voter.
+    async fn stands(&mut self, member: ReplicaId, if_silent: MembersError) -> bool {
+        let several = MembersError::SeveralWaiting(member.node);
+        // What the last round has found holds until this one knows better.
+        if self.obstacle != several {
+            self.obstacle = if_silent;
+        }
+        if !self.node.serves(member, 0).await {
+            self.obstacle = if_silent;
+        } else if self.node.is_contested(member).await {
+            self.obstacle = several;
+        } else {
+            return true;
+        }
+        false
     }
 
     /// Takes the votes of `leaving` if the other voters can serve: no call could get them back from state machines that

@@ -20,7 +20,7 @@ pub(super) enum Goal {
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) info: MemberInfo,
-    /// The transport keeps out another data directory with this ID.
+    /// The transport keeps out another empty data directory with this ID.
     pub(super) is_contested: bool,
 }
 
@@ -123,12 +123,14 @@ impl Incarnations {
         waiting: &[Waiting],
     ) -> Outcome<Step> {
         self.check_not_removed(node, members)?;
-        let Some(voter) = find(&members.incoming, node) else {
+        let mut voters = members.incoming.iter();
+        let Some(old) = voters.find(|voter| voter.replica.node == node) else {
             return Err(MembersError::Refused(ChangeError::Invalid(
                 "no voter has that id: remove a lost learner with `remove_member`, and add a new node with \
                  `add_learner` or `set_voters`",
             )));
         };
+        let voter = old.replica;
         let mut promotions = members.promotions.iter();
         if promotions.any(|one| one.replaces == voter && one.learner.node != node) {
             return Err(MembersError::ReplacementPending(node));
@@ -139,7 +141,8 @@ impl Incarnations {
                 self.keep_to(member)?;
             }
         }
-        if let Some(new) = self.waiting(node, waiting)? {
+        if let Some(mut new) = self.waiting(node, waiting)? {
+            new.priority = old.priority;
             // An earlier successor has lost its directory too. Of the two members, the core removes the learner.
             let lost = successor.map(|_| Change::Remove(node));
             let replace = Change::Replace { old: node, new };
@@ -345,6 +348,17 @@ mod tests {
         let again = changes([replace(3, life(3, 3))]);
         assert_eq!(next(replaced(), &[life(3, 3)]), Ok(again));
         assert_eq!(next(replaced(), &[]), Err(NotWaiting(3)));
+    }
+
+    #[test]
+    fn a_replacement_keeps_the_priority() {
+        let preferred = |member| MemberInfo {
+            priority: 7,
+            ..member
+        };
+        let members = three(&[Change::Update(preferred(life(3, 1)))]);
+        let step = call(Goal::Replaced(3))(members, &[life(3, 2)]);
+        assert_eq!(step, Ok(changes([replace(3, preferred(life(3, 2)))])));
     }
 
     #[test]
