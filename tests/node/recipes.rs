@@ -117,6 +117,25 @@ async fn one_node_founds_a_cluster_that_grows_and_replaces_a_wiped_member() -> O
 }
 
 #[tokio::test]
+async fn a_dead_voter_never_counts_beside_its_successor() -> Outcome {
+    let mut cluster = TestCluster::start(3, |_| Shop::default()).await;
+    cluster.kill(3).await;
+    cluster.start_blank(4).await;
+    let node = cluster.leader().await;
+    let mut events = node.events();
+    replace_dead_3_by_4(&node).await?;
+    assert_eq!(standing(&node), (vec![1, 2, 4], vec![]));
+    loop {
+        if let conveyor_raft::NodeEvent::Configured { configuration, .. } = events.next().await?
+            && configuration.member(4).is_some()
+        {
+            assert!(configuration.member(3).is_none());
+            return Ok(());
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_watch_from_now_on_has_only_later_changes() -> Outcome {
     let cluster = TestCluster::start(1, |_| Shop::default()).await;
     let node = cluster.leader().await;

@@ -27,6 +27,12 @@ async fn move_from_3_to_4(node: &RaftNode<Shop>) -> Result<(), conveyor_raft::Me
     node.remove_member(3, deadline).await
 }
 
+async fn replace_dead_3_by_4(node: &RaftNode<Shop>) -> Result<(), conveyor_raft::MembersError> {
+    let deadline = std::time::Duration::from_secs(60);
+    node.remove_member(3, deadline).await?;
+    node.set_voters([1, 2, 4], deadline).await
+}
+
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Leases {
     deadlines: std::collections::BTreeMap<String, u64>,
