@@ -150,8 +150,9 @@ pub struct SnapshotCounters {
 /// part of the API.
 pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
 
-/// How the advice of a node begins that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a
-/// replacement at another node can look for it. It is public for the `conveyor-raft` program, and is no part of the API.
+/// Part of the advice of a node that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a
+/// replacement at another node can look for it. It is public for the `conveyor-raft` program, and is no part of the
+/// API.
 pub const CONTESTED_ADVICE: &str = "this node refuses an empty data directory in favour of";
 
 /// Work that the node repeats if it fails. No caller sees the error, so the status shows it.
