@@ -260,6 +260,19 @@ pub enum ReadError {
     Failed(String),
 }
 
+/// Why [`RaftNode::confirm_leadership`](crate::RaftNode::confirm_leadership) has failed. The call is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LeadershipError {
+    /// This node had no [leading term](crate::RaftNode::leading_term), or lost it during the call. The hint names this
+    /// node itself if it was elected a moment ago.
+    #[error("this node does not lead, or has not applied the entries of earlier leaders yet")]
+    NotLeading(LeaderHint),
+    /// The read failed, for example because no quorum answered in time. Another node may lead.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+}
+
 /// Why the members are not as [`RaftNode::set_voters`](crate::RaftNode::set_voters) or a related call was to make them.
 ///
 /// The call may have made some of its steps. It is always safe to repeat it.

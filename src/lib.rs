@@ -58,7 +58,7 @@
 //! | keep many commands in flight, in their order | [`RaftNode::submit`], [`RaftNode::pipeline`] |
 //! | read | [`RaftNode::read`] is linearizable on any node; [`RaftNode::state`] is local |
 //! | follow changes of the state | [`RaftNode::watch`] |
-//! | do work on the leader only | [`RaftNode::wait_until_leading`] |
+//! | do work on the leader only | [`RaftNode::wait_until_leading`], [`RaftNode::confirm_leadership`] |
 //! | add and remove nodes | [`Cluster::joining`], [`RaftNode::set_voters`], [`RaftNode::remove_member`] |
 //! | tune snapshots, the log and memory | [`NodeBuilder`] |
 //! | choose your own encodings and views | [`StateMachine`] |
@@ -155,8 +155,8 @@ pub use config::{Budgets, Cluster, ConfigError, RaftConfig};
 pub use core::{RaftCore, RaftRole};
 #[doc(inline)]
 pub use error::{
-    Certainty, ChangeError, LeaderHint, MembersError, ProposeError, ReadError, SessionRefusal,
-    StartError, TransferError, UpgradeError, WaitError,
+    Certainty, ChangeError, LeaderHint, LeadershipError, MembersError, ProposeError, ReadError,
+    SessionRefusal, StartError, TransferError, UpgradeError, WaitError,
 };
 pub use labels::label_cluster;
 pub use network::RaftNetwork;

@@ -8,13 +8,15 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{Cause, Changes, RecordVisitor};
 use conveyor_raft::testing::{TestCluster, example::Map as Shop};
 use conveyor_raft::{
-    ApplyContext, Cluster, InMemory, RaftNode, ReadConsistency, SerdeStateMachine, WatchFrom,
+    ApplyContext, Cluster, InMemory, LeadershipError, RaftNode, SerdeStateMachine, WatchFrom,
 };
 
 use crate::common::clusters::{Places, builder, patient, until};
 use crate::common::rest::watched;
 use crate::common::waiting_guard;
 use crate::members::{MINUTE, Outcome, standing};
+
+mod own_locks;
 
 include!("recipes/quoted.rs");
 
@@ -35,13 +37,15 @@ async fn a_deposed_leader_is_not_confirmed_and_its_decisions_are_not_applied() -
     let options = |config: conveyor_raft::RaftConfig| RaftNode::builder(patient(config.node_id));
     let cluster = TestCluster::start_with(3, options, |_| InMemory::<Seat>::default()).await;
     let former = cluster.leader().await;
-    let term = confirmed_term(&former).await.ok_or("it leads")?;
+    former.wait_until_leading().await?;
+    let term = former.confirm_leadership().await?;
     let follower = cluster.node(former.id() % 3 + 1);
-    assert_eq!(confirmed_term(&follower).await, None);
+    let refused = follower.confirm_leadership().await;
+    assert!(matches!(refused, Err(LeadershipError::NotLeading(_))));
 
     cluster.isolate(former.id());
     let (confirmed, plain, fenced, given) = tokio::join!(
-        confirmed_term(&former),
+        former.confirm_leadership(),
         former.propose((term, "Ann".into())),
         former.propose_once_within((term, "Bob".into()), MINUTE),
         async {
@@ -52,7 +56,7 @@ async fn a_deposed_leader_is_not_confirmed_and_its_decisions_are_not_applied() -
             given
         }
     );
-    assert_eq!((confirmed, plain.ok()), (None, None));
+    assert_eq!((confirmed.ok(), plain.ok()), (None, None));
     assert_eq!((fenced?, given?), (false, true));
     let guest = cluster.assert_converged_by(|seat| seat.0.clone()).await;
     assert_eq!(guest.as_deref(), Some("Eve"));

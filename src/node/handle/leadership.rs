@@ -1,9 +1,10 @@
-//! Waiting for a leader, and for this node's own leadership.
+//! Waiting for a leader, and for this node's own leadership, and confirming the latter.
 
 use tokio::sync::watch;
 
 use super::RaftNode;
-use crate::error::WaitError;
+use super::reads::{ReadConsistency, ReadOptions};
+use crate::error::{LeadershipError, WaitError};
 use crate::types::{NodeId, Term};
 
 /// A term in which this node leads and has applied all entries of earlier leaders. See
@@ -76,5 +77,41 @@ impl<S> RaftNode<S> {
         };
         let term = term.ok_or(WaitError::Stopped)?;
         Ok(Leadership { term, leading })
+    }
+
+    /// The term, if this node leads and has applied the entries of earlier leaders. It does not wait, and asks no other
+    /// node. So a leader that is paused or cut off may still return its term after another one was elected.
+    pub fn leading_term(&self) -> Option<Term> {
+        *self.shared().leading.borrow()
+    }
+
+    /// Has a quorum confirm that this node leads, and returns its term. The local state then has every command that was
+    /// acknowledged before the call. It never succeeds at a follower or from a lease. It waits 5 s at most, and is
+    /// cancel safe.
+    ///
+    /// The node may be replaced at any moment afterwards, so fence what you do next with the term.
+    ///
+    /// ```
+    /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_node(async |node| {
+    /// let leadership = node.wait_until_leading().await?;
+    /// assert_eq!(node.confirm_leadership().await?, leadership.term());
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// # Errors
+    /// If [`leading_term`](Self::leading_term) is `None` or changes during the call, or if a linearizable read fails.
+    pub async fn confirm_leadership(&self) -> Result<Term, LeadershipError> {
+        let not_leading = || LeadershipError::NotLeading(self.leader());
+        let term = self.leading_term().ok_or_else(not_leading)?;
+        let read = ReadOptions {
+            consistency: ReadConsistency::Linearizable,
+            deadline: None,
+        };
+        self.reach(read).await?;
+        // A leader that is deposed meanwhile has its successor answer the read.
+        if self.leading_term() != Some(term) {
+            return Err(not_leading());
+        }
+        Ok(term)
     }
 }

@@ -57,7 +57,7 @@ pub struct ReadOptions {
 /// # Reading
 impl<S: StateMachine> RaftNode<S> {
     /// Reads the state, with the index that it reflects, on any node. Waits 5 s at most.
-    /// It succeeds at followers too, so it is no check of leadership.
+    /// It succeeds at followers too, so check leadership with [`confirm_leadership`](Self::confirm_leadership).
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {
@@ -100,11 +100,6 @@ impl<S: StateMachine> RaftNode<S> {
 
 #[cfg(feature = "grpc")]
 impl<S> RaftNode<S> {
-    /// Waits as [`RaftNode::read_with`] does, but opens no view.
-    pub(crate) async fn reach(&self, options: ReadOptions) -> Result<(), ReadError> {
-        self.read_view(options, std::future::ready(Ok(()))).await
-    }
-
     /// Counts reads that have shared the wait of another.
     pub(crate) fn count_reads(&self, consistency: ReadConsistency, reads: usize) {
         (self.shared().read_metrics).count(consistency.metric(), reads as u64);
@@ -138,6 +133,11 @@ impl<S> RaftNode<S> {
 }
 
 impl<S> RaftNode<S> {
+    /// Waits as [`RaftNode::read_with`] does, but opens no view.
+    pub(crate) async fn reach(&self, options: ReadOptions) -> Result<(), ReadError> {
+        self.read_view(options, std::future::ready(Ok(()))).await
+    }
+
     /// Awaits `applied` once the state has what the options ask for.
     async fn read_view<V>(
         &self,

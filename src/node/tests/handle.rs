@@ -11,7 +11,7 @@ use crate::config::limits;
 use crate::core::{Configuration, RaftRole};
 use crate::entry::frame;
 use crate::error::{Certainty, ChangeError, LeaderHint, ProposeError, SessionRefusal};
-use crate::error::{ReadError, TransferError, WaitError};
+use crate::error::{LeadershipError, ReadError, TransferError, WaitError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent, PeerAddress, RaftNetwork, Unsent};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_state::ReplicaState;
@@ -537,5 +537,29 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
             node.shared().published().configuration = Some(Arc::new(configuration));
             assert_eq!(node.waiting_nodes().len(), waits, "{:?}", node.membership());
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_quorum_confirms_leadership_and_only_within_one_term() {
+    let node = undriven();
+    let shared = node.shared();
+    shared.published().role = RaftRole::Leader;
+    let not_leading = Err(LeadershipError::NotLeading(node.leader()));
+    let early = at_once(node.confirm_leadership());
+    assert_eq!(early, Some(not_leading.clone()), "it has applied nothing");
+
+    shared.set_lease(Some(u64::MAX));
+    for (answer, term_afterwards, expected) in [
+        (Ok(0), 1, Ok(1)),
+        (Ok(0), 3, not_leading),
+        (Err(ReadError::Deadline), 1, Err(ReadError::Deadline.into())),
+    ] {
+        shared.leading.send_replace(Some(1));
+        let mut confirmation = pin!(node.confirm_leadership());
+        assert_eq!(at_once(&mut confirmation), None, "the lease does not count");
+        shared.leading.send_replace(Some(term_afterwards));
+        take(&node).reads.remove(0).answer(answer);
+        assert_eq!(confirmation.await, expected);
     }
 }

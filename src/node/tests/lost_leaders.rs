@@ -1,14 +1,18 @@
 //! What callers are told when a leader stops, fails or loses its quorum, and when a node counts as caught up.
 
 use std::fmt::Debug;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
 
 use tokio::sync::oneshot;
 
 use super::drivers::{Drivers, led};
 use super::quarantine::{commit, equal, failure, restart};
+use super::watching::at_once;
 use crate::core::{Change, Message};
-use crate::error::{ProposeError, ReadError};
+use crate::error::{LeadershipError, ProposeError, ReadError};
+use crate::node::RaftNode;
 use crate::node::inbox::{ReadWaiter, Request};
 use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::SyncFault;
@@ -111,7 +115,7 @@ fn each_caller_is_told_how_its_leader_ended() {
         }
         let mut callers = drivers.ask_for_everything(leader);
         assert_eq!(outcomes(&mut callers), "Empty Empty Empty Empty Empty");
-        let shared = std::sync::Arc::clone(&drivers.node(leader).shared);
+        let shared = Arc::clone(&drivers.node(leader).shared);
         let Some(request) = end else {
             drivers.stop(leader);
             assert_eq!(outcomes(&mut callers), waiting);
@@ -294,4 +298,35 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
         let caught_up = |drivers: &Drivers| equal(drivers, &[1, 2, 3], &applied);
         assert!(drivers.run(5 * SECOND, caught_up), "{case}");
     }
+}
+
+/// It still takes itself for the leader as it wakes, and its successor answers its reads.
+#[tokio::test(start_paused = true)]
+async fn a_paused_leader_that_wakes_after_an_election_is_not_confirmed() {
+    let (mut drivers, former) = led();
+    let shared = Arc::clone(&drivers.node(former).shared);
+    let node = RaftNode::from_parts(shared, mpsc::channel().0);
+    let term = node.current_term();
+    let mut confirmation = pin!(node.confirm_leadership());
+    assert_eq!(at_once(&mut confirmation), None);
+    drivers.run(10 * MILLI, |_| false);
+    assert_eq!(at_once(confirmation), Some(Ok(term)));
+
+    drivers.node_mut(former).next_turn = Micros::MAX;
+    assert!(drivers.run(2 * SECOND, |drivers| drivers.leader() != Some(former)));
+    let successor = drivers.leader().expect("a leader");
+    commit(&mut drivers, successor, "a");
+    assert_eq!(node.leading_term(), Some(term));
+    let mut confirmation = pin!(node.confirm_leadership());
+    assert_eq!(at_once(&mut confirmation), None);
+    let mut read = drivers.ask_to_read(former, SECOND);
+
+    drivers.node_mut(former).next_turn = drivers.now;
+    drivers.run(SECOND, |_| false);
+    assert!(matches!(read.try_recv(), Ok(Ok(_))));
+    assert_eq!(node.leader_id(), Some(successor));
+    let refusal = Some(Err(LeadershipError::NotLeading(node.leader())));
+    assert_eq!(at_once(confirmation), refusal);
+    assert_eq!(at_once(node.confirm_leadership()), refusal);
+    assert_eq!(node.leading_term(), None);
 }

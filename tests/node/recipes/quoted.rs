@@ -1,11 +1,5 @@
 // Blocks of the manual, exactly as it has them.
 
-async fn confirmed_term(node: &RaftNode<impl conveyor_raft::StateMachine>) -> Option<u64> {
-    let before = node.leader();
-    node.read(ReadConsistency::Linearizable).await.ok()?;
-    (before.node == Some(node.id()) && node.leader() == before).then_some(before.term)
-}
-
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Seat(Option<String>);
 
