@@ -201,6 +201,12 @@ impl SurvivingDirectory {
         Ok((directory, replica))
     }
 
+    /// The versions that the new cluster begins at.
+    #[cfg(feature = "server")]
+    pub(crate) fn versions(&self) -> crate::core::Versions {
+        self.configuration.versions()
+    }
+
     /// This replica in its newest configuration.
     fn member(&self) -> Option<&MemberInfo> {
         let me = self.plan.replica;

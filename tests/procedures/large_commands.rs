@@ -32,6 +32,8 @@ use crate::support::client::operator;
 
 /// Makes the test's own program a node with this file of settings.
 const SETTINGS: &str = "CONVEYOR_TEST_LARGE_SETTINGS";
+/// Makes it a host's command line with these arguments.
+const ARGUMENTS: &str = "CONVEYOR_TEST_LARGE_ARGUMENTS";
 const MIB: usize = 1 << 20;
 const FORWARD: ProposeOptions = ProposeOptions {
     deadline: Some(TIMEOUT),
@@ -81,6 +83,24 @@ fn builder(node: u64) -> NodeBuilder {
     clusters::threaded(patient(node)).large_commands(true)
 }
 
+/// A process that runs only the calling test.
+fn this_test() -> Command {
+    let mut program = Command::new(std::env::current_exe().expect("this program"));
+    program.args([
+        "--exact",
+        std::thread::current().name().expect("a name"),
+        "--nocapture",
+    ]);
+    program
+}
+
+async fn serve(settings: String) {
+    let server = ServerBuilder::new(Machine::default).settings_file(settings);
+    let server = server.typed_queries(|counts, (): ()| Ok(counts.0.clone()));
+    let server = server.start().await.unwrap_or_else(|why| panic!("{why}"));
+    server.wait().await.expect("it runs until it is killed");
+}
+
 /// Processes of a service.
 struct Service {
     nodes: BTreeMap<u64, Running>,
@@ -93,12 +113,7 @@ impl Service {
         if let Some(running) = self.nodes.remove(&node) {
             running.kill();
         }
-        let mut program = Command::new(std::env::current_exe().expect("this program"));
-        program.args([
-            "--exact",
-            std::thread::current().name().expect("a name"),
-            "--nocapture",
-        ]);
+        let mut program = this_test();
         program.env(SETTINGS, self.site.config(node));
         if has_setting {
             program.env("CONVEYOR_RAFT__NODE__LARGE_COMMANDS", "true");
@@ -246,10 +261,7 @@ async fn assert_level_is_kept(places: &Places) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn processes_apply_each_large_command_once_while_leaders_are_killed() {
     if let Ok(settings) = std::env::var(SETTINGS) {
-        let server = ServerBuilder::new(Machine::default).settings_file(settings);
-        let server = server.typed_queries(|counts, (): ()| Ok(counts.0.clone()));
-        let server = server.start().await.unwrap_or_else(|why| panic!("{why}"));
-        return server.wait().await.expect("it runs until it is killed");
+        return serve(settings).await;
     }
     let _guard = common::real_time_guard();
     let (site, nodes) = (Site::growing(3, 4), BTreeMap::new());
@@ -296,6 +308,63 @@ async fn processes_apply_each_large_command_once_while_leaders_are_killed() {
         }
         assert_level_is_kept(&places).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
+    if let Ok(settings) = std::env::var(SETTINGS) {
+        return serve(settings).await;
+    }
+    if let Ok(arguments) = std::env::var(ARGUMENTS) {
+        let code = ServerBuilder::new(Machine::default).run_with(arguments.split(' '));
+        return assert_eq!(code, std::process::ExitCode::SUCCESS);
+    }
+    let _guard = common::waiting_guard();
+    let [mut old, mut new] = [Site::new(1), Site::waiting(2)].map(|site| {
+        site.add_settings(1, "[backup]\ndir = \"backups\"\n");
+        let nodes = BTreeMap::new();
+        Service { nodes, site }
+    });
+    let certs = new.site.path("certs").display().to_string();
+    for level in [3, 4] {
+        old.start(1, level == 4);
+        old.await_status(1, |status| status["feature_level"] == level);
+        old.ask(1, &format!("backup create at-{level}"));
+        old.ask(1, &format!("backup fetch at-{level} --out at-{level}"));
+        old.nodes.remove(&1).expect("it runs").kill();
+        let target = format!(
+            "--certs {certs} --node 1 --address 127.0.0.1:1 --client-endpoint https://127.0.0.1:2"
+        );
+        for command in [
+            format!("backup restore at-{level} --data-dir restored-{level} {target}"),
+            format!("recover data-1 --into ./recovered-{level} --yes {target}"),
+            "recover data-1 --dry-run".to_owned(),
+        ] {
+            let mut program = this_test();
+            program.env(ARGUMENTS, &command).current_dir(&old.site.dir);
+            let output = program.output().expect("it runs");
+            assert!(output.status.success(), "{command}: {}", stderr(&output));
+            let said = stdout(&output);
+            assert_eq!(said.contains("large_commands = true"), level == 4, "{said}");
+        }
+    }
+
+    new.start(1, false);
+    let waiting = new.ask(1, "status");
+    let cluster = waiting["cluster_id"].as_str().expect("a text");
+    let restore = format!("backup restore-node large --cluster {cluster}");
+    let file = old.site.path("at-4");
+    new.ask(1, &format!("backup upload {} --id large", file.display()));
+    new.ask(1, "backup restore-node large --validate-only");
+    let refusal = new.run(1, &restore).expect_err("it lacks the setting");
+    assert!(
+        refusal.contains("restart this node with the setting `large_commands`"),
+        "{refusal}"
+    );
+    new.start(1, true);
+    assert_eq!(new.ask(1, "status")["incarnation"], waiting["incarnation"]);
+    new.run(1, &restore).expect("restored");
+    new.await_status(1, |status| status["feature_level"] == 4);
 }
 
 #[tokio::test]

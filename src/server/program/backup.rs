@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::output::{self, FormatArgs, count, say};
 use crate::backup::{BackupLimits, Job, Verified, verify_file_into};
+use crate::core::Versions;
 use crate::node::recover::NewCluster;
 use crate::node::untyped::replica::AnyReplica;
 use crate::quic::CredentialFiles;
@@ -131,7 +132,17 @@ pub fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
             args.data_dir.display().to_string()
         ),
     }
+    if !args.file.format.json() {
+        print_needed_settings(Versions::unpack(info.feature_level));
+    }
     Ok(())
+}
+
+/// Names the settings without which no node of a new cluster at these versions starts or joins.
+pub(super) fn print_needed_settings(versions: Versions) {
+    if versions.has_large_commands() {
+        say!("Every node of the new cluster needs large_commands = true under [node].");
+    }
 }
 
 impl FileArgs {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
+use super::backup::print_needed_settings;
 use super::output::{self, FormatArgs, count, say};
 use crate::node::recover::{NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
@@ -104,7 +105,9 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
             new.cluster
         );
     }
+    let versions = survivor.versions();
     let Some((into, new)) = target.filter(|_| !args.dry_run) else {
+        print_needed_settings(versions);
         say!("Nothing was changed.");
         return Ok(());
     };
@@ -122,6 +125,7 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
          old directory again for the same clients.",
         into.display().to_string()
     );
+    print_needed_settings(versions);
     Ok(())
 }
 

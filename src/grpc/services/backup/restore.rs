@@ -10,6 +10,8 @@ use tonic::{Code, Status};
 use crate::backup::{
     BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory,
 };
+use crate::config::limits::MAX_COMMAND;
+use crate::core::Versions;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError};
 use crate::node::untyped::machine::DynMachine;
@@ -86,6 +88,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 ..NewCluster::new(own, self.node.id())
             },
             waiting,
+            has_large_commands: self.node.max_command_bytes() > MAX_COMMAND,
             restored: self.restored.clone(),
         })
     }
@@ -121,6 +124,7 @@ struct Target {
     only: OwnedSemaphorePermit,
     cluster: NewCluster,
     waiting: Waiting,
+    has_large_commands: bool,
     restored: watch::Sender<Option<ReplicaId>>,
 }
 
@@ -133,6 +137,13 @@ impl Target {
         state: &mut ReplicaState<dyn DynMachine>,
         job: &Job,
     ) -> Result<ReplicaId, Status> {
+        // A temporary state reads every level, but the node would refuse to start from the restored directory.
+        if Versions::unpack(backup.feature_level).has_large_commands() && !self.has_large_commands {
+            return Err(refused(
+                "nothing was done: the backup is of a cluster with large commands; restart this node with the \
+                 setting `large_commands`, then try again",
+            ));
+        }
         let into = restored_directory(&self.waiting.data_dir);
         let made = backup.found(state, &into, &self.cluster, job);
         let me = made.map_err(|error| match job.go_on() {
