@@ -146,6 +146,34 @@ pub(crate) enum Unsupported {
     Older(u16, u16),
 }
 
+impl Unsupported {
+    /// The advice of a member whose `peers` have these versions in their logs. A hello does not say whether a rise is
+    /// committed, and to follow one that is not would end the way back for nothing.
+    pub(crate) fn in_logs_of(self, peers: impl IntoIterator<Item = NodeId>) -> String {
+        let (found, cure) = match self {
+            Self::LargeCommands => (
+                format!("feature level {LARGE_COMMANDS_LEVEL}"),
+                "start this node with the setting `large_commands`".to_owned(),
+            ),
+            Self::Level(level, _) => (
+                format!("feature level {level}"),
+                format!("use a newer release, which knows level {level}"),
+            ),
+            Self::Newer(version, _) => (
+                format!("version {version} of the state machine"),
+                format!("use a newer program, which supports version {version}"),
+            ),
+            Self::Older(..) => return self.to_string(),
+        };
+        let peers = peers.into_iter().map(|peer| format!("node {peer}"));
+        let peers = peers.collect::<Vec<_>>().join(" and of ");
+        format!(
+            "the log of {peers} has {found}, which may not be committed: to follow that rise, {cure}; if the cluster \
+             has a leader and has not risen, you can instead replace each such peer, from an empty directory"
+        )
+    }
+}
+
 impl Configuration {
     pub(crate) fn versions(&self) -> Versions {
         Versions::unpack(self.feature_level)

@@ -1,6 +1,6 @@
 //! The state of a transport, which its handle and its tasks share.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
@@ -20,7 +20,6 @@ use super::peer::Peer;
 use super::refusals::Refusals;
 use super::stats::{LinkId, PeerTransport, Totals};
 use crate::concurrency::lock;
-use crate::core::Unsupported;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
 use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
@@ -65,7 +64,9 @@ pub(super) struct Shared {
     /// The newest claim that the node has not seen yet.
     pub(super) claim: Mutex<Option<Claim>>,
     /// Why this node is too old for the cluster of a peer, until the node has seen that.
-    pub(super) unsupported: Mutex<Option<Unsupported>>,
+    pub(super) unsupported: Mutex<Option<String>>,
+    /// The peers whose last hellos had versions that this node does not support.
+    pub(super) risen_peers: Mutex<BTreeSet<NodeId>>,
     /// Room for handshakes: for all, and reserved for members.
     pub(super) handshakes: [Arc<Semaphore>; 2],
     pub(super) in_use: InUse,
@@ -123,6 +124,7 @@ impl Shared {
             refusals: Refusals::default(),
             claim: Mutex::default(),
             unsupported: Mutex::default(),
+            risen_peers: Mutex::default(),
             handshakes,
             in_use,
             tuning: tuning(options, congestion),

@@ -32,7 +32,7 @@ use super::stats::{PeerTransport, PeerTransportStats};
 use super::tasks::{close, periodic_work, watched};
 use super::threads::{Threads, default_threads};
 use crate::concurrency::lock;
-use crate::core::{Class, Message, Unsupported};
+use crate::core::{Class, Message};
 use crate::network::{
     EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
 };
@@ -482,7 +482,7 @@ impl TransportObserver {
     }
 
     /// Why this node has refused a peer of a newer cluster since the last call.
-    pub(crate) fn take_unsupported(&self) -> Option<Unsupported> {
+    pub(crate) fn take_unsupported(&self) -> Option<String> {
         lock(&self.0.unsupported).take()
     }
 

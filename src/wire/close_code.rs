@@ -121,7 +121,8 @@ impl CloseCode {
             }
             Self::FeatureLevel => {
                 "run versions of conveyor-raft on both nodes that can talk to each other; at feature level 4, \
-                 both need the setting `large_commands`"
+                 both need the setting `large_commands`; a node whose rise the cluster has not committed can be \
+                 replaced instead"
             }
             Self::BadHello | Self::NoCommonVersion => {
                 "run versions of conveyor-raft on both nodes that can talk to each other"

@@ -161,11 +161,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Shows in the status that this node refuses its peers because it is too old for their cluster.
     pub(super) fn advise_if_too_old(&mut self) {
         let transport = self.shared.transport.as_ref();
-        if let Some(why) = transport.and_then(|it| it.take_unsupported()) {
-            let text = why.to_string();
-            if self.advice.replace(text.clone()).as_ref() != Some(&text) {
-                self.shared.emit(NodeEvent::Advice(text));
-            }
+        if let Some(text) = transport.and_then(|transport| transport.take_unsupported())
+            && self.advice.replace(text.clone()).as_ref() != Some(&text)
+        {
+            self.shared.emit(NodeEvent::Advice(text));
         }
     }
 }

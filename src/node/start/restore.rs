@@ -173,11 +173,13 @@ fn recovered<M: Medium>(
     for entry in in_log.iter().filter(|entry| entry.id.index > *known) {
         configurations.push(read(entry.id.index, &entry.payload)?);
     }
-    let mut known = configurations.iter();
-    if let Some(why) =
-        known.find_map(|(_, read)| machine.check_versions(read.versions(), knows_level).err())
-    {
-        return Err(why.into());
+    // The versions of the first configuration are no rise.
+    for (nth, (index, read)) in configurations.iter().enumerate() {
+        match machine.check_versions(read.versions(), knows_level) {
+            Ok(()) => {}
+            Err(why) if nth == 0 || *index <= log.commit() => return Err(why.into()),
+            Err(why) => return Err(ReplicaRestoreError::UnprovenLevel(why)),
+        }
     }
     // A crash may leave the founder's ID without the first entry. Then the node belongs to no cluster.
     let blank = configurations.is_empty();

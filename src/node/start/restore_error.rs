@@ -27,6 +27,11 @@ pub(crate) enum ReplicaRestoreError {
     },
     #[error(transparent)]
     Level(#[from] Unsupported),
+    #[error(
+        "{0}. But this log does not show that the rise was committed: if the cluster has a leader and has not risen, \
+         you can instead replace this node, from an empty directory"
+    )]
+    UnprovenLevel(Unsupported),
     #[error(transparent)]
     Store(#[from] StoreFailure),
     #[error(

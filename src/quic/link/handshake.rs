@@ -12,7 +12,7 @@ use rustls_pki_types::CertificateDer;
 use super::{Link, close};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_INFLIGHT;
-use crate::core::{FEATURES, Versions};
+use crate::core::{FEATURES, Unsupported, Versions};
 use crate::network::LinkClass;
 use crate::quic::company::verifier::explain;
 use crate::quic::identity::{Identity, IdentityError};
@@ -210,12 +210,26 @@ impl Shared {
             let why = "the peer has this node's own id".to_owned();
             (CloseCode::SecondIncarnation, why)
         } else if let Err(why) = Versions::unpack(hello.facts.needs_level).check(known) {
-            *lock(&self.unsupported) = Some(why);
-            (CloseCode::FeatureLevel, why.to_string())
+            (CloseCode::FeatureLevel, self.note_unsupported(node, why))
         } else {
+            lock(&self.risen_peers).remove(&node);
             return self.check_meta_seq(hello, stated);
         };
         Err(Reason::Ours(code, why))
+    }
+
+    /// Leaves advice for the node about a peer whose versions it does not support, and returns that advice.
+    fn note_unsupported(&self, peer: NodeId, why: Unsupported) -> String {
+        let advice = if lock(&self.facts).blank {
+            why.to_string()
+        } else {
+            // It names all of them, or it would change each time that another one dials.
+            let mut peers = lock(&self.risen_peers);
+            peers.insert(peer);
+            why.in_logs_of(peers.iter().copied())
+        };
+        *lock(&self.unsupported) = Some(advice.clone());
+        advice
     }
 
     /// Refuses a data directory whose counter fell: it was restored from an old copy and could vote twice.

@@ -216,11 +216,63 @@ async fn only_a_node_with_large_commands_accepts_a_peer_at_their_level() {
             .answer(&mut call, |hello| hello.facts.needs_level = 4)
             .await;
         assert_eq!(call.code(), code);
-        let advice = lock(&local.shared.unsupported).map(|why| why.to_string());
+        let advice = lock(&local.shared.unsupported).clone();
         assert_eq!(
             advice.is_some_and(|why| why.contains("`large_commands`")),
             code.is_some()
         );
+    }
+}
+
+/// The rise may not be committed. A blank node has no cluster that it could stay in.
+#[tokio::test(start_paused = true)]
+async fn a_member_does_not_take_the_versions_of_a_peer_for_those_of_the_cluster() {
+    let newer_machine = 3 | 1 << 16;
+    for (blank, needed, beginning, cure) in [
+        (
+            false,
+            4,
+            "the log of node 2 has feature level 4",
+            "`large_commands`",
+        ),
+        (
+            false,
+            5,
+            "the log of node 2 has feature level 5",
+            "knows level 5",
+        ),
+        (
+            false,
+            newer_machine,
+            "the log of node 2 has version 2",
+            "supports version 2",
+        ),
+        (
+            true,
+            4,
+            "the cluster is at feature level 4",
+            "`large_commands`",
+        ),
+    ] {
+        let local = LocalNode::new();
+        lock(&local.shared.facts).blank = blank;
+        let two = local.listen(2);
+        local.dial(LinkClass::Control, 2);
+        let mut call = Call::next(&two).await;
+        local
+            .answer(&mut call, |hello| hello.facts.needs_level = needed)
+            .await;
+        let advice = lock(&local.shared.unsupported).take().expect("refused");
+        assert!(
+            advice.starts_with(beginning) && advice.contains(cure),
+            "{advice}"
+        );
+        assert_eq!(advice.contains("replace"), !blank, "{advice}");
+
+        let mut call = Call::next(&two).await;
+        local.answer(&mut call, |_| ()).await;
+        assert_eq!(call.code(), None);
+        assert!(lock(&local.shared.risen_peers).is_empty());
     }
 }
 
