@@ -91,8 +91,7 @@ pub use inspect::{
 pub use io::DiskRoom;
 #[doc(hidden)]
 pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};
-#[cfg(feature = "backup")]
-pub(crate) use layout::META_FILE;
+pub(crate) use layout::{LOCK_FILE, META_FILE};
 pub use log::LogStorage;
 #[doc(hidden)]
 pub use mapping::Mapping;

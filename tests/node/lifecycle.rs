@@ -192,3 +192,24 @@ async fn a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down
     let error = outcome.expect_err("nothing is committed");
     assert_eq!(error.certainty(), Certainty::Unknown);
 }
+
+#[cfg(feature = "server")]
+#[tokio::test]
+async fn a_new_log_beside_the_files_of_another_library_is_warned_of_once() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
+    let _guard = common::waiting_guard();
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    let writer = log.reopen().expect("opened");
+    tracing_subscriber::fmt().with_writer(writer).init();
+    let places = Places::new(1);
+    std::fs::create_dir(places.dir(1)).expect("made");
+    std::fs::write(places.dir(1).join("ballot.dat"), "a vote").expect("written");
+    for _ in 0..2 {
+        start_leader(&places).await.shutdown().await;
+        let said = std::fs::read_to_string(log.path()).expect("read");
+        let warns = |line: &&str| line.contains("WARN") && line.contains("ballot.dat");
+        assert_eq!(said.lines().filter(warns).count(), 1, "{said}");
+    }
+}

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use super::foreign_files::warn_of_foreign_files;
 use super::founding::{check_start, raise_term};
 use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
@@ -311,7 +312,7 @@ impl NodeBuilder {
 
     async fn start_bound<N: RaftNetwork>(
         self,
-        replica: AnyReplica,
+        mut replica: AnyReplica,
         cluster: Cluster,
         bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>
         + Send
@@ -329,8 +330,12 @@ impl NodeBuilder {
             })
         };
         let (dir, direct) = (cluster.data_dir.clone(), self.direct_writes);
+        let node = self.config.node_id;
+        let has_store = replica.state().machine.info().on_disk;
         let open = move |sink, options: &LogOptions| {
-            MappedDir::open(&dir, sink, options).map(|medium| medium.with_direct_writes(direct))
+            let medium = MappedDir::open(&dir, sink, options)?;
+            warn_of_foreign_files(node, &dir, has_store);
+            Ok(medium.with_direct_writes(direct))
         };
         self.start_on(replica, cluster, open, attach).await
     }

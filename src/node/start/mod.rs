@@ -1,6 +1,7 @@
 //! Starting a node: its options, the state in its directory, and its threads.
 
 pub(crate) mod builder;
+mod foreign_files;
 pub(super) mod founding;
 #[cfg(feature = "testing")]
 mod in_memory;

@@ -1,0 +1,67 @@
+//! Warns of a new log beside other files, which may be the data that a service has brought from another Raft library.
+
+use std::fs::{self, DirEntry};
+use std::path::Path;
+
+use crate::node::footprint::STORE;
+use crate::types::NodeId;
+use crate::wal::{LOCK_FILE, META_FILE};
+
+/// Call it before the log is opened. The directory has a log from then on, so the warning comes once.
+pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
+    if let Some(file) = foreign_file(dir, has_store) {
+        tracing::warn!(
+            node,
+            place = %dir.display(),
+            file,
+            "this node begins an empty log beside files that are no part of it, and does not read them; if they are \
+             the data of another Raft library, see docs/from-openraft.md for how to bring that along"
+        );
+    }
+}
+
+/// The first name in a directory without a log that may hold data of another program.
+fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
+    if dir.join(META_FILE).exists() {
+        return None;
+    }
+    let is_own = |name: &str| name == LOCK_FILE || has_store && name == STORE;
+    let entries = fs::read_dir(dir).ok()?.flatten().filter(holds_data);
+    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    // Volumes bring hidden files of their own.
+    let foreign = names.filter(|name| !is_own(name) && !name.starts_with('.'));
+    foreign.min()
+}
+
+/// A socket holds none. Nor does an empty directory, such as `lost+found` or a new one for backups.
+fn holds_data(entry: &DirEntry) -> bool {
+    let path = entry.path();
+    path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn only_data_of_others_beside_a_new_log_is_named() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let dir = folder.path();
+        let write = |name| fs::write(dir.join(name), "data").expect("written");
+        for name in ["lost+found", "store", "entries"] {
+            fs::create_dir(dir.join(name)).expect("made");
+        }
+        let _socket = UnixListener::bind(dir.join("operator.sock")).expect("bound");
+        for name in [LOCK_FILE, ".snapshot", "store/map"] {
+            write(name);
+        }
+        assert_eq!(foreign_file(dir, true), None);
+        assert_eq!(foreign_file(dir, false).as_deref(), Some("store"));
+        write("entries/1");
+        assert_eq!(foreign_file(dir, true).as_deref(), Some("entries"));
+        write(META_FILE);
+        assert_eq!(foreign_file(dir, true), None);
+    }
+}
