@@ -218,6 +218,11 @@ impl Service {
         let blank = self.await_status(4, |status| {
             status["advice"].to_string().contains("`large_commands`")
         });
+        let unseen = self.run(1, "members add 4").expect_err("it cannot connect");
+        assert!(
+            unseen.contains("see the advice in its `status`"),
+            "{unseen}"
+        );
         let (life, port) = (
             blank["incarnation"].as_str().expect("a text"),
             self.site.ports[3].0,

@@ -60,7 +60,12 @@ pub(crate) fn with_details(status: Status) -> Status {
 /// The refusal of a request above the size limit, which `why` names.
 pub(crate) fn too_large(why: &str) -> Status {
     let setting = "edge.max_message_bytes (in a program, EdgeLimits::max_message_bytes)";
-    invalid("message", format!("{why}; the setting is {setting}"))
+    let commands =
+        "a command above 2 MiB for a state machine of your own also needs node.large_commands";
+    invalid(
+        "message",
+        format!("{why}; the setting is {setting}, and {commands}"),
+    )
 }
 
 /// Stands in for the service `Backup` of a node without a directory for backups, so that its refusal names the cure.
@@ -84,6 +89,7 @@ mod tests {
         assert_eq!(large.code(), Code::InvalidArgument);
         let invalid_message: Invalid = detail(&large).expect("detail");
         assert_eq!(invalid_message.field, "message");
+        assert!(invalid_message.why.contains("node.large_commands"));
         let mut foreign = Status::unimplemented("compressed with `br`");
         foreign
             .metadata_mut()

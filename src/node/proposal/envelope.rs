@@ -179,7 +179,13 @@ fn build(
     write(&mut payload)?;
     let (len, limit) = measure(payload.len() - head, may_be_large);
     if len > limit {
-        let why = format!("{len} bytes encoded; at most {limit}");
+        // The router refuses the setting, but its own check of the size comes first.
+        let cure = if may_be_large {
+            ""
+        } else {
+            ", or 16 MiB if all members have the setting `large_commands`"
+        };
+        let why = format!("{len} bytes encoded; at most {limit}{cure}");
         return Err(CommandError {
             field: "command".to_owned(),
             why,

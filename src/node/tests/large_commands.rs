@@ -119,7 +119,11 @@ fn the_limits_are_exact_with_and_without_a_session() {
         assert_eq!([is_large(&plain), is_large(&in_session)], [large; 2]);
     }
     let longer = "x".repeat(MAX_LARGE_COMMAND + 1);
-    assert!(encode_again::<Journal>(None, &longer, None, true).is_err());
+    for has_setting in [false, true] {
+        let refusal = encode_again::<Journal>(None, &longer, None, has_setting);
+        let why = refusal.expect_err("too large").why;
+        assert_eq!(why.contains("`large_commands`"), !has_setting, "{why}");
+    }
 }
 
 #[test]
@@ -204,6 +208,24 @@ fn a_node_without_the_setting_does_not_start_after_the_rise() {
     drivers.crash(node, Crash::PowerCut);
     let why = drivers.begins(node).expect_err("it lacks the setting");
     assert!(why.contains("`large_commands`"), "{why}");
+}
+
+#[test]
+fn a_start_is_refused_with_a_second_cure_only_if_the_rise_may_not_be_committed() {
+    for is_committed in [false, true] {
+        let mut drivers = mixed();
+        if is_committed {
+            restart(&mut drivers, 3, true);
+            assert!(drivers.run(5 * SECOND, |drivers| level(drivers, 2) == 4));
+        } else {
+            send_uncommitted(&drivers, 1, 2, 4);
+            drivers.run(1, |_| false);
+        }
+        drivers.stop(2);
+        let why = drivers.begins(2).expect_err("it lacks the setting");
+        assert!(why.contains("`large_commands`"), "{why}");
+        assert_eq!(why.contains("replace this node"), !is_committed, "{why}");
+    }
 }
 
 #[test]

@@ -393,7 +393,8 @@ fn new_member(
             let first = loopback_advice(view).map_or(String::new(), |it| format!("{it}; then "));
             return Err(Failure::new(format!(
                 "node {node} does not wait at any of the endpoints: {first}start node {node} with an empty directory, \
-                 join = true and these members in its list; or identify it with --incarnation and --address"
+                 join = true and these members in its list; or identify it with --incarnation and --address. \
+                 If it runs, see the advice in its `status`: it may lack a setting such as large_commands"
             )));
         }
         (None, _) => {
