@@ -7,7 +7,7 @@ use super::super::{Change, Class, Input};
 use super::support::cores::{Cores, MS, T_MAX};
 use super::support::net::Faults;
 use crate::types::test_tier::by_tier;
-use crate::types::{Micros, NodeId};
+use crate::types::{LogId, Micros, NodeId};
 
 /// Prints the seed if the test panics.
 pub(super) struct Named(pub(super) u64);
@@ -127,7 +127,7 @@ impl Nemesis {
 }
 
 /// Proposals and faults for some time, with `operate` between them.
-fn chaos(cores: &mut Cores, time: Micros, wipes_left: usize, operate: fn(&mut Cores)) {
+fn chaos(cores: &mut Cores, time: Micros, wipes_left: usize, mut operate: impl FnMut(&mut Cores)) {
     let end = cores.now + time;
     let mut nemesis = Nemesis { wipes_left };
     let pace = [60, 150, 400][cores.rng.between(0, 3) as usize] * MS;
@@ -280,6 +280,45 @@ fn operate(cores: &mut Cores) {
     cores.check_against_restart(node);
 }
 
+/// How often the news of drivers could make a difference.
+#[derive(Debug, Default)]
+struct News {
+    commits: u64,
+    imports: u64,
+    declines: u64,
+}
+
+impl News {
+    /// Tells a node what its driver may have heard from another node or from its store. All of it is true.
+    fn bring(&mut self, cores: &mut Cores, node: NodeId) {
+        let other = cores.rng.between(1, cores.nodes.len() as u64 + 1);
+        if !cores.is_up(node) || !cores.is_up(other) {
+            return;
+        }
+        let commit = cores.core(other).commit();
+        if let Some(term) = cores.core(other).term_at(commit) {
+            let before = cores.core(node).commit();
+            cores.call(node, |core, out| {
+                core.learn_commit(LogId::new(term, commit), out)
+            });
+            self.commits += u64::from(cores.core(node).commit() > before);
+        }
+        if let Some(leader) = leader(cores).filter(|leader| *leader != other) {
+            let now = cores.now;
+            let fitness = cores.core(other).fitness(now);
+            cores.call(leader, |core, _| core.note_fitness(now, other, fitness));
+            self.declines += u64::from(fitness.declines);
+        }
+        if let Some(index) = cores.core(node).importing()
+            && cores.chance(200)
+        {
+            cores.feed(node, Input::Applied { index }, None);
+            self.imports += 1;
+        }
+        cores.settle_or_burst(node);
+    }
+}
+
 /// All logs are equal, a voter of the highest priority leads, and no work is pending.
 fn at_rest(cores: &Cores) -> bool {
     let idle = |node| {
@@ -302,12 +341,17 @@ fn at_rest(cores: &Cores) -> bool {
 #[test]
 fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members() {
     let mut installs = 0;
+    let mut news = News::default();
     for_seeds(15_000, by_tier(6, 18), |seed| {
         let mut cores = Cores::blank(seed, [3, 4, 5][(seed % 3) as usize]);
         cores.audited = true;
+        cores.has_stores = !seed.is_multiple_of(4);
         cores.run_for(T_MAX);
         cores.faults = faults(&mut cores);
-        chaos(&mut cores, 3_000 * MS, 0, operate);
+        chaos(&mut cores, 3_000 * MS, 0, |cores| {
+            operate(cores);
+            cores.ids().for_each(|node| news.bring(cores, node));
+        });
         for node in cores.ids() {
             if cores.is_up(node) && cores.core(node).quarantined().is_some() {
                 cores.crash(node);
@@ -335,7 +379,9 @@ fn s_the_cluster_comes_to_rest_after_snapshots_transfers_and_changes_of_members(
         }
         installs += cores.installs;
     });
-    assert!(installs > 0 || number("CONVEYOR_SIM_SEED").is_some());
+    let counts = [installs, news.commits, news.imports, news.declines];
+    eprintln!("{installs} installs, {news:?}");
+    assert!(!counts.contains(&0) || number("CONVEYOR_SIM_SEED").is_some());
 }
 
 /// One fixed run, with a power cut of one node after each of its events.

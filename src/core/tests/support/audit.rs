@@ -9,21 +9,25 @@ use crate::types::{Micros, ReplicaId};
 pub(crate) fn step(core: &mut RaftCore, now: Micros, input: Input, out: &mut Vec<Output>) {
     let (before, first) = (core.clone(), out.len());
     core.step(now, input.clone(), out);
-    let out = &out[first..];
+    check(&before, core, Some(&input), &out[first..]);
+}
+
+/// Checks the rules after a step with this input, or after a call of another method that changes the core.
+pub(crate) fn check(before: &RaftCore, core: &RaftCore, input: Option<&Input>, out: &[Output]) {
     if core.failed {
         let silent = matches!(out.last(), None | Some(Output::Event(Event::Fatal(_))));
         return assert!(silent, "after its failure: {out:?}");
     }
     assert_eq!(core.contradiction(), None);
-    let message = match &input {
-        Input::Message { message, .. } => Some(message),
+    let message = match input {
+        Some(Input::Message { message, .. }) => Some(message),
         _ => None,
     };
-    check_reported(&before, core, out);
-    check_role(&before, core, message, out);
-    check_peers(&before, core, &input, message);
+    check_reported(before, core, out);
+    check_role(before, core, message, out);
+    check_peers(before, core, input, message);
     for output in out {
-        check_output(&before, core, &input, output);
+        check_output(before, core, input, output);
     }
 }
 
@@ -77,7 +81,12 @@ fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out
     }
 }
 
-fn check_peers(before: &RaftCore, core: &RaftCore, input: &Input, message: Option<&Message>) {
+fn check_peers(
+    before: &RaftCore,
+    core: &RaftCore,
+    input: Option<&Input>,
+    message: Option<&Message>,
+) {
     let accepted = match message {
         Some(Message::AppendAck(ack)) => ack.status == AppendStatus::Matched,
         other => matches!(other, Some(Message::SnapshotAck(_))),
@@ -90,7 +99,7 @@ fn check_peers(before: &RaftCore, core: &RaftCore, input: &Input, message: Optio
             assert_eq!(before.peers[&who.node].progress, Progress::Replicate);
         }
     }
-    if let Input::PeerUp { peer, hello, .. } = input {
+    if let Some(Input::PeerUp { peer, hello, .. }) = input {
         let answered = before.peers.get(&peer.node).and_then(|it| it.answered);
         if answered.is_some_and(|who| who != *peer) {
             assert_untracked(&core.peers[&peer.node]);
@@ -99,7 +108,7 @@ fn check_peers(before: &RaftCore, core: &RaftCore, input: &Input, message: Optio
     }
 }
 
-fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Output) {
+fn check_output(before: &RaftCore, core: &RaftCore, input: Option<&Input>, output: &Output) {
     match output {
         Output::Replicate { to, .. } => assert!(!core.needs_snapshot(*to)),
         Output::OfferSnapshot { to, .. } => assert!(core.needs_snapshot(*to)),
@@ -123,7 +132,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: &Input, output: &Outp
         },
         Output::Event(Event::HandOverFailed { why }) => {
             let invalid = matches!(why, NoTarget | NotLeader | UnderWay);
-            let requested = matches!(input, Input::HandOver { .. });
+            let requested = matches!(input, Some(Input::HandOver { .. }));
             assert!(
                 !invalid || requested || !core.is_leader(),
                 "its own choice: {why}"

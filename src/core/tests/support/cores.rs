@@ -65,6 +65,8 @@ pub(crate) struct Cores {
     pub(crate) trace: u64,
     pub(crate) events: u64,
     pub(crate) installs: u64,
+    /// Whether a node has to import each snapshot that it installs, as one with a store on disk does.
+    pub(crate) has_stores: bool,
     /// Messages that were sent, the newest ones, for replays.
     pub(crate) archive: VecDeque<Envelope>,
     queue: BTreeMap<(Micros, u64), What>,
@@ -131,6 +133,7 @@ impl Cores {
             trace: 0,
             events: 0,
             installs: 0,
+            has_stores: false,
             archive: VecDeque::new(),
             queue: BTreeMap::new(),
             next_event: 0,

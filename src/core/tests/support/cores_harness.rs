@@ -4,7 +4,7 @@ use super::audit;
 use super::cores::{Cores, MS, What};
 use super::disk::{Disk, Envelope, Write, mix};
 use super::driver::{Checked, Harness, drive};
-use crate::core::{Class, Event, Input, Message, Output};
+use crate::core::{Class, Event, Input, Message, Output, RaftCore};
 use crate::types::{LogIndex, NodeId, ReplicaId, WriteId};
 
 /// Bytes that every entry counts for in windows.
@@ -25,9 +25,31 @@ impl Cores {
 
     /// One step of one core, its outputs carried out in order, and the invariants.
     pub(crate) fn feed(&mut self, node: NodeId, input: Input, beside: Option<&Envelope>) {
-        let now = self.now;
         let driven = drive(self, node, input, beside);
         self.insist(driven);
+        self.observe(node);
+    }
+
+    /// As [`feed`](Self::feed), for a method beside `step` that changes the core, and neither writes nor sends.
+    pub(crate) fn call(
+        &mut self,
+        node: NodeId,
+        method: impl FnOnce(&mut RaftCore, &mut Vec<Output>),
+    ) {
+        let core = self.node_mut(node).core.as_mut().expect("the node is up");
+        let before = core.clone();
+        let mut out = Vec::new();
+        method(core, &mut out);
+        audit::check(&before, core, None, &out);
+        for output in out {
+            let noticed = self.notice(node, output, None);
+            self.insist(noticed.map(drop));
+        }
+        self.observe(node);
+    }
+
+    fn observe(&mut self, node: NodeId) {
+        let now = self.now;
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it was just stepped");
         let term = core.term();

@@ -75,7 +75,12 @@ impl Cores {
     pub(crate) fn restored(&mut self, offer: &Envelope) {
         let (mark, done) = (mark_of(offer), true);
         let restored = Input::Snapshot(SnapshotInput::Restored { mark, done });
+        let installs = self.installs;
         self.feed(offer.to, restored, Some(offer));
+        if self.has_stores && self.installs > installs {
+            let now = self.now;
+            self.call(offer.to, |core, _| core.begin_import(now));
+        }
         self.check_against_restart(offer.to);
         self.settle_or_burst(offer.to);
     }
