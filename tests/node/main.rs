@@ -6,6 +6,8 @@ mod common;
 #[cfg(feature = "testing")]
 mod conformance;
 mod dependencies;
+#[cfg(feature = "testing")]
+mod direct_writes;
 mod disk;
 mod driver;
 mod followers;

@@ -1,6 +1,7 @@
 //! Commands above 2 MiB in the simulator.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::sim::clients::Route;
 use crate::sim::world::World;
@@ -53,11 +54,13 @@ impl StateMachine for Padded {
 }
 
 /// One in `every` commands has `bytes`.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Sizes {
     every: u64,
     bytes: usize,
     stated: usize,
+    /// Whether such a command got its response.
+    was_answered: Arc<AtomicBool>,
 }
 
 impl Sizes {
@@ -66,6 +69,7 @@ impl Sizes {
             every,
             bytes,
             stated: bytes,
+            was_answered: Arc::default(),
         }
     }
 }
@@ -93,6 +97,9 @@ impl Workload for Sizes {
     }
 
     fn check(&self, id: u64, position: u64, response: &u64) -> Result<(), String> {
+        if id.is_multiple_of(self.every) {
+            self.was_answered.store(true, Ordering::Relaxed);
+        }
         LedgerWorkload.check(id, position, response)
     }
 }
@@ -144,16 +151,20 @@ fn large_commands_at_leaders_and_followers_survive_faults() {
         (report.unknown, report.forwarded(ForwardResult::Lost)),
         (2, 1)
     );
+}
 
-    // The long tier goes on with drawn faults.
-    for seed in 0..by_tier(0, 4) {
+#[test]
+fn seeds_with_large_commands_break_no_invariant() {
+    for seed in by_tier(3, 0)..4 {
         let options = SimOptions {
             chaos_us: 3_000_000,
             truth_every: 97,
             ..SimOptions::new(seed)
         };
-        let run = simulate(Sizes::new(100, LARGE), &options);
+        let workload = Sizes::new(100, LARGE);
+        let run = simulate(workload.clone(), &options);
         run.unwrap_or_else(|failure| panic!("{failure}"));
+        assert!(workload.was_answered.load(Ordering::Relaxed), "seed {seed}");
     }
 }
 
