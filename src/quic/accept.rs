@@ -1,6 +1,7 @@
 //! The accepting half, [`RaftTransportService`].
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -100,8 +101,8 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
             if matches!(reason, Reason::Certificate(_)) {
                 shared.forget_address(remote);
             }
-            if let Some(connection) = known {
-                refuse(&connection, &reason);
+            if let Some(connection) = &known {
+                refuse(connection, &reason);
             }
             match reason {
                 // The dialer began anew or shuts down: no peer was refused. Before the handshake is done, QUIC
@@ -109,10 +110,21 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
                 Reason::Theirs(_) | Reason::Lost(_) if !reason.is_refusal() => {
                     tracing::debug!(%who, %remote, %reason, "the dialer abandoned the connection");
                 }
+                // A process that was paused finds the first packets of attempts that their dialers have given up.
+                Reason::Timeout if known.is_none() && is_connected(&shared, remote) => {
+                    tracing::debug!(%who, %remote, "the dialer has connected by another attempt");
+                }
                 _ => shared.refusals.record(who, Some(remote), &reason),
             }
         }
     }
+}
+
+/// Whether a connection from this address is open, which shows that the network works.
+fn is_connected(shared: &Shared, remote: SocketAddr) -> bool {
+    let is_from_there =
+        |link: &Arc<Link>| link.is_open() && link.connection.remote_address() == remote;
+    lock(&shared.accepted).values().any(is_from_there)
 }
 
 /// Checks the dialer's hello and answers it. Sets `who` as soon as the certificate has proven a node.

@@ -13,7 +13,7 @@ use rustls::pki_types::UnixTime;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::memnet::MemNet;
+use super::memnet::{Link, MemNet};
 use super::{hello, options};
 use crate::concurrency::lock;
 use crate::core::{Class, Message, SnapshotChunk};
@@ -458,6 +458,38 @@ async fn a_busy_acceptor_validates_addresses_and_a_full_one_admits_only_members(
 async fn connect(end: &RawEnd) -> Connection {
     let dialled = end.dial(at(1), 1, LinkClass::Data).await;
     dialled.expect("connected")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connected() {
+    for connects in [false, true] {
+        let local = LocalNode::new();
+        local.accept();
+        // Its abandoned connection is soon forgotten, and then does not answer.
+        let two = local.listen(2).adjusted(|config| {
+            config.initial_rtt(Duration::from_millis(1));
+        });
+        let cut = Link {
+            cut: true,
+            ..Link::default()
+        };
+        local.net.set(at(1), at(2), cut);
+        let mut attempt = Box::pin(connect(&two));
+        assert!(timeout(MOMENT, &mut attempt).await.is_err());
+        local.net.set(at(2), at(1), cut);
+        drop(attempt);
+        sleep(10 * MOMENT).await;
+        local.net.set(at(1), at(2), Link::default());
+        local.net.set(at(2), at(1), Link::default());
+        let mut calls = Vec::new();
+        if connects {
+            calls.push(local.greet(connect(&two).await, 2).await);
+        }
+        sleep(HELLO_TIMEOUT).await;
+        let expected = Vec::from_iter((!connects).then_some(("timeout", 1)));
+        assert_eq!(local.shared.refusals.counts(), expected);
+        assert!(calls.iter().all(|call| call.code().is_none()));
+    }
 }
 
 fn of_another_ca() -> Credentials {
