@@ -138,6 +138,8 @@ pub mod snapshot;
 pub mod state_machine;
 #[cfg(test)]
 mod test_recorder;
+#[cfg(test)]
+mod test_subscriber;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod types;

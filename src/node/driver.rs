@@ -10,6 +10,7 @@
 //! * Changes of the cluster: `membership`, `transfer` and `upgrades`.
 //! * The log's ends: `snapshots` and `repair`.
 //! * Reports: `events` publishes the status, and `checks` acts on the lasting trouble that `health` finds.
+//!   `protocol_log` writes the lines for debugging.
 //! * For tests and debug builds: `consistency`, `invariants` and `resources`.
 
 /// The [`Facts`](super::facts::Facts) of a driver. A method would borrow all of it, and so also the part that takes them.
@@ -37,6 +38,7 @@ pub(crate) mod invariants;
 mod membership;
 mod network;
 mod proposals;
+mod protocol_log;
 mod readiness;
 mod reads;
 mod repair;
@@ -70,6 +72,7 @@ use apply::Applying;
 use membership::Membership;
 use proposals::Proposals;
 pub(crate) use proposals::decoding::Decoder;
+use protocol_log::ProtocolLog;
 use readiness::Readiness;
 use reads::Reads;
 pub(crate) use snapshots::{SnapshotParts, SnapshotSink};
@@ -110,6 +113,7 @@ pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     membership: Membership,
     transfer: Transfer,
     health: Health,
+    protocol_log: ProtocolLog,
     reads: Reads,
     readiness: Readiness,
     snapshots: Snapshots,
@@ -206,6 +210,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             membership: Membership::new(listed, auto_join, has_fixed_address),
             transfer: Transfer::default(),
             health: Health::default(),
+            protocol_log: ProtocolLog::default(),
             reads,
             readiness,
             snapshots,
@@ -218,6 +223,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             stopping: false,
         };
         let now = Now { mono: 0, wall: 0 };
+        driver.health.incidents.start(&driver.core);
         driver.carry_out_all(now);
         driver.core.set_digest_tag(driver.shared.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
@@ -320,6 +326,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.publish_readiness();
         self.transfer.complete(&self.core, &self.shared);
         self.membership.complete_change(&self.core);
+        let Health {
+            incidents,
+            progress,
+            ..
+        } = &mut self.health;
+        incidents.report(&self.core, progress, now.mono);
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.
@@ -406,6 +418,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Passes an input to the core while the outputs of an earlier one are being executed.
     fn feed(&mut self, now: Now, input: Input) {
         self.core.step(now.mono, input, &mut self.scratch);
+        self.protocol_log.note_step(&self.core);
         self.outputs.extend(self.scratch.drain(..));
     }
 

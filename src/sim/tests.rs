@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use tracing::level_filters::LevelFilter;
+
 use super::plan::{Strike, Target};
 use super::world::World;
 use super::{
@@ -10,6 +12,7 @@ use super::{
     simulate_plan,
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
+use crate::test_subscriber::Logged;
 use crate::types::test_tier::by_tier;
 
 fn options(seed: u64) -> SimOptions {
@@ -67,6 +70,21 @@ fn a_seed_repeats_bit_for_bit() {
         world.report()
     };
     assert_eq!(run(), run());
+}
+
+#[test]
+fn a_seed_gives_the_same_run_with_and_without_a_subscriber() {
+    let plan = Plan::draw(&options(1));
+    let without = run_plan(LedgerWorkload, &plan);
+    let logged = Logged::at(LevelFilter::DEBUG);
+    assert_eq!(run_plan(LedgerWorkload, &plan), without);
+    let lines = logged.take();
+    for target in ["conveyor_raft::cluster", "conveyor_raft::protocol"] {
+        assert!(
+            lines.iter().any(|line| line.starts_with(target)),
+            "{target}"
+        );
+    }
 }
 
 /// No further segment is ever prepared, so commands that do not fit the first one wait in the driver.

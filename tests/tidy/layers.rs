@@ -8,7 +8,7 @@ use super::source::{Source, is_word, words};
 /// and understood, without the others.
 const LAYERS: &[&[&str]] = &[
     &["types", "concurrency", "in_use", "test_recorder"],
-    &["entry", "proto", "labels", "os"],
+    &["entry", "proto", "labels", "os", "test_subscriber"],
     &["core", "state_machine"],
     &["network"],
     &["wire"],

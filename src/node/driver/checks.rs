@@ -16,9 +16,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Notes the start of a turn, before anything in it measures a time.
     pub(super) fn note_wakeup(&mut self, now: Now) {
         let heartbeat = self.core.heartbeat_interval();
-        if let Some(paused) = self.health.speed.note_wakeup(now.mono, heartbeat)
-            && self.log.oldest_unsynced().is_some()
-        {
+        let Some(paused) = self.health.speed.note_wakeup(now.mono, heartbeat) else {
+            return;
+        };
+        let incidents = &mut self.health.incidents;
+        incidents.note_pause(&self.core, now.mono, paused);
+        if self.log.oldest_unsynced().is_some() {
             self.health.disk.excuse(paused);
         }
     }

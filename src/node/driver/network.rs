@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Cause, Driver, Now};
+use super::{Cause, Driver, Now, protocol_log};
 use crate::config::limits;
 use crate::core::{
     AppendEntries, Class, Configuration, EntrySummary, Input, LEFT_OUT, Message, PeerHello,
@@ -28,6 +28,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if matches!(message, Message::TimeoutNow(_)) {
             // The receiver may be elected although it hears this leader.
             self.shared.set_lease(None);
+        }
+        if protocol_log::is_notable(message) {
+            protocol_log::sent(self.shared.me.node, to, message);
+            self.health.incidents.note_sent(&self.core, to, message);
         }
         let _ = self.network.send(to, message, body);
     }
@@ -221,6 +225,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let index = self.shared.applied_index();
             self.feed(now, Input::Applied { index });
         }
+        if protocol_log::is_notable(&message) {
+            protocol_log::received(self.shared.me.node, from.node, &message);
+            let incidents = &mut self.health.incidents;
+            incidents.note_received(now.mono, from.node, &message);
+        }
         let summary = EntrySummary {
             first: entries.first(),
             count: entries.count(),
@@ -239,7 +248,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         self.step(now, input, cause);
         if message.term() == self.core.term() {
-            self.health.progress.note_message(&message);
+            self.health.progress.note_message(now.mono, &message);
         }
         if let Message::Heartbeat(_) = message {
             if self.core.is_blank() {

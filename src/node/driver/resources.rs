@@ -37,6 +37,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             next_repair_query: _,
             advice: _,
             failure: _,
+            protocol_log: _,
             stopping: _,
         } = self;
         let writes =

@@ -7,6 +7,7 @@ mod apply_race;
 mod disk;
 mod fingerprints;
 mod idle_digest;
+mod incidents;
 mod lag;
 mod pause;
 mod progress;
@@ -19,6 +20,7 @@ mod wakeups;
 use disk::Disk;
 use fingerprints::Fingerprints;
 use idle_digest::IdleDigest;
+use incidents::Incidents;
 use pause::Pause;
 pub(super) use pause::PauseChange;
 use progress::Progress;
@@ -39,4 +41,5 @@ pub(super) struct Health {
     pub(super) fingerprints: Fingerprints,
     pub(super) progress: Progress,
     pub(super) pause: Pause,
+    pub(super) incidents: Incidents,
 }

@@ -32,6 +32,7 @@ const ASK_INTERVAL: Micros = 2_000_000;
 pub(crate) struct Progress {
     /// A leader was heard since the last look.
     heard: bool,
+    heard_at: Micros,
     leaderless_for: Micros,
     /// The last look at which there was a leader.
     led_at: Micros,
@@ -59,13 +60,19 @@ impl Progress {
     }
 
     /// Notes a message of the current term. Only its leader sends appends and heartbeats.
-    pub(crate) fn note_message(&mut self, message: &Message) {
+    pub(crate) fn note_message(&mut self, now: Micros, message: &Message) {
         match message {
             Message::Append(append) => self.note_commit(append.commit),
             Message::Heartbeat(_) => {}
             _ => return,
         }
         self.heard = true;
+        self.heard_at = now;
+    }
+
+    /// Returns when this node last heard a leader other than itself.
+    pub(super) fn heard_leader_at(&self) -> Micros {
+        self.heard_at
     }
 
     /// Returns how long a follower of this leader has been silent, or has lacked entries and received none.
@@ -255,7 +262,7 @@ fn lag_limit(core: &RaftCore) -> Micros {
 }
 
 /// The time without a leader that is more than an ordinary election.
-fn longest_election(core: &RaftCore) -> Micros {
+pub(super) fn longest_election(core: &RaftCore) -> Micros {
     MIN_LEADERLESS.max(LEADERLESS_TIMEOUTS * core.stall_limit())
 }
 

@@ -21,6 +21,7 @@ mod installs;
 mod interleavings;
 mod large_commands;
 mod leaks;
+mod log_lines;
 mod long_work;
 mod lost_leaders;
 mod members;
