@@ -213,7 +213,7 @@ spec:
                 matchLabels: *labels
       containers:
         - name: conveyor-raft
-          image: conveyor-raft:0.1.11
+          image: conveyor-raft:0.1.12
           args: [serve, --config, /etc/conveyor-raft/node.toml]
           env:
             - name: POD_NAME
