@@ -36,6 +36,9 @@ const WANDER: Duration = Duration::from_millis(2);
 /// The lead and the span on a lossy link, where congestion control takes long to settle.
 const LASTING: [Duration; 2] = [Duration::from_secs(60), Duration::from_secs(10)];
 
+/// Most services have few commands in flight.
+const FEW_CLIENTS: [usize; 3] = [1, 16, 128];
+
 /// The least, the median and the greatest.
 pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
     let mut values: Vec<_> = values.collect();
@@ -55,8 +58,11 @@ fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     let spread = |of: fn(&Sample) -> f64| spread(samples.iter().map(of));
     let [low, rate, high] = spread(|it| it.per_second);
     print!(
-        "counter, {case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} s behind, {:.1} µs each",
+        "counter, {case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), median {:.2} ms, p99 {:.2} ms, \
+         {:.0} syncs/s, {:.1} s behind, {:.1} µs each",
+        spread(|sample| sample.median_ms)[1],
         spread(|it| it.p99_ms)[1],
+        spread(|sample| sample.syncs_per_second)[1],
         spread(|it| it.lag_secs)[2],
         spread(|it| it.processor_us)[1],
     );
@@ -76,6 +82,13 @@ async fn compare_sides(servers: &Runtime, folder: &Path, libraries: &[(Named, Li
     let timing = timing.map(Duration::from_millis);
     let mut sides = start(servers, folder, libraries, case, timing).await;
     take_samples(&mut sides, case, timing).await;
+    if case.round_trip_ms > 0 {
+        let sides = sides.iter().zip(libraries);
+        let payloads: Vec<_> = sides
+            .map(|((_, side), (_, link))| side.check_packets(link.mtu))
+            .collect();
+        println!("the sides' packets carry {payloads:?} bytes");
+    }
     finish(sides).await;
 }
 
@@ -126,14 +139,21 @@ async fn lasting(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], 
     }
 }
 
+/// The cases of these rows, counted from 1, or all.
+fn chosen(cases: &[Case], rows: &[usize]) -> impl Iterator<Item = Case> {
+    let chosen = (1..)
+        .zip(cases)
+        .filter(|(row, _)| rows.is_empty() || rows.contains(row));
+    chosen.map(|(_, case)| *case)
+}
+
 /// Measures these rows of [`CASES`], counted from 1, or all.
 ///
 /// The last three are between regions, with a round trip of 30 to 34 ms. Each command takes a round trip, so 1,024 clients
 /// make at most 32,000 commits a second there. A quorum hides a slow follower, so each line also says how far the slowest
 /// one was behind.
 pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
-    let chosen = |(row, _): &(usize, Case)| rows.is_empty() || rows.contains(row);
-    for (_, case) in (1..).zip(CASES).filter(chosen) {
+    for case in chosen(&CASES, rows) {
         let link = Link::of(case);
         if case.round_trip_ms > 1 {
             let wander = WANDER;
@@ -148,27 +168,36 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
     }
 }
 
-/// What jumbo frames and compression gain on devices without offloads.
-pub(crate) async fn jumbo(servers: &Runtime, folder: &Path) {
-    for case in CASES.into_iter().take(3) {
-        let link = Link {
-            offloads: false,
-            ..Link::of(case)
-        };
-        let jumbo = (
-            ("conveyor-raft, MTU 9000", SIDES[0].1),
-            Link {
-                mtu: JUMBO_MTU,
-                ..link
-            },
+/// Measures these of the first three rows of [`CASES`], or all three, at an MTU of 9000, with offloads and then without.
+pub(crate) async fn jumbo(servers: &Runtime, folder: &Path, rows: &[usize]) {
+    for offloads in [true, false] {
+        println!(
+            "MTU {JUMBO_MTU}, {} offloads",
+            if offloads { "with" } else { "without" }
         );
-        compare_sides(
-            servers,
-            folder,
-            &[(SIDES[0], link), (SIDES[1], link), jumbo],
-            case,
-        )
-        .await;
+        for case in chosen(&CASES[..3], rows) {
+            let link = Link {
+                mtu: JUMBO_MTU,
+                offloads,
+                ..Link::of(case)
+            };
+            compare_sides(servers, folder, &SIDES.map(|side| (side, link)), case).await;
+        }
+    }
+}
+
+/// Measures with these numbers of clients, or with [`FEW_CLIENTS`], and commands of 128 bytes at a round trip of 1 ms.
+pub(crate) async fn few_clients(servers: &Runtime, folder: &Path, counts: &[usize]) {
+    let counts = if counts.is_empty() {
+        &FEW_CLIENTS
+    } else {
+        counts
+    };
+    for &clients in counts {
+        let case = case(1, 0, clients, 128);
+        // LZ4 and direct writes are for large batches.
+        let sides = [0, 2, 3].map(|nth| (SIDES[nth], Link::of(case)));
+        compare_sides(servers, folder, &sides, case).await;
     }
 }
 

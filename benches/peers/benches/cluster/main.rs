@@ -63,11 +63,12 @@ fn main() {
     match args.first().map(String::as_str) {
         Some("map") => clients.block_on(map_row::measure(&servers, folder, &numbers)),
         Some("network") => clients.block_on(compare::network(&servers, folder, &numbers)),
-        Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder)),
+        Some("jumbo") => clients.block_on(compare::jumbo(&servers, folder, &numbers)),
+        Some("clients") => clients.block_on(compare::few_clients(&servers, folder, &numbers)),
         Some("compression") => clients.block_on(compression::measure(folder)),
         Some("loopback") => clients.block_on(compare::loopback(&servers, folder)),
         _ => {
-            eprintln!("name a part: map, network, jumbo, compression or loopback");
+            eprintln!("name a part: map, network, jumbo, clients, compression or loopback");
             std::process::exit(2);
         }
     }

@@ -69,6 +69,18 @@ impl Host {
             .expect("the kernel has this congestion control");
     }
 
+    /// The maximum segment size of each of the host's TCP connections.
+    pub(crate) fn tcp_segment_sizes(&self) -> Vec<u16> {
+        let args = ["--tcp", "--info", "--numeric", "state", "established"];
+        let output = self.inside(|| Command::new("ss").args(args).output());
+        let output = output.expect("`ss` (iproute2) runs");
+        let text = String::from_utf8_lossy(&output.stdout);
+        let sizes = text
+            .split_whitespace()
+            .filter_map(|field| field.strip_prefix("mss:"));
+        sizes.map(|size| size.parse().expect("a number")).collect()
+    }
+
     pub(crate) fn address(&self, port: u16) -> SocketAddr {
         (self.ip, port).into()
     }

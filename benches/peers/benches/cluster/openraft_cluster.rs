@@ -51,6 +51,8 @@ struct Member {
     node: Node,
     machine: Machine,
     to_leader: Mutex<ToLeader>,
+    /// Counts the syncs of its log.
+    syncs: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
 pub(crate) struct OpenraftCluster {
@@ -105,30 +107,39 @@ async fn start_node(
         }
     };
     let config = config(state);
-    let (node, to_leader) = match parts {
+    let (node, to_leader, syncs): (_, _, Box<dyn Fn() -> u64 + Send + Sync>) = match parts {
         Parts::Minimal => {
             let (connector, acceptor) = tls::ends(certificates)?;
             let to_leader = Link::new(route(0), connector.clone());
             let peers = Peers(Box::new(move |to| Link::new(route(to), connector.clone())));
             let log = SyncedLog::create(folder, id)?;
-            let node = Raft::new(id, config, peers, log, machine.clone()).await?;
+            let node = Raft::new(id, config, peers, log.clone(), machine.clone()).await?;
             tokio::spawn(openraft_serve::serve(listener, node.clone(), acceptor));
-            (node, ToLeader::Minimal(to_leader))
+            (
+                node,
+                ToLeader::Minimal(to_leader),
+                Box::new(move || log.syncs()),
+            )
         }
         Parts::Deployed => {
             let (client, server) = tls::for_tonic(certificates);
             let to_leader = Client::new(route(0), client.clone());
             let peers = Peers(Box::new(move |to| Client::new(route(to), client.clone())));
             let log = DurableLog::open(&folder.join(id.to_string()), clients)?;
-            let node = Raft::new(id, config, peers, log, machine.clone()).await?;
+            let node = Raft::new(id, config, peers, log.clone(), machine.clone()).await?;
             tokio::spawn(openraft_grpc::serve(listener, node.clone(), server));
-            (node, ToLeader::Deployed(to_leader))
+            (
+                node,
+                ToLeader::Deployed(to_leader),
+                Box::new(move || log.syncs()),
+            )
         }
     };
     Ok(Member {
         node,
         machine,
         to_leader: Mutex::new(to_leader),
+        syncs,
     })
 }
 
@@ -192,6 +203,11 @@ impl OpenraftCluster {
     pub(crate) fn progress(&self) -> [u64; 2] {
         let applied = || self.members.iter().map(|it| it.machine.commands());
         [applied().min(), applied().max()].map(Option::unwrap_or_default)
+    }
+
+    /// The syncs of all nodes' logs together.
+    pub(crate) fn syncs(&self) -> u64 {
+        self.members.iter().map(|member| (member.syncs)()).sum()
     }
 
     /// The snapshots that all nodes have built together.

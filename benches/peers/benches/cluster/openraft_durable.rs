@@ -89,6 +89,11 @@ impl DurableLog {
         Ok(Self(Arc::new(RwLock::new(log))))
     }
 
+    /// The syncs of batches since the start.
+    pub(crate) fn syncs(&self) -> u64 {
+        self.read().stat().flush_metrics.sync_batch_count
+    }
+
     fn read(&self) -> RwLockReadGuard<'_, RaftLog<Records>> {
         self.0.read().expect("no panic")
     }

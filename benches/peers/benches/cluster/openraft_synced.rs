@@ -9,6 +9,8 @@ use std::io;
 use std::ops::RangeBounds;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
@@ -37,6 +39,7 @@ struct Job {
 pub(crate) struct SyncedLog {
     kept: Log,
     jobs: Sender<Job>,
+    syncs: Arc<AtomicU64>,
 }
 
 impl SyncedLog {
@@ -49,9 +52,16 @@ impl SyncedLog {
             .try_for_each(|at| file.write_all_at(&zeros, at))?;
         file.sync_all()?;
         let (jobs, taken) = channel();
-        thread::spawn(move || keep_writing(&file, &taken));
+        let syncs = Arc::default();
+        let counted = Arc::clone(&syncs);
+        thread::spawn(move || keep_writing(&file, &taken, &counted));
         let kept = Log::default();
-        Ok(Self { kept, jobs })
+        Ok(Self { kept, jobs, syncs })
+    }
+
+    /// The syncs since the start.
+    pub(crate) fn syncs(&self) -> u64 {
+        self.syncs.load(Ordering::Relaxed)
     }
 
     fn write(&self, bytes: Vec<u8>, done: Done) -> io::Result<()> {
@@ -61,7 +71,7 @@ impl SyncedLog {
 }
 
 /// Writes all that waits, syncs it, and says so, until the log is gone.
-fn keep_writing(file: &File, jobs: &Receiver<Job>) {
+fn keep_writing(file: &File, jobs: &Receiver<Job>, syncs: &AtomicU64) {
     let (mut at, mut bytes, mut done) = (0, Vec::new(), Vec::new());
     while let Ok(first) = jobs.recv() {
         for job in std::iter::once(first).chain(jobs.try_iter()) {
@@ -75,6 +85,7 @@ fn keep_writing(file: &File, jobs: &Receiver<Job>) {
         let written = file
             .write_all_at(&bytes, at)
             .and_then(|()| file.sync_data());
+        syncs.fetch_add(1, Ordering::Relaxed);
         at += length;
         bytes.clear();
         for tell in done.drain(..) {

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conveyor_raft::PeerCompression;
+use conveyor_raft::network::LinkClass;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 
@@ -23,6 +24,9 @@ use crate::threads::Threads;
 
 /// How often the progress of the nodes is sampled.
 const SAMPLE: Duration = Duration::from_millis(50);
+
+/// What the headers of IP and of TCP or UDP take of a packet, and what QUIC's search for the MTU may leave unused.
+const MOST_OVERHEAD: u16 = 80;
 
 /// The settings of conveyor-raft.
 #[derive(Clone, Copy)]
@@ -55,6 +59,14 @@ enum Cluster {
 }
 
 impl Cluster {
+    /// The syncs of all nodes' logs together.
+    fn syncs(&self) -> u64 {
+        match self {
+            Self::Ours(ours) => ours.nodes.iter().map(|node| node.status().syncs).sum(),
+            Self::Openraft(openraft) => openraft.syncs(),
+        }
+    }
+
     /// The longest time within the span that the slowest node was behind the fastest.
     async fn lag(&self, [lead, span]: [Duration; 2]) -> Duration {
         let (begun, mut unapplied, mut longest) = (Instant::now(), VecDeque::new(), Duration::ZERO);
@@ -88,7 +100,10 @@ impl Cluster {
 /// The result of one sample.
 pub(crate) struct Sample {
     pub(crate) per_second: f64,
+    pub(crate) median_ms: f64,
     pub(crate) p99_ms: f64,
+    /// The syncs of a node's log in a second, as the mean of all nodes.
+    pub(crate) syncs_per_second: f64,
     /// The processor time of this process for a commit, without the forwarder's.
     pub(crate) processor_us: f64,
     /// That of conveyor-raft's busiest thread.
@@ -187,20 +202,61 @@ impl Side {
         [process, threads.busiest_since()].map(|it| it.div_duration_f64(elapsed))
     }
 
+    /// The syncs of a node in a second within the span.
+    async fn sync_rate(&self, [lead, span]: [Duration; 2]) -> f64 {
+        tokio::time::sleep(lead).await;
+        let before = self.cluster.syncs();
+        let begun = Instant::now();
+        tokio::time::sleep(span).await;
+        let syncs = (self.cluster.syncs() - before) as f64;
+        syncs / f64::from(self.case.nodes) / begun.elapsed().as_secs_f64()
+    }
+
+    /// The payload of the largest packets that the leader sends to each follower: QUIC's datagram or TCP's segment.
+    fn packet_sizes(&self, network: &Network) -> Vec<u16> {
+        match &self.cluster {
+            Cluster::Ours(nodes) => {
+                let links = nodes.leader().transport_stats();
+                let links = links
+                    .iter()
+                    .filter(|link| link.dialled && link.class == LinkClass::Data);
+                links.map(|link| link.mtu).collect()
+            }
+            Cluster::Openraft(_) => network.hosts[0].tcp_segment_sizes(),
+        }
+    }
+
+    /// Fails unless the leader's packets fill this MTU. Returns the smallest of their payloads.
+    pub(crate) fn check_packets(&self, mtu: u16) -> u16 {
+        let sizes = self.packet_sizes(self.network.as_ref().expect("a network"));
+        let least = *sizes.iter().min().expect("the leader has connections");
+        assert!(
+            least.abs_diff(mtu) <= MOST_OVERHEAD,
+            "an MTU of {mtu} carries payloads of {sizes:?}"
+        );
+        least
+    }
+
     /// Takes a sample with this lead and span.
     pub(crate) async fn run(&mut self, timing: [Duration; 2]) -> Sample {
-        let (mut times, lag, [process, busiest]) = tokio::join!(
+        let (mut times, lag, [process, busiest], syncs_per_second) = tokio::join!(
             self.cluster.load(self.case, timing),
             self.cluster.lag(timing),
-            self.cores(timing)
+            self.cores(timing),
+            self.sync_rate(timing)
         );
         times.sort_unstable();
         self.commits += times.len();
         let per_second = times.len() as f64 / timing[1].as_secs_f64();
-        let p99 = times.get(times.len() * 99 / 100).unwrap_or(&timing[1]);
+        let percentile_ms = |percent: usize| {
+            let time = times.get(times.len() * percent / 100).unwrap_or(&timing[1]);
+            time.as_secs_f64() * 1e3
+        };
         Sample {
             per_second,
-            p99_ms: p99.as_secs_f64() * 1e3,
+            median_ms: percentile_ms(50),
+            p99_ms: percentile_ms(99),
+            syncs_per_second,
             processor_us: process * 1e6 / per_second,
             busiest_us: busiest * 1e6 / per_second,
             lag_secs: lag.as_secs_f64(),
