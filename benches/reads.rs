@@ -25,10 +25,7 @@ const DRIFT_PPM: u32 = 1000;
 
 async fn start() -> BenchCluster {
     let [ram, _] = media();
-    BenchCluster::start(&ram.folder(), Default::default(), |builder| {
-        builder.lease_reads(DRIFT_PPM)
-    })
-    .await
+    BenchCluster::start(&ram.folder(), Default::default(), |builder| builder.lease_reads(DRIFT_PPM)).await
 }
 
 /// `count` reads over this many tasks. Each reflects what was applied before the first.
@@ -66,8 +63,7 @@ fn main() {
             group.bench_function(BenchmarkId::new(name, tasks), |bencher| {
                 let cluster = cluster.get_or_insert_with(|| runtime.block_on(start()));
                 let node = &runtime.block_on(cluster.leader());
-                bencher
-                    .iter_custom(|count| runtime.block_on(read(node, consistency, tasks, count)));
+                bencher.iter_custom(|count| runtime.block_on(read(node, consistency, tasks, count)));
             });
         }
     }

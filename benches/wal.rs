@@ -23,10 +23,7 @@ const SMALL_SEGMENT: u64 = 16 << 20;
 
 /// What a node takes by default.
 fn options(sync: SyncPolicy) -> LogOptions {
-    let mut options = LogOptions {
-        sync,
-        ..LogOptions::default()
-    };
+    let mut options = LogOptions { sync, ..LogOptions::default() };
     if short() {
         options.segment_bytes = SMALL_SEGMENT;
     }
@@ -57,11 +54,9 @@ fn wal_append() {
     for size in SIZES {
         let batch = Group::new(size);
         group.throughput(Throughput::Elements(batch.len() as u64));
-        for (name, medium, sync) in [
-            ("mem", &ram, UNSYNCED),
-            ("disk", &disk, UNSYNCED),
-            ("sync", &disk, SyncPolicy::Sync),
-        ] {
+        for (name, medium, sync) in
+            [("mem", &ram, UNSYNCED), ("disk", &disk, UNSYNCED), ("sync", &disk, SyncPolicy::Sync)]
+        {
             // Made by the first sample, so that a list or a filter makes nothing.
             let mut log = None;
             group.bench_function(BenchmarkId::new(name, size), |bencher| {

@@ -70,10 +70,7 @@ impl DiskStateMachine for Map {
     }
 
     fn decode(mut payload: &[u8]) -> Result<Put, CommandError> {
-        read_pair(&mut payload).map_err(|error| CommandError {
-            field: "command".into(),
-            why: error.to_string(),
-        })
+        read_pair(&mut payload).map_err(|error| CommandError { field: "command".into(), why: error.to_string() })
     }
 
     fn encode_response(new: &bool) -> Option<Vec<u8>> {
@@ -120,10 +117,7 @@ impl DiskStateMachine for Map {
     }
 
     fn view(&self) -> Result<Self::View> {
-        Ok(View {
-            pairs: self.0.begin_read()?.open_table(PAIRS)?,
-            _database: Arc::clone(&self.0),
-        })
+        Ok(View { pairs: self.0.begin_read()?.open_table(PAIRS)?, _database: Arc::clone(&self.0) })
     }
 
     fn export(view: &Self::View, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
@@ -154,11 +148,7 @@ impl DiskStateMachine for Map {
 }
 
 /// Writes the pairs from the key `from` on, and returns the key at which the next part begins.
-pub(crate) fn export_pairs(
-    pairs: &Pairs,
-    from: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<Option<Vec<u8>>> {
+pub(crate) fn export_pairs(pairs: &Pairs, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
     for pair in pairs.range(from..)? {
         let (key, value) = pair?;
         if out.len() >= 256 << 10 {

@@ -19,15 +19,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let mut nodes = Vec::new();
     for (node_id, listen) in NODES.into_iter().zip(addresses) {
-        let others = NODES
-            .into_iter()
-            .zip(addresses.map(|address| address.to_string()));
+        let others = NODES.into_iter().zip(addresses.map(|address| address.to_string()));
         let data = dir.path().join(format!("node-{node_id}"));
         let cluster = Cluster::new(data, certs.credentials(node_id)?, listen, others);
-        let config = RaftConfig {
-            node_id,
-            ..RaftConfig::default()
-        };
+        let config = RaftConfig { node_id, ..RaftConfig::default() };
         let builder = RaftNode::builder(config);
         nodes.push(builder.start(RouterStateMachine::new(), cluster).await?);
     }

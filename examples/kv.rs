@@ -94,10 +94,7 @@ impl Frozen for Map {
 }
 
 fn wrong(error: serde_json::Error) -> CommandError {
-    CommandError {
-        field: "command".into(),
-        why: error.to_string(),
-    }
+    CommandError { field: "command".into(), why: error.to_string() }
 }
 
 #[tokio::main]

@@ -25,12 +25,7 @@ pub struct RaftConfig {
 
 impl Default for RaftConfig {
     fn default() -> Self {
-        Self {
-            node_id: 1,
-            election_timeout_min_ms: 150,
-            election_timeout_max_ms: 300,
-            heartbeat_interval_ms: 50,
-        }
+        Self { node_id: 1, election_timeout_min_ms: 150, election_timeout_max_ms: 300, heartbeat_interval_ms: 50 }
     }
 }
 
@@ -46,10 +41,7 @@ pub struct ConfigError {
 
 impl ConfigError {
     pub(crate) fn new(key: &'static str, why: impl Into<String>) -> Self {
-        Self {
-            key,
-            why: why.into(),
-        }
+        Self { key, why: why.into() }
     }
 
     pub(crate) fn below_two_large_entries(key: &'static str) -> Self {
@@ -79,10 +71,7 @@ impl RaftConfig {
         }
         let least = self.heartbeat_interval_ms.saturating_mul(3);
         if self.election_timeout_min_ms < least {
-            return err(
-                "election_timeout_min_ms",
-                format!("must be at least three heartbeats, {least} ms"),
-            );
+            return err("election_timeout_min_ms", format!("must be at least three heartbeats, {least} ms"));
         }
         if self.election_timeout_max_ms <= self.election_timeout_min_ms {
             return err(
@@ -91,10 +80,7 @@ impl RaftConfig {
             );
         }
         if self.election_timeout_max_ms > 600_000 {
-            return err(
-                "election_timeout_max_ms",
-                "must be at most 600000 ms".into(),
-            );
+            return err("election_timeout_max_ms", "must be at most 600000 ms".into());
         }
         Ok(())
     }
@@ -162,9 +148,7 @@ impl Budgets {
         if self.uncommitted_bytes < 2 * limits::MAX_LARGE_FRAME {
             return Err(ConfigError::below_two_large_entries("uncommitted_bytes"));
         }
-        self.watch_behind_bytes = self
-            .watch_behind_bytes
-            .saturating_add(limits::MAX_LARGE_ENTRY);
+        self.watch_behind_bytes = self.watch_behind_bytes.saturating_add(limits::MAX_LARGE_ENTRY);
         // The queue of a watcher refers to the history.
         self.watch_history_bytes = self.watch_history_bytes.max(self.watch_behind_bytes);
         Ok(self)
@@ -221,9 +205,7 @@ impl Cluster {
         listen: SocketAddr,
         members: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Self {
-        let members = members
-            .into_iter()
-            .map(|(node, address)| Member { node, address });
+        let members = members.into_iter().map(|(node, address)| Member { node, address });
         Self {
             data_dir: data_dir.into(),
             credentials,
@@ -262,10 +244,7 @@ impl Cluster {
         listen: SocketAddr,
         members: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Self {
-        Self {
-            joins: true,
-            ..Self::new(data_dir, credentials, listen, members)
-        }
+        Self { joins: true, ..Self::new(data_dir, credentials, listen, members) }
     }
 
     /// A cluster of one, which is never derived from an empty list of members. Its peer listener is on a free
@@ -275,10 +254,7 @@ impl Cluster {
     /// cluster dial this node. Once the cluster has grown, use [`Cluster::joining`] instead.
     pub fn single(data_dir: impl Into<PathBuf>, credentials: Credentials) -> Self {
         let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-        Self {
-            single: true,
-            ..Self::new(data_dir, credentials, listen, [])
-        }
+        Self { single: true, ..Self::new(data_dir, credentials, listen, []) }
     }
 
     /// The UDP address of the peer listener.
@@ -342,17 +318,12 @@ impl Cluster {
         let err = |key, why: &str| Err(ConfigError::new(key, why));
         let certified = self.credentials.node();
         if certified != node {
-            let why = format!(
-                "the certificate is for node {certified}, not {node}: use that node's certificate"
-            );
+            let why = format!("the certificate is for node {certified}, not {node}: use that node's certificate");
             return err("node_id", &why);
         }
         let others = self.members.iter().any(|member| member.node != node);
         if self.single && others {
-            return err(
-                "peers",
-                "a cluster of one has no other members: drop them or single",
-            );
+            return err("peers", "a cluster of one has no other members: drop them or single");
         }
         if !self.single && !self.joins && !others {
             return err(
@@ -458,41 +429,11 @@ mod tests {
         let ok = RaftConfig::default();
         assert_eq!(ok.validate(), Ok(()));
         let key = |config: RaftConfig| config.validate().expect_err("must be refused").key;
-        assert_eq!(
-            key(RaftConfig {
-                node_id: 0,
-                ..ok.clone()
-            }),
-            "node_id"
-        );
-        assert_eq!(
-            key(RaftConfig {
-                heartbeat_interval_ms: 0,
-                ..ok.clone()
-            }),
-            "heartbeat_interval_ms"
-        );
-        assert_eq!(
-            key(RaftConfig {
-                heartbeat_interval_ms: 60,
-                ..ok.clone()
-            }),
-            "election_timeout_min_ms"
-        );
-        assert_eq!(
-            key(RaftConfig {
-                heartbeat_interval_ms: u64::MAX,
-                ..ok.clone()
-            }),
-            "election_timeout_min_ms"
-        );
-        assert_eq!(
-            key(RaftConfig {
-                election_timeout_max_ms: 150,
-                ..ok
-            }),
-            "election_timeout_max_ms"
-        );
+        assert_eq!(key(RaftConfig { node_id: 0, ..ok.clone() }), "node_id");
+        assert_eq!(key(RaftConfig { heartbeat_interval_ms: 0, ..ok.clone() }), "heartbeat_interval_ms");
+        assert_eq!(key(RaftConfig { heartbeat_interval_ms: 60, ..ok.clone() }), "election_timeout_min_ms");
+        assert_eq!(key(RaftConfig { heartbeat_interval_ms: u64::MAX, ..ok.clone() }), "election_timeout_min_ms");
+        assert_eq!(key(RaftConfig { election_timeout_max_ms: 150, ..ok }), "election_timeout_max_ms");
     }
 
     #[test]
@@ -503,27 +444,9 @@ mod tests {
         assert!(2 * crate::entry::frame_len(limits::MAX_ENTRY) <= 8 << 20);
         for (key, wrong) in [
             ("queued", Budgets { queued: 0, ..ok }),
-            (
-                "uncommitted_bytes",
-                Budgets {
-                    uncommitted_bytes: 1 << 20,
-                    ..ok
-                },
-            ),
-            (
-                "watch_behind_bytes",
-                Budgets {
-                    watch_behind_bytes: 0,
-                    ..ok
-                },
-            ),
-            (
-                "watch_history_bytes",
-                Budgets {
-                    watch_behind_bytes: 65 << 20,
-                    ..ok
-                },
-            ),
+            ("uncommitted_bytes", Budgets { uncommitted_bytes: 1 << 20, ..ok }),
+            ("watch_behind_bytes", Budgets { watch_behind_bytes: 0, ..ok }),
+            ("watch_history_bytes", Budgets { watch_behind_bytes: 65 << 20, ..ok }),
         ] {
             assert_eq!(wrong.validate().expect_err("refused").key, key);
         }

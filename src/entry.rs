@@ -168,9 +168,7 @@ pub fn verify_frame(bytes: &[u8], limit: usize) -> Result<EntryHeader, FrameErro
         return Err(FrameError::Length);
     }
     if crc32fast::hash(&bytes[4..FRAME_HEADER + len]) != header.crc() {
-        return Err(FrameError::Checksum {
-            index: header.index.get(),
-        });
+        return Err(FrameError::Checksum { index: header.index.get() });
     }
     if rest[len..padded].iter().any(|&byte| byte != 0) || header.flags != 0 {
         return Err(FrameError::Reserved);
@@ -190,12 +188,7 @@ pub(crate) struct EntryRef<'a> {
 
 impl<'a> From<&'a Entry> for EntryRef<'a> {
     fn from(entry: &'a Entry) -> Self {
-        Self {
-            id: entry.id,
-            kind: entry.kind,
-            time_us: entry.time_us,
-            payload: &entry.payload,
-        }
+        Self { id: entry.id, kind: entry.kind, time_us: entry.time_us, payload: &entry.payload }
     }
 }
 
@@ -239,12 +232,7 @@ fn split_entry<'a>(rest: &mut &'a [u8]) -> Result<EntryRef<'a>, FrameError> {
     let len = header.payload_len();
     let (payload, _) = body.split_at_checked(len).ok_or(FrameError::Length)?;
     *rest = rest.get(header.frame_len()..).ok_or(FrameError::Length)?;
-    Ok(EntryRef {
-        id: header.id(),
-        kind: header.kind()?,
-        time_us: header.time_us(),
-        payload,
-    })
+    Ok(EntryRef { id: header.id(), kind: header.kind()?, time_us: header.time_us(), payload })
 }
 
 /// Builds the frame of one entry. The log builds its frames in place instead.
@@ -273,29 +261,18 @@ impl EntryBatch {
     ///
     /// # Errors
     /// The first [`FrameError`] found.
-    pub fn verify(
-        chunks: Vec<Bytes>,
-        prev: LogId,
-        count: u32,
-        max_entry: usize,
-    ) -> Result<Self, FrameError> {
+    pub fn verify(chunks: Vec<Bytes>, prev: LogId, count: u32, max_entry: usize) -> Result<Self, FrameError> {
         let bytes = chunks.iter().map(Bytes::len).sum();
         // No index of the batch or after it overflows.
         let after = prev.index.checked_add(u64::from(count) + 1);
-        let mut batch = Self {
-            bytes,
-            first: after.ok_or(FrameError::Order)? - u64::from(count),
-            count,
-            ..Self::default()
-        };
+        let mut batch =
+            Self { bytes, first: after.ok_or(FrameError::Order)? - u64::from(count), count, ..Self::default() };
         let mut source = Chunks::new(&chunks);
         let (mut last, mut left) = (prev, bytes);
         for _ in 0..count {
             let (header, payload) = source.frame(&mut left, max_entry)?;
             let id = header.id();
-            let in_order = id.index == last.index + 1
-                && id.term >= last.term
-                && header.time_us() >= batch.last_time_us;
+            let in_order = id.index == last.index + 1 && id.term >= last.term && header.time_us() >= batch.last_time_us;
             if !in_order {
                 return Err(FrameError::Order);
             }
@@ -317,12 +294,7 @@ impl EntryBatch {
         self.last_time_us = header.time_us();
         if let Some(payload) = payload {
             let (kind, time_us) = (header.kind()?, header.time_us());
-            self.configurations.push(Entry {
-                id,
-                kind,
-                time_us,
-                payload,
-            });
+            self.configurations.push(Entry { id, kind, time_us, payload });
         }
         Ok(())
     }
@@ -453,19 +425,13 @@ impl<'a> Chunks<'a> {
     }
 
     /// Reads and verifies one frame. The payload is returned only if it is a configuration.
-    fn frame(
-        &mut self,
-        left: &mut usize,
-        limit: usize,
-    ) -> Result<(EntryHeader, Option<Bytes>), FrameError> {
+    fn frame(&mut self, left: &mut usize, limit: usize) -> Result<(EntryHeader, Option<Bytes>), FrameError> {
         if *left < FRAME_HEADER {
             return Err(FrameError::Length);
         }
         let header = self.header();
         header.checked(limit)?;
-        *left = left
-            .checked_sub(header.frame_len())
-            .ok_or(FrameError::Length)?;
+        *left = left.checked_sub(header.frame_len()).ok_or(FrameError::Length)?;
         let len = header.payload_len();
         let keep = header.kind == EntryKind::Configuration as u8;
         let mut payload = BytesMut::new();
@@ -478,9 +444,7 @@ impl<'a> Chunks<'a> {
             }
         });
         if crc.finalize() != header.crc() {
-            return Err(FrameError::Checksum {
-                index: header.index.get(),
-            });
+            return Err(FrameError::Checksum { index: header.index.get() });
         }
         let mut clean = header.flags == 0;
         self.take(len.next_multiple_of(8) - len, |piece| {
@@ -505,11 +469,7 @@ mod tests {
         let payloads: [&[u8]; 4] = [b"", b"abc", b"configuration", b"12345678"];
         for (nth, payload) in payloads.into_iter().enumerate() {
             let id = LogId::new(2 + nth as u64 / 2, 5 + nth as u64);
-            let kind = [
-                EntryKind::Noop,
-                EntryKind::Command,
-                EntryKind::Configuration,
-            ][nth % 3];
+            let kind = [EntryKind::Noop, EntryKind::Command, EntryKind::Configuration][nth % 3];
             all.extend_from_slice(&frame(id, kind, 100 + nth as u64, payload));
         }
         all.freeze()
@@ -592,10 +552,7 @@ mod tests {
         let wrapped = EntryBatch::verify(wrapped.into(), LogId::new(1, u64::MAX - 1), 2, LIMIT);
         assert_eq!(wrapped.unwrap_err(), FrameError::Order);
         let limited = EntryBatch::verify(vec![all], LogId::new(1, 4), 4, 8);
-        assert_eq!(
-            limited.unwrap_err(),
-            FrameError::TooLarge { len: 13, limit: 8 }
-        );
+        assert_eq!(limited.unwrap_err(), FrameError::TooLarge { len: 13, limit: 8 });
     }
 
     #[test]

@@ -105,21 +105,11 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) const QUEUE: Self = Self::new(
-        "the queue of proposals",
-        "the leader's queue of proposals",
-        20,
-    );
-    pub(crate) const UNCOMMITTED: Self = Self::new(
-        "the budget for uncommitted entries",
-        "the leader's budget for uncommitted entries",
-        40,
-    );
-    pub(crate) const STALLED_DISK: Self = Self::new(
-        "the write queue of a stalled disk",
-        "the write queue of the leader's stalled disk",
-        60,
-    );
+    pub(crate) const QUEUE: Self = Self::new("the queue of proposals", "the leader's queue of proposals", 20);
+    pub(crate) const UNCOMMITTED: Self =
+        Self::new("the budget for uncommitted entries", "the leader's budget for uncommitted entries", 40);
+    pub(crate) const STALLED_DISK: Self =
+        Self::new("the write queue of a stalled disk", "the write queue of the leader's stalled disk", 60);
     pub(crate) const SHORTAGE: Self = Self::new(
         "the supply of open files or memory for the log",
         "the leader's supply of open files or memory for its log",
@@ -131,25 +121,15 @@ impl Budget {
         "the disk or another resource of the leader's store",
         120,
     );
-    pub(crate) const SESSIONS: Self = Self::new(
-        "the room for sessions of clients",
-        "the room for sessions of clients",
-        1000,
-    );
+    pub(crate) const SESSIONS: Self =
+        Self::new("the room for sessions of clients", "the room for sessions of clients", 1000);
 
     const fn new(name: &'static str, name_at_follower: &'static str, retry_after_ms: u64) -> Self {
-        Self {
-            name,
-            name_at_follower,
-            retry_after_ms,
-        }
+        Self { name, name_at_follower, retry_after_ms }
     }
 
     pub(crate) const fn used_up(self) -> ProposeError {
-        ProposeError::Overloaded {
-            budget: self.name,
-            retry_after_ms: self.retry_after_ms,
-        }
+        ProposeError::Overloaded { budget: self.name, retry_after_ms: self.retry_after_ms }
     }
 
     /// The name of the limit at which the leader refused with this delay.
@@ -166,13 +146,9 @@ impl Budget {
         match all.iter().find(|it| it.retry_after_ms == retry_after_ms) {
             Some(budget) => budget.name_at_follower,
             // This delay varies, and is always odd.
-            None if retry_after_ms % 2 == 1 => {
-                "the time that the leader's state machine has for commands"
-            }
+            None if retry_after_ms % 2 == 1 => "the time that the leader's state machine has for commands",
             // Earlier releases have this delay for several limits.
-            None if retry_after_ms == 50 => {
-                "the leader's disk or its budget for uncommitted entries"
-            }
+            None if retry_after_ms == 50 => "the leader's disk or its budget for uncommitted entries",
             None => "the leader's room for forwarded proposals",
         }
     }
@@ -292,9 +268,7 @@ pub enum MembersError {
     #[error("several nodes run as node {0}: stop all but one, or give each its own id")]
     SeveralWaiting(NodeId),
     /// The waiting node advertises an address that cannot be dialled.
-    #[error(
-        "node {0} advertises no address that can be dialled: restart it with `Cluster::advertise`"
-    )]
+    #[error("node {0} advertises no address that can be dialled: restart it with `Cluster::advertise`")]
     NoAddress(NodeId),
     /// A member has this ID, but the node runs with another data directory.
     #[error(
@@ -303,17 +277,13 @@ pub enum MembersError {
     )]
     LostDirectory(NodeId),
     /// This ID no longer stands for the data directory that the call first saw.
-    #[error(
-        "node {0} was removed or got another data directory during the call: check the members"
-    )]
+    #[error("node {0} was removed or got another data directory during the call: check the members")]
     Changed(NodeId),
     /// This voter is being replaced.
     #[error("node {0} is being replaced: wait until its successor votes, or call `remove_member`")]
     ReplacementPending(NodeId),
     /// This learner is about to become a voter, and the call does not name it.
-    #[error(
-        "node {0} is about to become a voter: name it too, wait until it votes, or call `remove_member`"
-    )]
+    #[error("node {0} is about to become a voter: name it too, wait until it votes, or call `remove_member`")]
     PromotionPending(NodeId),
     /// This learner had not caught up by the deadline. The leader promotes it once it has.
     #[error(
@@ -335,9 +305,7 @@ pub enum MembersError {
     #[error(transparent)]
     Refused(ChangeError),
     /// The deadline passed before a leader had confirmed the members.
-    #[error(
-        "no leader has confirmed the members in time: this node is cut off or was removed, or there is no quorum"
-    )]
+    #[error("no leader has confirmed the members in time: this node is cut off or was removed, or there is no quorum")]
     Unconfirmed,
     /// The deadline passed during a step, which may still be committed.
     #[error("outcome unknown: the change may still be committed; repeat the call at a voter")]
@@ -366,11 +334,9 @@ pub enum WaitError {
 impl From<ProposeError> for ForwardOutcome {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotLeader(hint) => Self::NotLeader {
-                leader: hint.node.unwrap_or_default(),
-                term: hint.term,
-                endpoint: hint.endpoint,
-            },
+            ProposeError::NotLeader(hint) => {
+                Self::NotLeader { leader: hint.node.unwrap_or_default(), term: hint.term, endpoint: hint.endpoint }
+            }
             ProposeError::Overloaded { retry_after_ms, .. } => Self::Overloaded { retry_after_ms },
             ProposeError::Invalid(CommandError { field, why }) => Self::Invalid { field, why },
             ProposeError::Unknown { index, term } => Self::Unknown { index, term },
@@ -380,9 +346,7 @@ impl From<ProposeError> for ForwardOutcome {
             ProposeError::Failed(why) => Self::Failed(why),
             ProposeError::Session(SessionRefusal::Expired) => Self::SessionExpired,
             ProposeError::Session(SessionRefusal::Stale { floor }) => Self::SessionStale { floor },
-            ProposeError::Session(SessionRefusal::TooFarAhead { floor, window }) => {
-                Self::SessionFull { floor, window }
-            }
+            ProposeError::Session(SessionRefusal::TooFarAhead { floor, window }) => Self::SessionFull { floor, window },
             ProposeError::Session(SessionRefusal::AnswerNotKept) => Self::AnswerNotKept,
         }
     }
@@ -394,19 +358,12 @@ impl From<ForwardOutcome> for ProposeError {
         match outcome {
             // A response is an error only for a caller that expects none.
             Of::Applied { .. } | Of::AnswerNotKept => Self::Session(SessionRefusal::AnswerNotKept),
-            Of::NotLeader {
-                leader,
-                term,
-                endpoint,
-            } => Self::NotLeader(LeaderHint {
-                node: (leader != 0).then_some(leader),
-                endpoint,
-                term,
-            }),
-            Of::Overloaded { retry_after_ms } => Self::Overloaded {
-                budget: Budget::of_leader(retry_after_ms),
-                retry_after_ms,
-            },
+            Of::NotLeader { leader, term, endpoint } => {
+                Self::NotLeader(LeaderHint { node: (leader != 0).then_some(leader), endpoint, term })
+            }
+            Of::Overloaded { retry_after_ms } => {
+                Self::Overloaded { budget: Budget::of_leader(retry_after_ms), retry_after_ms }
+            }
             Of::Invalid { field, why } => Self::Invalid(CommandError { field, why }),
             Of::Unknown { index, term } => Self::Unknown { index, term },
             Of::Deadline => Self::Deadline,
@@ -415,9 +372,7 @@ impl From<ForwardOutcome> for ProposeError {
             Of::Failed(why) => Self::Failed(why),
             Of::SessionExpired => Self::Session(SessionRefusal::Expired),
             Of::SessionStale { floor } => Self::Session(SessionRefusal::Stale { floor }),
-            Of::SessionFull { floor, window } => {
-                Self::Session(SessionRefusal::TooFarAhead { floor, window })
-            }
+            Of::SessionFull { floor, window } => Self::Session(SessionRefusal::TooFarAhead { floor, window }),
         }
     }
 }

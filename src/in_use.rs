@@ -46,11 +46,7 @@ impl InUse {
         used: impl Fn(&T) -> usize + Send + 'static,
     ) {
         let owner: Weak<T> = Arc::downgrade(owner);
-        let budget = Budget {
-            what,
-            owner,
-            used: Box::new(move |owner| owner.downcast_ref().map_or(0, &used)),
-        };
+        let budget = Budget { what, owner, used: Box::new(move |owner| owner.downcast_ref().map_or(0, &used)) };
         let mut budgets = self.budgets();
         // Budgets of connections come and go.
         budgets.retain(|budget| budget.owner.strong_count() > 0);
@@ -60,9 +56,7 @@ impl InUse {
     /// Creates a semaphore and registers it. A permit that is released twice counts as in use.
     pub(crate) fn semaphore(&self, what: &'static str, permits: usize) -> Arc<Semaphore> {
         let semaphore = Arc::new(Semaphore::new(permits));
-        self.declare_budget(what, &semaphore, move |it| {
-            permits.abs_diff(it.available_permits())
-        });
+        self.declare_budget(what, &semaphore, move |it| permits.abs_diff(it.available_permits()));
         semaphore
     }
 
@@ -125,11 +119,7 @@ mod tests {
         assert_eq!(in_use.all(), [("permits", 3), ("places", 2)]);
         drop(held);
         permits.add_permits(1);
-        assert_eq!(
-            in_use.all()[0],
-            ("permits", 1),
-            "one too many was given back"
-        );
+        assert_eq!(in_use.all()[0], ("permits", 1), "one too many was given back");
         drop(one);
         in_use.declare_budget("places", &permits, |_| 0);
         assert_eq!(in_use.budgets().len(), 2, "what is gone is forgotten");

@@ -98,10 +98,7 @@
 // On docs.rs, which has a nightly compiler, each item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![deny(unsafe_code)]
-#![cfg_attr(
-    not(test),
-    warn(clippy::too_many_lines, clippy::unwrap_used, clippy::print_stdout)
-)]
+#![cfg_attr(not(test), warn(clippy::too_many_lines, clippy::unwrap_used, clippy::print_stdout))]
 
 #[cfg(not(unix))]
 compile_error!("conveyor-raft needs Linux, or for development another Unix system");
@@ -157,17 +154,17 @@ pub use config::{Budgets, Cluster, ConfigError, RaftConfig};
 pub use core::{RaftCore, RaftRole};
 #[doc(inline)]
 pub use error::{
-    Certainty, ChangeError, LeaderHint, LeadershipError, MembersError, ProposeError, ReadError,
-    SessionRefusal, StartError, TransferError, UpgradeError, WaitError,
+    Certainty, ChangeError, LeaderHint, LeadershipError, MembersError, ProposeError, ReadError, SessionRefusal,
+    StartError, TransferError, UpgradeError, WaitError,
 };
 pub use labels::label_cluster;
 pub use network::RaftNetwork;
 pub use node::metrics::buckets::histogram_buckets;
 #[doc(inline)]
 pub use node::{
-    Change, ChangeOptions, EventsError, InSession, Leadership, NodeBuilder, NodeEvent, NodeEvents,
-    NodeStatus, NodeView, NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions,
-    Session, SessionError, StateWatch, WatchFrom, WatchOptions,
+    Change, ChangeOptions, EventsError, InSession, Leadership, NodeBuilder, NodeEvent, NodeEvents, NodeStatus,
+    NodeView, NodeWatch, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Session, SessionError, StateWatch,
+    WatchFrom, WatchOptions,
 };
 #[doc(inline)]
 pub use quic::{CongestionControl, Credentials, PeerCompression, Secret};
@@ -177,8 +174,8 @@ pub use released::error::*;
 pub use router::{RouterCommand, RouterState, RouterStateMachine};
 #[doc(inline)]
 pub use state_machine::{
-    ApplyContext, CommandError, DiskStateMachine, Frozen, InMemory, OnDisk, RestoreError,
-    SerdeStateMachine, StateMachine,
+    ApplyContext, CommandError, DiskStateMachine, Frozen, InMemory, OnDisk, RestoreError, SerdeStateMachine,
+    StateMachine,
 };
 #[doc(inline)]
 pub use types::{LogId, LogIndex, NodeId, Term};

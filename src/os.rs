@@ -21,8 +21,7 @@ use rustix::io::Errno;
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// Whether the portable form is in use. To test it on Linux, build with the variable `CONVEYOR_PORTABLE` set.
-pub(crate) const PORTABLE: bool =
-    !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
+pub(crate) const PORTABLE: bool = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
 
 /// Magic numbers that [`file_system`] returns.
 pub(crate) const EXT4: u64 = 0xef53;
@@ -194,14 +193,10 @@ mod linux {
         {
             let needed = found.stx_dio_mem_align.max(found.stx_dio_offset_align);
             if needed == 0 {
-                return Err(io::Error::other(
-                    "its file system would buffer them, as ext4 does with data=journal",
-                ));
+                return Err(io::Error::other("its file system would buffer them, as ext4 does with data=journal"));
             }
             if !unit.is_multiple_of(needed) {
-                return Err(io::Error::other(format!(
-                    "it needs an alignment of {needed} bytes"
-                )));
+                return Err(io::Error::other(format!("it needs an alignment of {needed} bytes")));
             }
         }
         Ok(direct)
@@ -211,18 +206,13 @@ mod linux {
         // The kernel cuts each call to the device's largest request or to its readahead, which by default is at least this.
         const PIECE: u64 = 128 << 10;
         for at in (range.start / PIECE * PIECE..range.end).step_by(PIECE as usize) {
-            let _ =
-                rustix::fs::fadvise(file, at, NonZero::new(PIECE), rustix::fs::Advice::WillNeed);
+            let _ = rustix::fs::fadvise(file, at, NonZero::new(PIECE), rustix::fs::Advice::WillNeed);
         }
     }
 
     pub(super) fn physical_block(dir: &File) -> Option<u32> {
         let device = dir.metadata().ok()?.dev();
-        let device = PathBuf::from(format!(
-            "/sys/dev/block/{}:{}",
-            major(device),
-            minor(device)
-        ));
+        let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
         let size = |queue| fs::read_to_string(device.join(queue).join("physical_block_size")).ok();
         // A partition has no queue of its own; that of its disk is in the directory above.
         let found = ["queue", "../queue"].into_iter().find_map(size);

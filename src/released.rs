@@ -62,8 +62,8 @@ pub(crate) mod state_machine {
     // Aliases warn of their deprecation, but neither an enum's variants nor a name that the crate's root
     // exports as well can be used through one without a difference.
     pub use crate::router::{
-        CommandOutput as Answer, Health, LocationKey, Outcome, Rejection, RouterCommand,
-        RouterState, RouterStateMachine, StageTarget, StateKey, json, limits,
+        CommandOutput as Answer, Health, LocationKey, Outcome, Rejection, RouterCommand, RouterState,
+        RouterStateMachine, StageTarget, StateKey, json, limits,
     };
 
     macro_rules! moved {

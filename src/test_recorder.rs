@@ -5,9 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use metrics::{
-    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
-};
+use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Series {
@@ -50,9 +48,7 @@ impl Figures {
     /// Each series with a counter's value, the bits of a gauge's value, or the number of a histogram's records.
     pub(crate) fn all(&self) -> Vec<(Series, u64)> {
         let cells = self.0.lock().expect("no test has panicked");
-        let values = cells
-            .iter()
-            .map(|(series, cell)| (series.clone(), cell.value.load(Ordering::Acquire)));
+        let values = cells.iter().map(|(series, cell)| (series.clone(), cell.value.load(Ordering::Acquire)));
         values.collect()
     }
 
@@ -83,23 +79,15 @@ impl Figures {
     /// The last record of each histogram of this name that has one.
     pub(crate) fn last_records(&self, name: &str) -> Vec<f64> {
         let cells = self.0.lock().expect("no test has panicked");
-        let recorded = cells
-            .iter()
-            .filter(|(series, cell)| series.name == name && cell.value.load(Ordering::Acquire) > 0);
-        recorded
-            .map(|(_, cell)| f64::from_bits(cell.last_record.load(Ordering::Relaxed)))
-            .collect()
+        let recorded =
+            cells.iter().filter(|(series, cell)| series.name == name && cell.value.load(Ordering::Acquire) > 0);
+        recorded.map(|(_, cell)| f64::from_bits(cell.last_record.load(Ordering::Relaxed))).collect()
     }
 
     fn cell(&self, key: &Key) -> Arc<Cell> {
         let name = key.name().strip_prefix("conveyor_raft_");
-        let labels = key
-            .labels()
-            .map(|label| (label.key().to_owned(), label.value().to_owned()));
-        let series = Series {
-            name: name.unwrap_or(key.name()).to_owned(),
-            labels: labels.collect(),
-        };
+        let labels = key.labels().map(|label| (label.key().to_owned(), label.value().to_owned()));
+        let series = Series { name: name.unwrap_or(key.name()).to_owned(), labels: labels.collect() };
         let mut cells = self.0.lock().expect("no test has panicked");
         Arc::clone(cells.entry(series).or_default())
     }

@@ -24,9 +24,7 @@ pub(crate) use assemble::Assembler;
 pub(crate) use assemble::{Received, carry};
 pub(crate) use close_code::{CloseCode, Redial, SECOND_LIFE_RETRY, SLOW_RETRY};
 pub(crate) use compression::Compressor;
-pub(crate) use forward::{
-    ForwardAssembler, ForwardBatch, ForwardFrame, ForwardRequest, encode_reply,
-};
+pub(crate) use forward::{ForwardAssembler, ForwardBatch, ForwardFrame, ForwardRequest, encode_reply};
 pub(crate) use frame::{Kind, MAX_FIXED, encode_into};
 pub(crate) use header::mark_compressed;
 pub(crate) use hello::{HELLO_FIXED, Hello, HelloError, addresses_fit, extensions_fit};
@@ -53,10 +51,7 @@ pub(crate) struct Extensions {
 }
 
 impl Extensions {
-    pub(crate) const ALL: Self = Self {
-        lz4: true,
-        forward_batches: true,
-    };
+    pub(crate) const ALL: Self = Self { lz4: true, forward_batches: true };
 }
 
 /// A receiver's limits. Both sides send within the smaller ones.
@@ -74,10 +69,7 @@ impl FrameLimits {
         if !Versions::unpack(knows_level).has_large_commands() {
             return Self::default();
         }
-        Self {
-            body: limits::MAX_LARGE_FRAME,
-            entry: limits::MAX_LARGE_ENTRY,
-        }
+        Self { body: limits::MAX_LARGE_FRAME, entry: limits::MAX_LARGE_ENTRY }
     }
 
     /// The largest response in bytes. No feature level guards responses, so every peer has to take this much.
@@ -88,10 +80,7 @@ impl FrameLimits {
 
 impl Default for FrameLimits {
     fn default() -> Self {
-        Self {
-            body: limits::MAX_FRAME_BODY,
-            entry: limits::MAX_ENTRY,
-        }
+        Self { body: limits::MAX_FRAME_BODY, entry: limits::MAX_ENTRY }
     }
 }
 

@@ -72,9 +72,7 @@ fn generate(descriptors: FileDescriptorSet, builder: Builder) -> BTreeMap<String
         };
         sets.entry(set.to_owned()).or_default().file.push(file);
     }
-    let sets = sets
-        .into_iter()
-        .map(|(name, set)| (name, set.encode_to_vec()));
+    let sets = sets.into_iter().map(|(name, set)| (name, set.encode_to_vec()));
     files.chain(sets).collect()
 }
 
@@ -131,10 +129,7 @@ fn proto_code_of_conveyor_is_current() {
         let name = name.strip_prefix("conveyor_etl.").unwrap_or(&name);
         (name.to_owned(), file)
     };
-    compare(
-        "src/proto/conveyor_etl",
-        files.into_iter().map(short).collect(),
-    );
+    compare("src/proto/conveyor_etl", files.into_iter().map(short).collect());
 }
 
 /// Deployed programs of Conveyor rest on these names and numbers, so they never change.
@@ -149,9 +144,7 @@ fn conveyors_names_and_numbers_are_kept() {
         // Fields from 100 on are ours, and Conveyor's programs skip them.
         lines.extend(fields.filter(|field| field.number() < 100).map(|field| {
             let (number, kind) = (field.number(), field.kind());
-            let oneof = field
-                .containing_oneof()
-                .map(|oneof| oneof.name().to_owned());
+            let oneof = field.containing_oneof().map(|oneof| oneof.name().to_owned());
             let (count, name_of) = (field.cardinality(), field.name());
             format!("{name} {number} {name_of}: {count:?} {kind:?} {oneof:?}")
         }));
@@ -160,18 +153,11 @@ fn conveyors_names_and_numbers_are_kept() {
         let (name, values) = (each.full_name(), each.values());
         lines.extend(values.map(|value| format!("{name} {} {}", value.number(), value.name())));
     }
-    for method in pool
-        .services()
-        .flat_map(|service| service.methods().collect::<Vec<_>>())
-    {
+    for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let (input, output) = (method.input(), method.output());
         let streams = (method.is_client_streaming(), method.is_server_streaming());
         let name = method.full_name();
-        lines.insert(format!(
-            "{name} {} {} {streams:?}",
-            input.full_name(),
-            output.full_name()
-        ));
+        lines.insert(format!("{name} {} {} {streams:?}", input.full_name(), output.full_name()));
     }
     let kept = fs::read_to_string(root().join("tests/conveyor/names.txt")).expect("kept names");
     let kept: BTreeSet<_> = kept.lines().map(str::to_owned).collect();

@@ -35,10 +35,7 @@ fn assert_none(check: fn(&[Source]) -> Vec<String>) {
         return println!("skipped: needs a git checkout");
     };
     let problems = check(sources).join("\n");
-    assert!(
-        problems.is_empty(),
-        "tracked files break a rule for contributions:\n{problems}\n"
-    );
+    assert!(problems.is_empty(), "tracked files break a rule for contributions:\n{problems}\n");
 }
 
 #[test]
@@ -108,10 +105,7 @@ fn names_of_tests_begin_with_a_word() {
 #[test]
 fn comments_and_literals_are_told_from_code() {
     let text = "a /* b /* c */ d */ e // f\n\"g \\\" h\" i r#\"j \" k\"# l 'm' n '\\'' 'o: p br\"q\" r#fn 'ü' s";
-    let kept: String = code_only(text)
-        .split_whitespace()
-        .collect::<Vec<_>>()
-        .join(" ");
+    let kept: String = code_only(text).split_whitespace().collect::<Vec<_>>().join(" ");
     assert_eq!(kept, "a e i l n 'o: p b r#fn s");
     assert_eq!(code_only(text).len(), text.len());
 }

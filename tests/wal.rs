@@ -16,11 +16,7 @@ use conveyor_raft::types::*;
 use conveyor_raft::wal::*;
 
 fn options() -> LogOptions {
-    LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    }
+    LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() }
 }
 
 fn try_open(dir: &Path, identity: LogIdentity, options: LogOptions) -> Result<Node, OpenError> {
@@ -29,11 +25,7 @@ fn try_open(dir: &Path, identity: LogIdentity, options: LogOptions) -> Result<No
 
 /// A folder below `usual`, unless `tests/direct-writes` has mounted a file system for it.
 fn folder(usual: &str) -> tempfile::TempDir {
-    let parent = if is_direct() {
-        std::env::temp_dir()
-    } else {
-        usual.into()
-    };
+    let parent = if is_direct() { std::env::temp_dir() } else { usual.into() };
     tempfile::tempdir_in(parent).expect("a folder")
 }
 
@@ -43,18 +35,11 @@ fn open(dir: &Path) -> Node {
 
 fn command(len: usize, seed: u64) -> NewEntry {
     let payload: Vec<u8> = (0..len as u64).map(|nth| (nth ^ seed) as u8).collect();
-    NewEntry {
-        kind: EntryKind::Command,
-        time_us: seed,
-        payload: payload.into(),
-    }
+    NewEntry { kind: EntryKind::Command, time_us: seed, payload: payload.into() }
 }
 
 fn run_on(dir: &Path, write_mode: WriteMode) {
-    let options = LogOptions {
-        write_mode,
-        ..options()
-    };
+    let options = LogOptions { write_mode, ..options() };
     let open = |dir: &Path| try_open(dir, IDENTITY, options.clone()).expect("opens");
     let mut node = open(dir);
     let mut id = 0;
@@ -106,25 +91,12 @@ fn write_kill_close_and_reopen_on_a_ram_disk() {
 fn a_locked_or_foreign_directory_is_refused() {
     let dir = folder("/dev/shm");
     let node = open(dir.path());
-    let second = try_open(dir.path(), IDENTITY, options())
-        .err()
-        .expect("refused");
+    let second = try_open(dir.path(), IDENTITY, options()).err().expect("refused");
     assert!(matches!(second, OpenError::Locked { .. }), "{second}");
     assert!(second.to_string().contains("in use by another process"));
     drop(node);
-    for identity in [
-        LogIdentity {
-            node: 2,
-            ..IDENTITY
-        },
-        LogIdentity {
-            cluster: ClusterId([2; 16]),
-            ..IDENTITY
-        },
-    ] {
-        let foreign = try_open(dir.path(), identity, options())
-            .err()
-            .expect("refused");
+    for identity in [LogIdentity { node: 2, ..IDENTITY }, LogIdentity { cluster: ClusterId([2; 16]), ..IDENTITY }] {
+        let foreign = try_open(dir.path(), identity, options()).err().expect("refused");
         assert!(matches!(foreign, OpenError::WrongOwner { .. }), "{foreign}");
     }
     open(dir.path());
@@ -149,10 +121,7 @@ fn a_follower_stores_identical_bytes() {
     let write = Write {
         id: 1,
         now: 0,
-        hard_state: Some(HardState {
-            term: 4,
-            ..HardState::default()
-        }),
+        hard_state: Some(HardState { term: 4, ..HardState::default() }),
         genesis: Some(leader.log.incarnation()),
         truncate_from: None,
         append: Append::Frames(&verified),
@@ -182,10 +151,7 @@ fn a_read_keeps_its_bytes_when_the_log_is_dropped() {
 
 /// Fills a small disk until nothing more fits, votes there, makes room and goes on.
 fn fill_up_and_go_on(disk: &SmallDisk, write_mode: WriteMode) {
-    let options = LogOptions {
-        write_mode,
-        ..options()
-    };
+    let options = LogOptions { write_mode, ..options() };
     let log_dir = disk.path().join("log");
     let mut node = try_open(&log_dir, IDENTITY, options.clone()).expect("opens");
     let batch = vec![command(50_000, 1); 10];
@@ -204,10 +170,7 @@ fn fill_up_and_go_on(disk: &SmallDisk, write_mode: WriteMode) {
     }
     assert!(written > 100 && node.log.poisoned().is_none());
     // A vote is still taken.
-    let vote = HardState {
-        term: 2,
-        ..HardState::default()
-    };
+    let vote = HardState { term: 2, ..HardState::default() };
     let write = Write {
         id: node.next + 1,
         now: 0,
@@ -266,11 +229,7 @@ fn a_write_through_log_keeps_bounded_memory() {
         return;
     }
     const MIB: u64 = 1 << 20;
-    let options = LogOptions {
-        hot_bytes: 16 * MIB,
-        write_mode: WriteMode::Through,
-        ..options()
-    };
+    let options = LogOptions { hot_bytes: 16 * MIB, write_mode: WriteMode::Through, ..options() };
     let dir = folder(env!("CARGO_TARGET_TMPDIR"));
     let mut node = try_open(dir.path(), IDENTITY, options).expect("opens");
     let before = anonymous_memory();
@@ -299,10 +258,7 @@ fn a_log_gives_its_memory_back_once_it_is_quiet() {
         return;
     }
     const MIB: u64 = 1 << 20;
-    let options = LogOptions {
-        write_mode: WriteMode::Through,
-        ..options()
-    };
+    let options = LogOptions { write_mode: WriteMode::Through, ..options() };
     let dir = folder(env!("CARGO_TARGET_TMPDIR"));
     let mut node = try_open(dir.path(), IDENTITY, options).expect("opens");
     let batch = vec![command(50_000, 1); 20];
@@ -333,12 +289,7 @@ fn a_log_gives_its_memory_back_once_it_is_quiet() {
     node.wait(id);
     let written = batch.iter().cycle().take(600).chain(&unwritten);
     let found = node.all();
-    assert!(
-        found
-            .iter()
-            .map(|it| &it.payload)
-            .eq(written.map(|it| &it.payload))
-    );
+    assert!(found.iter().map(|it| &it.payload).eq(written.map(|it| &it.payload)));
 }
 
 #[test]
@@ -349,11 +300,7 @@ fn syncs_on_the_caller_are_done_when_pump_returns() {
     let medium = MappedDir::open(dir.path(), sink, &options()).expect("opens");
     let medium = medium.with_syncs_on_caller();
     let log = LogStorage::open(medium, IDENTITY, options()).expect("opens");
-    let mut node = Node {
-        log,
-        events,
-        next: 0,
-    };
+    let mut node = Node { log, events, next: 0 };
     let first = node.append(1, &[command(10, 1)]);
     node.wait(first);
     for seed in 0..20 {
@@ -373,9 +320,7 @@ fn pinned_bytes_do_not_change_when_their_segment_is_recycled() {
     let mut node = open(dir.path());
     let fill = |node: &mut Node, term, batches: u64| {
         for round in 0..batches {
-            let batch: Vec<_> = (0..10)
-                .map(|nth| command(50_000, round * 10 + nth))
-                .collect();
+            let batch: Vec<_> = (0..10).map(|nth| command(50_000, round * 10 + nth)).collect();
             let id = node.append(term, &batch);
             node.wait(id);
         }
@@ -383,9 +328,7 @@ fn pinned_bytes_do_not_change_when_their_segment_is_recycled() {
     fill(&mut node, 1, 60);
     let pinned = node.log.read(1, 100, usize::MAX).expect("readable").runs;
     let copies: Vec<_> = pinned.iter().map(|run| run.to_vec()).collect();
-    node.log
-        .compact(LogId::new(1, 590))
-        .expect("an entry of the log");
+    node.log.compact(LogId::new(1, 590)).expect("an entry of the log");
     fill(&mut node, 2, 90);
     let counters = node.log.counters();
     assert!(counters.segments_recycled > 0, "{counters:?}");
@@ -443,10 +386,7 @@ fn a_log_fails_once_its_directory_or_an_open_file_is_gone() {
             0 => None,
             1 => Some((remove_dir_all(&dir), &dir)),
             2 => Some((rename(&dir, &moved), &dir)),
-            3 => Some((
-                rename(&dir, &moved).and_then(|()| std::fs::create_dir(&dir)),
-                &dir,
-            )),
+            3 => Some((rename(&dir, &moved).and_then(|()| std::fs::create_dir(&dir)), &dir)),
             4 => Some((remove_file(dir.join("META")), &dir)),
             _ => Some((remove_file(&segment), &segment)),
         };

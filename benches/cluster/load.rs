@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::router::Outcome;
-use conveyor_raft::{
-    LogIndex, PeerCompression, ProposeOptions, RouterCommand, RouterStateMachine, StateMachine,
-};
+use conveyor_raft::{LogIndex, PeerCompression, ProposeOptions, RouterCommand, RouterStateMachine, StateMachine};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
 
@@ -18,10 +16,7 @@ use crate::common::medium::Medium;
 const LARGEST_OFFSET: usize = 128;
 /// From here on, offsets keep their encoded width for longer than any run takes.
 const FIRST_OFFSET: u64 = 1 << 35;
-const FORWARD: ProposeOptions = ProposeOptions {
-    deadline: None,
-    forward: true,
-};
+const FORWARD: ProposeOptions = ProposeOptions { deadline: None, forward: true };
 
 /// Configurations are cut from these, so that they compress as real records do.
 static RECORDS: &[u8] = include_bytes!("../../examples/conveyor-day.ndjson");
@@ -54,12 +49,7 @@ impl Client {
             ..=LARGEST_OFFSET => ("x".repeat(padding), None),
             _ => (String::new(), Some(padding)),
         };
-        Self {
-            nth,
-            id: format!("bench/{nth:05}{suffix}"),
-            config_bytes,
-            applied: 0,
-        }
+        Self { nth, id: format!("bench/{nth:05}{suffix}"), config_bytes, applied: 0 }
     }
 
     fn command(&self) -> RouterCommand {
@@ -75,11 +65,7 @@ impl Client {
         let start = (self.nth * 7919 + self.applied as usize) * len % (RECORDS.len() - len);
         let mut config = RECORDS[start..start + len].to_vec();
         config[..8].copy_from_slice(&offset.to_le_bytes());
-        RouterCommand::UpdatePipeline {
-            pipeline_id: self.id.clone(),
-            config,
-            expected_version: None,
-        }
+        RouterCommand::UpdatePipeline { pipeline_id: self.id.clone(), config, expected_version: None }
     }
 }
 
@@ -90,9 +76,7 @@ fn padding(bytes: usize) -> usize {
         RouterStateMachine::encode(&command, &mut encoded).expect("a valid command");
         encoded.len() == bytes
     };
-    (bytes.saturating_sub(64)..bytes)
-        .find(fits)
-        .expect("a command of that size")
+    (bytes.saturating_sub(64)..bytes).find(fits).expect("a command of that size")
 }
 
 pub(crate) struct Load {
@@ -103,17 +87,10 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) async fn start(
-        medium: &Medium,
-        clients: usize,
-        bytes: usize,
-        compression: PeerCompression,
-    ) -> Self {
+    pub(crate) async fn start(medium: &Medium, clients: usize, bytes: usize, compression: PeerCompression) -> Self {
         let cluster = BenchCluster::start(&medium.folder(), compression, |builder| builder).await;
         let (leader, padding) = (cluster.leader().await, padding(bytes));
-        let clients: Vec<_> = (0..clients)
-            .map(|nth| Client::new(nth, bytes, padding))
-            .collect();
+        let clients: Vec<_> = (0..clients).map(|nth| Client::new(nth, bytes, padding)).collect();
         for client in clients.iter().filter(|it| it.config_bytes.is_some()) {
             let create = RouterCommand::CreatePipeline {
                 pipeline_id: client.id.clone(),
@@ -122,11 +99,7 @@ impl Load {
             };
             leader.propose(create).await.expect("it is created");
         }
-        Self {
-            cluster,
-            clients,
-            start: leader.applied_index(),
-        }
+        Self { cluster, clients, start: leader.applied_index() }
     }
 
     /// Returns the time of `count` commands at the leader.
@@ -141,17 +114,10 @@ impl Load {
         let (before, used, start) = (self.applied(), processor_us(), Instant::now());
         self.run_while(role, move || start.elapsed() < time).await;
         let count = (self.applied() - before) as f64;
-        Sample {
-            rate: count / start.elapsed().as_secs_f64(),
-            processor_us: (processor_us() - used) / count,
-        }
+        Sample { rate: count / start.elapsed().as_secs_f64(), processor_us: (processor_us() - used) / count }
     }
 
-    async fn run_while(
-        &mut self,
-        role: Role,
-        continues: impl Fn() -> bool + Clone + Send + 'static,
-    ) {
+    async fn run_while(&mut self, role: Role, continues: impl Fn() -> bool + Clone + Send + 'static) {
         let mut nodes = self.cluster.nodes.iter();
         let node = nodes.find(|it| it.is_leader() == (role == Role::Leader));
         let node = node.expect("the leader keeps leading");

@@ -53,10 +53,7 @@ fn track(runtime: &Runtime, name: &str, all: &[(usize, usize)], compression: Pee
     let count = if short() && varies_size { 1 } else { 2 };
     for medium in media().into_iter().take(count) {
         for (clients, bytes) in cases(all) {
-            group.throughput(Throughput::ElementsAndBytes {
-                elements: 1,
-                bytes: bytes as u64,
-            });
+            group.throughput(Throughput::ElementsAndBytes { elements: 1, bytes: bytes as u64 });
             // Started by the first sample, so that a list or a filter starts nothing.
             let mut load = None;
             let id = BenchmarkId::new(medium.name, if varies_size { bytes } else { clients });
@@ -75,10 +72,9 @@ fn track(runtime: &Runtime, name: &str, all: &[(usize, usize)], compression: Pee
 }
 
 async fn compare_roles(disk: &Medium) {
-    let mut table =
-        "| clients | at the leader | through a follower | ratio | processor time a command, µs |\n\
+    let mut table = "| clients | at the leader | through a follower | ratio | processor time a command, µs |\n\
         |---|---|---|---|---|"
-            .to_owned();
+        .to_owned();
     for (clients, bytes) in cases(&CLIENTS[..3]) {
         let mut load = Load::start(disk, clients, bytes, PeerCompression::None).await;
         let mut rounds = Vec::new();
@@ -113,13 +109,7 @@ async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
         "follower" => Role::Follower,
         _ => panic!("{role:?} is neither leader nor follower"),
     };
-    let mut load = Load::start(
-        &medium.expect("ram or disk"),
-        clients,
-        bytes,
-        PeerCompression::None,
-    )
-    .await;
+    let mut load = Load::start(&medium.expect("ram or disk"), clients, bytes, PeerCompression::None).await;
     for line in std::io::stdin().lines() {
         line.expect("standard input");
         let Sample { rate, processor_us } = load.run_for(role, SAMPLE_TIME).await;
@@ -137,23 +127,12 @@ fn main() {
     if ARGS.runs_criterion(&["follower", "store"]) {
         track(&runtime, "cluster_commit", &CLIENTS, PeerCompression::None);
         if ARGS.includes_long() {
-            track(
-                &runtime,
-                "cluster_payload",
-                &PAYLOADS,
-                PeerCompression::None,
-            );
+            track(&runtime, "cluster_payload", &PAYLOADS, PeerCompression::None);
             track(&runtime, "cluster_lz4", &PAYLOADS, PeerCompression::Lz4);
             states::track(&runtime);
         }
     }
-    let long = [
-        "cluster_payload",
-        "cluster_lz4",
-        "cluster_state",
-        "follower",
-        "store",
-    ];
+    let long = ["cluster_payload", "cluster_lz4", "cluster_state", "follower", "store"];
     ARGS.mention("cluster", &long);
     let [_, disk] = media();
     if ARGS.runs_load("follower") {

@@ -87,9 +87,7 @@ impl DiskBytes {
             value.map_or(0, |value| value.trim().parse().expect("a number"))
         };
         let process = Path::new("/proc/self");
-        let threads = std::fs::read_dir(process.join("task"))
-            .into_iter()
-            .flatten();
+        let threads = std::fs::read_dir(process.join("task")).into_iter().flatten();
         let forwarded: u64 = (threads.flatten().map(|thread| thread.path()))
             .filter(|thread| text(thread, "comm").trim() == FORWARDER)
             .map(|thread| count(&thread, "wchar:"))
@@ -103,10 +101,7 @@ impl DiskBytes {
 
     fn since(before: Self) -> Self {
         let now = Self::so_far();
-        Self {
-            written: now.written.saturating_sub(before.written),
-            read: now.read - before.read,
-        }
+        Self { written: now.written.saturating_sub(before.written), read: now.read - before.read }
     }
 
     pub(crate) fn add(&mut self, other: Self) {
@@ -135,11 +130,7 @@ pub(crate) struct Run {
 
 /// Makes `count` writes that are numbered from `first`, each client one at a time, while the readers read.
 pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Run {
-    let (next, end, start) = (
-        Arc::new(AtomicU64::new(first)),
-        first + count,
-        Instant::now(),
-    );
+    let (next, end, start) = (Arc::new(AtomicU64::new(first)), first + count, Instant::now());
     let disk_before = DiskBytes::so_far();
     let (mut clients, mut readers) = (JoinSet::new(), JoinSet::new());
     for node in 0..NODES {

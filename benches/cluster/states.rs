@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use conveyor_raft::router::Outcome;
 use conveyor_raft::{
-    ApplyContext, InMemory, PeerCompression, RaftNode, ReadConsistency, RouterCommand, RouterState,
-    RouterStateMachine, SerdeStateMachine, StateMachine,
+    ApplyContext, InMemory, PeerCompression, RaftNode, ReadConsistency, RouterCommand, RouterState, RouterStateMachine,
+    SerdeStateMachine, StateMachine,
 };
 use criterion::Throughput;
 use imbl::OrdMap;
@@ -89,9 +89,7 @@ impl SerdeStateMachine for Persistent {
 
 impl Keyed for InMemory<Persistent> {
     fn full(keys: u64) -> Self {
-        Self::new(Persistent(
-            (0..keys).map(|nth| map::pair(nth, keys)).collect(),
-        ))
+        Self::new(Persistent((0..keys).map(|nth| map::pair(nth, keys)).collect()))
     }
 
     fn command(nth: u64, keys: u64) -> (String, String) {
@@ -115,21 +113,12 @@ fn source_and_partition(nth: u64, keys: u64) -> (String, u32) {
 
 fn commit_offset(nth: u64, keys: u64) -> RouterCommand {
     let (source_id, partition) = source_and_partition(nth, keys);
-    RouterCommand::CommitSourceOffset {
-        source_id,
-        partition,
-        offset: nth,
-        rewind: false,
-    }
+    RouterCommand::CommitSourceOffset { source_id, partition, offset: nth, rewind: false }
 }
 
 impl Keyed for RouterStateMachine {
     fn full(keys: u64) -> Self {
-        let before_the_log = ApplyContext {
-            index: 0,
-            term: 0,
-            time_us: 0,
-        };
+        let before_the_log = ApplyContext { index: 0, term: 0, time_us: 0 };
         let mut router = Self::new();
         for nth in 0..keys {
             router.apply(&before_the_log, commit_offset(nth, keys));
@@ -184,17 +173,12 @@ struct Load<S: Keyed> {
 impl<S: Keyed> Load<S> {
     async fn start(medium: &Medium, keys: u64) -> Self {
         let (folder, states) = (medium.folder(), std::array::from_fn(|_| S::full(keys)));
-        let cluster =
-            BenchCluster::start_with(states, &folder, PeerCompression::None, |it| it).await;
+        let cluster = BenchCluster::start_with(states, &folder, PeerCompression::None, |it| it).await;
         // A node's first snapshot comes early, since it does not know the size of its state yet.
         for node in &cluster.nodes {
             node.take_snapshot(TIMEOUT).await.expect("a snapshot");
         }
-        let handles = Handles {
-            leader: cluster.leader().await,
-            nodes: cluster.nodes.clone(),
-            keys,
-        };
+        let handles = Handles { leader: cluster.leader().await, nodes: cluster.nodes.clone(), keys };
         Self {
             cluster,
             snapshots: handles.leader.status().snapshots.taken,
@@ -236,11 +220,7 @@ impl<S: Keyed> Load<S> {
 }
 
 fn track_one<S: Keyed>(runtime: &Runtime, name: &str) {
-    let (keys, commands) = if short() {
-        (SHORT_RUN_SIZE, SHORT_RUN_SIZE)
-    } else {
-        (KEYS, COMMANDS)
-    };
+    let (keys, commands) = if short() { (SHORT_RUN_SIZE, SHORT_RUN_SIZE) } else { (KEYS, COMMANDS) };
     let mut criterion = harness::criterion(SAMPLES, 30);
     let mut group = harness::group(&mut criterion, "cluster_state");
     group.throughput(Throughput::Elements(commands));

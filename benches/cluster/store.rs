@@ -40,11 +40,7 @@ fn open(dir: &Path, node: u64) -> OnDisk<Map> {
 
 /// Syncs as often as the manual advises. Without a tail, even a small store is sent as an export.
 fn configure(builder: NodeBuilder) -> NodeBuilder {
-    builder.snapshots(SnapshotOptions {
-        every_entries: 1000,
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    })
+    builder.snapshots(SnapshotOptions { every_entries: 1000, keep_tail_entries: 0, ..SnapshotOptions::default() })
 }
 
 /// Inserts the keys in a scattered order, and returns the time until every node has them.
@@ -79,10 +75,7 @@ async fn wait_for_keys(node: &Node, index: u64, keys: u64) {
 /// Returns the time from the request until the member has the whole state.
 async fn add(leader: &Node, member: &Node, keys: u64) -> Duration {
     leader.take_snapshot(TIMEOUT).await.expect("synced");
-    eventually("compaction", || {
-        (leader.status().log_start.index > 0).then_some(())
-    })
-    .await;
+    eventually("compaction", || (leader.status().log_start.index > 0).then_some(())).await;
     let waiting = eventually("the new node", || leader.waiting_nodes().pop()).await;
     let start = Instant::now();
     let added = leader.change_members(vec![Change::AddVoter(waiting)], ChangeOptions::default());
@@ -93,15 +86,12 @@ async fn add(leader: &Node, member: &Node, keys: u64) -> Duration {
 pub(crate) async fn print_table(disk: &Medium) {
     let dir = tempfile::tempdir_in(disk.folder()).expect("a folder");
     let stores = [1, 2, 3].map(|node| open(dir.path(), node));
-    let cluster =
-        BenchCluster::start_with(stores, dir.path(), PeerCompression::None, configure).await;
+    let cluster = BenchCluster::start_with(stores, dir.path(), PeerCompression::None, configure).await;
     let megabytes = megabytes();
     let keys = megabytes * 1_000_000 / VALUE_BYTES as u64;
     let rate = keys as f64 / fill(&cluster, keys).await.as_secs_f64();
     let member = cluster.start_fourth(open(dir.path(), 4), configure).await;
-    let seconds = add(&cluster.leader().await, &member, keys)
-        .await
-        .as_secs_f64();
+    let seconds = add(&cluster.leader().await, &member, keys).await.as_secs_f64();
     cluster.verify_and_stop().await;
     member.shutdown().await;
     disk.print_floor();

@@ -13,15 +13,7 @@ use criterion::measurement::WallTime;
 use criterion::{BenchmarkGroup, Criterion, SamplingMode};
 
 /// The words that name loads, in all benches.
-const LOADS: [&str; 7] = [
-    "follower",
-    "store",
-    "service",
-    "shipped",
-    "load",
-    "overload",
-    "placement",
-];
+const LOADS: [&str; 7] = ["follower", "store", "service", "shipped", "load", "overload", "placement"];
 
 /// The options of criterion that take a value. It does not tell what it has parsed.
 const WITH_VALUE: [&str; 17] = [
@@ -68,8 +60,7 @@ impl Args {
                 continue;
             }
             // Short options may be joined, as in `-vs NAME`, and may hold their value, as in `-sNAME`.
-            let ends_in_short =
-                !arg.starts_with("--") && arg.find(SHORT_WITH_VALUE) == Some(arg.len() - 1);
+            let ends_in_short = !arg.starts_with("--") && arg.find(SHORT_WITH_VALUE) == Some(arg.len() - 1);
             if ends_in_short || WITH_VALUE.contains(&arg.as_str()) {
                 given.next();
             }
@@ -184,23 +175,14 @@ pub(crate) fn undisturbed(count: u64, mut piece: impl FnMut() -> Duration) -> Du
 /// Tests the parser. A bench without libtest's harness has no `#[test]`.
 pub(crate) fn check() {
     let parse = |line: &str| Args::parse(line.split(' ').chain(["--bench"]).map(str::to_owned));
-    for line in [
-        "--save-baseline load",
-        "--baseline=load",
-        "--quick -b load",
-        "-vs load",
-        "-sload",
-    ] {
+    for line in ["--save-baseline load", "--baseline=load", "--quick -b load", "-vs load", "-sload"] {
         let args = parse(line);
         assert!(!args.runs_load("load") && !args.includes_long(), "{line}");
         assert!(args.runs_criterion(&["load"]), "{line}");
     }
     for line in ["load", "-sabc load", "--baseline=a load", "--exact load"] {
         let args = parse(line);
-        assert!(
-            args.runs_load("load") && !args.runs_load("overload"),
-            "{line}"
-        );
+        assert!(args.runs_load("load") && !args.runs_load("overload"), "{line}");
         assert!(!args.runs_criterion(&["load"]), "{line}");
         assert!(args.runs_criterion(&[]) && args.includes_long(), "{line}");
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use conveyor_raft::types::{ClusterId, EntryKind, LogId, LogIndex, WriteId};
 use conveyor_raft::wal::{
-    Append, EventSink, Lane, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, MediumEvent,
-    NewEntry, SyncPolicy, Task, Write, WriteError,
+    Append, EventSink, Lane, LogIdentity, LogOptions, LogStorage, MappedDir, Medium, MediumEvent, NewEntry, SyncPolicy,
+    Task, Write, WriteError,
 };
 use tempfile::TempDir;
 
@@ -45,13 +45,8 @@ impl Group {
             let bytes: Vec<u8> = words.flat_map(u64::to_le_bytes).collect();
             Bytes::from(bytes).slice(..size)
         };
-        let entries: Vec<_> = (0..len)
-            .map(|_| NewEntry {
-                kind: EntryKind::Command,
-                time_us: 1,
-                payload: payload(),
-            })
-            .collect();
+        let entries: Vec<_> =
+            (0..len).map(|_| NewEntry { kind: EntryKind::Command, time_us: 1, payload: payload() }).collect();
         Self { size, entries }
     }
 
@@ -70,10 +65,7 @@ impl Inline {
     /// A directory whose events go to `sink`.
     pub(crate) fn open(dir: &Path, sink: EventSink, options: &LogOptions) -> Self {
         let dir = MappedDir::open(dir, Arc::clone(&sink), options);
-        Self {
-            dir: dir.expect("the directory opens"),
-            sink,
-        }
+        Self { dir: dir.expect("the directory opens"), sink }
     }
 }
 
@@ -93,10 +85,7 @@ impl Medium for Inline {
     }
 }
 
-const IDENTITY: LogIdentity = LogIdentity {
-    cluster: ClusterId([7; 16]),
-    node: 1,
-};
+const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId([7; 16]), node: 1 };
 
 /// A log and its owner's loop.
 pub(crate) struct OwnLog<M: Medium = MappedDir> {
@@ -196,11 +185,7 @@ impl<M: Medium> OwnLog<M> {
                 hard_state: None,
                 genesis: None,
                 truncate_from: None,
-                append: Append::Entries {
-                    first: self.log.last().index + 1,
-                    term: TERM,
-                    entries,
-                },
+                append: Append::Entries { first: self.log.last().index + 1, term: TERM, entries },
             };
             match self.log.write(write) {
                 Ok(()) => break,

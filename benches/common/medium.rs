@@ -18,16 +18,8 @@ pub(crate) fn media() -> [Medium; 2] {
     // Cargo tells it to benches only; what else is built with this module stays off the disk.
     let disk = PathBuf::from(option_env!("CARGO_TARGET_TMPDIR").unwrap_or_default());
     [
-        Medium {
-            name: "ram",
-            variable: "CONVEYOR_BENCH_RAM",
-            default: "/dev/shm".into(),
-        },
-        Medium {
-            name: "disk",
-            variable: "CONVEYOR_BENCH_DISK",
-            default: disk,
-        },
+        Medium { name: "ram", variable: "CONVEYOR_BENCH_RAM", default: "/dev/shm".into() },
+        Medium { name: "disk", variable: "CONVEYOR_BENCH_DISK", default: disk },
     ]
 }
 
@@ -46,11 +38,7 @@ impl Medium {
             "{} is on {kind}: set {} to a folder on {}",
             folder.display(),
             self.variable,
-            if self.name == "ram" {
-                "tmpfs"
-            } else {
-                "a disk"
-            },
+            if self.name == "ram" { "tmpfs" } else { "a disk" },
         );
         folder
     }

@@ -12,9 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
-use conveyor_raft::{
-    Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine, StateMachine,
-};
+use conveyor_raft::{Cluster, NodeBuilder, PeerCompression, RaftConfig, RaftNode, RouterStateMachine, StateMachine};
 use tempfile::TempDir;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,31 +85,19 @@ impl<S: StateMachine> BenchCluster<S> {
             let members = (1..).zip(addresses.iter().map(ToString::to_string));
             let credentials = certificates.credentials(node_id).expect("credentials");
             let data = dir.path().join(format!("node-{node_id}"));
-            let cluster =
-                Cluster::new(data, credentials, *listen, members).compression(compression);
+            let cluster = Cluster::new(data, credentials, *listen, members).compression(compression);
             let node = configure(builder(node_id)).start(state, cluster);
             nodes.push(node.await.expect("the node starts"));
         }
         for node in &nodes {
             node.wait_for_leader().await.expect("a leader");
         }
-        Self {
-            nodes,
-            certificates,
-            dir,
-        }
+        Self { nodes, certificates, dir }
     }
 
     /// Starts a node that waits to be added. The caller stops it.
-    pub(crate) async fn start_fourth(
-        &self,
-        state: S,
-        configure: fn(NodeBuilder) -> NodeBuilder,
-    ) -> RaftNode<S> {
-        let members = self
-            .nodes
-            .iter()
-            .map(|node| (node.id(), node.peer_address().to_string()));
+    pub(crate) async fn start_fourth(&self, state: S, configure: fn(NodeBuilder) -> NodeBuilder) -> RaftNode<S> {
+        let members = self.nodes.iter().map(|node| (node.id(), node.peer_address().to_string()));
         let credentials = self.certificates.credentials(4).expect("credentials");
         let data = self.dir.path().join("node-4");
         let cluster = Cluster::joining(data, credentials, free_addresses(1)[0], members);
@@ -120,10 +106,7 @@ impl<S: StateMachine> BenchCluster<S> {
     }
 
     pub(crate) async fn leader(&self) -> RaftNode<S> {
-        eventually("a leader", || {
-            self.nodes.iter().find(|it| it.is_leader()).cloned()
-        })
-        .await
+        eventually("a leader", || self.nodes.iter().find(|it| it.is_leader()).cloned()).await
     }
 
     /// Checks that all nodes reach the same state, have synced and use mutual TLS, and then stops them.

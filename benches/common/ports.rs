@@ -16,9 +16,7 @@ pub(crate) fn free_addresses(host: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
         let offset = (first + TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len();
         SocketAddr::from((host, PORTS.start + offset as u16))
     };
-    let is_free = |address: &SocketAddr| {
-        TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
-    };
+    let is_free = |address: &SocketAddr| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok();
     let free: Vec<_> = PORTS.map(next).filter(is_free).take(count).collect();
     assert_eq!(free.len(), count, "free ports on {host}");
     free

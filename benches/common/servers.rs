@@ -44,12 +44,7 @@ impl Servers {
     }
 
     /// As [`start`](Self::start), with further variables in the environment of the nodes.
-    pub(crate) fn start_with(
-        side: &Side,
-        certs_program: &Path,
-        is_test: bool,
-        variables: &[(&str, &str)],
-    ) -> Self {
+    pub(crate) fn start_with(side: &Side, certs_program: &Path, is_test: bool, variables: &[(&str, &str)]) -> Self {
         let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
         // On a loopback address of this process, no other program takes a port before its node has started.
         let [_, a, b, c] = std::process::id().to_be_bytes();
@@ -72,12 +67,7 @@ impl Servers {
             } else {
                 let file = folder.join(format!("node-{node}.toml"));
                 fs::write(&file, settings(side, node, is_test)).expect("a file");
-                serve(
-                    command.arg("serve").arg("--config").arg(file),
-                    node,
-                    *listen,
-                    peers,
-                );
+                serve(command.arg("serve").arg("--config").arg(file), node, *listen, peers);
             }
             let log = File::create(servers.log(node)).expect("a file");
             command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -124,8 +114,7 @@ impl Servers {
             let dir = self.folder.path().join(format!("data-{}", node + 1));
             let entries = fs::read_dir(dir).ok()?;
             let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-            let is_snapshot =
-                |name: &String| name.starts_with("snap-") && !name.ends_with(".partial");
+            let is_snapshot = |name: &String| name.starts_with("snap-") && !name.ends_with(".partial");
             names.filter(is_snapshot).max()
         })
     }
@@ -169,11 +158,7 @@ pub(crate) fn processor_seconds(process: u32) -> f64 {
 
 /// Makes a relative path absolute, since the nodes run in another directory. A bare name is left for `PATH`.
 pub(crate) fn locate(program: &str) -> PathBuf {
-    if program.contains('/') {
-        std::path::absolute(program).expect("a path")
-    } else {
-        program.into()
-    }
+    if program.contains('/') { std::path::absolute(program).expect("a path") } else { program.into() }
 }
 
 /// Returns `None` if the program is not installed.
@@ -256,9 +241,7 @@ fn serve(command: &mut Command, node: usize, listen: SocketAddr, peers: &[Socket
 fn etcd(command: &mut Command, side: &Side, node: usize, listen: SocketAddr, peers: &[SocketAddr]) {
     let scheme = if side.has_tls { "https" } else { "http" };
     let members = (1..).zip(peers);
-    let members: Vec<_> = members
-        .map(|(id, it)| format!("{id}=http://{it}"))
-        .collect();
+    let members: Vec<_> = members.map(|(id, it)| format!("{id}=http://{it}")).collect();
     command.args([
         format!("--name={node}"),
         format!("--data-dir=data-{node}"),

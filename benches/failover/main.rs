@@ -43,9 +43,7 @@ fn main() {
 
 fn start() -> Processes {
     let [_, disk] = common::medium::media();
-    println!(
-        "election timeouts {TIMEOUT_MIN_MS} to {TIMEOUT_MAX_MS} ms, heartbeats every {HEARTBEAT_MS} ms"
-    );
+    println!("election timeouts {TIMEOUT_MIN_MS} to {TIMEOUT_MAX_MS} ms, heartbeats every {HEARTBEAT_MS} ms");
     let processes = Processes::start(&disk.folder());
     disk.print_floor();
     processes
@@ -53,12 +51,7 @@ fn start() -> Processes {
 
 /// Has criterion do it so often, each time once, and prints the quantiles of what `once` returns, in
 /// microseconds.
-fn measure(
-    name: &str,
-    count: usize,
-    processes: &mut Option<Processes>,
-    once: fn(&mut Processes) -> u64,
-) {
+fn measure(name: &str, count: usize, processes: &mut Option<Processes>, once: fn(&mut Processes) -> u64) {
     let mut criterion = harness::criterion(count, 1);
     let mut group = harness::group(&mut criterion, "failover");
     // Nothing is to be warmed up, and no sample is to be of more than one.
@@ -112,10 +105,5 @@ fn report(what: &str, times: &mut [u64]) {
     let ms = |micros: u64| micros as f64 / 1000.0;
     let at = |share| ms(percentile(times, share));
     let (count, most) = (times.len(), ms(times[times.len() - 1]));
-    println!(
-        "{what}: median {:.2} ms, p90 {:.2}, p99 {:.2}, most {most:.2}; {count} times",
-        at(50),
-        at(90),
-        at(99)
-    );
+    println!("{what}: median {:.2} ms, p90 {:.2}, p99 {:.2}, most {most:.2}; {count} times", at(50), at(90), at(99));
 }

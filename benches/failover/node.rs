@@ -5,9 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conveyor_raft::quic::{CredentialFiles, Credentials};
-use conveyor_raft::{
-    Cluster, NodeId, RaftConfig, RaftNode, RaftRole, RouterCommand, RouterStateMachine,
-};
+use conveyor_raft::{Cluster, NodeId, RaftConfig, RaftNode, RaftRole, RouterCommand, RouterStateMachine};
 
 use crate::clock::now;
 
@@ -72,11 +70,7 @@ pub(crate) async fn run(Task(id, folder, addresses): Task) {
 /// Proposes for as long as this node leads, and prints when each command was committed.
 async fn propose(node: RaftNode, task: usize) {
     let mut watch = node.watch_status();
-    while watch
-        .wait_for(|view| view.role == RaftRole::Leader)
-        .await
-        .is_ok()
-    {
+    while watch.wait_for(|view| view.role == RaftRole::Leader).await.is_ok() {
         let command = RouterCommand::CommitSourceOffset {
             source_id: format!("failover/{}/{task}", node.id()),
             partition: 1,
@@ -95,12 +89,7 @@ async fn tell(node: RaftNode) {
     let mut watch = node.watch_status();
     loop {
         let view = watch.current();
-        say(format_args!(
-            "S {} {} {}",
-            view.leader.unwrap_or_default(),
-            view.commit,
-            view.applied
-        ));
+        say(format_args!("S {} {} {}", view.leader.unwrap_or_default(), view.commit, view.applied));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -36,8 +36,7 @@ impl Processes {
     pub(crate) fn start(folder: &Path) -> Self {
         let folder = tempfile::tempdir_in(folder).expect("a folder");
         let made = certs::generate("failover", &NODES, &[]).expect("certificates");
-        crate::common::write_certs(&folder.path().join("certs"), &made)
-            .expect("certificates are written");
+        crate::common::write_certs(&folder.path().join("certs"), &made).expect("certificates are written");
         let addresses = crate::common::free_addresses(NODES.len());
         let (heard, lines) = channel();
         let mut processes = Self {
@@ -89,11 +88,7 @@ impl Processes {
         if kind == Some("C") {
             return Some(next());
         }
-        self.seen[node as usize - 1] = Seen {
-            leader: next(),
-            commit: next(),
-            applied: next(),
-        };
+        self.seen[node as usize - 1] = Seen { leader: next(), commit: next(), applied: next() };
         None
     }
 
@@ -111,10 +106,7 @@ impl Processes {
             if leader == 0 || !self.seen.iter().all(|seen| close(seen) && up(seen)) {
                 since = now();
             }
-            assert!(
-                begun.elapsed() < Duration::from_secs(60),
-                "it does not settle"
-            );
+            assert!(begun.elapsed() < Duration::from_secs(60), "it does not settle");
         }
         self.leader()
     }
@@ -158,9 +150,7 @@ impl Processes {
     /// Asks a leader to transfer its leadership, and returns the time.
     pub(crate) fn transfer(&mut self, leader: NodeId) -> u64 {
         let child = self.running[leader as usize - 1].as_mut();
-        let order = child
-            .and_then(|child| child.stdin.as_mut())
-            .expect("it runs");
+        let order = child.and_then(|child| child.stdin.as_mut()).expect("it runs");
         let asked = now();
         order.write_all(b"transfer\n").expect("an order");
         asked

@@ -52,9 +52,7 @@ impl Kind {
 /// The calls a second of one sidecar, counting the kinds that `counts` accepts.
 pub(crate) fn rate_of_sidecar(counts: impl Fn(Kind) -> bool) -> f64 {
     let kinds = MIXTURE.iter().filter(|(kind, ..)| counts(*kind));
-    kinds
-        .map(|(_, count, period)| f64::from(*count) / period)
-        .sum()
+    kinds.map(|(_, count, period)| f64::from(*count) / period).sum()
 }
 
 /// A call that a sidecar, one of its services or the operator repeats.
@@ -87,13 +85,7 @@ impl Call {
 
     /// The heartbeat of a sidecar without services, in a fleet that offers the stages of `pools` different pipelines.
     pub(crate) fn heartbeat(sidecar: u32, pools: u32) -> Self {
-        Self {
-            sidecar,
-            kind: Kind::Heartbeat,
-            nth: 0,
-            pool: pool_of(sidecar) % pools,
-            number: sidecar,
-        }
+        Self { sidecar, kind: Kind::Heartbeat, nth: 0, pool: pool_of(sidecar) % pools, number: sidecar }
     }
 
     pub(crate) fn reconcile(pipeline: u32, pools: u32) -> [Self; 2] {
@@ -136,10 +128,7 @@ impl Call {
                 stream: Some(self.number),
                 ..unary(
                     "/conveyor_etl.registry.ServiceRegistry/Heartbeat",
-                    &registry::HeartbeatRequest {
-                        service_id: service_id(number, nth as usize),
-                        ..Default::default()
-                    },
+                    &registry::HeartbeatRequest { service_id: service_id(number, nth as usize), ..Default::default() },
                 )
             },
             Kind::GroupOffset => unary(
@@ -154,12 +143,7 @@ impl Call {
             ),
             Kind::SourceOffset => unary(
                 "/conveyor_etl.checkpoint.CheckpointService/CommitOffset",
-                &checkpoint::CommitOffsetRequest {
-                    source_id,
-                    partition: nth,
-                    offset: position,
-                    timestamp: None,
-                },
+                &checkpoint::CommitOffsetRequest { source_id, partition: nth, offset: position, timestamp: None },
             ),
             Kind::Watermark => unary(
                 "/conveyor_etl.checkpoint.CheckpointService/ReportWatermark",
@@ -200,12 +184,7 @@ pub(crate) fn is_success(response: &[u8]) -> bool {
 }
 
 pub(crate) fn unary(path: &'static str, message: &impl Message) -> Request {
-    Request {
-        path,
-        message: message.encode_to_vec(),
-        stream: None,
-        expiry: None,
-    }
+    Request { path, message: message.encode_to_vec(), stream: None, expiry: None }
 }
 
 fn sidecar_id(sidecar: u32) -> String {
@@ -256,11 +235,7 @@ fn heartbeat(number: u32, pool: u32) -> Request {
 
 /// Registers a sidecar that offers a stage of the first pipeline, at the address with this number.
 pub(crate) fn register_replica(number: u32, stage: usize, address: u32) -> Request {
-    register_pod(
-        number,
-        (format!("{}-0", SERVICES[stage]), type_of(stage)),
-        address,
-    )
+    register_pod(number, (format!("{}-0", SERVICES[stage]), type_of(stage)), address)
 }
 
 fn register_pod(number: u32, (service_name, service_type): (String, i32), address: u32) -> Request {
@@ -316,24 +291,17 @@ pub(crate) fn join_group(sidecar: u32) -> Request {
 
 pub(crate) fn create_pipeline(number: u32, pool: u32) -> Request {
     let config = Some(pipeline(number, pool));
-    unary(
-        "/conveyor_etl.router.RouterAdmin/CreatePipeline",
-        &router::CreatePipelineRequest { config },
-    )
+    unary("/conveyor_etl.router.RouterAdmin/CreatePipeline", &router::CreatePipelineRequest { config })
 }
 
 fn update_pipeline(number: u32, pool: u32) -> Request {
-    let request = router::UpdatePipelineRequest {
-        pipeline_id: pipeline_id(number),
-        config: Some(pipeline(number, pool)),
-    };
+    let request =
+        router::UpdatePipelineRequest { pipeline_id: pipeline_id(number), config: Some(pipeline(number, pool)) };
     unary("/conveyor_etl.router.RouterAdmin/UpdatePipeline", &request)
 }
 
 fn enable_pipeline(number: u32) -> Request {
-    let request = router::EnablePipelineRequest {
-        pipeline_id: pipeline_id(number),
-    };
+    let request = router::EnablePipelineRequest { pipeline_id: pipeline_id(number) };
     unary("/conveyor_etl.router.RouterAdmin/EnablePipeline", &request)
 }
 

@@ -23,19 +23,13 @@ fn lease_of(renewal: Call) -> i64 {
 }
 
 pub(crate) fn grant_lease(renewal: Call) -> Request {
-    let grant = LeaseGrantRequest {
-        ttl: LEASE_SECONDS as i64,
-        id: lease_of(renewal),
-    };
+    let grant = LeaseGrantRequest { ttl: LEASE_SECONDS as i64, id: lease_of(renewal) };
     unary(GRANT_LEASE, &grant)
 }
 
 pub(crate) fn renew_lease(renewal: Call) -> Request {
     let id = lease_of(renewal);
-    Request {
-        stream: Some(renewal.number),
-        ..unary("/etcdserverpb.Lease/LeaseKeepAlive", &Lease { id })
-    }
+    Request { stream: Some(renewal.number), ..unary("/etcdserverpb.Lease/LeaseKeepAlive", &Lease { id }) }
 }
 
 pub(crate) fn is_renewed(response: &[u8]) -> bool {

@@ -109,17 +109,8 @@ impl Fleet {
     }
 
     /// As [`Fleet::start`], with another number of connections, and with variables for the nodes.
-    pub(crate) fn start_with(
-        side: &Side,
-        options: &Options,
-        connections: usize,
-        variables: &[(&str, &str)],
-    ) -> Self {
-        let certs_program = if side.is_etcd {
-            &options.program
-        } else {
-            &side.program
-        };
+    pub(crate) fn start_with(side: &Side, options: &Options, connections: usize, variables: &[(&str, &str)]) -> Self {
+        let certs_program = if side.is_etcd { &options.program } else { &side.program };
         let servers = Servers::start_with(side, certs_program, options.is_test, variables);
         let (nodes, tls) = (servers.addresses.clone(), servers.tls.clone());
         let count = connections.max(NODES);
@@ -131,10 +122,7 @@ impl Fleet {
             start: Instant::now(),
             sidecars: 0,
             moved: 0,
-            liveness: Schedule {
-                pace: 1.0,
-                ..Schedule::default()
-            },
+            liveness: Schedule { pace: 1.0, ..Schedule::default() },
             progress: Schedule::default(),
             depth: None,
             open: 0,
@@ -225,8 +213,7 @@ impl Fleet {
         // The first renewal opens a stream, and the first offset of a partition gives it an owner. The first sidecar
         // makes all its calls, which shows that the nodes accept every kind.
         let first = new.flat_map(Call::all_of);
-        let first = first
-            .filter(|it| it.sidecar == 0 || matches!(it.kind, Kind::Renewal | Kind::GroupOffset));
+        let first = first.filter(|it| it.sidecar == 0 || matches!(it.kind, Kind::Renewal | Kind::GroupOffset));
         let first = first.map(|call| (call.number as usize, self.request(call)));
         let responses = self.complete(first.collect(), IN_FLIGHT);
         assert!(responses.iter().all(|it| calls::is_success(it)));
@@ -236,9 +223,7 @@ impl Fleet {
         let calls = new.flat_map(Call::all_of);
         let renewals: Vec<_> = calls.filter(|call| call.kind == Kind::Renewal).collect();
         for request in [etcd::grant_lease, etcd::renew_lease] {
-            let requests = renewals
-                .iter()
-                .map(|call| (call.connection(), request(*call)));
+            let requests = renewals.iter().map(|call| (call.connection(), request(*call)));
             // With more in flight, a slow etcd would let them time out, and fall further behind with each repetition.
             self.complete(requests.collect(), IN_FLIGHT / 8);
         }
@@ -255,10 +240,8 @@ impl Fleet {
     /// From now on, paces offsets, watermarks and checkpoints so that all calls come to `rate` a second.
     pub(crate) fn offer(&mut self, rate: f64) {
         let of_each = rate / f64::from(self.sidecars) - calls::rate_of_sidecar(Kind::keeps_alive);
-        let mut progress = Schedule {
-            pace: of_each / calls::rate_of_sidecar(|kind| !kind.keeps_alive()),
-            ..Schedule::default()
-        };
+        let mut progress =
+            Schedule { pace: of_each / calls::rate_of_sidecar(|kind| !kind.keeps_alive()), ..Schedule::default() };
         let all = (0..self.sidecars).flat_map(Call::all_of);
         let now = self.now();
         for call in all.filter(|it| !it.kind.keeps_alive() && of_each > 0.0) {
@@ -350,11 +333,7 @@ impl Fleet {
                 self.send(connection, request, Tag::SetUp(at));
                 sent += 1;
             }
-            assert!(
-                now < timeout,
-                "no answer to {}; last error: {last_error:?}",
-                requests[0].1.path
-            );
+            assert!(now < timeout, "no answer to {}; last error: {last_error:?}", requests[0].1.path);
             for (at, result) in self.exchange() {
                 sent -= 1;
                 match result {
@@ -426,13 +405,7 @@ impl Fleet {
                 break;
             };
             let tag = Tag::Load(self.earlier + self.outcomes.len());
-            self.outcomes.push(Outcome {
-                call,
-                due,
-                lag: now - due,
-                ended: f64::INFINITY,
-                code: None,
-            });
+            self.outcomes.push(Outcome { call, due, lag: now - due, ended: f64::INFINITY, code: None });
             let mut request = self.request(call);
             if !call.kind.keeps_alive() {
                 request.expiry = Some(self.start + Duration::from_secs_f64(due + LONGEST_WAIT));
@@ -472,12 +445,6 @@ fn is_transient(code: Code) -> bool {
     use Code::{ResourceExhausted, Unavailable, Unknown};
     matches!(
         code,
-        Aborted
-            | Cancelled
-            | DeadlineExceeded
-            | FailedPrecondition
-            | ResourceExhausted
-            | Unavailable
-            | Unknown
+        Aborted | Cancelled | DeadlineExceeded | FailedPrecondition | ResourceExhausted | Unavailable | Unknown
     )
 }

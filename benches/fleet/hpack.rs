@@ -75,10 +75,7 @@ impl StatusReader {
 
     fn literal(&self, block: &mut &[u8], prefix_bits: u32) -> Option<u8> {
         let is_status = match integer(block, prefix_bits) {
-            0 => matches!(
-                string(block),
-                (false, STATUS) | (true, STATUS_IN_HUFFMAN_CODE)
-            ),
+            0 => matches!(string(block), (false, STATUS) | (true, STATUS_IN_HUFFMAN_CODE)),
             index => self.entry(index).is_some(),
         };
         let (is_huffman, value) = string(block);

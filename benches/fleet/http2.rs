@@ -143,10 +143,7 @@ impl<T> Connection<T> {
         }
         self.cancel_expired(answers);
         while self.urgent.is_empty()
-            && self
-                .waiting
-                .front()
-                .is_some_and(|(request, _)| self.has_room(request))
+            && self.waiting.front().is_some_and(|(request, _)| self.has_room(request))
             && let Some((request, tag)) = self.waiting.pop_front()
         {
             self.write(&request, tag);
@@ -304,18 +301,9 @@ impl<T> Connection<T> {
             && let Some(message) = take_message(&mut stream.body)
         {
             let result = Ok(message);
-            answers.extend(
-                stream
-                    .unanswered
-                    .pop_front()
-                    .map(|tag| Answer { tag, result }),
-            );
+            answers.extend(stream.unanswered.pop_front().map(|tag| Answer { tag, result }));
         }
-        let code = if code == Code::Ok {
-            Code::Unknown
-        } else {
-            code
-        };
+        let code = if code == Code::Ok { Code::Unknown } else { code };
         fail(stream.unanswered, code, answers);
     }
 }
@@ -328,11 +316,7 @@ impl<T> Stream<T> {
             && let Some(message) = take_message(&mut self.body)
         {
             let result = Ok(message);
-            answers.extend(
-                self.unanswered
-                    .pop_front()
-                    .map(|tag| Answer { tag, result }),
-            );
+            answers.extend(self.unanswered.pop_front().map(|tag| Answer { tag, result }));
         }
     }
 }
@@ -346,10 +330,7 @@ fn take_message(body: &mut Vec<u8>) -> Option<Vec<u8>> {
 
 fn fail<T>(tags: impl IntoIterator<Item = T>, code: Code, answers: &mut Vec<Answer<T>>) {
     let result = Err(code);
-    answers.extend(tags.into_iter().map(|tag| Answer {
-        tag,
-        result: result.clone(),
-    }));
+    answers.extend(tags.into_iter().map(|tag| Answer { tag, result: result.clone() }));
 }
 
 fn frame(out: &mut Vec<u8>, kind: u8, flags: u8, id: u32, body: impl FnOnce(&mut Vec<u8>)) {
@@ -379,12 +360,7 @@ fn word(bytes: &[u8]) -> u32 {
 
 /// Checks that a connection follows a limit of streams that changes. A bench has no test harness, so each run calls this.
 pub(crate) fn check() {
-    let request = |stream, expiry| Request {
-        path: "/",
-        message: Vec::new(),
-        stream,
-        expiry,
-    };
+    let request = |stream, expiry| Request { path: "/", message: Vec::new(), stream, expiry };
     let limit = |streams: u32| {
         let mut bytes = Vec::new();
         frame(&mut bytes, SETTINGS, 0, 0, |out| {
@@ -395,9 +371,7 @@ pub(crate) fn check() {
     };
     let sent = |connection: &Connection<&'static str>| -> Vec<&str> {
         let streams = connection.streams.iter();
-        streams
-            .flat_map(|stream| stream.unanswered.clone())
-            .collect()
+        streams.flat_map(|stream| stream.unanswered.clone()).collect()
     };
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(3600);

@@ -89,15 +89,8 @@ pub(crate) fn run(options: &Options) -> Vec<Sweep> {
 
 fn sweep(side: &Side, options: &Options) -> Sweep {
     let mut fleet = Fleet::start(side, options);
-    println!(
-        "\n{}: {} connections, {:.1} KiB each",
-        side.name,
-        options.connections,
-        fleet.connection_memory / 1024.0
-    );
-    println!(
-        " offered answered  refused   p50 ms   p99 ms in 50 ms  µs/call      processors generator   MiB"
-    );
+    println!("\n{}: {} connections, {:.1} KiB each", side.name, options.connections, fleet.connection_memory / 1024.0);
+    println!(" offered answered  refused   p50 ms   p99 ms in 50 ms  µs/call      processors generator   MiB");
     let mut points: Vec<Point> = Vec::new();
     for &rate in &options.rates {
         fleet.grow_to(rate);
@@ -114,11 +107,7 @@ fn sweep(side: &Side, options: &Options) -> Sweep {
             break;
         }
     }
-    Sweep {
-        side: side.name.clone(),
-        points,
-        connection_memory: fleet.connection_memory,
-    }
+    Sweep { side: side.name.clone(), points, connection_memory: fleet.connection_memory }
 }
 
 /// Measures a fleet that offers `rate` calls a second, and then ends that load.

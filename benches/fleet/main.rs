@@ -68,11 +68,7 @@ fn main() {
         return;
     }
     let options = Options::read(ARGS.is_brief());
-    let connections = if shipped || load || placement {
-        options.connections
-    } else {
-        options.overload_connections
-    };
+    let connections = if shipped || load || placement { options.connections } else { options.overload_connections };
     allow_connections(connections);
     hpack::check();
     http2::check();

@@ -23,11 +23,7 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn read(is_test: bool) -> Self {
-        let default = if is_test {
-            "ours,ours-tls,other,etcd"
-        } else {
-            "ours,ours-tls,other,etcd,etcd-tls"
-        };
+        let default = if is_test { "ours,ours-tls,other,etcd" } else { "ours,ours-tls,other,etcd,etcd-tls" };
         Self::with_sides(is_test, variable("SIDES").as_deref().unwrap_or(default))
     }
 
@@ -36,11 +32,7 @@ impl Options {
             variable(name).unwrap_or_else(|| if is_test { in_test } else { usual }.to_owned())
         };
         let program = variable("PROGRAM");
-        let program = locate(
-            program
-                .as_deref()
-                .unwrap_or(env!("CARGO_BIN_EXE_conveyor-raft")),
-        );
+        let program = locate(program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_conveyor-raft")));
         let sides = list(sides).filter_map(|name| side(name, &program));
         let rates = text("RATES", RATES, "20,40");
         let mut rates: Vec<f64> = list(&rates).map(|it| positive("RATES", it)).collect();
@@ -98,16 +90,10 @@ fn side(name: &str, ours: &Path) -> Option<Side> {
             };
             (format!("etcd {version}"), program)
         }
-        _ => panic!(
-            "CONVEYOR_FLEET_SIDES: {name:?} is not ours, other or etcd, with or without -tls"
-        ),
+        _ => panic!("CONVEYOR_FLEET_SIDES: {name:?} is not ours, other or etcd, with or without -tls"),
     };
     Some(Side {
-        name: if has_tls {
-            format!("{label}, TLS")
-        } else {
-            label
-        },
+        name: if has_tls { format!("{label}, TLS") } else { label },
         program,
         is_etcd: base == "etcd",
         has_tls,

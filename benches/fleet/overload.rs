@@ -70,17 +70,9 @@ impl Step {
             memory = fleet.servers.memory().into_iter().fold(memory, f64::max);
         }
         let end = fleet.now();
-        let used = fleet
-            .servers
-            .processor_seconds()
-            .into_iter()
-            .zip(used_before);
+        let used = fleet.servers.processor_seconds().into_iter().zip(used_before);
         let most_used = used.map(|(now, before)| now - before).fold(0.0, f64::max);
-        Self {
-            span: start..end,
-            memory: memory / f64::from(1 << 20),
-            cores: most_used / (end - start),
-        }
+        Self { span: start..end, memory: memory / f64::from(1 << 20), cores: most_used / (end - start) }
     }
 
     fn summary(&self, outcomes: &[Outcome]) -> Summary {
@@ -90,11 +82,8 @@ impl Step {
 }
 
 pub(crate) fn run(side: &Side, options: &Options) -> Run {
-    let (sidecars, depths, time_scale) = if options.is_test {
-        (12, [4, 8], 0.01)
-    } else {
-        (SIDECARS, CLOSED_LOOP_DEPTHS, 1.0)
-    };
+    let (sidecars, depths, time_scale) =
+        if options.is_test { (12, [4, 8], 0.01) } else { (SIDECARS, CLOSED_LOOP_DEPTHS, 1.0) };
     let mut fleet = Fleet::start_with(side, options, options.overload_connections, &TIMEOUTS);
     fleet.add_sidecars_with_leases(sidecars);
     let leases = fleet.leases();
@@ -102,17 +91,9 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
 
     let throttle = Throttle::start(fleet.servers.process_ids(), options.cores);
     let closed_loop_rate = closed_loop_rate(&mut fleet, depths, CLOSED_LOOP_SECONDS * time_scale);
-    println!(
-        "\n{}: a closed-loop rate of {closed_loop_rate:.0} calls a second",
-        side.name
-    );
-    let mut offer = |multiple: f64, seconds: f64| {
-        Step::run(
-            &mut fleet,
-            multiple * closed_loop_rate,
-            seconds * time_scale,
-        )
-    };
+    println!("\n{}: a closed-loop rate of {closed_loop_rate:.0} calls a second", side.name);
+    let mut offer =
+        |multiple: f64, seconds: f64| Step::run(&mut fleet, multiple * closed_loop_rate, seconds * time_scale);
     let steps = STEPS.map(|(multiple, seconds)| offer(multiple, seconds));
     let after = offer(STEPS[0].0, RECOVERY);
     drop(throttle);
@@ -121,17 +102,11 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let terms = fleet.term() - term;
 
     let summaries = steps.each_ref().map(|step| step.summary(&outcomes));
-    let mut rows = vec![(
-        "closed-loop rate, calls a second".to_owned(),
-        thousands(closed_loop_rate),
-    )];
+    let mut rows = vec![("closed-loop rate, calls a second".to_owned(), thousands(closed_loop_rate))];
     for ((multiple, _), summary) in STEPS.iter().zip(&summaries) {
         let share = summary.in_time / closed_loop_rate * 100.0;
         rows.push((
-            format!(
-                "answered within 5 s at {} % of that rate, calls a second",
-                multiple * 100.0
-            ),
+            format!("answered within 5 s at {} % of that rate, calls a second", multiple * 100.0),
             format!("{} ({share:.0} %)", thousands(summary.in_time)),
         ));
     }
@@ -139,53 +114,23 @@ pub(crate) fn run(side: &Side, options: &Options) -> Run {
     let [usual, .., overloaded] = &summaries;
     let failed = Some(overloaded.reasons()).filter(|reasons| !reasons.is_empty());
     let lost = lost_sidecars(&outcomes, sidecars, first.span.start..after.span.end);
-    let peak = steps
-        .iter()
-        .map(|step| step.memory)
-        .fold(after.memory, f64::max);
-    let lag = outcomes
-        .iter()
-        .map(|outcome| outcome.lag)
-        .fold(0.0, f64::max);
+    let peak = steps.iter().map(|step| step.memory).fold(after.memory, f64::max);
+    let lag = outcomes.iter().map(|outcome| outcome.lag).fold(0.0, f64::max);
     let more = [
         ("p50 and p99 at half of that rate", latency(usual)),
         ("p50 and p99 at three times that rate", latency(overloaded)),
-        (
-            "calls that failed there",
-            failed.unwrap_or_else(|| "none".to_owned()),
-        ),
-        (
-            "cores of the busiest node there",
-            format!("{:.2}", last.cores),
-        ),
-        (
-            "expired leases of living services",
-            format!("{expired} of {}", thousands(leases as f64)),
-        ),
+        ("calls that failed there", failed.unwrap_or_else(|| "none".to_owned())),
+        ("cores of the busiest node there", format!("{:.2}", last.cores)),
+        ("expired leases of living services", format!("{expired} of {}", thousands(leases as f64))),
         ("lost sidecars", format!("{lost} of {sidecars}")),
-        (
-            "longest heartbeat or renewal",
-            longest_heartbeat(&outcomes, after.span.end),
-        ),
+        ("longest heartbeat or renewal", longest_heartbeat(&outcomes, after.span.end)),
         ("new terms", terms.to_string()),
-        (
-            "memory of a node, before and at most",
-            format!("{:.0} MiB, {peak:.0} MiB", first.memory),
-        ),
-        (
-            "latency is usual again",
-            recovery(&outcomes, usual, after.span),
-        ),
-        (
-            "longest delay in the generator",
-            format!("{:.0} ms", lag * 1e3),
-        ),
+        ("memory of a node, before and at most", format!("{:.0} MiB, {peak:.0} MiB", first.memory)),
+        ("latency is usual again", recovery(&outcomes, usual, after.span)),
+        ("longest delay in the generator", format!("{:.0} ms", lag * 1e3)),
     ];
     rows.extend(more.map(|(name, value)| (name.to_owned(), value)));
-    Run {
-        side: side.name.clone(),
-        rows,
-    }
+    Run { side: side.name.clone(), rows }
 }
 
 /// Has a column for each run.
@@ -230,9 +175,7 @@ fn latency(calls: &Summary) -> String {
 /// The longest time until a heartbeat or renewal ended, whatever its status. The generator does not wait for those that
 /// were due after `end`.
 fn longest_heartbeat(outcomes: &[Outcome], end: f64) -> String {
-    let heartbeats = outcomes
-        .iter()
-        .filter(|outcome| outcome.call.kind.keeps_alive() && outcome.due < end);
+    let heartbeats = outcomes.iter().filter(|outcome| outcome.call.kind.keeps_alive() && outcome.due < end);
     let times = heartbeats.map(|outcome| outcome.ended - outcome.due);
     match times.fold(0.0, f64::max) {
         f64::INFINITY => "no answer".to_owned(),

@@ -15,10 +15,7 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     fleet.run_for(options.warm_up());
 
     let start = fleet.now();
-    fleet.command(
-        (0..options.pipelines).map(|it| create_pipeline(it, it)),
-        IN_FLIGHT,
-    );
+    fleet.command((0..options.pipelines).map(|it| create_pipeline(it, it)), IN_FLIGHT);
     let created = fleet.now() - start;
     // Every sidecar offers a service that exactly one pipeline needs.
     fleet.await_assignments(sidecars);
@@ -28,20 +25,11 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     let [sidecars, pipelines] = [sidecars, options.pipelines].map(|it| thousands(it.into()));
     let rows = [
         (format!("{sidecars} sidecars are registered"), registered),
-        (
-            format!("{pipelines} pipelines of three stages are created"),
-            created,
-        ),
-        (
-            "they are created and placed, on every node".to_owned(),
-            placed,
-        ),
+        (format!("{pipelines} pipelines of three stages are created"), created),
+        ("they are created and placed, on every node".to_owned(), placed),
     ];
     let rows = rows.map(|(what, seconds)| (what, format!("in {seconds:.2} s")));
-    Table::of_pairs(
-        ["placement", &side.name],
-        rows.into_iter().chain(restart(side, options)),
-    )
+    Table::of_pairs(["placement", &side.name], rows.into_iter().chain(restart(side, options)))
 }
 
 /// All pipelines share 100 sources, a transform and 16 sinks, one of which returns at a new address.
@@ -49,9 +37,7 @@ fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     let stages = [[0; 100].as_slice(), &[1], &[2; 16]].concat();
     let (sidecars, pipelines) = (stages.len() as u32, options.pipelines.div_ceil(2));
     let mut fleet = Fleet::start(side, options);
-    let replicas = (0..)
-        .zip(stages)
-        .map(|(nth, stage)| register_replica(nth, stage, nth));
+    let replicas = (0..).zip(stages).map(|(nth, stage)| register_replica(nth, stage, nth));
     fleet.command(replicas, IN_FLIGHT);
     fleet.keep_alive(0..sidecars, |kind| kind == Kind::Heartbeat);
     fleet.command((0..pipelines).map(|it| create_pipeline(it, 0)), IN_FLIGHT);
@@ -59,37 +45,23 @@ fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
 
     // The old address is forgotten after two heartbeats, which changes each placement once more.
     let seconds = if options.is_test { 0.2 } else { 30.0 };
-    let commit = Call::all_of(0)
-        .find(|it| it.kind == Kind::SourceOffset)
-        .expect("a call");
+    let commit = Call::all_of(0).find(|it| it.kind == Kind::SourceOffset).expect("a call");
     let longest_commit = |fleet: &mut Fleet| {
         let (end, mut longest) = (fleet.now() + seconds, 0.0_f64);
         while let start = fleet.now()
             && start < end
         {
-            fleet.command(
-                (0..NODES).map(|_| commit.request((start * 1e6) as u64)),
-                NODES,
-            );
+            fleet.command((0..NODES).map(|_| commit.request((start * 1e6) as u64)), NODES);
             longest = longest.max(fleet.now() - start);
             fleet.run_for(0.002);
         }
         format!("{:.0} ms", longest * 1e3)
     };
     let before = longest_commit(&mut fleet);
-    fleet.command(
-        std::iter::once(register_replica(sidecars - 1, 2, sidecars)),
-        1,
-    );
+    fleet.command(std::iter::once(register_replica(sidecars - 1, 2, sidecars)), 1);
     let pipelines = thousands(pipelines.into());
     [
-        (
-            format!("longest commit beside {pipelines} pipelines on 100 sources"),
-            before,
-        ),
-        (
-            "the same after one of their sinks restarts".to_owned(),
-            longest_commit(&mut fleet),
-        ),
+        (format!("longest commit beside {pipelines} pipelines on 100 sources"), before),
+        ("the same after one of their sinks restarts".to_owned(), longest_commit(&mut fleet)),
     ]
 }

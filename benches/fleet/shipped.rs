@@ -14,11 +14,8 @@ const PERIOD: f64 = 10.0;
 
 /// Each situation, with the seconds between two reconciles of a pipeline, and by how many nodes the sidecars have moved.
 /// A node does not know which tables a sidecar that comes from another one has, so its answers go through all pipelines.
-const SITUATIONS: [(&str, f64, usize); 3] = [
-    ("steady", 60.0, 0),
-    ("busy operator", 1.0 / 3.0, 0),
-    ("reconnected", 60.0, 1),
-];
+const SITUATIONS: [(&str, f64, usize); 3] =
+    [("steady", 60.0, 0), ("busy operator", 1.0 / 3.0, 0), ("reconnected", 60.0, 1)];
 
 pub(crate) fn run(side: &Side, options: &Options) -> Table {
     let heading = [
@@ -43,9 +40,7 @@ fn assignments(sidecars: u32, pools: u32) -> u32 {
         let pool = sidecar / REPLICAS.len() % pools as usize;
         replicas[pool][REPLICAS[sidecar % REPLICAS.len()]] += 1;
     }
-    let used = |[sources, transforms, sinks]: [u32; 3]| {
-        sources + transforms.min(TARGETS) + sinks.min(TARGETS)
-    };
+    let used = |[sources, transforms, sinks]: [u32; 3]| sources + transforms.min(TARGETS) + sinks.min(TARGETS);
     replicas.into_iter().map(used).sum()
 }
 
@@ -59,11 +54,7 @@ fn measure(side: &Side, sharing: u32, options: &Options) -> [Vec<String>; 3] {
     let creations = pipelines.clone().map(|it| create_pipeline(it, it % pools));
     fleet.command(creations, IN_FLIGHT);
     fleet.await_assignments(assignments(sidecars, pools) * sharing);
-    let seconds = if options.is_test {
-        options.seconds
-    } else {
-        PERIOD
-    };
+    let seconds = if options.is_test { options.seconds } else { PERIOD };
     // The first heartbeats deliver the new tables.
     fleet.run_for(seconds);
     SITUATIONS.map(|(situation, period, moved)| {

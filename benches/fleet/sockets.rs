@@ -36,11 +36,7 @@ struct Tls {
 }
 
 impl<T> Sockets<T> {
-    pub(crate) fn new(
-        nodes: Vec<SocketAddr>,
-        tls: Option<Arc<ClientConfig>>,
-        count: usize,
-    ) -> Self {
+    pub(crate) fn new(nodes: Vec<SocketAddr>, tls: Option<Arc<ClientConfig>>, count: usize) -> Self {
         Self {
             nodes,
             tls,
@@ -79,11 +75,7 @@ impl<T> Sockets<T> {
         }
         for event in &self.events {
             let ended = self.sockets[event.token().0].take_if(|socket| {
-                let read = if event.is_readable() {
-                    socket.read(&mut self.buffer, &mut self.answers)
-                } else {
-                    Ok(())
-                };
+                let read = if event.is_readable() { socket.read(&mut self.buffer, &mut self.answers) } else { Ok(()) };
                 let served = read.and_then(|()| socket.flush());
                 served.is_err() || event.is_read_closed() || socket.http2.is_finished()
             });
@@ -120,9 +112,7 @@ impl<T> Socket<T> {
                 read => read?,
             };
             match &mut self.tls {
-                Some(tls) => self
-                    .http2
-                    .receive(&tls.decrypt(&buffer[..length])?, answers),
+                Some(tls) => self.http2.receive(&tls.decrypt(&buffer[..length])?, answers),
                 None => self.http2.receive(&buffer[..length], answers),
             }
             // A short read has emptied the socket (epoll(7)), which saves a system call for each answer.

@@ -6,13 +6,8 @@ use std::fmt::{self, Display};
 pub(crate) struct Table(Vec<Vec<String>>);
 
 impl Table {
-    pub(crate) fn of_pairs(
-        heading: [&str; 2],
-        rows: impl IntoIterator<Item = (impl Into<String>, String)>,
-    ) -> Self {
-        let rows = rows
-            .into_iter()
-            .map(|(name, value)| vec![name.into(), value]);
+    pub(crate) fn of_pairs(heading: [&str; 2], rows: impl IntoIterator<Item = (impl Into<String>, String)>) -> Self {
+        let rows = rows.into_iter().map(|(name, value)| vec![name.into(), value]);
         Self::new(&heading, rows)
     }
 

@@ -41,11 +41,7 @@ impl Throttle {
     /// Gives each process this many cores.
     pub(crate) fn start(processes: [u32; NODES], cores: f64) -> Self {
         let (stop, stopped) = mpsc::channel();
-        let mut nodes = processes.map(|process| Node {
-            process,
-            used: processor_seconds(process),
-            left: 0.0,
-        });
+        let mut nodes = processes.map(|process| Node { process, used: processor_seconds(process), left: 0.0 });
         let thread = thread::spawn(move || {
             let mut start = Instant::now();
             while stopped.try_recv() == Err(TryRecvError::Empty) {
@@ -56,10 +52,7 @@ impl Throttle {
             }
             nodes.iter().for_each(|node| node.signal(Signal::CONT));
         });
-        Self {
-            stop,
-            thread: Some(thread),
-        }
+        Self { stop, thread: Some(thread) }
     }
 }
 
@@ -80,11 +73,7 @@ fn run_period(nodes: &mut [Node], start: Instant, granted: f64) {
         // An idle node saves no more than it takes to run for a whole period.
         node.left = (node.left + granted - (used - node.used)).min(PERIOD / SHARE);
         node.used = used;
-        node.signal(if node.left > 0.0 {
-            Signal::CONT
-        } else {
-            Signal::STOP
-        });
+        node.signal(if node.left > 0.0 { Signal::CONT } else { Signal::STOP });
     }
     nodes.sort_by(|one, other| one.left.total_cmp(&other.left));
     for node in nodes {

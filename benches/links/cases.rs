@@ -17,10 +17,7 @@ pub(crate) const CASES: [Case; 7] = [
     case(1, 0, 1024, 128),
     case(1, 0, 1024, 1 << 10),
     case(1, 0, 256, 16 << 10),
-    Case {
-        nodes: 5,
-        ..case(1, 0, 1024, 1 << 10)
-    },
+    Case { nodes: 5, ..case(1, 0, 1024, 1 << 10) },
     DISTANT,
     case(30, 100, 1024, 1 << 10),
     case(30, 1000, 1024, 1 << 10),
@@ -30,23 +27,13 @@ pub(crate) const CASES: [Case; 7] = [
 pub(crate) const DISTANT: Case = case(30, 0, 1024, 1 << 10);
 
 pub(crate) const fn case(round_trip_ms: u64, lost_ppm: u64, clients: usize, bytes: usize) -> Case {
-    Case {
-        round_trip_ms,
-        lost_ppm,
-        clients,
-        bytes,
-        nodes: 3,
-    }
+    Case { round_trip_ms, lost_ppm, clients, bytes, nodes: 3 }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (ms, lost) = (self.round_trip_ms, self.lost_ppm as f64 / 1e4);
-        write!(
-            f,
-            "{ms} ms, {lost} % lost, {} x {} B",
-            self.clients, self.bytes
-        )?;
+        write!(f, "{ms} ms, {lost} % lost, {} x {} B", self.clients, self.bytes)?;
         match self.nodes {
             3 => Ok(()),
             nodes => write!(f, ", {nodes} nodes"),

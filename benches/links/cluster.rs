@@ -10,9 +10,7 @@ use conveyor_raft::network::{EventSink, LinkClass};
 use conveyor_raft::quic::certs::{self, GeneratedCerts};
 use conveyor_raft::quic::{PeerTransportStats, RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::snapshot::SnapshotOptions;
-use conveyor_raft::{
-    Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode, StateMachine,
-};
+use conveyor_raft::{Cluster, NodeId, PeerCompression, ProposeOptions, RaftConfig, RaftNode, StateMachine};
 use tempfile::TempDir;
 
 use crate::clients::Propose;
@@ -104,12 +102,9 @@ impl<S: StateMachine> Nodes<S> {
         let members = (1..).zip(setup.addresses.iter().map(ToString::to_string));
         let credentials = self.certificates.credentials(id).expect("credentials");
         let data = self.folder.path().join(format!("node-{id}"));
-        let cluster = Cluster::new(data, credentials, setup.addresses[id as usize - 1], members)
-            .compression(setup.compression);
-        let config = RaftConfig {
-            node_id: id,
-            ..setup.timing
-        };
+        let cluster =
+            Cluster::new(data, credentials, setup.addresses[id as usize - 1], members).compression(setup.compression);
+        let config = RaftConfig { node_id: id, ..setup.timing };
         let builder = RaftNode::builder(config).snapshots(setup.snapshots.clone());
         let builder = builder.direct_writes(setup.direct_writes);
         // A node hashes a serde state when writes pause. Here they pause only while another cluster is measured.
@@ -152,11 +147,7 @@ impl Nodes {
     }
 
     pub(crate) fn proposer(&self, node: &RaftNode<Counter>, commands: Commands) -> Arc<Proposer> {
-        Arc::new(Proposer {
-            node: node.clone(),
-            commands,
-            answered: Arc::clone(&self.answered),
-        })
+        Arc::new(Proposer { node: node.clone(), commands, answered: Arc::clone(&self.answered) })
     }
 
     #[allow(dead_code, reason = "benches/peers does not use it")]
@@ -167,10 +158,7 @@ impl Nodes {
     /// Fills the logs until their files are reused, since new pages cost more. Gives up on a link that is too slow. The
     /// clusters take turns, so that their pages have the same age in the cache.
     pub(crate) async fn warm_up_all(clusters: &[&Self]) {
-        let (begun, most) = (
-            Instant::now(),
-            Duration::from_secs(6 * clusters.len() as u64),
-        );
+        let (begun, most) = (Instant::now(), Duration::from_secs(6 * clusters.len() as u64));
         let proposer = |nodes: &&Self| nodes.proposer(nodes.leader(), Commands::of(16 << 10));
         let leaders: Vec<_> = clusters.iter().map(proposer).collect();
         let is_filled = |leader: &Arc<Proposer>| leader.node.applied_index() >= 20_000;
@@ -230,10 +218,7 @@ pub(crate) struct Proposer {
 
 impl Propose for Proposer {
     async fn propose(&self) {
-        let options = ProposeOptions {
-            deadline: Some(TIMEOUT),
-            forward: true,
-        };
+        let options = ProposeOptions { deadline: Some(TIMEOUT), forward: true };
         let answer = self.node.propose_with(self.commands.next(), options).await;
         answer.expect("the leader keeps leading and takes every command");
         self.answered.fetch_add(1, Ordering::Relaxed);

@@ -26,9 +26,6 @@ impl Commands {
 
 impl FromIterator<Bytes> for Commands {
     fn from_iter<I: IntoIterator<Item = Bytes>>(commands: I) -> Self {
-        Self {
-            all: commands.into_iter().collect(),
-            taken: AtomicUsize::new(0),
-        }
+        Self { all: commands.into_iter().collect(), taken: AtomicUsize::new(0) }
     }
 }

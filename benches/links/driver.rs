@@ -51,9 +51,7 @@ fn commit(runtime: &Runtime, cluster: &TestCluster<Counter>, commands: u64) -> D
     let leader = &runtime.block_on(cluster.leader());
     let submit = |_| {
         let mut proposal = Box::pin(leader.propose(COMMAND));
-        let polled = proposal
-            .as_mut()
-            .poll(&mut Context::from_waker(Waker::noop()));
+        let polled = proposal.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         polled.is_pending().then_some(proposal)
     };
     let before = Threads::ending_in("-driver");
@@ -83,12 +81,8 @@ pub(crate) fn track() {
     let mut group = harness::group(&mut criterion, "steady");
     group.throughput(Throughput::Elements(commands));
     group.bench_function("driver", |bencher| {
-        let counter = |_| Counter {
-            count: 0,
-            padding: 0,
-        };
-        let cluster =
-            cluster.get_or_insert_with(|| runtime.block_on(TestCluster::start(3, counter)));
+        let counter = |_| Counter { count: 0, padding: 0 };
+        let cluster = cluster.get_or_insert_with(|| runtime.block_on(TestCluster::start(3, counter)));
         let batch = || commit(&runtime, cluster, commands);
         bencher.iter_custom(|count| harness::undisturbed(count, batch));
     });

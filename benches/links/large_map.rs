@@ -45,10 +45,7 @@ impl Load {
         setup.snapshots.every_entries = INTERVAL;
         (setup.snapshots.every_bytes, setup.snapshots.times_last) = (0, 0);
         let nodes = Nodes::start_with(folder, setup, move || InMemory::new(Tree::full(keys))).await;
-        let mut load = Self {
-            cluster: Arc::new(Cluster { nodes, keys }),
-            next: keys,
-        };
+        let mut load = Self { cluster: Arc::new(Cluster { nodes, keys }), next: keys };
         if !ARGS.is_brief() {
             // After the first snapshot, the logs reuse their files.
             load.run(INTERVAL * 5 / 4).await;

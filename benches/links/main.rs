@@ -66,11 +66,8 @@ fn timing(case: Case) -> [Duration; 2] {
 }
 
 fn setup(case: Case) -> Setup {
-    let link = Link {
-        delay: Duration::from_millis(case.round_trip_ms) / 2,
-        lost_ppm: case.lost_ppm,
-        ..Link::default()
-    };
+    let link =
+        Link { delay: Duration::from_millis(case.round_trip_ms) / 2, lost_ppm: case.lost_ppm, ..Link::default() };
     let net = MemNet::new(1, link);
     let addresses = (1..=case.nodes).map(|id| SocketAddr::from(([198, 18, 0, id], 7000)));
     Setup::new(addresses, move |options, sink| {
@@ -176,8 +173,5 @@ fn main() {
         busiest_thread();
         snapshot();
     }
-    ARGS.mention(
-        "links",
-        &["leader", "follower", "busiest_thread", "snapshot"],
-    );
+    ARGS.mention("links", &["leader", "follower", "busiest_thread", "snapshot"]);
 }

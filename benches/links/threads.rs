@@ -16,8 +16,7 @@ impl Threads {
     pub(crate) fn ending_in(end: &str) -> Self {
         let used = |task: fs::DirEntry| {
             let read = |file| fs::read_to_string(task.path().join(file)).ok();
-            read("comm")
-                .filter(|name| name.starts_with("raft-") && name.trim_end().ends_with(end))?;
+            read("comm").filter(|name| name.starts_with("raft-") && name.trim_end().ends_with(end))?;
             let nanos = read("schedstat")?.split(' ').next()?.parse().ok()?;
             let id = task.file_name().into_string().ok()?;
             Some((id, Duration::from_nanos(nanos)))

@@ -33,40 +33,28 @@ impl Etcd {
         }
     }
 
-    async fn try_connect(
-        endpoints: &[String],
-        identity: Option<&EdgeIdentity>,
-    ) -> Result<Self, Error> {
+    async fn try_connect(endpoints: &[String], identity: Option<&EdgeIdentity>) -> Result<Self, Error> {
         let mut nodes = Vec::new();
         let mut leader = None;
         for endpoint in endpoints {
             let node = connect(endpoint, identity).await?;
-            let status: StatusResponse =
-                call(&node, "/etcdserverpb.Maintenance/Status", ()).await?;
+            let status: StatusResponse = call(&node, "/etcdserverpb.Maintenance/Status", ()).await?;
             if status.header.ok_or("no header")?.member_id == status.leader {
                 leader = Some(node.clone());
             }
             nodes.push(node);
         }
-        Ok(Self {
-            nodes: nodes.into(),
-            leader: leader.ok_or("no node leads")?,
-        })
+        Ok(Self { nodes: nodes.into(), leader: leader.ok_or("no node leads")? })
     }
 }
 
 impl Store for Etcd {
     async fn put(&self, keys: Range<u64>) -> Result<(), Error> {
-        let request = |key| PutRequest {
-            key: key_text(key),
-            value: value_text(key).into(),
-        };
+        let request = |key| PutRequest { key: key_text(key), value: value_text(key).into() };
         if keys.end == keys.start + 1 {
             return call(&self.leader, "/etcdserverpb.KV/Put", request(keys.start)).await;
         }
-        let operation = |key| RequestOp {
-            request_put: Some(request(key)),
-        };
+        let operation = |key| RequestOp { request_put: Some(request(key)) };
         let success = keys.map(operation).collect();
         call(&self.leader, "/etcdserverpb.KV/Txn", TxnRequest { success }).await
     }

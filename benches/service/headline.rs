@@ -11,11 +11,7 @@ use crate::map::MapClient;
 use crate::servers::Servers;
 
 /// The name of each of [`LOADS`], and its seconds. Commands get long enough to include a snapshot.
-const BENCHMARKS: [(&str, u64); 3] = [
-    ("service/commands", 25),
-    ("service/queries", 6),
-    ("service/mixed", 6),
-];
+const BENCHMARKS: [(&str, u64); 3] = [("service/commands", 25), ("service/queries", 6), ("service/mixed", 6)];
 /// The time for which the callers call in one iteration.
 const ITERATION: Duration = Duration::from_millis(100);
 
@@ -32,11 +28,8 @@ pub(crate) fn track(runtime: &Runtime, sizes: Sizes, start: impl Fn() -> (Server
                 (servers, store)
             });
             bencher.iter_custom(|count| {
-                let sizes = Sizes {
-                    duration: ITERATION * if short() { 0 } else { count as u32 },
-                    snapshots: 0,
-                    ..sizes
-                };
+                let sizes =
+                    Sizes { duration: ITERATION * if short() { 0 } else { count as u32 }, snapshots: 0, ..sizes };
                 runtime.block_on(load.time_per_call(store, servers, sizes)) * count as u32
             });
             servers.assert_running();

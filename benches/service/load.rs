@@ -58,18 +58,9 @@ pub(crate) struct Load {
 }
 
 pub(crate) const LOADS: [Load; 3] = [
-    Load {
-        name: "commands",
-        commands_in_ten: 10,
-    },
-    Load {
-        name: "queries",
-        commands_in_ten: 0,
-    },
-    Load {
-        name: "one command to nine queries",
-        commands_in_ten: 1,
-    },
+    Load { name: "commands", commands_in_ten: 10 },
+    Load { name: "queries", commands_in_ten: 0 },
+    Load { name: "one command to nine queries", commands_in_ten: 1 },
 ];
 
 /// The result of one run. Only `failed` counts the calls that failed.
@@ -102,10 +93,7 @@ async fn wait_for_snapshots(servers: &Servers, count: usize) {
     let mut before = servers.newest_snapshots();
     let mut taken = [0; NODES];
     while taken.iter().any(|taken| *taken < count) {
-        assert!(
-            began.elapsed() < SNAPSHOTS_TIMEOUT,
-            "too few snapshots: {taken:?}"
-        );
+        assert!(began.elapsed() < SNAPSHOTS_TIMEOUT, "too few snapshots: {taken:?}");
         tokio::time::sleep(SNAPSHOTS_POLL).await;
         for (node, newest) in servers.newest_snapshots().into_iter().enumerate() {
             if newest > before[node] {
@@ -117,18 +105,9 @@ async fn wait_for_snapshots(servers: &Servers, count: usize) {
 }
 
 impl Load {
-    pub(crate) async fn measure(
-        self,
-        store: &impl Store,
-        servers: &Servers,
-        sizes: Sizes,
-    ) -> Figures {
+    pub(crate) async fn measure(self, store: &impl Store, servers: &Servers, sizes: Sizes) -> Figures {
         // This opens the connections, streams and sessions.
-        let warm_up = Sizes {
-            duration: sizes.duration / 4,
-            snapshots: 0,
-            ..sizes
-        };
+        let warm_up = Sizes { duration: sizes.duration / 4, snapshots: 0, ..sizes };
         self.run(store, servers, warm_up).await;
 
         let node_seconds = || servers.processor_seconds().iter().sum::<f64>();
@@ -158,12 +137,7 @@ impl Load {
     }
 
     /// The time of a run for each of its calls.
-    pub(crate) async fn time_per_call(
-        self,
-        store: &impl Store,
-        servers: &Servers,
-        sizes: Sizes,
-    ) -> Duration {
+    pub(crate) async fn time_per_call(self, store: &impl Store, servers: &Servers, sizes: Sizes) -> Duration {
         let began = Instant::now();
         let outcomes = self.run(store, servers, sizes).await;
         if let Some(error) = outcomes.errors.first() {
@@ -196,13 +170,7 @@ impl Load {
     }
 
     /// Makes one call at a time, and at least one in all.
-    async fn call_until(
-        self,
-        ended: Arc<AtomicBool>,
-        store: impl Store,
-        caller: u64,
-        keys: u64,
-    ) -> Outcomes {
+    async fn call_until(self, ended: Arc<AtomicBool>, store: impl Store, caller: u64, keys: u64) -> Outcomes {
         let mut outcomes = Outcomes::default();
         for call in 0_u64.. {
             let draw = xxh3_64_with_seed(&call.to_le_bytes(), caller);

@@ -43,10 +43,8 @@ use servers::{Servers, Side};
 const CERTS_PROGRAM: &str = env!("CARGO_BIN_EXE_conveyor-raft");
 
 /// The few commands of a test must cause snapshots too.
-const TEST_SETTINGS: [(&str, &str); 2] = [
-    ("CONVEYOR_RAFT__SNAPSHOTS__EVERY_ENTRIES", "50"),
-    ("CONVEYOR_RAFT__SNAPSHOTS__TIMES_LAST", "0"),
-];
+const TEST_SETTINGS: [(&str, &str); 2] =
+    [("CONVEYOR_RAFT__SNAPSHOTS__EVERY_ENTRIES", "50"), ("CONVEYOR_RAFT__SNAPSHOTS__TIMES_LAST", "0")];
 
 /// A side, and the map that it serves.
 struct Service {
@@ -57,30 +55,19 @@ struct Service {
 impl Service {
     /// The kind of map matters for snapshots, so the persistent one gets only commands.
     fn loads(&self) -> &'static [Load] {
-        if self.is_persistent {
-            &LOADS[..1]
-        } else {
-            &LOADS
-        }
+        if self.is_persistent { &LOADS[..1] } else { &LOADS }
     }
 }
 
 fn main() -> ExitCode {
-    if std::env::args()
-        .nth(1)
-        .is_some_and(|first| first == "serve")
-    {
+    if std::env::args().nth(1).is_some_and(|first| first == "serve") {
         return map::serve();
     }
     if ARGS.runs_criterion(&["service"]) {
         let runtime = runtime();
         headline::track(&runtime, sizes(short()), || {
-            let side = Side {
-                name: "conveyor-raft".to_owned(),
-                program: this_program(),
-                is_etcd: false,
-                has_tls: false,
-            };
+            let side =
+                Side { name: "conveyor-raft".to_owned(), program: this_program(), is_etcd: false, has_tls: false };
             let servers = Servers::start(&side, Path::new(CERTS_PROGRAM), short());
             let _context = runtime.enter();
             let store = map::MapClient::new(endpoints(&side, &servers), None);
@@ -102,11 +89,7 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 fn sizes(is_test: bool) -> Sizes {
-    let [callers, keys, seconds] = if is_test {
-        [16, 200, 0]
-    } else {
-        [1024, 300_000, 5]
-    };
+    let [callers, keys, seconds] = if is_test { [16, 200, 0] } else { [1024, 300_000, 5] };
     Sizes {
         callers: number("CALLERS", callers),
         keys: number("KEYS", keys),
@@ -128,9 +111,7 @@ fn runtime() -> Runtime {
 fn endpoints(side: &Side, servers: &Servers) -> Vec<String> {
     let scheme = if side.has_tls { "https" } else { "http" };
     let addresses = servers.addresses.iter();
-    addresses
-        .map(|address| format!("{scheme}://{address}"))
-        .collect()
+    addresses.map(|address| format!("{scheme}://{address}")).collect()
 }
 
 fn compare(is_test: bool) {
@@ -156,12 +137,7 @@ fn services() -> Vec<Service> {
     let mut services = Vec::new();
     let mut add = |name: &str, program: &Path, is_etcd: bool| {
         let service = |suffix: &str, has_tls, is_persistent| Service {
-            side: Side {
-                name: format!("{name}{suffix}"),
-                program: program.to_owned(),
-                is_etcd,
-                has_tls,
-            },
+            side: Side { name: format!("{name}{suffix}"), program: program.to_owned(), is_etcd, has_tls },
             is_persistent,
         };
         services.push(service("", false, false));
@@ -198,10 +174,7 @@ fn run_service(service: &Service, sizes: Sizes, is_test: bool) -> Vec<Figures> {
         if side.is_etcd {
             let store = etcd::Etcd::connect(&endpoints, identity.as_ref()).await;
             // It has its state on disk, and writes no copy of it.
-            let sizes = Sizes {
-                snapshots: 0,
-                ..sizes
-            };
+            let sizes = Sizes { snapshots: 0, ..sizes };
             run_loads(store, &servers, service.loads(), sizes).await
         } else {
             let store = map::MapClient::new(endpoints, identity);
@@ -212,12 +185,7 @@ fn run_service(service: &Service, sizes: Sizes, is_test: bool) -> Vec<Figures> {
     figures
 }
 
-async fn run_loads(
-    store: impl Store,
-    servers: &Servers,
-    loads: &[Load],
-    sizes: Sizes,
-) -> Vec<Figures> {
+async fn run_loads(store: impl Store, servers: &Servers, loads: &[Load], sizes: Sizes) -> Vec<Figures> {
     load::fill(&store, sizes.keys).await;
     let mut figures = Vec::new();
     for load in loads {

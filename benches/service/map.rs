@@ -59,9 +59,7 @@ pub(crate) fn serve() -> ExitCode {
     if std::env::var_os(PERSISTENT).is_some() {
         return ServerBuilder::new(InMemory::<PersistentMap>::default).run();
     }
-    ServerBuilder::new(InMemory::<Map>::default)
-        .typed_queries(|map, key: String| Ok(map.0.get(&key).cloned()))
-        .run()
+    ServerBuilder::new(InMemory::<Map>::default).typed_queries(|map, key: String| Ok(map.0.get(&key).cloned())).run()
 }
 
 #[derive(Clone)]

@@ -17,15 +17,8 @@ pub(crate) struct Setting {
 /// With `if_version`, a command takes effect only if the key has that version. A missing key has version 0.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Command {
-    Set {
-        key: String,
-        value: String,
-        if_version: Option<u64>,
-    },
-    Delete {
-        key: String,
-        if_version: Option<u64>,
-    },
+    Set { key: String, value: String, if_version: Option<u64> },
+    Delete { key: String, if_version: Option<u64> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,16 +38,8 @@ impl SerdeStateMachine for Store {
         self.apply_and_tell(context, command, &mut Changes::disabled())
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: Command,
-        changes: &mut Changes,
-    ) -> Outcome {
-        let (Command::Set {
-            key, if_version, ..
-        }
-        | Command::Delete { key, if_version }) = &command;
+    fn apply_and_tell(&mut self, context: &ApplyContext, command: Command, changes: &mut Changes) -> Outcome {
+        let (Command::Set { key, if_version, .. } | Command::Delete { key, if_version }) = &command;
         if !key.starts_with('/') {
             return Outcome::KeyNeedsLeadingSlash; // A watcher would never see such a key.
         }

@@ -30,12 +30,7 @@ pub(crate) struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self {
-            seed: 1,
-            sidecars: 40,
-            hours: 24,
-            plural: false,
-        }
+        Self { seed: 1, sidecars: 40, hours: 24, plural: false }
     }
 }
 
@@ -88,11 +83,7 @@ pub(crate) fn generate(options: Options) -> Day {
     }
     generator.end_of_day();
     generator.close_tick(generator.ticks);
-    Day {
-        lines: generator.lines,
-        rejections: generator.world.rejections,
-        counts: generator.world.counts(),
-    }
+    Day { lines: generator.lines, rejections: generator.world.rejections, counts: generator.world.counts() }
 }
 
 impl Generator {
@@ -174,9 +165,7 @@ impl Generator {
             name: format!("flow-{number}"),
             config: config(number, stages, 1),
         });
-        self.push(RouterCommand::EnablePipeline {
-            pipeline_id: pipeline_id(number),
-        });
+        self.push(RouterCommand::EnablePipeline { pipeline_id: pipeline_id(number) });
     }
 
     fn assign_all(&mut self, sidecar: usize) {
@@ -230,9 +219,7 @@ impl Generator {
             }
         }
         for number in 0..10 * self.scale {
-            self.push(RouterCommand::RenewLease {
-                service_id: lookup_id(number),
-            });
+            self.push(RouterCommand::RenewLease { service_id: lookup_id(number) });
         }
         if self.options.plural {
             self.plural_commits(tick);
@@ -286,10 +273,7 @@ impl Generator {
         let crashed = self.crashed;
         let mut zombies = Vec::new();
         for sidecar in crashed {
-            let (member, group) = (
-                self.world.member(sidecar),
-                self.world.sidecars[sidecar].group,
-            );
+            let (member, group) = (self.world.member(sidecar), self.world.sidecars[sidecar].group);
             let state = &self.world.groups[group];
             zombies.push((member, group, state.generation));
             self.deregister(sidecar);
@@ -329,9 +313,7 @@ impl Generator {
     /// Updates four pipelines, each disabled meanwhile; replaces another one.
     fn update_pipelines(&mut self) {
         for pipeline in 1..=4 {
-            self.push(RouterCommand::DisablePipeline {
-                pipeline_id: pipeline_id(pipeline),
-            });
+            self.push(RouterCommand::DisablePipeline { pipeline_id: pipeline_id(pipeline) });
             let runs = self.runs(pipeline);
             for &sidecar in &runs[..2] {
                 let command = self.world.revoke(sidecar, pipeline);
@@ -348,18 +330,12 @@ impl Generator {
                 let command = self.world.assign(sidecar, pipeline);
                 self.push(command);
             }
-            self.push(RouterCommand::EnablePipeline {
-                pipeline_id: pipeline_id(pipeline),
-            });
+            self.push(RouterCommand::EnablePipeline { pipeline_id: pipeline_id(pipeline) });
         }
         let runs = self.runs(0);
-        self.push(RouterCommand::DeletePipeline {
-            pipeline_id: pipeline_id(0),
-        });
+        self.push(RouterCommand::DeletePipeline { pipeline_id: pipeline_id(0) });
         self.world.pipelines[0] = None;
-        self.world
-            .assignments
-            .retain(|(_, pipeline)| *pipeline != 0);
+        self.world.assignments.retain(|(_, pipeline)| *pipeline != 0);
         let new = self.world.pipelines.len();
         self.world.pipelines.push(Some(3 + self.random.below(4)));
         self.create_pipeline(new);
@@ -498,11 +474,7 @@ impl Generator {
             let offsets = all.clone().map(offset).collect();
             let mark = |partition| (partition, self.raise_watermark(source, partition, tick));
             let watermarks = all.map(mark).collect();
-            self.push(RouterCommand::ReportSource {
-                source_id: word(source),
-                offsets,
-                watermarks,
-            });
+            self.push(RouterCommand::ReportSource { source_id: word(source), offsets, watermarks });
             let state = &self.world.groups[source];
             let (generation, members) = (state.generation, state.members.clone());
             for (service_id, partitions) in members {
@@ -571,9 +543,7 @@ impl Generator {
     fn end_of_day(&mut self) {
         let last = 10 * self.scale - 1;
         for pipeline in [last - 1, last] {
-            self.push(RouterCommand::DisablePipeline {
-                pipeline_id: pipeline_id(pipeline),
-            });
+            self.push(RouterCommand::DisablePipeline { pipeline_id: pipeline_id(pipeline) });
             for sidecar in self.runs(pipeline) {
                 let command = self.world.revoke(sidecar, pipeline);
                 self.push(command);

@@ -36,9 +36,7 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             "--hours" if number >= 3 => options.hours = number as usize,
             "--hours" => return Err("--hours: must be at least 3".into()),
             _ => {
-                return Err(format!(
-                    "{flag}: unknown option; use --seed N, --sidecars N, --hours N or --plural"
-                ));
+                return Err(format!("{flag}: unknown option; use --seed N, --sidecars N, --hours N or --plural"));
             }
         }
     }
@@ -53,16 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         out.write_all(b"\n")?;
     }
     out.flush()?;
-    let counts: Vec<String> = day
-        .counts
-        .iter()
-        .map(|(name, count)| format!("{count} {name}"))
-        .collect();
-    eprintln!(
-        "{} commands, {} of them rejected; final state: {}",
-        day.lines.len(),
-        day.rejections,
-        counts.join(", ")
-    );
+    let counts: Vec<String> = day.counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+    eprintln!("{} commands, {} of them rejected; final state: {}", day.lines.len(), day.rejections, counts.join(", "));
     Ok(())
 }

@@ -11,10 +11,8 @@ pub(crate) const PARTITIONS: u32 = 16;
 /// The commands of a day are applied within seconds, so leases last a day.
 const LEASE_MS: u32 = 24 * 60 * 60 * 1000;
 const NAMESPACES: [&str; 4] = ["shop", "bank", "post", "grid"];
-const WORDS: [&str; 10] = [
-    "orders", "payments", "clicks", "stock", "prices", "users", "visits", "parcels", "refunds",
-    "meters",
-];
+const WORDS: [&str; 10] =
+    ["orders", "payments", "clicks", "stock", "prices", "users", "visits", "parcels", "refunds", "meters"];
 
 /// A consumer group.
 #[derive(Default)]
@@ -121,13 +119,7 @@ impl World {
                 // Pipelines that are neither updated nor deleted meanwhile.
                 pipelines = vec![5 + number % 3];
             }
-            Sidecar {
-                id,
-                group: number % primary,
-                pipelines,
-                present: false,
-                silent: false,
-            }
+            Sidecar { id, group: number % primary, pipelines, present: false, silent: false }
         };
         Self {
             sidecars: (0..48 * scale).map(sidecar).collect(),
@@ -146,12 +138,7 @@ impl World {
     }
 
     fn address(sidecar: usize) -> String {
-        format!(
-            "10.{}.{}.{}",
-            sidecar >> 16,
-            sidecar >> 8 & 255,
-            sidecar & 255
-        )
+        format!("10.{}.{}.{}", sidecar >> 16, sidecar >> 8 & 255, sidecar & 255)
     }
 
     /// Registers a sidecar.
@@ -164,11 +151,7 @@ impl World {
             local_endpoint: format!("127.0.0.1:{}", 8080 + nth),
         };
         let source = word(sidecar.group);
-        let offered = [
-            (source.as_str(), "source"),
-            ("mask", "transform"),
-            ("lake", "sink"),
-        ];
+        let offered = [(source.as_str(), "source"), ("mask", "transform"), ("lake", "sink")];
         RouterCommand::RegisterSidecar {
             sidecar_id: sidecar.id.clone(),
             endpoint: format!("{}:50053", Self::address(number)),
@@ -183,11 +166,7 @@ impl World {
     pub(crate) fn register_services(&self, number: usize) -> Vec<RouterCommand> {
         let sidecar = &self.sidecars[number];
         let source = word(sidecar.group);
-        let kinds = [
-            ("source", source.as_str()),
-            ("transform", "mask"),
-            ("sink", "lake"),
-        ];
+        let kinds = [("source", source.as_str()), ("transform", "mask"), ("sink", "lake")];
         let service = |(nth, (kind, name)): (usize, (&str, &str))| RouterCommand::RegisterService {
             service_id: format!("{}-{name}", sidecar.id),
             service_type: kind.into(),
@@ -204,8 +183,7 @@ impl World {
     /// The ids of the services of a sidecar.
     pub(crate) fn service_ids(&self, number: usize) -> [String; 3] {
         let sidecar = &self.sidecars[number];
-        [word(sidecar.group), "mask".into(), "lake".into()]
-            .map(|name| format!("{}-{name}", sidecar.id))
+        [word(sidecar.group), "mask".into(), "lake".into()].map(|name| format!("{}-{name}", sidecar.id))
     }
 
     /// Registers a standalone service.
@@ -250,9 +228,7 @@ impl World {
                     endpoint: format!("{}:50053", Self::address(other)),
                 }
             } else {
-                StageTarget::Local {
-                    endpoint: format!("127.0.0.1:{}", 8080 + nth % 3),
-                }
+                StageTarget::Local { endpoint: format!("127.0.0.1:{}", 8080 + nth % 3) }
             },
         };
         RouterCommand::assign_pipeline(
@@ -275,11 +251,7 @@ impl World {
         let state = &mut self.groups[group];
         state.members.insert(member.clone(), Vec::new());
         state.generation += 1;
-        RouterCommand::JoinGroup {
-            service_id: member,
-            group_id: group_id(group),
-            stage_id: "mask".into(),
-        }
+        RouterCommand::JoinGroup { service_id: member, group_id: group_id(group), stage_id: "mask".into() }
     }
 
     /// A sidecar's member leaves its group.
@@ -288,10 +260,7 @@ impl World {
         let state = &mut self.groups[group];
         state.members.remove(&member);
         state.generation += 1;
-        RouterCommand::LeaveGroup {
-            service_id: member,
-            group_id: group_id(group),
-        }
+        RouterCommand::LeaveGroup { service_id: member, group_id: group_id(group) }
     }
 
     /// Distributes a group's partitions over its members.
@@ -305,9 +274,7 @@ impl World {
         let assigned = state.members.iter().filter(|(_, list)| !list.is_empty());
         RouterCommand::AssignPartitions {
             group_id: group_id(group),
-            assignments: assigned
-                .map(|(id, list)| (id.clone(), list.clone()))
-                .collect(),
+            assignments: assigned.map(|(id, list)| (id.clone(), list.clone())).collect(),
             generation: state.generation,
         }
     }
@@ -318,18 +285,12 @@ impl World {
             return false;
         };
         let silent = (0..self.sidecars.len()).filter(|&number| self.sidecars[number].silent);
-        !silent
-            .into_iter()
-            .any(|number| self.member(number) == *owner)
+        !silent.into_iter().any(|number| self.member(number) == *owner)
     }
 
     /// The expected record counts.
     pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
-        let present = self
-            .sidecars
-            .iter()
-            .filter(|sidecar| sidecar.present)
-            .count();
+        let present = self.sidecars.iter().filter(|sidecar| sidecar.present).count();
         let services = 3 * present + self.lookups.len();
         let all = || self.progress.iter().flatten();
         let members = self.groups.iter().map(|group| group.members.len());
@@ -340,18 +301,9 @@ impl World {
             ("assignments", self.assignments.len() as u64),
             ("groups", self.groups.len() as u64),
             ("members", members.sum::<usize>() as u64),
-            (
-                "source_offsets",
-                all().filter(|each| each.source.is_some()).count() as u64,
-            ),
-            (
-                "group_offsets",
-                all().filter(|each| each.group.is_some()).count() as u64,
-            ),
-            (
-                "watermarks",
-                all().filter(|each| each.watermark.is_some()).count() as u64,
-            ),
+            ("source_offsets", all().filter(|each| each.source.is_some()).count() as u64),
+            ("group_offsets", all().filter(|each| each.group.is_some()).count() as u64),
+            ("watermarks", all().filter(|each| each.watermark.is_some()).count() as u64),
         ])
     }
 }

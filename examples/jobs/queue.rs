@@ -52,10 +52,7 @@ pub(crate) fn authorize(_: &Caller, command: &Command) -> Result<(), String> {
 }
 
 /// `POST /jobs/NAME` adds a job and returns its number. `GET /jobs` counts the jobs.
-pub(crate) async fn answer(
-    node: Node,
-    request: Request<Incoming>,
-) -> Result<Response<String>, Infallible> {
+pub(crate) async fn answer(node: Node, request: Request<Incoming>) -> Result<Response<String>, Infallible> {
     let path = request.uri().path();
     let result = match (request.method(), path.strip_prefix("/jobs/")) {
         (&Method::POST, Some(name)) => add(&node, name).await,

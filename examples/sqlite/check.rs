@@ -46,13 +46,9 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
         // From a column, it could reach a date function later.
         [Text("now"), ..] => Some("must not use 'now'".into()),
         [Word(name), Symbol('('), rest @ ..]
-            if among(DATE_FUNCTIONS, name)
-                && !follows(at, BEFORE_TABLES)
-                && reads_clock(name, rest) =>
+            if among(DATE_FUNCTIONS, name) && !follows(at, BEFORE_TABLES) && reads_clock(name, rest) =>
         {
-            Some(format!(
-                "{name}() must not use the clock or the time zone of a node"
-            ))
+            Some(format!("{name}() must not use the clock or the time zone of a node"))
         }
         _ => None,
     })
@@ -73,8 +69,7 @@ pub(super) fn returns_rows(sql: &str) -> bool {
 fn is_pragma(name: &str) -> bool {
     let sql = "SELECT 1 FROM pragma_pragma_list WHERE name = ?";
     let db = rusqlite::Connection::open_in_memory();
-    db.and_then(|db| db.prepare(sql)?.exists([name]))
-        .unwrap_or(true)
+    db.and_then(|db| db.prepare(sql)?.exists([name])).unwrap_or(true)
 }
 
 fn among(list: &str, word: &str) -> bool {
@@ -107,9 +102,7 @@ fn reads_clock(function: &str, after_parenthesis: &[Token]) -> bool {
     };
     let arguments: Vec<_> = arguments.into_iter().flatten().collect();
     let has = |list, some: &[String]| some.iter().any(|argument| among(list, argument));
-    arguments.len() < times.end
-        || has(ZONE_MODIFIERS, &arguments[times.end..])
-        || has(CLOCK_VALUES, &arguments[times])
+    arguments.len() < times.end || has(ZONE_MODIFIERS, &arguments[times.end..]) || has(CLOCK_VALUES, &arguments[times])
 }
 
 /// Splits a statement, and drops its comments. A doubled quote gives two tokens, which does no harm here.

@@ -38,8 +38,7 @@ fn is_of_expression(error: &rusqlite::Error) -> bool {
 /// Goes on after a failed expression. The check has seen all pages by then, but not all rows.
 fn check_each_table(db: &Connection) -> rusqlite::Result<Option<String>> {
     // A virtual table has no page, and keeps its rows in ordinary tables.
-    let mut tables =
-        db.prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage != 0")?;
+    let mut tables = db.prepare("SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage != 0")?;
     for table in tables.query_map([], |row| row.get::<_, String>(0))? {
         let table = table?;
         match quick_check(db, Some(&table)) {

@@ -11,19 +11,13 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let held = |config| RaftNode::builder(config).hold_upgrades(true);
     let mut old = TestCluster::start_with(3, held, |_| InMemory::new(v1::Queue::default())).await;
     let mut new = old.with_version(|_| InMemory::new(v2::Queue::default()));
-    let push = |job: &str, urgent| v2::Command::Push {
-        job: job.into(),
-        urgent,
-    };
+    let push = |job: &str, urgent| v2::Command::Push { job: job.into(), urgent };
     let timeout = Duration::from_secs(30);
 
     // While the upgrade is held, only what version 1 understands gets into the log.
     for id in 1..=3 {
         new.restart(id).await;
-        println!(
-            "{}",
-            new.propose(push("first", true)).await.expect_err("held")
-        );
+        println!("{}", new.propose(push("first", true)).await.expect_err("held"));
     }
     new.propose(push("", false)).await?;
 

@@ -43,12 +43,7 @@ impl Automatic {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub fn due(
-        &self,
-        store: &BackupStore,
-        index: LogIndex,
-        now: SystemTime,
-    ) -> Result<Due, BackupError> {
+    pub fn due(&self, store: &BackupStore, index: LogIndex, now: SystemTime) -> Result<Due, BackupError> {
         self.due_after(&automatic_backups(store)?, store, index, now)
     }
 
@@ -76,10 +71,7 @@ impl Automatic {
     ) -> Result<Due, BackupError> {
         let newest = own.iter().max_by_key(|one| one.info.applied.index);
         let Some(newest) = newest else {
-            return Ok(Due {
-                newest: None,
-                next: (index > 0).then_some(now),
-            });
+            return Ok(Due { newest: None, next: (index > 0).then_some(now) });
         };
         let written = store.written(&newest.id)?;
         // A file server's clock may be a little ahead of this one.
@@ -90,10 +82,7 @@ impl Automatic {
             // After the clock was set far back, an extra backup is better than none.
             now
         };
-        Ok(Due {
-            newest: Some(written),
-            next: (newest.info.applied.index < index).then_some(next),
-        })
+        Ok(Due { newest: Some(written), next: (newest.info.applied.index < index).then_some(next) })
     }
 
     /// Deletes the oldest automatic backups beyond [`keep`](Self::keep), and returns them. Others stay.
@@ -108,15 +97,8 @@ impl Automatic {
 #[cfg(feature = "grpc")]
 impl Automatic {
     /// [`prune`](Self::prune), counting only backups of this cluster. Those of another may be all that is left of it.
-    pub(crate) fn prune_in(
-        &self,
-        store: &BackupStore,
-        cluster: ClusterId,
-    ) -> Result<Vec<BackupId>, BackupError> {
-        delete(
-            store,
-            outdated(automatic_backups_of(store, cluster)?, self.keep.max(1)),
-        )
+    pub(crate) fn prune_in(&self, store: &BackupStore, cluster: ClusterId) -> Result<Vec<BackupId>, BackupError> {
+        delete(store, outdated(automatic_backups_of(store, cluster)?, self.keep.max(1)))
     }
 
     /// Whether an unconfirmed backup of the state at `index` is due.
@@ -132,10 +114,7 @@ impl Automatic {
     }
 
     /// Deletes the unconfirmed backups whose commands another automatic one holds too, and returns them.
-    pub(crate) fn prune_unconfirmed(
-        store: &BackupStore,
-        cluster: ClusterId,
-    ) -> Result<Vec<BackupId>, BackupError> {
+    pub(crate) fn prune_unconfirmed(store: &BackupStore, cluster: ClusterId) -> Result<Vec<BackupId>, BackupError> {
         let mut all = of_both_kinds(store, cluster)?;
         all.sort_by_key(|one| (one.info.applied.index, !one.id.is_unconfirmed()));
         all.pop();
@@ -150,10 +129,7 @@ impl Automatic {
     }
 
     /// The backups that may be deleted for the sake of the log, oldest first.
-    pub(crate) fn dispensable(
-        store: &BackupStore,
-        cluster: ClusterId,
-    ) -> Result<Vec<Listed>, BackupError> {
+    pub(crate) fn dispensable(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>, BackupError> {
         Ok(all_but_newest(automatic_backups_of(store, cluster)?, 1))
     }
 }
@@ -184,10 +160,7 @@ fn automatic_backups(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
     Ok(all)
 }
 
-fn automatic_backups_of(
-    store: &BackupStore,
-    cluster: ClusterId,
-) -> Result<Vec<Listed>, BackupError> {
+fn automatic_backups_of(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>, BackupError> {
     let mut own = automatic_backups(store)?;
     own.retain(|one| one.info.cluster == cluster);
     Ok(own)
@@ -220,11 +193,7 @@ mod tests {
     fn make(store: &BackupStore, id: &BackupId, index: LogIndex) {
         let machine = RouterStateMachine::new();
         let info = info(index, machine.digest());
-        store
-            .create(id, machine.freeze(), Compression::None, &job(), |_| {
-                Ok(info)
-            })
-            .expect("made");
+        store.create(id, machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made");
     }
 
     /// An idle cluster needs no further backup. One that is due stays due until it is made.
@@ -232,10 +201,7 @@ mod tests {
     fn one_is_due_after_a_while_and_if_there_is_something_new() {
         let dir = tempfile::tempdir().expect("directory");
         let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
-        let automatic = Automatic {
-            every: Duration::from_secs(3600),
-            keep: 2,
-        };
+        let automatic = Automatic { every: Duration::from_secs(3600), keep: 2 };
         let due = |index, now| automatic.due(&store, index, now).expect("readable").next;
         let now = SystemTime::now();
         assert_eq!((due(0, now), due(5, now)), (None, Some(now)));
@@ -256,10 +222,7 @@ mod tests {
     fn the_newest_are_kept_and_named_ones_stay() {
         let dir = tempfile::tempdir().expect("directory");
         let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
-        let automatic = Automatic {
-            every: Duration::ZERO,
-            keep: 2,
-        };
+        let automatic = Automatic { every: Duration::ZERO, keep: 2 };
         make(&store, &"before-the-move".parse().expect("id"), 1);
         for index in [9, 10, 11, 100] {
             // All of one time: what counts is what they hold.
@@ -270,10 +233,7 @@ mod tests {
         let left = store.list().expect("list").whole;
         let indexes: Vec<_> = left.iter().map(|one| one.info.applied.index).collect();
         assert_eq!(indexes.len(), 3);
-        assert!(
-            [1, 11, 100].iter().all(|index| indexes.contains(index)),
-            "{indexes:?}"
-        );
+        assert!([1, 11, 100].iter().all(|index| indexes.contains(index)), "{indexes:?}");
     }
 
     #[cfg(feature = "grpc")]
@@ -289,17 +249,10 @@ mod tests {
         make(&store, &id("unconfirmed-auto-7"), 7);
         let due = automatic.due_in(&store, cluster, 7, SystemTime::now());
         assert!(due.expect("readable").next.is_some());
-        let is_due = |index| {
-            automatic
-                .unconfirmed_is_due(&store, cluster, index)
-                .expect("readable")
-        };
+        let is_due = |index| automatic.unconfirmed_is_due(&store, cluster, index).expect("readable");
         assert!(!is_due(7) && is_due(8));
         assert_eq!(automatic.prune(&store).expect("pruned"), []);
-        assert_eq!(
-            outdated(store.list().expect("list").whole, 1),
-            [id("unconfirmed-auto-6")]
-        );
+        assert_eq!(outdated(store.list().expect("list").whole, 1), [id("unconfirmed-auto-6")]);
         let pruned = || Automatic::prune_unconfirmed(&store, cluster).expect("pruned");
         assert_eq!(pruned(), [id("unconfirmed-auto-6")]);
         make(&store, &id("auto-7"), 7);
@@ -310,10 +263,7 @@ mod tests {
     fn later_backups_of_the_old_cluster_hold_up_none_of_a_restored_one() {
         let dir = tempfile::tempdir().expect("directory");
         let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
-        let automatic = Automatic {
-            every: Duration::from_secs(3600),
-            keep: 2,
-        };
+        let automatic = Automatic { every: Duration::from_secs(3600), keep: 2 };
         make(&store, &Automatic::name(900, 900).expect("id"), 900);
         let now = SystemTime::now() + Duration::from_secs(1);
         let due = |cluster| {

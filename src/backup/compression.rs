@@ -53,10 +53,7 @@ impl BackupLimits {
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
         }
         if out > RATIO_FROM && out > packed.saturating_mul(self.max_ratio) {
-            let why = format!(
-                "it decompresses to more than {} times its size",
-                self.max_ratio
-            );
+            let why = format!("it decompresses to more than {} times its size", self.max_ratio);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, why));
         }
         Ok(())
@@ -105,11 +102,7 @@ impl fmt::Display for Compression {
 }
 
 /// Writes all of `input` to `out`, compressed.
-pub(super) fn compress(
-    how: Compression,
-    input: &mut dyn Read,
-    out: &mut dyn Write,
-) -> io::Result<()> {
+pub(super) fn compress(how: Compression, input: &mut dyn Read, out: &mut dyn Write) -> io::Result<()> {
     match how {
         Compression::None => io::copy(input, out).map(drop),
         Compression::Gzip => {
@@ -133,10 +126,7 @@ pub(super) fn decompress<'a>(
     limits: BackupLimits,
 ) -> io::Result<Box<dyn Read + 'a>> {
     let taken = Rc::new(Cell::new(0));
-    let counted = Counted {
-        input,
-        taken: Rc::clone(&taken),
-    };
+    let counted = Counted { input, taken: Rc::clone(&taken) };
     let out: Box<dyn Read + 'a> = match how {
         Compression::None => Box::new(counted),
         Compression::Gzip => Box::new(MultiGzDecoder::new(counted)),
@@ -146,12 +136,7 @@ pub(super) fn decompress<'a>(
             Box::new(unpacker)
         }
     };
-    Ok(Box::new(Capped {
-        out,
-        taken,
-        given: 0,
-        limits,
-    }))
+    Ok(Box::new(Capped { out, taken, given: 0, limits }))
 }
 
 /// Decompresses a file that was compressed as a whole, which its first bytes tell.
@@ -160,9 +145,7 @@ pub(super) fn unwrap<'a>(
     limits: BackupLimits,
 ) -> io::Result<(Compression, Box<dyn Read + 'a>)> {
     let mut magic = Vec::with_capacity(ZSTD_MAGIC.len());
-    (&mut input)
-        .take(ZSTD_MAGIC.len() as u64)
-        .read_to_end(&mut magic)?;
+    (&mut input).take(ZSTD_MAGIC.len() as u64).read_to_end(&mut magic)?;
     let how = if magic == ZSTD_MAGIC {
         Compression::Zstd
     } else if magic.starts_with(&GZIP_MAGIC) {
@@ -219,12 +202,8 @@ fn as_damage(error: io::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    const LIMITS: BackupLimits = BackupLimits {
-        max_bytes: 64 << 20,
-        max_ratio: 256,
-        bytes_per_second: 1 << 30,
-        keep_uploads: Duration::ZERO,
-    };
+    const LIMITS: BackupLimits =
+        BackupLimits { max_bytes: 64 << 20, max_ratio: 256, bytes_per_second: 1 << 30, keep_uploads: Duration::ZERO };
 
     fn packed(how: Compression, bytes: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
@@ -258,10 +237,7 @@ mod tests {
             let refused = unpacked(&packed(how, &bomb), LIMITS).expect_err("refused");
             assert_eq!(refused.kind(), io::ErrorKind::FileTooLarge, "{how}");
         }
-        let large = BackupLimits {
-            max_bytes: 1000,
-            ..LIMITS
-        };
+        let large = BackupLimits { max_bytes: 1000, ..LIMITS };
         let refused = unpacked(&vec![1; 1001], large).expect_err("refused");
         assert_eq!(refused.kind(), io::ErrorKind::FileTooLarge);
         assert!(unpacked(&vec![1; 1000], large).is_ok());

@@ -12,9 +12,7 @@ pub enum BackupError {
     #[error("there is no backup {0}; list the backups to see their names")]
     NotFound(BackupId),
     /// There is a backup of this name, or one is being written.
-    #[error(
-        "backup {0} exists already, or is being written; choose another id, or delete it first"
-    )]
+    #[error("backup {0} exists already, or is being written; choose another id, or delete it first")]
     Exists(BackupId),
     /// The file is damaged.
     #[error("backup {id} is damaged: {why}; delete it and make a new one")]

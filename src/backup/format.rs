@@ -155,9 +155,7 @@ impl Head {
     }
 
     fn compression(&self) -> Option<Compression> {
-        Compression::ALL
-            .get(self.compression.get() as usize)
-            .copied()
+        Compression::ALL.get(self.compression.get() as usize).copied()
     }
 
     pub(super) fn body(&self) -> Body {

@@ -48,9 +48,7 @@ impl FromStr for BackupId {
     fn from_str(text: &str) -> Result<Self, BackupIdError> {
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let first = text.bytes().next().is_some_and(plain);
-        let rest = text
-            .bytes()
-            .all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'));
+        let rest = text.bytes().all(|byte| plain(byte) || matches!(byte, b'.' | b'_' | b'-'));
         if first && rest && text.len() <= MAX_LEN && !text.contains("..") {
             Ok(Self(text.to_owned()))
         } else {

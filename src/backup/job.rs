@@ -60,10 +60,7 @@ impl Job {
     /// A job with a rate of its own, bytes a second.
     pub fn at_rate(bytes_per_second: u64) -> Self {
         Self {
-            gate: Arc::new(Gate {
-                bytes_per_second: bytes_per_second.max(1),
-                next: Mutex::new(Instant::now()),
-            }),
+            gate: Arc::new(Gate { bytes_per_second: bytes_per_second.max(1), next: Mutex::new(Instant::now()) }),
             space: None,
             cancelled: Arc::default(),
         }
@@ -71,29 +68,19 @@ impl Job {
 
     /// Another job that shares this one's rate.
     pub fn another(&self) -> Self {
-        Self {
-            gate: Arc::clone(&self.gate),
-            space: None,
-            cancelled: Arc::default(),
-        }
+        Self { gate: Arc::clone(&self.gate), space: None, cancelled: Arc::default() }
     }
 
     /// This job, which counts the bytes that it writes, and fails with `StorageFull` once `allows` refuses them.
     #[cfg(feature = "grpc")]
-    pub(crate) fn within(
-        &self,
-        allows: impl Fn(u64) -> bool + Send + Sync + RefUnwindSafe + 'static,
-    ) -> Self {
+    pub(crate) fn within(&self, allows: impl Fn(u64) -> bool + Send + Sync + RefUnwindSafe + 'static) -> Self {
         let space = Space {
             allows: Box::new(allows),
             written: AtomicU64::new(0),
             passed: AtomicU64::new(0),
             refused: AtomicBool::new(false),
         };
-        Self {
-            space: Some(Arc::new(space)),
-            ..self.clone()
-        }
+        Self { space: Some(Arc::new(space)), ..self.clone() }
     }
 
     /// The bytes that a job [`within`](Self::within) a limit has tried to write.
@@ -113,10 +100,7 @@ impl Job {
 
     /// This job, for steps that take no disk space.
     pub(super) fn without_files(&self) -> Self {
-        Self {
-            space: None,
-            ..self.clone()
-        }
+        Self { space: None, ..self.clone() }
     }
 
     /// Cancels the job when the result is dropped.
@@ -133,9 +117,7 @@ impl Job {
             return Err(cancelled());
         }
         match &self.space {
-            Some(it) if it.refused.load(Ordering::Relaxed) => {
-                Err(io::ErrorKind::StorageFull.into())
-            }
+            Some(it) if it.refused.load(Ordering::Relaxed) => Err(io::ErrorKind::StorageFull.into()),
             _ => Ok(()),
         }
     }
@@ -173,10 +155,7 @@ impl Job {
 }
 
 pub(super) fn cancelled() -> io::Error {
-    io::Error::new(
-        io::ErrorKind::ConnectionAborted,
-        "the operation was cancelled",
-    )
+    io::Error::new(io::ErrorKind::ConnectionAborted, "the operation was cancelled")
 }
 
 /// A reader that belongs to a job. [`Job::watched`] creates it.

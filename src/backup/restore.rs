@@ -81,14 +81,8 @@ impl<S: StateMachine> Verified<S> {
     ///
     /// # Errors
     /// Those of [`found`](Self::found).
-    pub fn found_for(
-        self,
-        into: &Path,
-        new: &NewCluster,
-        job: &Job,
-    ) -> Result<ReplicaId, RestoreError> {
-        self.info
-            .found(&mut ReplicaState::new(self.machine), into, new, job)
+    pub fn found_for(self, into: &Path, new: &NewCluster, job: &Job) -> Result<ReplicaId, RestoreError> {
+        self.info.found(&mut ReplicaState::new(self.machine), into, new, job)
     }
 }
 
@@ -114,31 +108,19 @@ impl BackupInfo {
             feature_level: self.feature_level,
         };
         let job = job.clone();
-        Ok(
-            saved.found_at(state, &new_directory(into), new, &mut move |bytes| {
-                job.step(bytes)
-            })?,
-        )
+        Ok(saved.found_at(state, &new_directory(into), new, &mut move |bytes| job.step(bytes))?)
     }
 }
 
 /// The directory that a restore creates to replace the blank `data_dir`: beside it, or within it if it is a mount
 /// point, which cannot be renamed.
 pub fn restored_directory(data_dir: &Path) -> PathBuf {
-    if is_mounted(data_dir) {
-        data_dir.join("restored")
-    } else {
-        beside(data_dir, "restored")
-    }
+    if is_mounted(data_dir) { data_dir.join("restored") } else { beside(data_dir, "restored") }
 }
 
 /// Where to create the data directory `into`.
 fn new_directory(into: &Path) -> PathBuf {
-    if is_mounted(into) && !into.join(META_FILE).exists() {
-        restored_directory(into)
-    } else {
-        into.to_owned()
-    }
+    if is_mounted(into) && !into.join(META_FILE).exists() { restored_directory(into) } else { into.to_owned() }
 }
 
 /// Whether a path is a mount point. Bind mounts of the same file system are only known to Linux 5.8 and later.
@@ -150,8 +132,7 @@ fn is_mounted(path: &Path) -> bool {
         return true;
     }
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    path.parent()
-        .is_some_and(|parent| device(parent) != device(&path))
+    path.parent().is_some_and(|parent| device(parent) != device(&path))
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
@@ -301,11 +282,7 @@ mod tests {
             let names = names.map(|entry| entry.expect("entry").file_name());
             let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
             names.sort();
-            assert_eq!(
-                names,
-                ["HINT", "LOCK", "META", "seg-1", "snap-7"],
-                "{crash}"
-            );
+            assert_eq!(names, ["HINT", "LOCK", "META", "seg-1", "snap-7"], "{crash}");
             for name in names {
                 let text = fs::read_to_string(data.join(name)).expect("read");
                 assert_eq!(text, "new", "{crash}");

@@ -46,11 +46,7 @@ impl BackupStore {
 
     /// A store that has not touched its directory yet.
     pub(crate) fn unprepared(dir: PathBuf, limits: BackupLimits) -> Self {
-        Self {
-            dir,
-            limits,
-            uploads: Uploads::default(),
-        }
+        Self { dir, limits, uploads: Uploads::default() }
     }
 
     /// Creates the directory if it is missing, and removes what a crash left.
@@ -86,21 +82,15 @@ impl BackupStore {
                 continue;
             };
             match self.open_file(&id) {
-                Ok((_, head, size)) => list.whole.push(Listed {
-                    id,
-                    size,
-                    info: head.info(),
-                    compression: head.body().compression,
-                }),
+                Ok((_, head, size)) => {
+                    list.whole.push(Listed { id, size, info: head.info(), compression: head.body().compression })
+                }
                 // Deleted since the directory was read.
                 Err(BackupError::NotFound(_)) => {}
                 Err(BackupError::Damaged { id, why }) => {
                     list.damaged.push(Damaged { id, why });
                 }
-                Err(error) => list.damaged.push(Damaged {
-                    id,
-                    why: error.to_string(),
-                }),
+                Err(error) => list.damaged.push(Damaged { id, why: error.to_string() }),
             }
         }
         list.whole.sort_by(|a, b| a.id.cmp(&b.id));
@@ -122,12 +112,7 @@ impl BackupStore {
                 why: "the checksum of its content does not match".to_owned(),
             });
         }
-        Ok(BackupReader {
-            file,
-            size,
-            sha256,
-            info: head.info(),
-        })
+        Ok(BackupReader { file, size, sha256, info: head.info() })
     }
 
     /// Restores a backup into `machine`, which is new, and checks everything.
@@ -215,10 +200,7 @@ impl BackupStore {
     fn open_file(&self, id: &BackupId) -> Result<(File, Head, u64), BackupError> {
         let path = self.path(id, SUFFIX);
         let fail = |error: io::Error| self.explain(id, &path, error);
-        let damaged = |why: String| BackupError::Damaged {
-            id: id.clone(),
-            why,
-        };
+        let damaged = |why: String| BackupError::Damaged { id: id.clone(), why };
         // A symbolic link here could lead to any file of the machine, and a pipe could block the call.
         let mut file = OpenOptions::new()
             .read(true)
@@ -230,11 +212,10 @@ impl BackupStore {
             return Err(damaged("it is no file".to_owned()));
         }
         let mut head = [0; HEAD_LEN];
-        file.read_exact(&mut head)
-            .map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => damaged("it is cut short".to_owned()),
-                _ => fail(error),
-            })?;
+        file.read_exact(&mut head).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => damaged("it is cut short".to_owned()),
+            _ => fail(error),
+        })?;
         let head = Head::open(&head).map_err(|error| damaged(error.to_string()))?;
         if head.body().len.checked_add(HEAD_LEN as u64) != Some(metadata.len()) {
             return Err(damaged("its length is not what its head says".to_owned()));
@@ -276,27 +257,16 @@ impl BackupStore {
             // If the directory is missing, the backup may exist on an unmounted disk.
             io::ErrorKind::NotFound if self.dir.is_dir() => BackupError::NotFound(id),
             io::ErrorKind::ConnectionAborted => BackupError::Cancelled(id),
-            io::ErrorKind::InvalidData => BackupError::Damaged {
-                id,
-                why: error.to_string(),
-            },
-            io::ErrorKind::FileTooLarge => BackupError::TooLarge {
-                id,
-                why: error.to_string(),
-            },
+            io::ErrorKind::InvalidData => BackupError::Damaged { id, why: error.to_string() },
+            io::ErrorKind::FileTooLarge => BackupError::TooLarge { id, why: error.to_string() },
             _ => self.fail(path, error),
         }
     }
 
     fn fail(&self, path: &Path, source: io::Error) -> BackupError {
         match source.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => BackupError::Full {
-                dir: self.dir.clone(),
-            },
-            _ => BackupError::Io {
-                path: path.to_owned(),
-                source,
-            },
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => BackupError::Full { dir: self.dir.clone() },
+            _ => BackupError::Io { path: path.to_owned(), source },
         }
     }
 }

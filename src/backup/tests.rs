@@ -43,13 +43,7 @@ pub(super) fn info(index: u64, digest: u128) -> BackupInfo {
 }
 
 pub(super) fn sum(bytes: &[u8]) -> Sum {
-    Sum {
-        len: bytes.len() as u64,
-        sha256: digest(&SHA256, bytes)
-            .as_ref()
-            .try_into()
-            .expect("32 bytes"),
-    }
+    Sum { len: bytes.len() as u64, sha256: digest(&SHA256, bytes).as_ref().try_into().expect("32 bytes") }
 }
 
 /// The names of all files in `dir/backups`, sorted.

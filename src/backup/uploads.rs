@@ -78,12 +78,7 @@ impl std::fmt::Debug for Hash {
 
 impl Arrived {
     pub(super) fn new(partial: Partial, expected: Sum) -> Self {
-        Self {
-            partial,
-            expected,
-            hash: Hash(Context::new(&SHA256)),
-            len: 0,
-        }
+        Self { partial, expected, hash: Hash(Context::new(&SHA256)), len: 0 }
     }
 
     fn file(&self) -> &File {
@@ -111,9 +106,7 @@ impl Arrived {
         // A clone, since an interrupted upload continues the hash.
         let sha256 = self.hash.0.clone().finish();
         if self.len != self.expected.len || sha256.as_ref() != self.expected.sha256 {
-            return Err(invalid(
-                "its length or hash differs from what was announced",
-            ));
+            return Err(invalid("its length or hash differs from what was announced"));
         }
         self.file().sync_all()
     }
@@ -135,20 +128,10 @@ impl Uploads {
     pub(super) fn get(&self, id: &BackupId) -> Option<Upload> {
         let known = self.lock();
         if let Some((kept, _)) = known.kept.get(id) {
-            return Some(Upload {
-                sum: kept.expected,
-                received: kept.len,
-                under_way: false,
-                finished: None,
-            });
+            return Some(Upload { sum: kept.expected, received: kept.len, under_way: false, finished: None });
         }
         if let Some(sum) = known.under_way.get(id) {
-            return Some(Upload {
-                sum: *sum,
-                received: 0,
-                under_way: true,
-                finished: None,
-            });
+            return Some(Upload { sum: *sum, received: 0, under_way: true, finished: None });
         }
         let finished = known.finished.iter().find(|(finished, ..)| finished == id);
         finished.map(|(_, sum, listed)| Upload {
@@ -171,18 +154,12 @@ impl Uploads {
     }
 
     /// Takes what is kept of an interrupted upload, if it ends at `from`.
-    pub(super) fn resume(
-        &self,
-        id: &BackupId,
-        from: u64,
-        expected: Sum,
-    ) -> Result<Arrived, BackupError> {
+    pub(super) fn resume(&self, id: &BackupId, from: u64, expected: Sum) -> Result<Arrived, BackupError> {
         let mut known = self.lock();
         let why = match known.kept.get(id).map(|kept| &kept.0) {
             None => "no part of it is kept; begin at 0".to_owned(),
             Some(kept) if kept.expected != expected => {
-                "the part that is kept belongs to another file; begin at 0, or use another id"
-                    .to_owned()
+                "the part that is kept belongs to another file; begin at 0, or use another id".to_owned()
             }
             Some(kept) if kept.len != from => {
                 format!("{} bytes are kept; continue at that offset", kept.len)
@@ -199,10 +176,7 @@ impl Uploads {
             Some((arrived, _)) if why.is_empty() => Ok(arrived),
             other => {
                 known.kept.extend(other.map(|kept| (id.clone(), kept)));
-                Err(BackupError::NotGoneOn {
-                    id: id.clone(),
-                    why,
-                })
+                Err(BackupError::NotGoneOn { id: id.clone(), why })
             }
         }
     }
@@ -214,12 +188,7 @@ impl Uploads {
             return Err(BackupError::Exists(id.clone()));
         }
         known.under_way.insert(id.clone(), expected);
-        Ok(UnderWay {
-            id: id.clone(),
-            expected,
-            uploads: self.clone(),
-            let_go: false,
-        })
+        Ok(UnderWay { id: id.clone(), expected, uploads: self.clone(), let_go: false })
     }
 }
 

@@ -31,12 +31,7 @@ pub struct Verified<S> {
 impl Verified<()> {
     /// Adds the state machine that the backup was restored into.
     pub(super) fn with<S>(self, machine: S) -> Verified<S> {
-        Verified {
-            info: self.info,
-            compression: self.compression,
-            size: self.size,
-            machine,
-        }
+        Verified { info: self.info, compression: self.compression, size: self.size, machine }
     }
 }
 
@@ -45,11 +40,7 @@ impl Verified<()> {
 /// # Errors
 /// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit into
 /// memory, otherwise those of the file.
-pub fn verify_file<S: StateMachine>(
-    path: &Path,
-    mut machine: S,
-    limits: BackupLimits,
-) -> io::Result<Verified<S>> {
+pub fn verify_file<S: StateMachine>(path: &Path, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
     Ok(verify_file_into(path, &mut machine, limits)?.with(machine))
 }
 
@@ -99,11 +90,7 @@ fn state_bytes(file: &File) -> u64 {
 ///
 /// # Errors
 /// Those of [`verify_file`].
-pub fn verify<S: StateMachine>(
-    input: &mut dyn Read,
-    mut machine: S,
-    limits: BackupLimits,
-) -> io::Result<Verified<S>> {
+pub fn verify<S: StateMachine>(input: &mut dyn Read, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
     Ok(verify_into(input, &mut machine, limits, None)?.with(machine))
 }
 
@@ -151,12 +138,7 @@ fn verify_into(
     if digests_conflict(machine.digest(), info.digest, machine.info().digest_tag) {
         return Err(invalid("the digest of its state does not match"));
     }
-    Ok(Verified {
-        info,
-        compression: body.compression,
-        size: HEAD_LEN as u64 + body.len,
-        machine: (),
-    })
+    Ok(Verified { info, compression: body.compression, size: HEAD_LEN as u64 + body.len, machine: () })
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> io::Error {
@@ -179,11 +161,7 @@ struct Hashed<R> {
 
 impl<R> Hashed<R> {
     fn new(input: R) -> Self {
-        Self {
-            input,
-            crc: crc32fast::Hasher::new(),
-            len: 0,
-        }
+        Self { input, crc: crc32fast::Hasher::new(), len: 0 }
     }
 }
 

@@ -15,8 +15,7 @@ use super::id::BackupId;
 use super::job::Job;
 use super::listing::Listed;
 use super::partial::{
-    Blocks, PACKING, PARTIAL, Partial, SteppedWriter, create_locked, is_in_use, remove_unlocked,
-    unique_name,
+    Blocks, PACKING, PARTIAL, Partial, SteppedWriter, create_locked, is_in_use, remove_unlocked, unique_name,
 };
 use super::store::{BackupStore, SUFFIX};
 use super::uploads::{Arrived, Sum, UnderWay};
@@ -121,8 +120,7 @@ impl BackupStore {
         job: &Job,
         mut machine: S,
     ) -> Result<(Listed, Verified<S>), BackupError> {
-        let (listed, verified) =
-            self.receive_into(id, (from, input), expected, job, &mut machine)?;
+        let (listed, verified) = self.receive_into(id, (from, input), expected, job, &mut machine)?;
         Ok((listed, verified.with(machine)))
     }
 
@@ -136,16 +134,13 @@ impl BackupStore {
         machine: &mut dyn machine::DynMachine,
     ) -> Result<(Listed, Verified<()>), BackupError> {
         let limits = self.limits();
-        limits
-            .allow(expected.len, expected.len)
-            .map_err(|error| self.explain(id, self.dir(), error))?;
+        limits.allow(expected.len, expected.len).map_err(|error| self.explain(id, self.dir(), error))?;
         let free_space = |error: &BackupError| self.free_space_after(id, error);
         let opened = self.open_upload(id, from, expected);
         let (mut arrived, under_way) = opened.inspect_err(free_space)?;
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain_write(id, &arrived.partial.path, error));
-        let taken =
-            taken.and_then(|()| self.verify_and_publish(id, &arrived.partial, job, machine));
+        let taken = taken.and_then(|()| self.verify_and_publish(id, &arrived.partial, job, machine));
         match &taken {
             Ok((listed, _)) => under_way.finished(arrived, listed),
             Err(BackupError::Cancelled(_)) => under_way.broke_off(arrived, limits),
@@ -156,12 +151,7 @@ impl BackupStore {
     }
 
     /// Begins an upload, or resumes an interrupted one.
-    fn open_upload(
-        &self,
-        id: &BackupId,
-        from: u64,
-        expected: Sum,
-    ) -> Result<(Arrived, UnderWay), BackupError> {
+    fn open_upload(&self, id: &BackupId, from: u64, expected: Sum) -> Result<(Arrived, UnderWay), BackupError> {
         self.forget_old_uploads();
         let under_way = self.uploads.reserve(id, expected)?;
         let arrived = match from {
@@ -181,8 +171,7 @@ impl BackupStore {
     ) -> Result<(Listed, Verified<()>), BackupError> {
         let limits = self.limits();
         let explain = |error| self.explain_write(id, &arrived.path, error);
-        let (how, plain) =
-            unwrap(rewound(&arrived.file).map_err(explain)?, limits).map_err(explain)?;
+        let (how, plain) = unwrap(rewound(&arrived.file).map_err(explain)?, limits).map_err(explain)?;
         let mut unpacked = None;
         if how != Compression::None {
             let partial = unpacked.insert(self.begin_file(id, PACKING)?);
@@ -220,11 +209,7 @@ impl BackupStore {
         let name = unique_name(id, suffix).map_err(|error| self.explain(id, self.dir(), error))?;
         let path = self.dir().join(name);
         match create_locked(&path) {
-            Ok(file) => Ok(Partial {
-                file,
-                path,
-                blocks: Blocks::default(),
-            }),
+            Ok(file) => Ok(Partial { file, path, blocks: Blocks::default() }),
             Err(error) => Err(self.explain(id, &path, error)),
         }
     }
@@ -250,12 +235,7 @@ impl BackupStore {
             .and_then(|()| file.sync_all())
             .map_err(|error| self.explain_write(id, &partial.path, error))?;
         self.publish(id, &partial.path, job)?;
-        Ok(Listed {
-            id: id.clone(),
-            size: HEAD_LEN as u64 + body.len,
-            info,
-            compression: body.compression,
-        })
+        Ok(Listed { id: id.clone(), size: HEAD_LEN as u64 + body.len, info, compression: body.compression })
     }
 
     /// Gives the file at `path` its name, durably.
@@ -299,8 +279,7 @@ impl BackupStore {
         if self.path(id, SUFFIX).exists() {
             return BackupError::Exists(id.clone());
         }
-        let why =
-            "the incomplete file was removed, perhaps by a node that cannot see this one's locks";
+        let why = "the incomplete file was removed, perhaps by a node that cannot see this one's locks";
         self.explain(id, path, io::Error::other(why))
     }
 }
@@ -334,12 +313,7 @@ fn write_state(
     job.go_on()?;
     limits.allow(out.len, out.len)?;
     written?;
-    let body = Body {
-        compression: Compression::None,
-        len: out.len,
-        state_len: out.len,
-        crc: out.crc.finalize(),
-    };
+    let body = Body { compression: Compression::None, len: out.len, state_len: out.len, crc: out.crc.finalize() };
     let info = with_second_pass(|_| {
         // Freed memory must not count as used.
         if heap::may_trim(body.state_len) {
@@ -367,17 +341,8 @@ fn pack(
     let mut state = BufReader::with_capacity(BUFFER, body_of(from)?);
     compress(how, &mut state, &mut out)?;
     out.flush()?;
-    let body = Body {
-        compression: how,
-        len: out.len,
-        state_len: plain.state_len,
-        crc: out.crc.finalize(),
-    };
-    let unbounded = BackupLimits {
-        max_bytes: u64::MAX,
-        max_ratio: u64::MAX,
-        ..BackupLimits::default()
-    };
+    let body = Body { compression: how, len: out.len, state_len: plain.state_len, crc: out.crc.finalize() };
+    let unbounded = BackupLimits { max_bytes: u64::MAX, max_ratio: u64::MAX, ..BackupLimits::default() };
     let packed = BufReader::with_capacity(BUFFER, body_of(into)?);
     let reading = job.without_files();
     let mut again = Checked::new(io::sink(), &reading);
@@ -411,13 +376,7 @@ struct Checked<'a, W> {
 
 impl<'a, W> Checked<'a, W> {
     fn new(out: W, job: &'a Job) -> Self {
-        Self {
-            out,
-            job,
-            crc: crc32fast::Hasher::new(),
-            len: 0,
-            max_len: u64::MAX,
-        }
+        Self { out, job, crc: crc32fast::Hasher::new(), len: 0, max_len: u64::MAX }
     }
 }
 

@@ -29,10 +29,7 @@ impl Client {
     /// # Errors
     /// The status of the call as [`ClientError::Refused`], also if the connection broke and the outcome is unknown; or
     /// that no node accepted the call before the deadline, which is [`ClientError::Unknown`] after other requests.
-    pub async fn at_leader<T, F>(
-        &self,
-        mut call: impl FnMut(Channel) -> F,
-    ) -> Result<T, ClientError>
+    pub async fn at_leader<T, F>(&self, mut call: impl FnMut(Channel) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -72,10 +69,7 @@ impl Client {
                 // A status without a detail means that the connection broke.
                 leader.lost(&connection, status.message()).await;
             }
-            let claims_no_effect = matches!(
-                certainty(&status),
-                Certainty::NotApplied | Certainty::NoEffect
-            );
+            let claims_no_effect = matches!(certainty(&status), Certainty::NotApplied | Certainty::NoEffect);
             if is_uncertain && claims_no_effect {
                 status = made_uncertain(&status);
             }

@@ -75,10 +75,9 @@ impl ClientError {
         match self {
             Self::Rejected(_) => Certainty::NoEffect,
             Self::Refused(status) => certainty(status),
-            Self::Invalid { .. }
-            | Self::Deadline { .. }
-            | Self::PagesGone { .. }
-            | Self::Certificate { .. } => Certainty::NotApplied,
+            Self::Invalid { .. } | Self::Deadline { .. } | Self::PagesGone { .. } | Self::Certificate { .. } => {
+                Certainty::NotApplied
+            }
             Self::Unknown { .. } => Certainty::Unknown,
             Self::AnswerNotKept => Certainty::Applied,
             Self::SessionOver { certainty, .. } => *certainty,

@@ -13,17 +13,11 @@ use crate::error::unknown_text;
 use crate::grpc::details::is_final;
 use crate::grpc::{certainty, detail};
 use crate::proto::propose_outcome::Outcome;
-use crate::proto::{
-    Certainty, Invalid, NotLeader, Overloaded, ProposeResponse, ReplicaFailed, SessionRefused,
-};
+use crate::proto::{Certainty, Invalid, NotLeader, Overloaded, ProposeResponse, ReplicaFailed, SessionRefused};
 
 impl Leader {
     /// Evaluates the outcome of a command that entered no log and may be sent again. Returns `None` for any other.
-    pub(super) async fn after_refusal<T>(
-        &self,
-        connection: &Arc<Connection>,
-        outcome: &Outcome,
-    ) -> Option<Attempt<T>> {
+    pub(super) async fn after_refusal<T>(&self, connection: &Arc<Connection>, outcome: &Outcome) -> Option<Attempt<T>> {
         let (endpoint, why) = match outcome {
             Outcome::NotLeader(hint) => (&hint.leader_endpoint, &hint.why),
             Outcome::ReplicaFailed(failed) => (&failed.leader_endpoint, &failed.what_to_do),
@@ -39,11 +33,7 @@ impl Leader {
     }
 
     /// Gives up the connection if the node refuses such calls. Returns whether the call certainly had no effect.
-    pub(super) async fn follow_redirect(
-        &self,
-        connection: &Arc<Connection>,
-        status: &Status,
-    ) -> bool {
+    pub(super) async fn follow_redirect(&self, connection: &Arc<Connection>, status: &Status) -> bool {
         if let Some(hint) = detail::<NotLeader>(status) {
             let endpoint = &hint.leader_endpoint;
             self.leave(connection, endpoint, &hint.why).await;
@@ -58,11 +48,7 @@ impl Leader {
     }
 
     /// Evaluates the error of a call that proposes something.
-    pub(super) async fn after_failure<T>(
-        &self,
-        connection: &Arc<Connection>,
-        status: Status,
-    ) -> Attempted<T> {
+    pub(super) async fn after_failure<T>(&self, connection: &Arc<Connection>, status: Status) -> Attempted<T> {
         if self.follow_redirect(connection, &status).await {
             return Ok(Attempt::elsewhere(status.message()));
         }
@@ -139,19 +125,14 @@ pub(super) fn final_result(outcome: Outcome) -> Result<ProposeResponse, ClientEr
     match outcome {
         Outcome::Response(response) => Ok(response),
         Outcome::Rejected(refusal) => Err(ClientError::Rejected(refusal)),
-        Outcome::Invalid(invalid) => Err(ClientError::Invalid {
-            field: invalid.field,
-            why: invalid.why,
-        }),
+        Outcome::Invalid(invalid) => Err(ClientError::Invalid { field: invalid.field, why: invalid.why }),
         Outcome::SessionRefused(refusal) => Err(refusal_of_session(refusal)),
         // Not final: callers retry after these.
         Outcome::NotLeader(_)
         | Outcome::Overloaded(_)
         | Outcome::NotAppended(_)
         | Outcome::ReplicaFailed(_)
-        | Outcome::Unknown(_) => Err(ClientError::Unknown {
-            why: "the node reported no final outcome".to_owned(),
-        }),
+        | Outcome::Unknown(_) => Err(ClientError::Unknown { why: "the node reported no final outcome".to_owned() }),
     }
 }
 
@@ -160,10 +141,7 @@ pub(super) fn final_result(outcome: Outcome) -> Result<ProposeResponse, ClientEr
 fn refusal_of_session(refusal: SessionRefused) -> ClientError {
     match refusal.certainty() {
         Certainty::Applied => ClientError::AnswerNotKept,
-        _ => ClientError::SessionOver {
-            why: refusal.message,
-            certainty: Certainty::NotApplied,
-        },
+        _ => ClientError::SessionOver { why: refusal.message, certainty: Certainty::NotApplied },
     }
 }
 

@@ -54,10 +54,7 @@ impl Foundings {
     pub(super) fn latest(&self) -> (LogIndex, Option<Incarnation>) {
         let known = lock(&self.0);
         let named = known.current.map_or(0, |seen| seen.index);
-        (
-            named.max(known.unnamed),
-            known.current.map(|seen| seen.founding),
-        )
+        (named.max(known.unnamed), known.current.map(|seen| seen.founding))
     }
 
     /// The founding to name in a read that has to reflect `index`.

@@ -58,11 +58,7 @@ impl OpenAttempts {
     }
 
     /// Lists `overdue` until `attempt` ends or is dropped.
-    fn add<T: 'static>(
-        &self,
-        overdue: OverdueAttempt,
-        attempt: PendingAttempt<T>,
-    ) -> PendingAttempt<T> {
+    fn add<T: 'static>(&self, overdue: OverdueAttempt, attempt: PendingAttempt<T>) -> PendingAttempt<T> {
         let overdue = Arc::new(overdue);
         lock(&self.0).push(Arc::downgrade(&overdue));
         Box::pin(async move {
@@ -86,9 +82,7 @@ impl Leader {
         }
         let written = connection.link.bytes_written();
         let waiting = match retry::or_overdue(attempt).await? {
-            Attempt::Overdue(attempt) => {
-                self.await_overdue(connection, open_attempts, written, attempt)
-            }
+            Attempt::Overdue(attempt) => self.await_overdue(connection, open_attempts, written, attempt),
             ended => return Ok(ended),
         };
         Box::pin(waiting).await
@@ -113,11 +107,8 @@ impl Leader {
         mut attempt: PendingAttempt<T>,
     ) -> Attempted<T> {
         let link = &connection.link;
-        let overdue = OverdueAttempt {
-            connection: Arc::clone(connection),
-            written_before,
-            overdue_since: Instant::now(),
-        };
+        let overdue =
+            OverdueAttempt { connection: Arc::clone(connection), written_before, overdue_since: Instant::now() };
         let is_silent = loop {
             // Pings queue behind the command, so silence means nothing before it has arrived.
             if overdue.has_arrived() && link.is_silent() {
@@ -151,7 +142,6 @@ impl Leader {
         let prober = &connection.prober;
         let result = prober.result(&self.probed, &connection.endpoint, &connection.link);
         // A node that has lowered its limit speaks for itself on that link, and is only too busy for the probe.
-        result
-            .filter(|result| *result != ProbeResult::Unreachable || !connection.link.is_throttled())
+        result.filter(|result| *result != ProbeResult::Unreachable || !connection.link.is_throttled())
     }
 }

@@ -33,10 +33,7 @@ impl Client {
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// A command is `Invalid` until the cluster has reached its [version](StateMachine::command_version).
     /// If `S` does not encode and decode its responses, an applied command ends as [`ClientError::AnswerNotKept`].
-    pub async fn propose_to<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<S::Response, ClientError> {
+    pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         Ok(self.propose_indexed_to::<S>(command).await?.1)
     }
 
@@ -51,11 +48,7 @@ impl Client {
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
-        decode::<S>(
-            command
-                .replicate(self, None, self.until(), &mut None)
-                .await?,
-        )
+        decode::<S>(command.replicate(self, None, self.until(), &mut None).await?)
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
@@ -64,10 +57,7 @@ impl Client {
     ///
     /// # Errors
     /// As `propose_to`.
-    pub async fn propose_bytes(
-        &self,
-        command: impl Into<Vec<u8>>,
-    ) -> Result<MachineProposeResponse, ClientError> {
+    pub async fn propose_bytes(&self, command: impl Into<Vec<u8>>) -> Result<MachineProposeResponse, ClientError> {
         let command = EncodedCommand::untyped(command.into(), 1);
         command.replicate(self, None, self.until(), &mut None).await
     }
@@ -122,10 +112,7 @@ impl Client {
         let (replied, _) = answered.await?;
         let reply = replied.map_err(|status| ClientError::Refused(Box::new(status)))?;
         self.inner.foundings.note(reply.founding, reply.at.index);
-        Ok(MachineReadResponse {
-            answer: reply.data.unwrap_or_default(),
-            at: Some(reply.at),
-        })
+        Ok(MachineReadResponse { answer: reply.data.unwrap_or_default(), at: Some(reply.at) })
     }
 
     /// Sends a query to one node. Only its first attempt may share a stream, so that a balancer gives each later one to
@@ -137,12 +124,7 @@ impl Client {
         options: ReadOptions,
         is_from_json: bool,
     ) -> impl Future<Output = MachineResult> + use<> {
-        let ReadAttempt {
-            link,
-            founding,
-            until,
-            ..
-        } = *attempt;
+        let ReadAttempt { link, founding, until, .. } = *attempt;
         let route = (attempt.is_first && !is_from_json).then(|| {
             let call = NewCall {
                 channel: &link.channel,
@@ -152,9 +134,7 @@ impl Client {
                 until,
             };
             let timeout_ms = timeout_ms(Instant::now(), until);
-            link.queries.route(call, |item| {
-                write_query(item, query, options, timeout_ms, founding)
-            })
+            link.queries.route(call, |item| write_query(item, query, options, timeout_ms, founding))
         });
         let link = link.clone();
         let query = Arc::clone(query);
@@ -170,19 +150,10 @@ impl Client {
                 Some(Route::Unary(in_progress)) => Some(in_progress),
                 None => None,
             };
-            let message = MachineReadRequest {
-                query: query.to_vec(),
-                read: Some(options),
-            };
+            let message = MachineReadRequest { query: query.to_vec(), read: Some(options) };
             // Boxed, since the queries on a stream would otherwise each keep room for it.
-            Box::pin(unary_query(
-                link.channel(),
-                marked(
-                    request_with_founding(message, founding, until),
-                    is_from_json,
-                ),
-            ))
-            .await
+            Box::pin(unary_query(link.channel(), marked(request_with_founding(message, founding, until), is_from_json)))
+                .await
         }
     }
 

@@ -24,8 +24,7 @@ use super::connections::link::NODE_TIMEOUT;
 use super::error::ClientError;
 use super::hedge::OpenAttempts;
 use super::retry::{
-    Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left,
-    why_unanswered,
+    Attempt, Attempted, NO_ANSWER, answer_by, error_after_attempts, request, retry, time_left, why_unanswered,
 };
 use super::sessions::position::{Command, Position, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
@@ -37,8 +36,7 @@ use crate::grpc::{FROM_JSON, PROGRAM_VERSION, certainty, founding};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::machine_client::MachineClient;
 use crate::proto::{
-    Certainty, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt,
-    StatusRequest,
+    Certainty, MachineProposeRequest, MachineProposeResponse, MachineSubmitRequest, ReadAt, StatusRequest,
 };
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::LogIndex;
@@ -64,28 +62,15 @@ impl EncodedCommand {
         S::encode(command, &mut bytes).map_err(invalid)?;
         // A program that has dropped a version no longer tells which commands that one would misread.
         let version = S::command_version(command).max(*S::VERSIONS.start());
-        Ok(Self {
-            bytes,
-            version,
-            program_version: *S::VERSIONS.end(),
-            is_from_json: false,
-        })
+        Ok(Self { bytes, version, program_version: *S::VERSIONS.end(), is_from_json: false })
     }
 
     pub(super) fn untyped(bytes: Vec<u8>, version: u16) -> Self {
-        Self {
-            bytes,
-            version,
-            program_version: 0,
-            is_from_json: false,
-        }
+        Self { bytes, version, program_version: 0, is_from_json: false }
     }
 
     pub(super) fn from_json(bytes: Vec<u8>) -> Self {
-        Self {
-            is_from_json: true,
-            ..Self::untyped(bytes, 1)
-        }
+        Self { is_from_json: true, ..Self::untyped(bytes, 1) }
     }
 
     /// Whether it may have fields of a later version than it needs. They have their defaults, so a node may drop them.
@@ -99,12 +84,8 @@ impl EncodedCommand {
     }
 }
 
-pub(super) fn decode<S: StateMachine>(
-    applied: MachineProposeResponse,
-) -> Result<(LogIndex, S::Response), ClientError> {
-    let response = applied
-        .response
-        .and_then(|bytes| S::decode_response(&bytes));
+pub(super) fn decode<S: StateMachine>(applied: MachineProposeResponse) -> Result<(LogIndex, S::Response), ClientError> {
+    let response = applied.response.and_then(|bytes| S::decode_response(&bytes));
     Ok((applied.index, response.ok_or(ClientError::AnswerNotKept)?))
 }
 
@@ -181,10 +162,7 @@ impl CommandAttempts<'_> {
         evaluating.await
     }
 
-    async fn attempt_without_session(
-        &self,
-        connection: Arc<Connection>,
-    ) -> Attempted<MachineProposeResponse> {
+    async fn attempt_without_session(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
         let Self { client, until, .. } = *self;
         let limit = connection.link.call_limit();
         if let Some(_slot) = limit.try_slot() {
@@ -246,9 +224,7 @@ impl CommandAttempts<'_> {
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
         let lane = &connection.link.commands;
-        lane.route(call, |item| {
-            fields.write_machine(item, bytes, *version, founding)
-        })
+        lane.route(call, |item| fields.write_machine(item, bytes, *version, founding))
     }
 
     /// `written` is the link's count of bytes before the attempt.
@@ -279,15 +255,10 @@ impl CommandAttempts<'_> {
             return attempt.await;
         }
         let leader = &self.client.inner.leader;
-        leader
-            .await_overdue(&connection, &self.open, written, Box::pin(attempt))
-            .await
+        leader.await_overdue(&connection, &self.open, written, Box::pin(attempt)).await
     }
 
-    async fn unary_attempt(
-        &self,
-        connection: Arc<Connection>,
-    ) -> Attempted<MachineProposeResponse> {
+    async fn unary_attempt(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
         let session = self.position.map(Position::fields);
         let founding = self.position.and_then(|position| position.session.founding);
         let plain = session.is_none() && self.command.is_safe_at(&connection);
@@ -295,10 +266,7 @@ impl CommandAttempts<'_> {
         let to = Arc::clone(&connection);
         let older = Arc::clone(&self.older);
         let version = self.command.version;
-        let program_version = self
-            .command
-            .may_have_newer_fields()
-            .then_some(self.command.program_version);
+        let program_version = self.command.may_have_newer_fields().then_some(self.command.program_version);
         let is_from_json = self.command.is_from_json;
         let until = self.until;
         let message = MachineSubmitRequest {
@@ -311,21 +279,15 @@ impl CommandAttempts<'_> {
             let leader = &client.inner.leader;
             let mut request = request_with_founding(message, founding, until);
             if let Some(version) = program_version {
-                request
-                    .metadata_mut()
-                    .insert(PROGRAM_VERSION, version.into());
+                request.metadata_mut().insert(PROGRAM_VERSION, version.into());
             }
             let request = marked(request, is_from_json);
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
-                Err(status) if plain || status.code() != Code::Unimplemented => {
-                    leader.after_failure(&to, status).await
-                }
+                Err(status) if plain || status.code() != Code::Unimplemented => leader.after_failure(&to, status).await,
                 // A proxy's page may stand for a node that has taken the command. Only a session can try another endpoint.
                 Err(status) if certainty(&status) != Certainty::NotApplied => {
-                    if session.is_some()
-                        && leader.go_around::<()>(&to, &older, &status).await.is_ok()
-                    {
+                    if session.is_some() && leader.go_around::<()>(&to, &older, &status).await.is_ok() {
                         return Ok(Attempt::Unknown(status.message().to_owned()));
                     }
                     Err(ClientError::Refused(Box::new(status)))
@@ -339,11 +301,7 @@ impl CommandAttempts<'_> {
         });
         let leader = &self.client.inner.leader;
         match session {
-            Some(_) => {
-                leader
-                    .attempt_repeatable(&connection, &self.open, attempt)
-                    .await
-            }
+            Some(_) => leader.attempt_repeatable(&connection, &self.open, attempt).await,
             None => attempt.await,
         }
     }
@@ -353,10 +311,7 @@ impl Client {
     fn applied(&self, reply: MachineAnswer) -> Attempt<MachineProposeResponse> {
         self.inner.leader.served();
         self.inner.foundings.note(reply.founding, reply.at.index);
-        Attempt::Answered(MachineProposeResponse {
-            response: reply.data,
-            index: reply.at.index,
-        })
+        Attempt::Answered(MachineProposeResponse { response: reply.data, index: reply.at.index })
     }
 
     /// Evaluates the outcome of an attempt on a stream, and first waits for it if it is overdue.
@@ -373,10 +328,7 @@ impl Client {
             // A node that denies unknown fields accepts newer ones only if it is told the program. The next attempt is
             // unary and does that, so it needs no pause.
             Ok(Err(status)) if may_have_newer_fields && status.code() == Code::InvalidArgument => {
-                Ok(Attempt::Again {
-                    why: status.message().to_owned(),
-                    pause: Duration::ZERO,
-                })
+                Ok(Attempt::Again { why: status.message().to_owned(), pause: Duration::ZERO })
             }
             Ok(Err(status)) => leader.after_failure(&to, status).await,
             Err(attempt) => Ok(attempt),
@@ -388,12 +340,7 @@ impl Client {
     ///
     /// # Errors
     /// If the cluster has not reached `needed`.
-    async fn check_version(
-        &self,
-        at: &Arc<Connection>,
-        needed: u16,
-        until: Instant,
-    ) -> Result<(), ClientError> {
+    async fn check_version(&self, at: &Arc<Connection>, needed: u16, until: Instant) -> Result<(), ClientError> {
         let leader = &self.inner.leader;
         let until = until.min(Instant::now() + NODE_TIMEOUT);
         let mut cluster = ClusterClient::new(at.channel());
@@ -427,16 +374,9 @@ impl Client {
 }
 
 /// Makes the call. A `plain` command takes the one that every release has.
-async fn send(
-    channel: Channel,
-    request: Request<MachineSubmitRequest>,
-    plain: bool,
-) -> MachineResult {
+async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: bool) -> MachineResult {
     let answer = if plain {
-        let request = request.map(|submit| MachineProposeRequest {
-            command: submit.command,
-            forward: submit.forward,
-        });
+        let request = request.map(|submit| MachineProposeRequest { command: submit.command, forward: submit.forward });
         call(channel, "/conveyor.raft.v1.Machine/Propose", request).await?
     } else {
         call(channel, "/conveyor.raft.v1.MachineCommands/Submit", request).await?
@@ -444,10 +384,7 @@ async fn send(
     let (metadata, applied, _) = answer.into_parts();
     Ok(MachineAnswer {
         data: applied.response,
-        at: ReadAt {
-            index: applied.index,
-            ..Default::default()
-        },
+        at: ReadAt { index: applied.index, ..Default::default() },
         founding: founding::read(&metadata),
     })
 }
@@ -467,8 +404,7 @@ async fn call<M: prost::Message + 'static>(
     let ready = grpc.ready().await;
     ready.map_err(|error| not_sent(error.to_string()))?;
     let path = PathAndQuery::from_static(path);
-    let called =
-        grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
+    let called = grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
     match called.await {
         Err(status) if status.source().is_some() && lock(&unsent).take().is_some() => {
             Err(not_sent(status.message().to_owned()))

@@ -143,10 +143,7 @@ pub struct ClientOptions {
 
 impl ClientOptions {
     /// The default settings with these endpoints and this certificate.
-    pub fn new(
-        endpoints: impl IntoIterator<Item = impl Into<String>>,
-        identity: Option<EdgeIdentity>,
-    ) -> Self {
+    pub fn new(endpoints: impl IntoIterator<Item = impl Into<String>>, identity: Option<EdgeIdentity>) -> Self {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             identity,

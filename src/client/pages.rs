@@ -68,15 +68,8 @@ impl Client {
         Ok(answer)
     }
 
-    async fn ask<Q: ReadCall>(
-        &self,
-        question: &Q,
-        until: Instant,
-    ) -> Result<(Q::Answer, String), ClientError> {
-        let at_least = question
-            .clone()
-            .read()
-            .map_or(0, |options| options.at_least_index);
+    async fn ask<Q: ReadCall>(&self, question: &Q, until: Instant) -> Result<(Q::Answer, String), ClientError> {
+        let at_least = question.clone().read().map_or(0, |options| options.at_least_index);
         let answered = self.read_at_any_node(until, at_least, |attempt| {
             let request = attempt.request(question.clone());
             let mut router = RouterClient::new(attempt.link.channel());
@@ -105,12 +98,7 @@ pub struct Pages<Q: ListRequest> {
 impl<Q: ReadCall + ListRequest> Pages<Q> {
     pub(super) fn new(client: &Client, mut request: Q, consistency: ReadConsistency) -> Self {
         *request.read() = Some(read_options(consistency));
-        Self {
-            client: client.clone(),
-            request,
-            endpoint: None,
-            done: false,
-        }
+        Self { client: client.clone(), request, endpoint: None, done: false }
     }
 
     /// Most records per page: 100 by default, at most 1,000. A page also ends after 1 MiB.
@@ -156,9 +144,7 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
 
     /// Reads a further page, which only the same node has.
     async fn go_on(&self, endpoint: &str, until: Instant) -> Result<Q::Answer, ClientError> {
-        let gone = |why: &str| ClientError::PagesGone {
-            why: why.to_owned(),
-        };
+        let gone = |why: &str| ClientError::PagesGone { why: why.to_owned() };
         let nodes = &self.client.inner.nodes;
         let tried = async {
             let link = nodes.link(endpoint).await.map_err(Status::unavailable)?;

@@ -40,12 +40,7 @@ pub(super) struct Prober {
 impl Prober {
     /// The current result for the node at `endpoint`, whose commands travel on `link`. Starts another probe in the
     /// background if one is due. The links of `nodes` carry no commands, so calls on them do not queue.
-    pub(super) fn result(
-        self: &Arc<Self>,
-        nodes: &Arc<Nodes>,
-        endpoint: &str,
-        link: &Link,
-    ) -> Option<ProbeResult> {
+    pub(super) fn result(self: &Arc<Self>, nodes: &Arc<Nodes>, endpoint: &str, link: &Link) -> Option<ProbeResult> {
         let mut last_start = lock(&self.last_start);
         if last_start.is_none_or(|start| start.elapsed() >= INTERVAL) {
             *last_start = Some(Instant::now());

@@ -50,9 +50,7 @@ impl Client {
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         let mut unknown = None;
-        command
-            .replicate(self, None, self.until(), &mut unknown)
-            .await
+        command.replicate(self, None, self.until(), &mut unknown).await
     }
 
     /// Waits until fewer than [`under_way`](super::ClientOptions::under_way) commands are in flight.
@@ -63,9 +61,7 @@ impl Client {
         // Only a call that has to wait needs a timer.
         match Box::pin(timeout_at(until, self.inner.room.acquire())).await {
             Ok(Ok(room)) => Ok(room),
-            _ => Err(ClientError::Deadline {
-                why: "too many commands are in flight".to_owned(),
-            }),
+            _ => Err(ClientError::Deadline { why: "too many commands are in flight".to_owned() }),
         }
     }
 
@@ -99,11 +95,7 @@ impl Client {
                 forward: self.inner.forward,
             };
             let overdue = position.map(|_| now + NODE_TIMEOUT);
-            stream.send(
-                |item| fields.write_router(item, command),
-                overdue,
-                until + GRACE,
-            )
+            stream.send(|item| fields.write_router(item, command), overdue, until + GRACE)
         };
         let evaluating = match sent.outcome().await {
             StreamOutcome::Answered(Some(Outcome::Response(response))) => {
@@ -135,10 +127,7 @@ impl Client {
             // It may have joined that cluster since it opened the stream.
             return Ok(Attempt::elsewhere(why));
         }
-        Err(ClientError::SessionOver {
-            why: SessionRefusal::Expired.to_string(),
-            certainty: Certainty::NotApplied,
-        })
+        Err(ClientError::SessionOver { why: SessionRefusal::Expired.to_string(), certainty: Certainty::NotApplied })
     }
 
     async fn after_stream_attempt(
@@ -153,14 +142,9 @@ impl Client {
         if !matches!(outcome, StreamOutcome::Overdue(_)) {
             return self.clone().evaluate(outcome, founding, to, until).await;
         }
-        let attempt = Box::pin(
-            self.clone()
-                .evaluate(outcome, founding, Arc::clone(&to), until),
-        );
+        let attempt = Box::pin(self.clone().evaluate(outcome, founding, Arc::clone(&to), until));
         let leader = &self.inner.leader;
-        leader
-            .await_overdue(&to, open_attempts, written, attempt)
-            .await
+        leader.await_overdue(&to, open_attempts, written, attempt).await
     }
 
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.

@@ -19,8 +19,7 @@ use crate::grpc::{detail, founding};
 use crate::node::ReadConsistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    Compacted, Consistency, GetStateRequest, ReadOptions, StateRecord, SummaryRequest,
-    SummaryResponse,
+    Compacted, Consistency, GetStateRequest, ReadOptions, StateRecord, SummaryRequest, SummaryResponse,
 };
 use crate::types::{Incarnation, LogIndex};
 
@@ -47,15 +46,9 @@ impl Client {
     ///
     /// # Errors
     /// If no node answered in time, or one refuses the call.
-    pub async fn summary(
-        &self,
-        consistency: ReadConsistency,
-    ) -> Result<SummaryResponse, ClientError> {
+    pub async fn summary(&self, consistency: ReadConsistency) -> Result<SummaryResponse, ClientError> {
         let (consistency, at_least_index) = consistency_to_proto(consistency);
-        let message = SummaryRequest {
-            at_least_index,
-            consistency: consistency as i32,
-        };
+        let message = SummaryRequest { at_least_index, consistency: consistency as i32 };
         let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
             let request = attempt.request(message);
             let mut router = RouterClient::new(attempt.link.channel());
@@ -72,14 +65,10 @@ impl Client {
     /// If no node answered in time, or one refuses the call.
     pub async fn state(&self, consistency: ReadConsistency) -> Result<StateAt, ClientError> {
         let (consistency, at_least_index) = consistency_to_proto(consistency);
-        let message = GetStateRequest {
-            at_least_index,
-            consistency: consistency as i32,
-        };
+        let message = GetStateRequest { at_least_index, consistency: consistency as i32 };
         let answered = self.read_at_any_node(self.until(), at_least_index, |attempt| {
             let request = attempt.request(message);
-            let mut router =
-                RouterClient::new(attempt.link.channel()).max_decoding_message_size(MAX_PART);
+            let mut router = RouterClient::new(attempt.link.channel()).max_decoding_message_size(MAX_PART);
             async move {
                 let (metadata, mut parts, _) = router.get_state(request).await?.into_parts();
                 let mut state = StateAt::default();
@@ -155,10 +144,7 @@ struct ReadAttempts {
 }
 
 impl ReadAttempts {
-    async fn attempt<T, F>(
-        self: Arc<Self>,
-        call: &impl Fn(ReadAttempt<'_>) -> F,
-    ) -> Attempted<(T, String)>
+    async fn attempt<T, F>(self: Arc<Self>, call: &impl Fn(ReadAttempt<'_>) -> F) -> Attempted<(T, String)>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, Status>> + Send + 'static,
@@ -180,12 +166,8 @@ impl ReadAttempts {
             }
             Err(_) => return Ok(Attempt::again(no_answer(&endpoint), 0)),
         };
-        let mut called = Box::pin(call(ReadAttempt {
-            link: &link,
-            is_first,
-            founding: self.founding,
-            until: self.until,
-        }));
+        let mut called =
+            Box::pin(call(ReadAttempt { link: &link, is_first, founding: self.founding, until: self.until }));
         // One timer serves both limits until the attempt is overdue.
         let overdue_at = Instant::now() + NODE_TIMEOUT;
         let end = self.until + GRACE;
@@ -204,12 +186,7 @@ impl ReadAttempts {
         self.evaluate(answer, endpoint, &link)
     }
 
-    fn evaluate<T>(
-        &self,
-        answer: Result<T, Status>,
-        endpoint: String,
-        link: &Link,
-    ) -> Attempted<(T, String)> {
+    fn evaluate<T>(&self, answer: Result<T, Status>, endpoint: String, link: &Link) -> Attempted<(T, String)> {
         self.end_attempt(&endpoint, answer.is_ok());
         let status = match answer {
             Ok(answer) => return Ok(Attempt::Answered((answer, endpoint))),
@@ -238,10 +215,7 @@ impl ReadAttempts {
         for (endpoint, _) in overdue.extract_if(.., |(_, link)| link.is_silent()) {
             self.nodes.note_silent(&endpoint);
         }
-        let busy: Vec<_> = overdue
-            .iter()
-            .map(|(endpoint, _)| endpoint.as_str())
-            .collect();
+        let busy: Vec<_> = overdue.iter().map(|(endpoint, _)| endpoint.as_str()).collect();
         self.nodes.next_for_read(is_first, &busy)
     }
 
@@ -259,10 +233,7 @@ impl ReadAttempts {
 
 pub(super) fn read_options(consistency: ReadConsistency) -> ReadOptions {
     let (consistency, at_least_index) = consistency_to_proto(consistency);
-    ReadOptions {
-        consistency: consistency as i32,
-        at_least_index,
-    }
+    ReadOptions { consistency: consistency as i32, at_least_index }
 }
 
 fn consistency_to_proto(consistency: ReadConsistency) -> (Consistency, u64) {

@@ -43,18 +43,12 @@ pub(super) enum Attempt<T> {
 impl<T> Attempt<T> {
     /// Try again after `millis`, or after the shortest pause.
     pub(super) fn again(why: impl Into<String>, millis: u64) -> Self {
-        Self::Again {
-            why: why.into(),
-            pause: Duration::from_millis(millis).max(PAUSE),
-        }
+        Self::Again { why: why.into(), pause: Duration::from_millis(millis).max(PAUSE) }
     }
 
     /// The node was left. The search for the leader has pauses of its own.
     pub(super) fn elsewhere(why: impl Into<String>) -> Self {
-        Self::Again {
-            why: why.into(),
-            pause: Duration::ZERO,
-        }
+        Self::Again { why: why.into(), pause: Duration::ZERO }
     }
 }
 
@@ -169,9 +163,7 @@ pub(super) fn error_after_attempts(unknown: Option<&str>, error: ClientError) ->
     };
     match error {
         ClientError::Deadline { why } if why == earlier => ClientError::Unknown { why },
-        ClientError::Deadline { why } => ClientError::Unknown {
-            why: format!("{earlier}; after that: {why}"),
-        },
+        ClientError::Deadline { why } => ClientError::Unknown { why: format!("{earlier}; after that: {why}") },
         // Not `Unknown`, after which callers send the command again, only to be refused at once.
         refusal => ClientError::SessionOver {
             why: format!("{refusal}; the outcome of an earlier attempt is unknown: {earlier}"),
@@ -181,10 +173,7 @@ pub(super) fn error_after_attempts(unknown: Option<&str>, error: ClientError) ->
 }
 
 /// Awaits a call whose node was told to answer by `until`.
-pub(super) async fn answer_by<T>(
-    until: Instant,
-    call: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Status> {
+pub(super) async fn answer_by<T>(until: Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let answer = timeout_at(until + GRACE, call).await;
     answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
 }

@@ -11,8 +11,8 @@ use super::{Client, ClientError};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_status::Answer;
 use crate::proto::{
-    Member, MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusOfAllResponse,
-    StatusRequest, StatusResponse,
+    Member, MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusOfAllResponse, StatusRequest,
+    StatusResponse,
 };
 
 /// The status of a cluster.
@@ -40,10 +40,7 @@ impl MemberStatus {
     /// the `conveyor-raft` program, and is no part of the API.
     #[doc(hidden)]
     pub fn take_relayed(&mut self, relayed: &StatusOfAllResponse) -> bool {
-        let found = relayed
-            .nodes
-            .iter()
-            .find(|node| node.node_id == self.node_id);
+        let found = relayed.nodes.iter().find(|node| node.node_id == self.node_id);
         match found.and_then(|node| node.answer.clone()) {
             Some(Answer::Status(status)) => self.status = Ok(Box::new(status)),
             Some(Answer::Unreachable(why)) => self.status = Err(why),
@@ -87,15 +84,9 @@ impl Client {
 
     /// Has the node at `endpoint` ask the members that this client cannot address. If that fails too, they keep their
     /// errors.
-    async fn relay(
-        &self,
-        endpoint: &str,
-        members: &mut [MemberStatus],
-        until: Instant,
-    ) -> Option<()> {
+    async fn relay(&self, endpoint: &str, members: &mut [MemberStatus], until: Instant) -> Option<()> {
         let nodes = &self.inner.nodes;
-        let is_missing =
-            |member: &MemberStatus| member.status.is_err() && self.is_local(&member.endpoint);
+        let is_missing = |member: &MemberStatus| member.status.is_err() && self.is_local(&member.endpoint);
         if !members.iter().any(is_missing) {
             return None;
         }
@@ -104,10 +95,7 @@ impl Client {
             let request = request(StatusOfAllRequest {}, time_left(until));
             cluster.status_of_all(request).await.ok()
         };
-        let relayed = tokio::time::timeout_at(until, ask)
-            .await
-            .ok()??
-            .into_inner();
+        let relayed = tokio::time::timeout_at(until, ask).await.ok()??.into_inner();
         for member in members.iter_mut().filter(|member| is_missing(member)) {
             if member.take_relayed(&relayed) {
                 member.endpoint.clear();
@@ -118,8 +106,7 @@ impl Client {
 
     /// Whether an endpoint is missing, or is a socket that this client could use only on the member's own host.
     fn is_local(&self, endpoint: &str) -> bool {
-        endpoint.is_empty()
-            || endpoint.starts_with("unix:") && self.inner.nodes.may_follow(endpoint)
+        endpoint.is_empty() || endpoint.starts_with("unix:") && self.inner.nodes.may_follow(endpoint)
     }
 
     async fn status_of(self, member: Member, timeout: Duration) -> MemberStatus {
@@ -148,10 +135,6 @@ impl Client {
         if status.is_err() {
             nodes.forget(&endpoint);
         }
-        MemberStatus {
-            node_id: member.node_id,
-            endpoint,
-            status,
-        }
+        MemberStatus { node_id: member.node_id, endpoint, status }
     }
 }

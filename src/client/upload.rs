@@ -19,8 +19,7 @@ use crate::grpc::details::made_uncertain;
 use crate::grpc::{certainty, detail};
 use crate::proto::backup_client::BackupClient;
 use crate::proto::{
-    BackupFailed, Certainty, GetUploadRequest, GetUploadResponse, Overloaded, SnapshotChunk,
-    SnapshotMetadata,
+    BackupFailed, Certainty, GetUploadRequest, GetUploadResponse, Overloaded, SnapshotChunk, SnapshotMetadata,
 };
 use crate::types::Backoff;
 
@@ -47,18 +46,13 @@ pub struct UploadOptions {
 
 impl Default for UploadOptions {
     fn default() -> Self {
-        Self {
-            patience: Duration::from_secs(120),
-            progress: None,
-        }
+        Self { patience: Duration::from_secs(120), progress: None }
     }
 }
 
 impl fmt::Debug for UploadOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("UploadOptions")
-            .field("patience", &self.patience)
-            .finish_non_exhaustive()
+        f.debug_struct("UploadOptions").field("patience", &self.patience).finish_non_exhaustive()
     }
 }
 
@@ -83,13 +77,7 @@ pub async fn upload_backup(
     let (size, sha256) = unreadable(&file, summed)?;
     let mut upload = Uploading {
         backup: BackupClient::new(node),
-        source: Arc::new(Source {
-            file,
-            id: id.to_owned(),
-            size,
-            sha256,
-            progress: options.progress,
-        }),
+        source: Arc::new(Source { file, id: id.to_owned(), size, sha256, progress: options.progress }),
         idle_timeout: options.patience,
         tried: false,
         in_doubt: false,
@@ -114,15 +102,10 @@ pub async fn upload_backup(
     }
 }
 
-fn unreadable<T>(
-    file: &Path,
-    result: Result<io::Result<T>, tokio::task::JoinError>,
-) -> Result<T, ClientError> {
+fn unreadable<T>(file: &Path, result: Result<io::Result<T>, tokio::task::JoinError>) -> Result<T, ClientError> {
     let result = result.unwrap_or_else(|error| Err(io::Error::other(error)));
-    result.map_err(|error| ClientError::Invalid {
-        field: "file".to_owned(),
-        why: format!("{}: {error}", file.display()),
-    })
+    result
+        .map_err(|error| ClientError::Invalid { field: "file".to_owned(), why: format!("{}: {error}", file.display()) })
 }
 
 fn sum(path: &Path) -> io::Result<(u64, Vec<u8>)> {
@@ -171,11 +154,7 @@ impl Uploading {
             return self.broke_off(&busy, false).await;
         }
         // A finished upload of an earlier call keeps its name: the node then refuses a new one.
-        let from = if same && !ended && known.received <= source.size {
-            known.received
-        } else {
-            0
-        };
+        let from = if same && !ended && known.received <= source.size { known.received } else { 0 };
         // The node has kept only a part, so no attempt has finished.
         self.in_doubt &= from == 0;
         if from > self.furthest {
@@ -218,11 +197,7 @@ impl Uploading {
     }
 
     /// Waits before the next attempt, or returns the error if there is none.
-    async fn broke_off(
-        &mut self,
-        status: &Status,
-        went_on: bool,
-    ) -> Result<Option<SnapshotMetadata>, ClientError> {
+    async fn broke_off(&mut self, status: &Status, went_on: bool) -> Result<Option<SnapshotMetadata>, ClientError> {
         let overloaded = detail::<Overloaded>(status);
         let again = match status.code() {
             Code::Unavailable | Code::Cancelled | Code::Unknown | Code::DeadlineExceeded => true,
@@ -237,9 +212,7 @@ impl Uploading {
             return Err(ClientError::Refused(Box::new(status.clone())));
         }
         if self.since.elapsed() >= self.idle_timeout {
-            return Err(ClientError::Deadline {
-                why: format!("{:?}: {}", status.code(), status.message()),
-            });
+            return Err(ClientError::Deadline { why: format!("{:?}: {}", status.code(), status.message()) });
         }
         let asked = overloaded.map_or(0, |overloaded| overloaded.retry_after_ms);
         let pause = BACKOFF.duration(self.pauses);
@@ -277,11 +250,7 @@ impl Source {
                 crc32: crc32fast::hash(&data),
                 is_last: next >= self.size,
                 total_size: if first { self.size } else { 0 },
-                sha256: if first {
-                    self.sha256.clone()
-                } else {
-                    Vec::new()
-                },
+                sha256: if first { self.sha256.clone() } else { Vec::new() },
                 data,
             };
             let last = chunk.is_last;

@@ -81,10 +81,7 @@ impl Default for Notify {
 
 impl Notify {
     pub(crate) fn new() -> Self {
-        Self {
-            inner: tokio::sync::Notify::new(),
-            order: AtomicUsize::new(0),
-        }
+        Self { inner: tokio::sync::Notify::new(), order: AtomicUsize::new(0) }
     }
 
     fn meet(&self) {
@@ -103,10 +100,7 @@ impl Notify {
 
     pub(crate) fn notified(&self) -> Notified<'_> {
         self.meet();
-        Notified {
-            notify: self,
-            inner: Box::pin(self.inner.notified()),
-        }
+        Notified { notify: self, inner: Box::pin(self.inner.notified()) }
     }
 }
 

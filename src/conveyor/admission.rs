@@ -6,11 +6,7 @@ use crate::router::{Id, RouterCommand, RouterState};
 use crate::types::Micros;
 
 /// The commands that follow a registration: it displaces the other sidecars at its endpoint, and ends a drain.
-pub(super) fn after_registration(
-    state: &RouterState,
-    id: &str,
-    lost_us: Micros,
-) -> Vec<RouterCommand> {
+pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros) -> Vec<RouterCommand> {
     let mut commands = Vec::new();
     let Some(sidecar) = state.sidecars.get(id) else {
         return commands;
@@ -23,28 +19,15 @@ pub(super) fn after_registration(
             let other = &state.sidecars[*it];
             !other.assignments.is_empty() || Heard::of(state, other, lost_us) != Heard::Lost
         });
-        commands.extend(
-            others
-                .into_iter()
-                .map(|it| RouterCommand::deregister_sidecar(it.as_str())),
-        );
+        commands.extend(others.into_iter().map(|it| RouterCommand::deregister_sidecar(it.as_str())));
     } else if !others.is_empty()
         || state.displaced_by(sidecar).is_some()
-        || sidecar
-            .assignments
-            .keys()
-            .any(|it| is_withheld(state, id, it))
+        || sidecar.assignments.keys().any(|it| is_withheld(state, id, it))
     {
-        commands.push(RouterCommand::ClaimEndpoint {
-            sidecar_id: id.into(),
-            if_vacant: false,
-        });
+        commands.push(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: false });
     }
     if state.level2.draining.contains_key(id) {
-        commands.push(RouterCommand::DrainSidecar {
-            sidecar_id: id.into(),
-            undo: true,
-        });
+        commands.push(RouterCommand::DrainSidecar { sidecar_id: id.into(), undo: true });
     }
     commands
 }

@@ -58,13 +58,8 @@ pub(super) struct Answers {
 impl Answers {
     /// Starts with the answer to a registration, which has all tables. The sidecar has none from before.
     pub(super) fn registered(state: &RouterState, sidecar: &SidecarState, call: Call) -> Self {
-        let mut answers = Self {
-            last: Some(Call {
-                expiry_ms: sidecar.lease.expires_at_ms(),
-                ..call
-            }),
-            ..Self::default()
-        };
+        let mut answers =
+            Self { last: Some(Call { expiry_ms: sidecar.lease.expires_at_ms(), ..call }), ..Self::default() };
         answers.changes(state, sidecar);
         answers
     }
@@ -86,8 +81,7 @@ impl Answers {
         let is_same_connection = last.is_some_and(|it| it.connection == call.connection);
         // A renewal in between was a call that failed, or that another node answered.
         let is_next = last.is_some_and(|it| it.expiry_ms >= call.previous_expiry_ms);
-        let is_proved =
-            is_same_connection && is_next && call.waits && last.is_some_and(|it| it.waits);
+        let is_proved = is_same_connection && is_next && call.waits && last.is_some_and(|it| it.waits);
 
         let mut changes = self.changes(state, sidecar);
         if is_proved {
@@ -97,8 +91,7 @@ impl Answers {
             self.unproved.clear();
             changes.clear();
         }
-        self.unproved
-            .extend(changes.into_iter().map(|id| (id, REPEATED)));
+        self.unproved.extend(changes.into_iter().map(|id| (id, REPEATED)));
         let mut named: BTreeSet<Id> = self.unproved.keys().cloned().collect();
         self.unproved.retain(|_, left| {
             *left -= 1;
@@ -140,8 +133,7 @@ impl Answers {
         }
         let revoked = before.keys().filter(|id| !self.tables.contains_key(*id));
         let assigned = self.tables.iter();
-        let assigned =
-            assigned.filter(|(id, now)| before.get(*id).is_none_or(|it| it.stages != now.stages));
+        let assigned = assigned.filter(|(id, now)| before.get(*id).is_none_or(|it| it.stages != now.stages));
         revoked.chain(assigned.map(|(id, _)| id)).cloned().collect()
     }
 
@@ -154,12 +146,7 @@ impl Answers {
     }
 
     /// The pipeline to check in this answer, if a check is due. A round begins with the sidecar's own tables.
-    fn check(
-        &mut self,
-        state: &RouterState,
-        sidecar: &SidecarState,
-        lost_us: Micros,
-    ) -> Option<Id> {
+    fn check(&mut self, state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> Option<Id> {
         self.quiet = self.quiet.saturating_add(1);
         if (self.checks == 0 && self.quiet < RARELY) || self.has_silent_target(state, lost_us) {
             return None;
@@ -170,27 +157,16 @@ impl Answers {
             None => (Bound::Unbounded, true),
         };
         let next = |after, is_own| Some((self.following(state, sidecar, after, is_own)?, is_own));
-        self.checked = next(after, is_own)
-            .or_else(|| next(Bound::Unbounded, !is_own))
-            .or_else(|| next(Bound::Unbounded, is_own));
+        self.checked =
+            next(after, is_own).or_else(|| next(Bound::Unbounded, !is_own)).or_else(|| next(Bound::Unbounded, is_own));
         self.checked.as_ref().map(|(id, _)| id.clone())
     }
 
     /// The next of the sidecar's own pipelines, or of the others.
-    fn following(
-        &self,
-        state: &RouterState,
-        sidecar: &SidecarState,
-        after: Bound<&Id>,
-        is_own: bool,
-    ) -> Option<Id> {
+    fn following(&self, state: &RouterState, sidecar: &SidecarState, after: Bound<&Id>, is_own: bool) -> Option<Id> {
         let rest = (after, Bound::Unbounded);
         if is_own {
-            return self
-                .tables
-                .range::<_, Id>(rest)
-                .next()
-                .map(|it| it.0.clone());
+            return self.tables.range::<_, Id>(rest).next().map(|it| it.0.clone());
         }
         let is_other = |id: &&Id| !self.tables.contains_key(*id);
         let delivery = state.level2.deliveries.get(&sidecar.sidecar_id).into_iter();
@@ -214,20 +190,13 @@ impl Answers {
             StageTarget::Remote { sidecar_id, .. } => state.sidecars.get(sidecar_id.as_str()),
             StageTarget::Local { .. } => None,
         });
-        let since_ms = state
-            .clock
-            .time_ms()
-            .saturating_sub(overdue_us(lost_us) / 1000);
+        let since_ms = state.clock.time_ms().saturating_sub(overdue_us(lost_us) / 1000);
         targets.any(|it| it.lease.last_heartbeat_ms < since_ms)
     }
 }
 
 /// The pipelines whose table for a sidecar has changed within this many of its heartbeats.
-fn changed_within<'a>(
-    state: &'a RouterState,
-    sidecar: &Id,
-    heartbeats: u8,
-) -> impl Iterator<Item = &'a Id> + use<'a> {
+fn changed_within<'a>(state: &'a RouterState, sidecar: &Id, heartbeats: u8) -> impl Iterator<Item = &'a Id> + use<'a> {
     let delivery = state.level2.deliveries.get(sidecar).into_iter();
     let counts = delivery.flat_map(|it| &it.pipelines);
     counts.filter_map(move |(id, count)| (*count <= heartbeats).then_some(id))
@@ -236,9 +205,7 @@ fn changed_within<'a>(
 /// Whether a sidecar that was silent has meanwhile lost a table that the leader may be about to give back.
 pub(super) fn may_regain(state: &RouterState, sidecar: &str) -> bool {
     state.sidecars.get(sidecar).is_some_and(|sidecar| {
-        changed_within(state, &sidecar.sidecar_id, 1).any(|id| {
-            !sidecar.assignments.contains_key(id)
-                && state.pipelines.get(id).is_some_and(|it| it.enabled)
-        })
+        changed_within(state, &sidecar.sidecar_id, 1)
+            .any(|id| !sidecar.assignments.contains_key(id) && state.pipelines.get(id).is_some_and(|it| it.enabled))
     })
 }

@@ -30,41 +30,17 @@ const LIMITS: [Limit; 8] = [
         most: limits::MAX_CHECKPOINTS as usize,
         used: |state| state.checkpoint_bytes as usize,
     },
-    Limit {
-        section: "sidecars",
-        most: limits::MAX_SIDECARS,
-        used: |state| state.sidecars.len(),
-    },
-    Limit {
-        section: "services",
-        most: limits::MAX_SERVICES,
-        used: |state| state.services.len(),
-    },
-    Limit {
-        section: "pipelines",
-        most: limits::MAX_PIPELINES,
-        used: |state| state.pipelines.len(),
-    },
-    Limit {
-        section: "groups",
-        most: limits::MAX_GROUPS,
-        used: |state| state.groups.len(),
-    },
+    Limit { section: "sidecars", most: limits::MAX_SIDECARS, used: |state| state.sidecars.len() },
+    Limit { section: "services", most: limits::MAX_SERVICES, used: |state| state.services.len() },
+    Limit { section: "pipelines", most: limits::MAX_PIPELINES, used: |state| state.pipelines.len() },
+    Limit { section: "groups", most: limits::MAX_GROUPS, used: |state| state.groups.len() },
     Limit {
         section: "source_offsets",
         most: limits::MAX_OFFSETS,
         used: |state| state.checkpoints.source_offsets.len(),
     },
-    Limit {
-        section: "group_offsets",
-        most: limits::MAX_OFFSETS,
-        used: |state| state.checkpoints.group_offsets.len(),
-    },
-    Limit {
-        section: "watermarks",
-        most: limits::MAX_OFFSETS,
-        used: |state| state.checkpoints.watermarks.len(),
-    },
+    Limit { section: "group_offsets", most: limits::MAX_OFFSETS, used: |state| state.checkpoints.group_offsets.len() },
+    Limit { section: "watermarks", most: limits::MAX_OFFSETS, used: |state| state.checkpoints.watermarks.len() },
 ];
 
 impl Limit {
@@ -139,13 +115,7 @@ mod tests {
     fn the_warning_about_checkpoints_begins_at_80_percent_and_ends_below_75() {
         let mut warnings = Warnings::default();
         let mut state = RouterState::default();
-        for (percent, warns) in [
-            (79, false),
-            (81, true),
-            (76, true),
-            (74, false),
-            (79, false),
-        ] {
+        for (percent, warns) in [(79, false), (81, true), (76, true), (74, false), (79, false)] {
             state.checkpoint_bytes = limits::MAX_CHECKPOINTS * percent / 100;
             let advice = warnings.update(&state);
             assert_eq!(advice.is_some(), warns, "at {percent} %");

@@ -21,14 +21,11 @@ pub(super) fn predecessors<'a>(
 /// Whether a sidecar must not hear of its table, because batches for other stages may arrive at its address. The
 /// leader revokes such a table, but a registration can be answered before it has.
 pub(super) fn is_withheld(state: &RouterState, sidecar: &str, pipeline: &str) -> bool {
-    let Some((sidecar, placement)) = state.sidecars.get(sidecar).zip(state.placement(pipeline))
-    else {
+    let Some((sidecar, placement)) = state.sidecars.get(sidecar).zip(state.placement(pipeline)) else {
         return false;
     };
     predecessors(placement, sidecar).any(|other| {
         let own = placement.runner(&sidecar.sidecar_id);
-        own.is_none_or(|it| {
-            it.entry || it.endpoint != sidecar.endpoint || it.stages != other.stages
-        })
+        own.is_none_or(|it| it.entry || it.endpoint != sidecar.endpoint || it.stages != other.stages)
     })
 }

@@ -79,10 +79,7 @@ pub(super) fn service_of(stage: &Stage) -> &str {
     let selector = stage.service_selector.as_ref();
     let selected = selector.map_or("", |selector| &selector.service_name);
     let names = [selected, &stage.name, &stage.id];
-    names
-        .into_iter()
-        .find(|name| !name.is_empty())
-        .unwrap_or("")
+    names.into_iter().find(|name| !name.is_empty()).unwrap_or("")
 }
 
 /// Whether a service was registered through Conveyor's own registry.
@@ -96,26 +93,17 @@ pub(super) fn stages(config: &PipelineConfig) -> Vec<PlacedStage> {
     let sources: Vec<_> = config.stages.iter().filter(is_source).collect();
     let reach: Vec<_> = match sources.len() {
         0 | 1 => Vec::new(),
-        _ => sources
-            .iter()
-            .map(|it| (&it.id, reached(config, &it.id)))
-            .collect(),
+        _ => sources.iter().map(|it| (&it.id, reached(config, &it.id))).collect(),
     };
     let placed = |stage: &Stage| {
-        let feeding = reach
-            .iter()
-            .filter(|(_, reached)| reached.contains(&*stage.id));
+        let feeding = reach.iter().filter(|(_, reached)| reached.contains(&*stage.id));
         let fed_by: Vec<Id> = feeding.map(|(source, _)| source.as_str().into()).collect();
         PlacedStage {
             stage_id: stage.id.as_str().into(),
             service: service_of(stage).into(),
             service_type: type_word(stage.stage_type()).into(),
             replicas: stage.parallelism.clamp(REPLICAS, MOST_REPLICAS),
-            fed_by: if fed_by.len() < reach.len() {
-                fed_by
-            } else {
-                Vec::new()
-            },
+            fed_by: if fed_by.len() < reach.len() { fed_by } else { Vec::new() },
         }
     };
     let mut stages: Vec<_> = config.stages.iter().map(placed).collect();
@@ -144,9 +132,7 @@ fn edges(config: &PipelineConfig) -> impl Iterator<Item = (&str, &str)> {
         targets.map(|to| (&*stage.id, &**to))
     });
     let edges = config.edges.iter();
-    edges
-        .map(|it| (&*it.from_stage, &*it.to_stage))
-        .chain(rules)
+    edges.map(|it| (&*it.from_stage, &*it.to_stage)).chain(rules)
 }
 
 /// The stages behind a source.
@@ -154,9 +140,7 @@ fn reached<'a>(config: &'a PipelineConfig, source: &'a str) -> BTreeSet<&'a str>
     let edges: BTreeSet<_> = edges(config).collect();
     let (mut reached, mut open) = (BTreeSet::new(), vec![source]);
     while let Some(stage) = open.pop() {
-        let next = edges
-            .range((stage, "")..)
-            .take_while(|(from, _)| *from == stage);
+        let next = edges.range((stage, "")..).take_while(|(from, _)| *from == stage);
         open.extend(next.map(|(_, to)| *to).filter(|to| reached.insert(*to)));
     }
     reached

@@ -18,9 +18,7 @@ use crate::grpc::EdgeAddress;
 use crate::grpc::serve::{Port, Prepared, require};
 use crate::grpc::server::authorize::Roles;
 use crate::grpc::services::backup::MakeReplica;
-use crate::grpc::{
-    BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions, Role,
-};
+use crate::grpc::{BackupOptions, BackupServiceImpl, Edge, EdgeBuilder, EdgeError, EdgeListener, EdgeOptions, Role};
 use crate::node::RaftNode;
 use crate::node::handle::intake::Intake;
 use crate::node::untyped::replica::any_replica;
@@ -35,11 +33,7 @@ use crate::router::RouterStateMachine;
 ///
 /// # Errors
 /// See [`EdgeError`]; the listener is then closed.
-pub async fn serve(
-    node: RaftNode,
-    options: EdgeOptions,
-    listener: impl Into<EdgeListener>,
-) -> Result<Edge, EdgeError> {
+pub async fn serve(node: RaftNode, options: EdgeOptions, listener: impl Into<EdgeListener>) -> Result<Edge, EdgeError> {
     EdgeBuilder::new(options).serve(node, listener)
 }
 
@@ -50,12 +44,7 @@ impl BackupServiceImpl {
     /// If the directory cannot be created or read.
     pub fn new(node: RaftNode, options: BackupOptions) -> Result<Self, BackupError> {
         BackupStore::open(&options.dir, options.limits)?;
-        Ok(Self::of_machine(
-            node,
-            options,
-            Roles::default(),
-            empty_router(),
-        ))
+        Ok(Self::of_machine(node, options, Roles::default(), empty_router()))
     }
 }
 
@@ -68,11 +57,7 @@ impl EdgeBuilder {
     ///
     /// # Errors
     /// See [`EdgeError`]; the listeners are then closed.
-    pub fn serve(
-        self,
-        node: RaftNode,
-        listener: impl Into<EdgeListener>,
-    ) -> Result<Edge, EdgeError> {
+    pub fn serve(self, node: RaftNode, listener: impl Into<EdgeListener>) -> Result<Edge, EdgeError> {
         self.serve_router(node, listener.into())
     }
 
@@ -90,8 +75,7 @@ impl EdgeBuilder {
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
         let (intake, node) = (Intake::new(node.clone()), node.untyped());
-        let mut prepared =
-            self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
+        let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
         let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
         self.add_conveyor(&intake, &mut prepared)?;
@@ -103,11 +87,7 @@ impl EdgeBuilder {
             &prepared.overload,
         ));
         let path = format!("/{}/Propose", router_server::SERVICE_NAME);
-        prepared
-            .direct
-            .add(Role::Writer, path, &router, |service, request| {
-                service.propose(request)
-            });
+        prepared.direct.add(Role::Writer, path, &router, |service, request| service.propose(request));
         let router = RouterWithCodec::new(router, limits.max_message_bytes);
         prepared.routes = prepared.routes.add_service(EncodeLongLists(router));
         Ok(prepared.start())
@@ -115,11 +95,7 @@ impl EdgeBuilder {
 
     /// Adds what Conveyor's own programs call.
     #[cfg(feature = "conveyor")]
-    fn add_conveyor(
-        self,
-        intake: &Arc<Intake<RouterStateMachine>>,
-        to: &mut Prepared,
-    ) -> Result<(), EdgeError> {
+    fn add_conveyor(self, intake: &Arc<Intake<RouterStateMachine>>, to: &mut Prepared) -> Result<(), EdgeError> {
         let limits = self.options.limits;
         let services = super::Services::new(intake.node.clone())
             .max_message_bytes(limits.max_message_bytes)

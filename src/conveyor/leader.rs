@@ -34,10 +34,7 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn lost_us(self) -> Micros {
-        self.lost_after
-            .as_micros()
-            .try_into()
-            .unwrap_or(Micros::MAX)
+        self.lost_after.as_micros().try_into().unwrap_or(Micros::MAX)
     }
 }
 
@@ -67,15 +64,8 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
     if node.committed_level() < 2 {
         await_level2(node).await?;
     }
-    let mut input = Input::new(
-        node,
-        &["/sidecars/", "/services/", "/pipelines/", "/groups/"],
-    )?;
-    let mut scheduler = Scheduler::new(
-        &*node.state().await,
-        options.lost_us(),
-        options.assign_partitions,
-    );
+    let mut input = Input::new(node, &["/sidecars/", "/services/", "/pipelines/", "/groups/"])?;
+    let mut scheduler = Scheduler::new(&*node.state().await, options.lost_us(), options.assign_partitions);
     let mut report = Report::new(node.labels());
     loop {
         let (state, changed) = input.next().await?;
@@ -94,8 +84,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
             }
         }
         let mut plan = scheduler.plan(&state, plan);
-        plan.commands
-            .extend(input.noop(&state, scheduler.next_loss()));
+        plan.commands.extend(input.noop(&state, scheduler.next_loss()));
         let batches = batches(&state, std::mem::take(&mut plan.commands));
         drop(state);
         let mut failed = Vec::new();
@@ -104,9 +93,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
         }
         if !failed.is_empty() || !plan.pipelines.is_empty() {
             let state = node.state().await;
-            failed
-                .into_iter()
-                .for_each(|it| scheduler.failed(&state, it));
+            failed.into_iter().for_each(|it| scheduler.failed(&state, it));
             report.update(&state, &plan, options.lost_us());
         }
     }
@@ -149,13 +136,7 @@ impl<'a> Input<'a> {
         let watched = Watched::new(node.clone(), prefixes).ok()?;
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        Some(Self {
-            node,
-            _own: node.own_watch(),
-            watched,
-            tick,
-            seen: (0, Instant::now()),
-        })
+        Some(Self { node, _own: node.own_watch(), watched, tick, seen: (0, Instant::now()) })
     }
 
     /// The state, with the keys that have changed, or without at a tick. `None` once the node has stopped.
@@ -173,19 +154,13 @@ impl<'a> Input<'a> {
 
     /// Log time stands still without entries: one more tells whether the next sidecar is overdue or lost.
     fn noop(&self, state: &RouterState, next_loss: Option<Micros>) -> Option<RouterCommand> {
-        let idle =
-            state.active_us()..state.active_us() + self.seen.1.elapsed().as_micros() as Micros;
-        next_loss
-            .filter(|at| idle.contains(at))
-            .map(|_| RouterCommand::Noop)
+        let idle = state.active_us()..state.active_us() + self.seen.1.elapsed().as_micros() as Micros;
+        next_loss.filter(|at| idle.contains(at)).map(|_| RouterCommand::Noop)
     }
 }
 
 /// Cuts commands into batches that are quick to apply. A placement is small, but derives a table for each of its sidecars.
-pub(super) fn batches(
-    state: &RouterState,
-    commands: Vec<RouterCommand>,
-) -> Vec<Vec<RouterCommand>> {
+pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<Vec<RouterCommand>> {
     let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
     let mut joining = HashMap::<String, usize>::new();
     for command in commands {
@@ -197,11 +172,7 @@ pub(super) fn batches(
                 });
                 placement.runners.len() + members.sum::<usize>()
             }
-            RouterCommand::UpdatePool {
-                pool_id,
-                joined,
-                left,
-            } => {
+            RouterCommand::UpdatePool { pool_id, joined, left } => {
                 *joining.entry(pool_id.clone()).or_default() += joined.len();
                 (joined.len() + left.len()) * state.level2.indexes.pool_users.of(pool_id).count()
             }

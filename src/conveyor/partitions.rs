@@ -19,13 +19,8 @@ pub(super) fn is_ours(state: &RouterState, group: &GroupState) -> bool {
 /// The partitions that a member is to read: its own, without those that are being taken from it.
 pub(super) fn held(state: &RouterState, group: &GroupState, service: &str) -> Vec<u32> {
     let revoked = state.level2.revocations.get(&group.group_id);
-    let own = group
-        .members
-        .get(service)
-        .into_iter()
-        .flat_map(|own| own.iter().copied());
-    own.filter(|it| revoked.is_none_or(|revoked| !revoked.contains_key(it)))
-        .collect()
+    let own = group.members.get(service).into_iter().flat_map(|own| own.iter().copied());
+    own.filter(|it| revoked.is_none_or(|revoked| !revoked.contains_key(it))).collect()
 }
 
 /// Partitions by member: each member keeps its own up to a fair share, and the others go to those with the fewest.
@@ -43,10 +38,7 @@ pub(super) fn spread(
     let mut assigned = BTreeMap::new();
     let mut free = partitions.clone();
     for (member, own) in &group.members {
-        let wanted = own
-            .iter()
-            .copied()
-            .filter(|own| partitions.contains(own) && !is_revoked(*own));
+        let wanted = own.iter().copied().filter(|own| partitions.contains(own) && !is_revoked(*own));
         let mut kept: Vec<u32> = wanted.take(share + 1).collect();
         if kept.len() > share && larger > 0 {
             larger -= 1
@@ -71,20 +63,11 @@ pub(super) fn spread(
 
 /// Partitions by member, for feature level 1, which cannot revoke any: each member keeps its own, and those without an
 /// owner go to the member with the fewest.
-pub(super) fn extended(
-    group: &GroupState,
-    partitions: &BTreeSet<u32>,
-) -> BTreeMap<String, Vec<u32>> {
+pub(super) fn extended(group: &GroupState, partitions: &BTreeSet<u32>) -> BTreeMap<String, Vec<u32>> {
     let members = group.members.iter();
-    let mut assigned: BTreeMap<_, _> = members
-        .map(|(id, own)| (String::from(id), own.to_vec()))
-        .collect();
+    let mut assigned: BTreeMap<_, _> = members.map(|(id, own)| (String::from(id), own.to_vec())).collect();
     if let Some(fewest) = assigned.values_mut().min_by_key(|own| own.len()) {
-        fewest.extend(
-            partitions
-                .iter()
-                .filter(|it| !group.owners.contains_key(*it)),
-        );
+        fewest.extend(partitions.iter().filter(|it| !group.owners.contains_key(*it)));
     }
     assigned
 }
@@ -97,9 +80,7 @@ mod tests {
     use crate::router::OrderedMap;
 
     fn group(members: &[(&str, &[u32])]) -> GroupState {
-        let members = members
-            .iter()
-            .map(|(id, own)| ((*id).into(), Arc::from(*own)));
+        let members = members.iter().map(|(id, own)| ((*id).into(), Arc::from(*own)));
         GroupState {
             group_id: "g".into(),
             stage_id: "mask".into(),
@@ -120,10 +101,7 @@ mod tests {
                 let had: Vec<u32> = (0..25).collect();
                 let had = |nth| if nth == 0 { &had[..] } else { &[] };
                 let all: Vec<_> = names.iter().enumerate().collect();
-                let all: Vec<_> = all
-                    .iter()
-                    .map(|(nth, id)| (id.as_str(), had(*nth)))
-                    .collect();
+                let all: Vec<_> = all.iter().map(|(nth, id)| (id.as_str(), had(*nth))).collect();
                 let partitions: BTreeSet<u32> = (0..count).collect();
                 let assigned = spread(&group(&all), &partitions, |_| false);
                 let owned: Vec<u32> = assigned.values().flatten().copied().collect();

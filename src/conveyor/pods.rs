@@ -46,8 +46,7 @@ pub(super) fn cut_workload(name: &str) -> Option<&str> {
 /// The name of a pod without the suffix that Kubernetes adds.
 pub(super) fn workload(pod: &str) -> &str {
     if let Some(prefix) = cut_pod(pod).filter(|it| !it.ends_with('-')) {
-        let begins_hash =
-            |it: &str| it.len() <= 10 && (consists_of(it, HASH) || consists_of(it, DIGITS));
+        let begins_hash = |it: &str| it.len() <= 10 && (consists_of(it, HASH) || consists_of(it, DIGITS));
         return match prefix.rsplit_once('-') {
             Some((name, hash)) if begins_hash(hash) || is_hash(hash) => name,
             _ => prefix,
@@ -58,11 +57,7 @@ pub(super) fn workload(pod: &str) -> &str {
     };
     match rest.rsplit_once('-') {
         Some((name, hash)) if last.len() == RANDOM_LEN && is_hash(hash) => name,
-        _ if consists_of(last, DIGITS)
-            || (last.len() == RANDOM_LEN && consists_of(last, RANDOM)) =>
-        {
-            rest
-        }
+        _ if consists_of(last, DIGITS) || (last.len() == RANDOM_LEN && consists_of(last, RANDOM)) => rest,
         _ => pod,
     }
 }
@@ -80,8 +75,7 @@ pub(super) fn workloads(pod: &str) -> impl Iterator<Item = &str> {
 
 /// Whether Kubernetes may have given this name to a pod of that workload.
 pub(super) fn belongs_to(pod: &str, name: &str) -> bool {
-    workloads(pod).any(|it| it == name)
-        || cut_pod(pod).is_some_and(|it| cut_workload(name) == Some(it))
+    workloads(pod).any(|it| it == name) || cut_pod(pod).is_some_and(|it| cut_workload(name) == Some(it))
 }
 
 #[cfg(test)]
@@ -111,29 +105,15 @@ mod tests {
 
     #[test]
     fn pods_belong_to_workloads_with_names_of_any_length() {
-        for (word, len) in ["orders-", "a", "é"]
-            .into_iter()
-            .flat_map(|it| (0..70).map(move |len| (it, len)))
-        {
+        for (word, len) in ["orders-", "a", "é"].into_iter().flat_map(|it| (0..70).map(move |len| (it, len))) {
             let name = String::from_iter(word.chars().cycle().take(len)) + "ee";
             assert!(belongs_to(&format!("{name}-12"), &name));
-            for middle in [
-                "",
-                "75b9c8d4f7-",
-                "75b9c8d4f-",
-                "75b9c8-",
-                "75b9c-",
-                "29012345-",
-            ] {
+            for middle in ["", "75b9c8d4f7-", "75b9c8d4f-", "75b9c8-", "75b9c-", "29012345-"] {
                 let prefix = format!("{name}-{middle}");
                 let pod = format!("{}h8r2w", &prefix[..prefix.len().min(58)]);
                 assert!(belongs_to(&pod, &name), "{pod}");
                 assert!(!belongs_to(&pod, "orders"), "{pod}");
-                assert_eq!(
-                    belongs_to(&pod, &format!("{name}-eu")),
-                    name.len() >= 57,
-                    "{pod}"
-                );
+                assert_eq!(belongs_to(&pod, &format!("{name}-eu")), name.len() >= 57, "{pod}");
             }
         }
     }

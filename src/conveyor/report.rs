@@ -83,10 +83,8 @@ impl Report {
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
                 let waits = state.placement(id).map(|it| it.waits.clone());
-                (running_version != pipeline.version).then(|| Behind {
-                    running_version,
-                    waits: waits.unwrap_or_default(),
-                })
+                (running_version != pipeline.version)
+                    .then(|| Behind { running_version, waits: waits.unwrap_or_default() })
             });
             if self.behind.get(id) == behind.as_ref() {
                 continue;
@@ -98,12 +96,7 @@ impl Report {
             match (behind, enabled) {
                 (Some(behind), _) => {
                     let running_version = behind.running_version;
-                    for Wait {
-                        stage_id,
-                        service,
-                        reason,
-                    } in &behind.waits
-                    {
+                    for Wait { stage_id, service, reason } in &behind.waits {
                         tracing::warn!(node, pipeline = ?id, stage = ?stage_id, ?service, running_version, "a stage waits for {reason}");
                     }
                     self.count(id, &behind, 1.0);
@@ -144,10 +137,7 @@ impl Report {
                     "an earlier release placed this stage in another namespace. It keeps that namespace and its \
                      checkpoints until its selector changes or its own namespace offers a match");
             }
-            self.kept
-                .entry(id.clone())
-                .or_default()
-                .push(stage.service.clone());
+            self.kept.entry(id.clone()).or_default().push(stage.service.clone());
         }
         if !before.is_empty() && !self.kept.contains_key(id) {
             tracing::info!(node, pipeline = ?id, "the pipeline no longer keeps a stage in another namespace");
@@ -160,17 +150,10 @@ impl Report {
             0 => self.unplaced.increment(change),
             _ => self.outdated.increment(change),
         }
-        for Wait {
-            stage_id, service, ..
-        } in &behind.waits
-        {
+        for Wait { stage_id, service, .. } in &behind.waits {
             let series = [pipeline, stage_id, service].map(Id::clone);
             if self.series.len() < WAITING_SERIES || self.series.contains(&series) {
-                let labels = [
-                    ("pipeline", &**pipeline),
-                    ("stage", stage_id),
-                    ("service", service),
-                ];
+                let labels = [("pipeline", &**pipeline), ("stage", stage_id), ("service", service)];
                 gauge!(WAITING, &self.node.with(&labels)).set(change.max(0.0));
                 self.series.insert(series);
             }

@@ -15,11 +15,7 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn apply(&mut self, command: RouterCommand) {
-        let at = ApplyContext {
-            index: self.state().index() + 1,
-            term: 1,
-            time_us: 1_000_000,
-        };
+        let at = ApplyContext { index: self.state().index() + 1, term: 1, time_us: 1_000_000 };
         let mut changes = Changes::recording(false);
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_and_tell(&at, command, &mut changes);
@@ -34,15 +30,8 @@ impl Replica {
 
 /// A pipeline whose stages are named like the services that run them.
 pub(super) fn pipeline(id: &str, stages: &[&str]) -> PipelineConfig {
-    let stages = stages.iter().map(|name| Stage {
-        id: (*name).to_owned(),
-        ..Stage::default()
-    });
-    PipelineConfig {
-        id: id.to_owned(),
-        stages: stages.collect(),
-        ..PipelineConfig::default()
-    }
+    let stages = stages.iter().map(|name| Stage { id: (*name).to_owned(), ..Stage::default() });
+    PipelineConfig { id: id.to_owned(), stages: stages.collect(), ..PipelineConfig::default() }
 }
 
 pub(super) fn service(id: &str, endpoint: &str) -> ServiceState {

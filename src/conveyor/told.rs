@@ -43,10 +43,7 @@ impl Told {
     pub(super) fn set_registration(&mut self, service: &str, registration: String) {
         let registration = Some(registration).filter(|it| !is_any_registration(service, it));
         if self.registration != registration {
-            *self = Self {
-                registration,
-                ..Self::default()
-            };
+            *self = Self { registration, ..Self::default() };
         }
     }
 
@@ -63,9 +60,7 @@ impl Told {
     /// Notes that all commands so far are sent before the next heartbeat arrives.
     pub(super) fn mark_sent(&mut self) {
         let revoking = self.groups.iter().filter(|(_, it)| !it.revoked.is_empty());
-        self.sent = revoking
-            .map(|(id, it)| (id.into(), it.revoked.clone()))
-            .collect();
+        self.sent = revoking.map(|(id, it)| (id.into(), it.revoked.clone())).collect();
     }
 
     /// Whether no other registration has replaced that of the caller.
@@ -76,14 +71,7 @@ impl Told {
 
     /// Whether the service knows exactly these groups, up to their last change at `revision`.
     pub(super) fn knows(&self, groups: &[Id], revision: LogIndex) -> bool {
-        self.groups.keys().eq(groups)
-            && self
-                .groups
-                .values()
-                .map(|it| it.revision)
-                .max()
-                .unwrap_or(0)
-                == revision
+        self.groups.keys().eq(groups) && self.groups.values().map(|it| it.revision).max().unwrap_or(0) == revision
     }
 
     /// The commands for what has changed: in each group what the service has lost, then all that it has.
@@ -112,19 +100,13 @@ impl Told {
 impl ToldGroup {
     fn new(state: &RouterState, group: &GroupState, service: &str) -> Self {
         let all = state.level2.revocations.get(&group.group_id);
-        let own = group
-            .members
-            .get(service)
-            .into_iter()
-            .flat_map(|own| own.iter());
+        let own = group.members.get(service).into_iter().flat_map(|own| own.iter());
         let revoked = own.filter_map(|it| Some((*it, *all?.get(it)?)));
         Self {
             revision: group.revision,
             generation: group.generation,
             held: held(state, group, service),
-            revoked: revoked
-                .filter(|(_, since_us)| *since_us != RELEASED)
-                .collect(),
+            revoked: revoked.filter(|(_, since_us)| *since_us != RELEASED).collect(),
         }
     }
 
@@ -134,10 +116,7 @@ impl ToldGroup {
             None => group.owners.keys().copied().collect(),
             Some(before) => {
                 // The service may have these from `JoinGroup`, although this stream never assigned them.
-                let revoked = self
-                    .revoked
-                    .iter()
-                    .filter(|(it, at)| before.revoked.get(it) != Some(at));
+                let revoked = self.revoked.iter().filter(|(it, at)| before.revoked.get(it) != Some(at));
                 let revoked: Vec<u32> = revoked.map(|(it, _)| *it).collect();
                 let is_recent = self.generation < before.generation + REJOIN_GENERATIONS;
                 if is_recent && revoked.is_empty() && before.held == self.held {
@@ -159,10 +138,7 @@ impl ToldGroup {
     }
 }
 
-fn revoke_all(
-    state: &RouterState,
-    groups: BTreeMap<Id, ToldGroup>,
-) -> impl Iterator<Item = Command> {
+fn revoke_all(state: &RouterState, groups: BTreeMap<Id, ToldGroup>) -> impl Iterator<Item = Command> {
     groups.into_iter().filter_map(|(id, told)| {
         let generation = state.groups.get(&id).map_or(0, |it| it.generation);
         revoke(&id, told.held, generation)
@@ -170,11 +146,6 @@ fn revoke_all(
 }
 
 fn revoke(group: &Id, partitions: Vec<u32>, generation: u64) -> Option<Command> {
-    (!partitions.is_empty()).then(|| {
-        Command::Revoke(RevokePartitions {
-            group_id: group.into(),
-            partitions,
-            generation,
-        })
-    })
+    (!partitions.is_empty())
+        .then(|| Command::Revoke(RevokePartitions { group_id: group.into(), partitions, generation }))
 }

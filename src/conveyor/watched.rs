@@ -45,11 +45,7 @@ impl Watched {
         self.watch.until_stalled(|_| false).await;
     }
 
-    fn take(
-        &mut self,
-        event: Result<WatchEvent, WatchEnded>,
-        found: &mut Vec<String>,
-    ) -> Option<()> {
+    fn take(&mut self, event: Result<WatchEvent, WatchEnded>, found: &mut Vec<String>) -> Option<()> {
         match event {
             Ok(WatchEvent::State(part)) => {
                 for (key, _) in part.records() {

@@ -12,13 +12,12 @@ use super::features::Versions;
 use super::interface::BootstrapMembers;
 use super::message::{Found, FoundReply, FoundStatus, Message};
 use super::peer::Peer;
-use super::{
-    AppendSource, Configuration, EntrySummary, Event, MemberInfo, Output, RaftCore, RaftRole,
-};
+use super::{AppendSource, Configuration, EntrySummary, Event, MemberInfo, Output, RaftCore, RaftRole};
 use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
 
 /// The advice of a node that knows that it was removed.
-pub(crate) const REMOVED: &str = "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
+pub(crate) const REMOVED: &str =
+    "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
 
 /// Part of the advice of a blank node that waits to be added.
 pub(crate) const LEFT_OUT: &str = "this node's data directory is empty";
@@ -43,21 +42,14 @@ pub(super) struct Bootstrap {
 
 impl Bootstrap {
     pub(super) fn new(members: BootstrapMembers) -> Self {
-        Self {
-            members,
-            stored: BTreeSet::new(),
-            last_advice: String::new(),
-            added_until: 0,
-        }
+        Self { members, stored: BTreeSet::new(), last_advice: String::new(), added_until: 0 }
     }
 }
 
 impl RaftCore {
     /// Only entry 1 exists and no leader was elected: some members may not have the entry yet.
     pub(crate) fn bootstrap_is_incomplete(&self) -> bool {
-        !self.is_blank()
-            && self.log.last() == LogId::new(BOOTSTRAP_TERM, 1)
-            && self.hard.term == BOOTSTRAP_TERM
+        !self.is_blank() && self.log.last() == LogId::new(BOOTSTRAP_TERM, 1) && self.hard.term == BOOTSTRAP_TERM
     }
 
     /// Whether this node is the founder and has work to do.
@@ -85,12 +77,7 @@ impl RaftCore {
         self.bootstrap_is_incomplete() && self.others.is_empty()
     }
 
-    pub(super) fn bootstrap_link_up(
-        &mut self,
-        now: Micros,
-        peer: ReplicaId,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn bootstrap_link_up(&mut self, now: Micros, peer: ReplicaId, out: &mut Vec<Output>) {
         if self.drives_bootstrap() {
             self.continue_bootstrap(now, out);
         }
@@ -118,9 +105,7 @@ impl RaftCore {
     fn offer_first_entry_to_all(&mut self, now: Micros, out: &mut Vec<Output>) {
         if self.durable >= 1 && self.genesis == self.me.incarnation {
             self.bootstrap.stored.insert(self.me);
-            self.others()
-                .iter()
-                .for_each(|member| self.offer_first_entry(*member, out));
+            self.others().iter().for_each(|member| self.offer_first_entry(*member, out));
             self.campaign_if_all_stored(now, out);
         }
     }
@@ -147,22 +132,13 @@ impl RaftCore {
             (common, member.features.1) = (common.lowest(newest), newest.level);
         }
         members.sort_by_key(|member| member.replica);
-        let configuration = Arc::new(Configuration {
-            incoming: members,
-            feature_level: common.pack(),
-            ..Configuration::default()
-        });
+        let configuration =
+            Arc::new(Configuration { incoming: members, feature_level: common.pack(), ..Configuration::default() });
         self.genesis = self.me.incarnation;
-        self.hard = HardState {
-            term: BOOTSTRAP_TERM,
-            voted_for: ReplicaId::default(),
-        };
+        self.hard = HardState { term: BOOTSTRAP_TERM, voted_for: ReplicaId::default() };
         self.log.append(BOOTSTRAP_TERM, 1);
         let (hard, genesis) = (self.hard, self.genesis);
-        let source = AppendSource::Configuration {
-            index: 1,
-            configuration: Arc::clone(&configuration),
-        };
+        let source = AppendSource::Configuration { index: 1, configuration: Arc::clone(&configuration) };
         self.persist(out, |write| {
             write.hard_state = Some(hard);
             write.genesis = Some(genesis);
@@ -266,32 +242,15 @@ impl RaftCore {
 
     fn offer_first_entry(&self, to: ReplicaId, out: &mut Vec<Output>) {
         if !self.bootstrap.stored.contains(&to) {
-            let found = Found {
-                term: BOOTSTRAP_TERM,
-                founder: self.genesis,
-            };
-            out.push(Output::SendFirstEntry {
-                to: to.node,
-                message: Message::Found(found),
-            });
+            let found = Found { term: BOOTSTRAP_TERM, founder: self.genesis };
+            out.push(Output::SendFirstEntry { to: to.node, message: Message::Found(found) });
         }
     }
 
     /// Step 3, on the other members: store the entry, once.
-    pub(super) fn on_found(
-        &mut self,
-        from: ReplicaId,
-        found: Found,
-        entries: EntrySummary,
-        out: &mut Vec<Output>,
-    ) {
-        let named = |configuration: &Configuration| {
-            configuration.is_voter(self.me) && configuration.is_voter(from)
-        };
-        let first = entries
-            .configurations
-            .into_iter()
-            .find(|(index, c)| *index == 1 && named(c));
+    pub(super) fn on_found(&mut self, from: ReplicaId, found: Found, entries: EntrySummary, out: &mut Vec<Output>) {
+        let named = |configuration: &Configuration| configuration.is_voter(self.me) && configuration.is_voter(from);
+        let first = entries.configurations.into_iter().find(|(index, c)| *index == 1 && named(c));
         let ours = found.founder == from.incarnation && found.term == BOOTSTRAP_TERM;
         if let Some((_, configuration)) = first
             && entries.fits
@@ -307,26 +266,12 @@ impl RaftCore {
         let reply = FoundReply {
             term: self.hard.term,
             incarnation: self.me.incarnation,
-            status: if stored {
-                FoundStatus::Stored
-            } else {
-                FoundStatus::Refused
-            },
+            status: if stored { FoundStatus::Stored } else { FoundStatus::Refused },
         };
-        self.send(
-            from.node,
-            Message::FoundReply(reply),
-            self.write_covering(1),
-            out,
-        );
+        self.send(from.node, Message::FoundReply(reply), self.write_covering(1), out);
     }
 
-    fn store_first_entry(
-        &mut self,
-        found: Found,
-        configuration: Arc<Configuration>,
-        out: &mut Vec<Output>,
-    ) {
+    fn store_first_entry(&mut self, found: Found, configuration: Arc<Configuration>, out: &mut Vec<Output>) {
         self.genesis = found.founder;
         self.hard.term = BOOTSTRAP_TERM;
         self.log.append(BOOTSTRAP_TERM, 1);
@@ -340,13 +285,7 @@ impl RaftCore {
     }
 
     /// Step 4: campaign once all members have stored the entry.
-    pub(super) fn on_found_reply(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        reply: FoundReply,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_found_reply(&mut self, now: Micros, from: ReplicaId, reply: FoundReply, out: &mut Vec<Output>) {
         let open = self.bootstrap_is_incomplete() && !self.is_repairing();
         if !open || reply.incarnation != from.incarnation {
             return;
@@ -360,10 +299,7 @@ impl RaftCore {
     }
 
     fn campaign_if_all_stored(&mut self, now: Micros, out: &mut Vec<Output>) {
-        let all = self
-            .others()
-            .iter()
-            .all(|member| self.bootstrap.stored.contains(member));
+        let all = self.others().iter().all(|member| self.bootstrap.stored.contains(member));
         if all && self.bootstrap.stored.contains(&self.me) && self.role == RaftRole::Follower {
             self.campaign(now, false, out);
         }

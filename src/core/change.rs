@@ -79,14 +79,9 @@ impl Configuration {
         }
         next.check().map_err(|error| error.0)?;
         // Every step of the change must fit the log's reserve, or no leader could finish it on a full disk.
-        let joint = Self {
-            outgoing: next.incoming.clone(),
-            ..next.clone()
-        };
+        let joint = Self { outgoing: next.incoming.clone(), ..next.clone() };
         if joint.encode().len() > MAX_CONFIGURATION {
-            return Err(
-                "too many members or too long addresses: the configuration would be too large",
-            );
+            return Err("too many members or too long addresses: the configuration would be too large");
         }
         // The leader makes the promotions later: their configurations must be valid, too.
         for promotion in &next.promotions {
@@ -99,12 +94,8 @@ impl Configuration {
     /// The configuration after a promotion.
     pub(super) fn promoted(&self, promotion: &Promotion) -> Self {
         let mut next = self.clone();
-        next.promotions
-            .retain(|other| other.learner != promotion.learner);
-        let at = next
-            .learners
-            .iter()
-            .position(|member| member.replica == promotion.learner);
+        next.promotions.retain(|other| other.learner != promotion.learner);
+        let at = next.learners.iter().position(|member| member.replica == promotion.learner);
         if let Some(at) = at {
             let member = next.learners.remove(at);
             next.remove_replica(promotion.replaces);
@@ -117,24 +108,14 @@ impl Configuration {
     /// The configuration to append on the way to `next`: joint if the voters differ (section 6).
     pub(super) fn towards(&self, next: Self) -> Self {
         let same = self.incoming.len() == next.incoming.len()
-            && next
-                .incoming
-                .iter()
-                .all(|member| self.is_voter(member.replica));
-        let outgoing = if same {
-            Vec::new()
-        } else {
-            self.incoming.clone()
-        };
+            && next.incoming.iter().all(|member| self.is_voter(member.replica));
+        let outgoing = if same { Vec::new() } else { self.incoming.clone() };
         Self { outgoing, ..next }
     }
 
     /// The configuration after a joint one.
     pub(super) fn left_joint(&self) -> Self {
-        Self {
-            outgoing: Vec::new(),
-            ..self.clone()
-        }
+        Self { outgoing: Vec::new(), ..self.clone() }
     }
 
     fn add(&mut self, new: &MemberInfo) -> Result<(), &'static str> {
@@ -146,9 +127,7 @@ impl Configuration {
 
     fn add_learner(&mut self, new: &MemberInfo) -> Result<(), &'static str> {
         if self.tombstones.contains(&new.replica) {
-            return Err(
-                "that data directory was removed from the cluster; start with an empty one",
-            );
+            return Err("that data directory was removed from the cluster; start with an empty one");
         }
         if self.members().any(|member| member.replica == new.replica) {
             return Err("that data directory is a member already");
@@ -173,10 +152,7 @@ impl Configuration {
     }
 
     fn demote(&mut self, node: NodeId) -> Result<(), &'static str> {
-        let at = self
-            .incoming
-            .iter()
-            .position(|member| member.replica.node == node);
+        let at = self.incoming.iter().position(|member| member.replica.node == node);
         let member = self.incoming.remove(at.ok_or("there is no such voter")?);
         self.drop_promotions_replacing(member.replica);
         self.learners.push(member);

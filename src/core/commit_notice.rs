@@ -23,8 +23,7 @@ impl Peer {
     /// When the extra heartbeat is due. None while an append only waits for its time.
     fn notice_due(&self, end: LogIndex, settings: &Settings) -> Option<Micros> {
         let append_follows = || self.data.is_some() && self.send_window(end, settings).is_some();
-        self.notice_at
-            .filter(|_| self.control.is_some() && !append_follows())
+        self.notice_at.filter(|_| self.control.is_some() && !append_follows())
     }
 
     /// Starts the wait for an append if the peer could commit more than it was told.

@@ -72,18 +72,10 @@ pub struct Configuration {
 impl Configuration {
     /// Every member once.
     pub fn members(&self) -> impl Iterator<Item = &MemberInfo> {
-        let later = |list: &[MemberInfo], who: &MemberInfo| {
-            list.iter().any(|other| other.replica == who.replica)
-        };
-        let outgoing = self
-            .outgoing
-            .iter()
-            .filter(move |who| !later(&self.incoming, who));
+        let later = |list: &[MemberInfo], who: &MemberInfo| list.iter().any(|other| other.replica == who.replica);
+        let outgoing = self.outgoing.iter().filter(move |who| !later(&self.incoming, who));
         // A voter that is being demoted is also a learner.
-        let learners = self
-            .learners
-            .iter()
-            .filter(move |who| !later(&self.outgoing, who));
+        let learners = self.learners.iter().filter(move |who| !later(&self.outgoing, who));
         self.incoming.iter().chain(outgoing).chain(learners)
     }
 
@@ -94,10 +86,7 @@ impl Configuration {
 
     /// Whether this replica is a voter.
     pub fn is_voter(&self, who: ReplicaId) -> bool {
-        self.incoming
-            .iter()
-            .chain(&self.outgoing)
-            .any(|member| member.replica == who)
+        self.incoming.iter().chain(&self.outgoing).any(|member| member.replica == who)
     }
 
     /// Whether the voters for which `has` is true form a quorum: a majority of each voter set.
@@ -174,9 +163,7 @@ impl Configuration {
             put_replica(&mut out, promotion.replaces);
         }
         put_u32(&mut out, self.tombstones.len() as u32);
-        self.tombstones
-            .iter()
-            .for_each(|who| put_replica(&mut out, *who));
+        self.tombstones.iter().for_each(|who| put_replica(&mut out, *who));
         put_u32(&mut out, self.feature_level);
         put_u32(&mut out, self.skipped.len() as u32);
         for index in &self.skipped {
@@ -228,10 +215,7 @@ impl Configuration {
                 return Err(ConfigurationError(TOO_MANY));
             }
             let long = |text: &str| text.len() > MAX_TEXT as usize;
-            if set
-                .iter()
-                .any(|one| long(&one.peer_address) || long(&one.client_endpoint))
-            {
+            if set.iter().any(|one| long(&one.peer_address) || long(&one.client_endpoint)) {
                 return Err(ConfigurationError(TOO_LONG));
             }
             let invalid = |who: ReplicaId| who.node == 0 || who.incarnation.is_none();
@@ -240,11 +224,7 @@ impl Configuration {
             }
         }
         let is = |set: &[MemberInfo], who: ReplicaId| set.iter().any(|one| one.replica == who);
-        if self
-            .learners
-            .iter()
-            .any(|one| is(&self.incoming, one.replica))
-        {
+        if self.learners.iter().any(|one| is(&self.incoming, one.replica)) {
             return Err(ConfigurationError("a learner that is a voter"));
         }
         if !self.skipped.is_sorted_by(|one, next| one < next) || self.skipped.first() == Some(&0) {
@@ -273,9 +253,7 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 }
 
 fn take<const N: usize>(input: &mut &[u8]) -> Result<[u8; N], ConfigurationError> {
-    let (head, rest) = input
-        .split_first_chunk()
-        .ok_or(ConfigurationError("cut off"))?;
+    let (head, rest) = input.split_first_chunk().ok_or(ConfigurationError("cut off"))?;
     *input = rest;
     Ok(*head)
 }
@@ -290,10 +268,7 @@ fn take_replica(input: &mut &[u8]) -> Result<ReplicaId, ConfigurationError> {
 }
 
 fn take_promotion(input: &mut &[u8]) -> Result<Promotion, ConfigurationError> {
-    Ok(Promotion {
-        learner: take_replica(input)?,
-        replaces: take_replica(input)?,
-    })
+    Ok(Promotion { learner: take_replica(input)?, replaces: take_replica(input)? })
 }
 
 fn take_text(input: &mut &[u8]) -> Result<String, ConfigurationError> {
@@ -301,9 +276,7 @@ fn take_text(input: &mut &[u8]) -> Result<String, ConfigurationError> {
     if len > MAX_TEXT {
         return Err(ConfigurationError(TOO_LONG));
     }
-    let (text, rest) = input
-        .split_at_checked(len as usize)
-        .ok_or(ConfigurationError("cut off"))?;
+    let (text, rest) = input.split_at_checked(len as usize).ok_or(ConfigurationError("cut off"))?;
     *input = rest;
     String::from_utf8(text.to_vec()).map_err(|_| ConfigurationError("an address is not UTF-8"))
 }
@@ -347,23 +320,14 @@ mod tests {
 
     fn sets(incoming: u32, outgoing: u32) -> Configuration {
         let of = |bits: u32| (1..=7).filter(|n| bits >> n & 1 == 1).map(member).collect();
-        Configuration {
-            incoming: of(incoming),
-            outgoing: of(outgoing),
-            ..Default::default()
-        }
+        Configuration { incoming: of(incoming), outgoing: of(outgoing), ..Default::default() }
     }
 
     #[test]
     fn quorums_match_counting_them_out() {
-        for (incoming, outgoing) in [
-            (0b10, 0),
-            (0b110, 0),
-            (0b1110, 0),
-            (0b11_1110, 0),
-            (0b1110, 0b111_1000),
-            (0b110, 0b1000),
-        ] {
+        for (incoming, outgoing) in
+            [(0b10, 0), (0b110, 0), (0b1110, 0), (0b11_1110, 0), (0b1110, 0b111_1000), (0b110, 0b1000)]
+        {
             let configuration = sets(incoming, outgoing);
             for have in 0..256u32 {
                 let majority = |set: u32| (set & have).count_ones() * 2 > set.count_ones();
@@ -372,20 +336,14 @@ mod tests {
                 assert_eq!(quorum, expected, "{incoming:b} {outgoing:b} {have:b}");
             }
         }
-        assert!(
-            !Configuration::default().is_quorum(|_| true),
-            "there is no quorum without voters"
-        );
+        assert!(!Configuration::default().is_quorum(|_| true), "there is no quorum without voters");
     }
 
     #[test]
     fn the_quorum_index_is_the_highest_that_a_majority_reached() {
         let configuration = sets(0b11_1110, 0);
         let reached = [0, 7, 3, 9, 1, 5];
-        assert_eq!(
-            configuration.quorum_index(|who| reached[who.node as usize]),
-            5
-        );
+        assert_eq!(configuration.quorum_index(|who| reached[who.node as usize]), 5);
         let joint = sets(0b1110, 0b11_0000);
         assert_eq!(joint.quorum_index(|who| reached[who.node as usize]), 1);
     }
@@ -393,10 +351,8 @@ mod tests {
     #[test]
     fn a_quorum_of_more_voters_than_fit_inline_is_the_same() {
         for count in [15, 16, 17, 40] {
-            let configuration = Configuration {
-                incoming: (1..=count).map(member).collect(),
-                ..Configuration::default()
-            };
+            let configuration =
+                Configuration { incoming: (1..=count).map(member).collect(), ..Configuration::default() };
             let median = configuration.quorum_index(|who| who.node * 10);
             assert_eq!(median, (count - count / 2) * 10, "{count} voters");
             assert!(configuration.is_quorum(|who| who.node <= count / 2 + 1));
@@ -408,10 +364,7 @@ mod tests {
     fn members_are_found_by_their_number_and_named_once() {
         let mut configuration = sets(0b110, 0b1100);
         configuration.learners.push(member(6));
-        let nodes: Vec<_> = configuration
-            .members()
-            .map(|who| who.replica.node)
-            .collect();
+        let nodes: Vec<_> = configuration.members().map(|who| who.replica.node).collect();
         assert_eq!(nodes, [1, 2, 3, 6]);
         for node in 0..9 {
             let expected = nodes.contains(&node).then(|| member(node));
@@ -434,9 +387,7 @@ mod tests {
     fn encoding_round_trips_and_damage_is_refused() {
         let mut configuration = sets(0b1110, 0b110);
         configuration.learners.push(member(6));
-        configuration
-            .tombstones
-            .push(ReplicaId::new(4, Incarnation([8; 16])));
+        configuration.tombstones.push(ReplicaId::new(4, Incarnation([8; 16])));
         configuration.feature_level = 3;
         configuration.skipped = vec![7, 900];
         let bytes = configuration.encode();
@@ -444,21 +395,14 @@ mod tests {
         for cut in 0..bytes.len() {
             Configuration::decode(&bytes[..cut]).expect_err("cut off");
         }
-        assert_eq!(
-            &bytes[..5],
-            [1, 3, 0, 0, 0],
-            "the version, and three voters"
-        );
+        assert_eq!(&bytes[..5], [1, 3, 0, 0, 0], "the version, and three voters");
         let (newer, longer) = ([&[2], &bytes[1..]].concat(), [&bytes[..], &[0]].concat());
         for (wrong, why) in [(newer, "unknown version"), (longer, "bytes left over")] {
             assert_eq!(Configuration::decode(&wrong), Err(ConfigurationError(why)));
         }
         let text = "host-1:50052".len();
         let features = 5 + 24 + 4 + text + 4;
-        assert_eq!(
-            bytes[features..features + 12],
-            [1, 0, 0, 0, 1, 0, 0, 0, 101, 0, 0, 0]
-        );
+        assert_eq!(bytes[features..features + 12], [1, 0, 0, 0, 1, 0, 0, 0, 101, 0, 0, 0]);
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0xff;
@@ -471,27 +415,15 @@ mod tests {
     fn a_configuration_keeps_its_encoding() {
         let mut configuration = sets(0b10, 0b10);
         configuration.learners.push(member(5));
-        configuration.promotions.push(Promotion {
-            learner: member(5).replica,
-            replaces: member(1).replica,
-        });
+        configuration.promotions.push(Promotion { learner: member(5).replica, replaces: member(1).replica });
         configuration.tombstones.push(member(4).replica);
         configuration.skipped = vec![0x0102];
         configuration.feature_level = 3;
         let hex = |bytes: &[u8]| -> String { bytes.iter().map(|b| format!("{b:02x}")).collect() };
-        let replica = |node: u8| {
-            format!(
-                "{node:02x}00000000000000{}",
-                format!("{node:02x}").repeat(16)
-            )
-        };
+        let replica = |node: u8| format!("{node:02x}00000000000000{}", format!("{node:02x}").repeat(16));
         let whole = |node: u8| {
             let address = hex(format!("host-{node}:50052").as_bytes());
-            format!(
-                "{}0c000000{address}000000000100000001000000{:02x}000000",
-                replica(node),
-                100 + node
-            )
+            format!("{}0c000000{address}000000000100000001000000{:02x}000000", replica(node), 100 + node)
         };
         let one = "01000000";
         let expected = [
@@ -520,11 +452,7 @@ mod tests {
         assert_eq!(refusal(&sets(0, 0)), Some("no voter"));
         assert_eq!(refusal(&sets(0, 0b110)), Some("no voter"));
         type Set = fn(&mut Configuration) -> &mut Vec<MemberInfo>;
-        let chosen: [Set; 3] = [
-            |c| &mut c.incoming,
-            |c| &mut c.outgoing,
-            |c| &mut c.learners,
-        ];
+        let chosen: [Set; 3] = [|c| &mut c.incoming, |c| &mut c.outgoing, |c| &mut c.learners];
         for set in chosen {
             for (wrong, why) in [
                 (member(2), "a member is named twice"),
@@ -551,17 +479,11 @@ mod tests {
         type Damage = fn(&mut Configuration);
         let damages: [(Damage, &str); 6] = [
             (|c| c.incoming.push(member(1)), "a member is named twice"),
-            (
-                |c| c.incoming[2].client_endpoint = "a".repeat(513),
-                TOO_LONG,
-            ),
+            (|c| c.incoming[2].client_endpoint = "a".repeat(513), TOO_LONG),
             (|c| c.learners.push(member(3)), "a learner that is a voter"),
             (|c| c.skipped = vec![4, 4], "skipped entries out of order"),
             (|c| c.skipped = vec![0, 4], "skipped entries out of order"),
-            (
-                |c| c.promotions.push(Promotion::default()),
-                "a promotion without its learner",
-            ),
+            (|c| c.promotions.push(Promotion::default()), "a promotion without its learner"),
         ];
         for (damage, why) in damages {
             let mut configuration = sets(0b1110, 0);
@@ -571,10 +493,6 @@ mod tests {
         }
         let mut replaced = sets(0b1110, 0b1110);
         replaced.incoming[1] = in_life(2, 9);
-        assert_eq!(
-            refusal(&replaced),
-            None,
-            "the old and the new incarnation are voters"
-        );
+        assert_eq!(refusal(&replaced), None, "the old and the new incarnation are voters");
     }
 }

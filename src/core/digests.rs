@@ -109,13 +109,7 @@ impl RaftCore {
     }
 
     /// The own state has this digest at `index`.
-    pub(super) fn note_digest(
-        &mut self,
-        now: Micros,
-        index: LogIndex,
-        digest: u128,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn note_digest(&mut self, now: Micros, index: LogIndex, digest: u128, out: &mut Vec<Output>) {
         self.digests.own.add(index, digest);
         if self.is_leader() {
             self.compare_digests(now, index);
@@ -124,12 +118,7 @@ impl RaftCore {
     }
 
     /// The leader reports the digest of a quorum.
-    pub(super) fn on_agreed_digest(
-        &mut self,
-        index: LogIndex,
-        digest: u128,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_agreed_digest(&mut self, index: LogIndex, digest: u128, out: &mut Vec<Output>) {
         self.digests.agreed.add(index, digest);
         self.check_own_digest(index, out);
     }
@@ -150,11 +139,7 @@ impl RaftCore {
     }
 
     fn digest_of(&self, who: ReplicaId, index: LogIndex) -> Option<u128> {
-        if who == self.me {
-            self.digests.own.at(index)
-        } else {
-            self.digests.others.get(&index)?.get(&who).copied()
-        }
+        if who == self.me { self.digests.own.at(index) } else { self.digests.others.get(&index)?.get(&who).copied() }
     }
 
     /// The known digests of all members at `index`.
@@ -172,11 +157,11 @@ impl RaftCore {
             return;
         };
         let known = self.digests_at(index);
-        let right = known.iter().map(|(_, digest)| *digest).find(|digest| {
-            configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest))
-        });
-        let conflicts =
-            |one| (known.iter()).any(|it| digests_conflict(one, it.1, self.digests.tag));
+        let right = known
+            .iter()
+            .map(|(_, digest)| *digest)
+            .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
+        let conflicts = |one| (known.iter()).any(|it| digests_conflict(one, it.1, self.digests.tag));
         let differ = (known.iter()).any(|it| conflicts(it.1) && self.is_binding(index, it.1));
         match right {
             Some(digest) => {
@@ -185,11 +170,7 @@ impl RaftCore {
                 self.digests.disagreement = self.digests.disagreement.filter(later);
             }
             None if differ && self.digests.disagreement.is_none() => {
-                self.digests.disagreement = Some(Disagreement {
-                    index,
-                    since: now,
-                    reported: false,
-                });
+                self.digests.disagreement = Some(Disagreement { index, since: now, reported: false });
             }
             None => {}
         }
@@ -205,8 +186,7 @@ impl RaftCore {
     fn is_binding(&self, index: LogIndex, digest: u128) -> bool {
         let tag = self.digests.tag;
         // The tag is the version minus 1.
-        digest & tag == 0
-            || (digest & tag) >> tag.trailing_zeros() < self.version_at(index).unwrap_or(1).into()
+        digest & tag == 0 || (digest & tag) >> tag.trailing_zeros() < self.version_at(index).unwrap_or(1).into()
     }
 
     /// Whether the newest digest that can be compared with one of `other` differs in a way that stops no replica.
@@ -224,13 +204,10 @@ impl RaftCore {
     /// gets an empty list.
     pub(crate) fn digests_differ_in_upgrade(&self) -> Option<Vec<NodeId>> {
         if !self.is_leader() {
-            return self
-                .differs_in_upgrade(|index| self.digests.agreed.at(index))
-                .then(Vec::new);
+            return self.differs_in_upgrade(|index| self.digests.agreed.at(index)).then(Vec::new);
         }
         let members = self.configuration()?.members().map(|it| it.replica);
-        let differing =
-            members.filter(|who| self.differs_in_upgrade(|index| self.digest_of(*who, index)));
+        let differing = members.filter(|who| self.differs_in_upgrade(|index| self.digest_of(*who, index)));
         let nodes: Vec<_> = differing.map(|who| who.node).collect();
         (!nodes.is_empty()).then_some(nodes)
     }

@@ -64,8 +64,7 @@ impl RaftCore {
     }
 
     pub(crate) fn is_quorum_alone(&self) -> bool {
-        self.configuration()
-            .is_some_and(|configuration| configuration.is_quorum(|who| who == self.me))
+        self.configuration().is_some_and(|configuration| configuration.is_quorum(|who| who == self.me))
     }
 
     fn pre_campaign(&mut self, now: Micros, out: &mut Vec<Output>) {
@@ -87,10 +86,7 @@ impl RaftCore {
         self.role = RaftRole::Candidate;
         self.leader = None;
         self.verified = 0;
-        self.hard = HardState {
-            term: self.hard.term + 1,
-            voted_for: self.me,
-        };
+        self.hard = HardState { term: self.hard.term + 1, voted_for: self.me };
         self.note_campaign(now, self.me, transfer);
         self.campaign.begin();
         self.campaign.transfer = transfer;
@@ -109,9 +105,7 @@ impl RaftCore {
 
     /// Sends the request of the current round to one member.
     pub(super) fn request_vote(&mut self, node: NodeId, out: &mut Vec<Output>) {
-        let asked = self
-            .configuration()
-            .and_then(|configuration| configuration.member(node));
+        let asked = self.configuration().and_then(|configuration| configuration.member(node));
         if asked.is_none() {
             return;
         }
@@ -123,18 +117,13 @@ impl RaftCore {
             last: self.log.last(),
             transfer: self.campaign.transfer,
         };
-        let message = if pre {
-            Message::PreVote(request)
-        } else {
-            Message::Vote(request)
-        };
+        let message = if pre { Message::PreVote(request) } else { Message::Vote(request) };
         self.reply(node, message, out);
     }
 
     fn has_won(&self) -> bool {
         let granted = |who| self.campaign.granted.contains(&who);
-        self.configuration()
-            .is_some_and(|configuration| configuration.is_quorum(granted))
+        self.configuration().is_some_and(|configuration| configuration.is_quorum(granted))
     }
 
     /// Decides by leader stickiness and the log, for pre-votes and votes alike. A refusal for stickiness
@@ -152,13 +141,7 @@ impl RaftCore {
         }
     }
 
-    pub(super) fn on_pre_vote(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        request: VoteRequest,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_pre_vote(&mut self, now: Micros, from: ReplicaId, request: VoteRequest, out: &mut Vec<Output>) {
         let reason = if self.was_removed(from) || self.is_repairing() {
             VoteReason::NoVoter
         } else if request.term <= self.hard.term {
@@ -172,11 +155,7 @@ impl RaftCore {
         }
         let reply = VoteReply {
             // A rejection carries this replica's term, for the candidate to adopt.
-            term: if granted {
-                request.term
-            } else {
-                self.hard.term
-            },
+            term: if granted { request.term } else { self.hard.term },
             incarnation: self.me.incarnation,
             round: request.round,
             granted,
@@ -186,13 +165,7 @@ impl RaftCore {
         self.reply(from.node, Message::PreVoteReply(reply), out);
     }
 
-    pub(super) fn on_vote(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        request: VoteRequest,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_vote(&mut self, now: Micros, from: ReplicaId, request: VoteRequest, out: &mut Vec<Output>) {
         let reason = self.decide_vote(now, from, &request, out);
         if reason == VoteReason::Granted {
             // This also ends its own pre-vote round: late replies could depose the new leader.
@@ -266,25 +239,16 @@ impl RaftCore {
             return false;
         }
         let current = self.role == role && reply.round == self.campaign.round;
-        let known = self
-            .configuration()
-            .is_some_and(|configuration| configuration.is_voter(from));
+        let known = self.configuration().is_some_and(|configuration| configuration.is_voter(from));
         current && known && reply.granted && reply.incarnation == from.incarnation
     }
 
-    pub(super) fn on_pre_vote_reply(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        reply: VoteReply,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_pre_vote_reply(&mut self, now: Micros, from: ReplicaId, reply: VoteReply, out: &mut Vec<Output>) {
         if self.on_term_report(now, from, &reply, out) {
             return;
         }
         self.note_late_pre_vote(from, &reply);
-        let accept_vote_reply =
-            self.accept_vote_reply(now, from, &reply, RaftRole::PreCandidate, out);
+        let accept_vote_reply = self.accept_vote_reply(now, from, &reply, RaftRole::PreCandidate, out);
         if accept_vote_reply && reply.term == self.hard.term + 1 {
             self.campaign.granted.insert(from);
             if self.has_won() && !self.yields_to_rival(now) {
@@ -293,13 +257,7 @@ impl RaftCore {
         }
     }
 
-    pub(super) fn on_vote_reply(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        reply: VoteReply,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_vote_reply(&mut self, now: Micros, from: ReplicaId, reply: VoteReply, out: &mut Vec<Output>) {
         let accept_vote_reply = self.accept_vote_reply(now, from, &reply, RaftRole::Candidate, out);
         if accept_vote_reply && reply.term == self.hard.term {
             self.campaign.granted.insert(from);
@@ -324,15 +282,9 @@ impl RaftCore {
         }
         // A leader must append a no-op (section 8). Without room for it, another voter should lead.
         if self.lacks_reserve {
-            return self.step_down(
-                now,
-                "its log has no room for the first entry of the term",
-                out,
-            );
+            return self.step_down(now, "its log has no room for the first entry of the term", out);
         }
-        out.push(Output::Event(Event::BecameLeader {
-            term: self.hard.term,
-        }));
+        out.push(Output::Event(Event::BecameLeader { term: self.hard.term }));
         self.stretch.win_election(now);
         self.become_leader(now, out);
     }

@@ -35,10 +35,7 @@ pub(crate) struct Versions {
 
 impl Versions {
     pub(crate) fn unpack(word: u32) -> Self {
-        Self {
-            level: word & (HOLDS - 1),
-            machine: ((word >> 16) as u16).saturating_add(1),
-        }
+        Self { level: word & (HOLDS - 1), machine: ((word >> 16) as u16).saturating_add(1) }
     }
 
     pub(crate) fn pack(self) -> u32 {
@@ -55,17 +52,11 @@ impl Versions {
     }
 
     pub(crate) fn lowest(self, other: Self) -> Self {
-        Self {
-            level: self.level.min(other.level),
-            machine: self.machine.min(other.machine),
-        }
+        Self { level: self.level.min(other.level), machine: self.machine.min(other.machine) }
     }
 
     pub(crate) fn highest(self, other: Self) -> Self {
-        Self {
-            level: self.level.max(other.level),
-            machine: self.machine.max(other.machine),
-        }
+        Self { level: self.level.max(other.level), machine: self.machine.max(other.machine) }
     }
 
     /// Checks that a program which supports up to `known` is not too old for these versions.
@@ -101,10 +92,7 @@ pub(crate) struct Support {
 
 impl Support {
     fn unpack(word: u32) -> Self {
-        Self {
-            newest: Versions::unpack(word),
-            holds: word & HOLDS != 0,
-        }
+        Self { newest: Versions::unpack(word), holds: word & HOLDS != 0 }
     }
 
     pub(crate) fn pack(self) -> u32 {
@@ -155,10 +143,9 @@ impl Unsupported {
                 format!("feature level {LARGE_COMMANDS_LEVEL}"),
                 "start this node with the setting `large_commands`".to_owned(),
             ),
-            Self::Level(level, _) => (
-                format!("feature level {level}"),
-                format!("use a newer release, which knows level {level}"),
-            ),
+            Self::Level(level, _) => {
+                (format!("feature level {level}"), format!("use a newer release, which knows level {level}"))
+            }
             Self::Newer(version, _) => (
                 format!("version {version} of the state machine"),
                 format!("use a newer program, which supports version {version}"),
@@ -266,12 +253,7 @@ impl RaftCore {
 
     /// Raises the cluster to `target` despite any hold, if this node leads and all members are ready. The caller
     /// repeats this until it sees the result committed.
-    pub(crate) fn finalize_upgrade(
-        &mut self,
-        now: Micros,
-        target: Versions,
-        out: &mut Vec<Output>,
-    ) {
+    pub(crate) fn finalize_upgrade(&mut self, now: Micros, target: Versions, out: &mut Vec<Output>) {
         if self.is_leader()
             && self.is_voter()
             && self.may_change()
@@ -285,8 +267,6 @@ impl RaftCore {
 }
 
 fn raise(current: &Configuration, to: Versions) -> Option<Configuration> {
-    (!current.versions().covers(to)).then(|| Configuration {
-        feature_level: current.versions().highest(to).pack(),
-        ..current.clone()
-    })
+    (!current.versions().covers(to))
+        .then(|| Configuration { feature_level: current.versions().highest(to).pack(), ..current.clone() })
 }

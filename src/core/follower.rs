@@ -1,20 +1,12 @@
 //! The follower: appends and heartbeats from a leader (section 5.3).
 
-use super::message::{
-    AppendAck, AppendEntries, AppendStatus, Class, Heartbeat, HeartbeatReply, Message,
-};
+use super::message::{AppendAck, AppendEntries, AppendStatus, Class, Heartbeat, HeartbeatReply, Message};
 use super::{AppendSource, EntrySummary, Output, RaftCore, RaftRole};
 use crate::types::{Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 
 impl RaftCore {
     /// Accepts `from` as the leader of `term`, unless that is an old term.
-    pub(super) fn accept_leader(
-        &mut self,
-        now: Micros,
-        from: NodeId,
-        term: Term,
-        out: &mut Vec<Output>,
-    ) -> bool {
+    pub(super) fn accept_leader(&mut self, now: Micros, from: NodeId, term: Term, out: &mut Vec<Output>) -> bool {
         if term < self.hard.term {
             return false;
         }
@@ -93,12 +85,7 @@ impl RaftCore {
 
     /// Appends the entries from `new` on, after dropping a conflicting suffix (only a real
     /// conflict truncates, and never committed entries). Returns false if it cannot.
-    fn append_entries(
-        &mut self,
-        new: LogIndex,
-        entries: EntrySummary,
-        out: &mut Vec<Output>,
-    ) -> bool {
+    fn append_entries(&mut self, new: LogIndex, entries: EntrySummary, out: &mut Vec<Output>) -> bool {
         let conflict = new <= self.log.last().index;
         if conflict && new <= self.commit {
             let text = format!("the leader's entry {new} differs from the committed one here");
@@ -119,9 +106,7 @@ impl RaftCore {
         if conflict {
             self.truncate(new, out);
         }
-        entries
-            .runs_from(new)
-            .for_each(|(term, count)| self.log.append(term, count));
+        entries.runs_from(new).for_each(|(term, count)| self.log.append(term, count));
         self.persist(out, |write| {
             write.genesis = genesis;
             write.truncate_from = truncate_from;
@@ -135,13 +120,7 @@ impl RaftCore {
         true
     }
 
-    fn send_ack(
-        &mut self,
-        to: ReplicaId,
-        append: &AppendEntries,
-        status: AppendStatus,
-        out: &mut Vec<Output>,
-    ) {
+    fn send_ack(&mut self, to: ReplicaId, append: &AppendEntries, status: AppendStatus, out: &mut Vec<Output>) {
         let (prev, mut match_index, mut conflict) = (append.prev, 0, LogId::default());
         match status {
             AppendStatus::Matched => match_index = prev.index + u64::from(append.count),
@@ -163,13 +142,7 @@ impl RaftCore {
         self.send(to.node, Message::AppendAck(ack), after, out);
     }
 
-    pub(super) fn on_heartbeat(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        heartbeat: Heartbeat,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_heartbeat(&mut self, now: Micros, from: ReplicaId, heartbeat: Heartbeat, out: &mut Vec<Output>) {
         if !self.is_blank() && self.accept_leader(now, from.node, heartbeat.term, out) {
             self.note_acknowledged(heartbeat.commit, out);
             self.ask_for_terms(out);
@@ -226,7 +199,6 @@ impl EntrySummary {
         let starts = self.terms.iter().map(move |run| run.index.max(from));
         let ends = self.terms.iter().skip(1).map(|run| run.index).chain([end]);
         let runs = self.terms.iter().zip(starts.zip(ends));
-        runs.filter(|(_, (start, end))| start < end)
-            .map(|(run, (start, end))| (run.term, end - start))
+        runs.filter(|(_, (start, end))| start < end).map(|(run, (start, end))| (run.term, end - start))
     }
 }

@@ -70,11 +70,7 @@ impl Cooldown {
     /// Counts a handover. It begins a new series if the last cooldown ended more than `memory` ago.
     fn count(&mut self, now: Micros, memory: Micros) {
         let continues = self.until > 0 && now < self.until + memory;
-        self.doublings = if continues {
-            MAX_DOUBLINGS.min(self.doublings + 1)
-        } else {
-            0
-        };
+        self.doublings = if continues { MAX_DOUBLINGS.min(self.doublings + 1) } else { 0 };
     }
 
     /// The present wait of a series whose first is `first`.
@@ -208,13 +204,7 @@ impl RaftCore {
         })
     }
 
-    fn hand_over(
-        &mut self,
-        now: Micros,
-        reason: HandoverReason,
-        to: ReplicaId,
-        out: &mut Vec<Output>,
-    ) {
+    fn hand_over(&mut self, now: Micros, reason: HandoverReason, to: ReplicaId, out: &mut Vec<Output>) {
         if reason == HandoverReason::Slow {
             self.handover.count_slow_attempt(now);
         }
@@ -279,8 +269,7 @@ impl RaftCore {
         let wait = SETTLE_TIMEOUTS * self.settings.election_timeout_max;
         let voters = self.configuration().map_or(&[][..], |all| &all.incoming);
         let own = voters.iter().find(|voter| voter.replica == self.me);
-        let outranks =
-            own.is_some_and(|own| voters.iter().any(|voter| voter.priority < own.priority));
+        let outranks = own.is_some_and(|own| voters.iter().any(|voter| voter.priority < own.priority));
         outranks && cooldown.doublings > 0 && now < cooldown.until + wait
     }
 
@@ -298,9 +287,7 @@ impl RaftCore {
         let own = &self.handover;
         let cools_down = now < own.after_slowness.until.max(own.after_stall.until);
         Fitness {
-            declines: cools_down
-                || self.importing().is_some()
-                || own.when_slow && own.slowness >= Slowness::Suspected,
+            declines: cools_down || self.importing().is_some() || own.when_slow && own.slowness >= Slowness::Suspected,
             is_slow: own.slowness >= Slowness::Slow,
         }
     }

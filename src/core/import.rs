@@ -25,9 +25,7 @@ impl RaftCore {
         let target = self.best_voter(now, |node, _| to.is_none_or(|to| to == node));
         let start = self.log_start().index;
         self.is_leader()
-            && target.is_some_and(|(_, peer)| {
-                peer.state == Some(ReplicaState::Member) && peer.applied_index() < start
-            })
+            && target.is_some_and(|(_, peer)| peer.state == Some(ReplicaState::Member) && peer.applied_index() < start)
     }
 
     pub(super) fn on_applied(&mut self, index: LogIndex) {

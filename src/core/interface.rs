@@ -5,9 +5,7 @@ use std::sync::Arc;
 use super::change::Change;
 use super::configuration::Configuration;
 use super::message::{AppendEntries, Class, Message, SnapshotChunk, SnapshotOffer, SnapshotStatus};
-use crate::types::{
-    HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId,
-};
+use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
 /// The settings of a replica. All times in microseconds.
 #[derive(Clone, Debug)]

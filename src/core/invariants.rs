@@ -22,11 +22,7 @@ impl RaftCore {
         let others = self.others.iter().filter(move |_| leads);
         others.filter_map(|who| {
             let peer = self.counted_peer(*who)?;
-            Some(PeerView {
-                who: *who,
-                matched: peer.match_index,
-                lease_until: peer.lease_until,
-            })
+            Some(PeerView { who: *who, matched: peer.match_index, lease_until: peer.lease_until })
         })
     }
 
@@ -76,9 +72,7 @@ impl Peer {
     fn contradiction(&self, last: LogIndex) -> Option<String> {
         let (matched, next) = (self.match_index, self.next);
         if matched > last || next > last + 1 || self.sent_upto > last {
-            return Some(format!(
-                "counts {matched} and sends {next} next, of {last} entries"
-            ));
+            return Some(format!("counts {matched} and sends {next} next, of {last} entries"));
         }
         let sent: usize = self.window.appends().map(|append| append.bytes).sum();
         let counted = self.window.bytes();

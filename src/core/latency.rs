@@ -61,17 +61,12 @@ impl Latency {
 
     /// How long the peer takes at present to reach the end of the leader's log.
     pub(super) fn lag(&self, now: Micros) -> Micros {
-        self.took
-            .max(self.lacks_since.map_or(0, |since| now - since))
+        self.took.max(self.lacks_since.map_or(0, |since| now - since))
     }
 
     /// The longest recent time for an entry. Until the first one is acknowledged, that is the time it has taken so far.
     pub(super) fn store_time_so_far(&self, now: Micros) -> Micros {
-        if self.measured_at == 0 {
-            self.lag(now)
-        } else {
-            self.store_time
-        }
+        if self.measured_at == 0 { self.lag(now) } else { self.store_time }
     }
 
     /// Time in which the peer does not answer says nothing about its disk. The entry is timed anew once it answers.

@@ -16,10 +16,7 @@ impl RaftCore {
         self.digests.begin_term();
         let index = self.log.last().index + 1;
         for member in self.others().iter() {
-            self.peers
-                .entry(member.node)
-                .or_default()
-                .start_term(index, now);
+            self.peers.entry(member.node).or_default().start_term(index, now);
         }
         self.handover.begin_term();
         // The no-op commits the entries of older terms (sections 5.4.2 and 8).
@@ -34,17 +31,12 @@ impl RaftCore {
         }
         let first = self.log.last().index + 1;
         self.log.append(self.hard.term, u64::from(count));
-        self.persist(out, |write| {
-            write.append = AppendSource::Proposals { first, count }
-        });
+        self.persist(out, |write| write.append = AppendSource::Proposals { first, count });
     }
 
     pub(super) fn leader_deadline(&self) -> Micros {
         let timeout = self.settings.election_timeout_max;
-        let ends = self
-            .peers
-            .values()
-            .filter_map(|peer| peer.answer_deadline(timeout));
+        let ends = self.peers.values().filter_map(|peer| peer.answer_deadline(timeout));
         let first = self.heartbeat_due.min(self.transfer_deadline());
         let others = self.others();
         let paced = others.iter().filter_map(|member| {
@@ -117,11 +109,7 @@ impl RaftCore {
     pub(super) fn allowance_for_commit(&self, now: Micros) -> Micros {
         let horizon = now.saturating_sub(self.settings.election_timeout_max);
         let speed = |peer: &Peer| {
-            if peer.last_contact >= horizon {
-                Micros::MAX - peer.latency.store_time
-            } else {
-                0
-            }
+            if peer.last_contact >= horizon { Micros::MAX - peer.latency.store_time } else { 0 }
         };
         match self.quorum_value(Micros::MAX, speed) {
             0 => 0,
@@ -170,8 +158,7 @@ impl RaftCore {
             let allowance = self.settings.allowance(took);
             // One slow answer is not worth a line in the log.
             if peer.latency.allowance.replace(allowance) > Some(0) {
-                self.stretch
-                    .report(allowance, StretchCause::RoundTrip(took));
+                self.stretch.report(allowance, StretchCause::RoundTrip(took));
             }
         }
     }
@@ -265,33 +252,19 @@ impl RaftCore {
             self.enter_term(now, term, out);
             return None;
         }
-        let member = self
-            .configuration()?
-            .members()
-            .any(|member| member.replica == from);
-        let counts = self.role == RaftRole::Leader
-            && term == self.hard.term
-            && member
-            && incarnation == from.incarnation;
+        let member = self.configuration()?.members().any(|member| member.replica == from);
+        let counts =
+            self.role == RaftRole::Leader && term == self.hard.term && member && incarnation == from.incarnation;
         let peer = self.peers.get_mut(&from.node).filter(|_| counts)?;
         (peer.answered == Some(from)).then_some(peer)
     }
 
-    pub(super) fn on_append_ack(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        ack: AppendAck,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_append_ack(&mut self, now: Micros, from: ReplicaId, ack: AppendAck, out: &mut Vec<Output>) {
         let last = self.log.last().index;
-        let hint = self
-            .log
-            .agreement_below(ack.conflict.index, ack.conflict.term);
+        let hint = self.log.agreement_below(ack.conflict.index, ack.conflict.term);
         // A peer with a full disk refuses each attempt, so a large entry is offered less often.
         let refusing = (ack.status == AppendStatus::Busy).then(|| self.peers.get(&from.node));
-        let weight =
-            (refusing.flatten()).map_or(1, |peer| peer.window.weight_of_newest(&self.settings));
+        let weight = (refusing.flatten()).map_or(1, |peer| peer.window.weight_of_newest(&self.settings));
         let retry_at = now + weight * self.settings.heartbeat_interval;
         let start = self.log.snapshot();
         // `conflict` is the last entry at which the logs may match. Before our start, it needs a snapshot.
@@ -381,27 +354,11 @@ impl RaftCore {
         let Some(prev_term) = self.log.term_at(prev_index) else {
             return self.offer_snapshot(now, member.node, out);
         };
-        let append = AppendEntries {
-            term,
-            epoch,
-            seq,
-            prev: LogId::new(prev_term, prev_index),
-            commit,
-            sent_at: now,
-            count: 0,
-        };
+        let append =
+            AppendEntries { term, epoch, seq, prev: LogId::new(prev_term, prev_index), commit, sent_at: now, count: 0 };
         let max_bytes = room.min(self.settings.max_append_bytes);
-        let last = if peer.empty_since.is_some() {
-            prev_index
-        } else {
-            last
-        };
-        out.push(Output::Replicate {
-            to: member.node,
-            append,
-            last,
-            max_bytes,
-        });
+        let last = if peer.empty_since.is_some() { prev_index } else { last };
+        out.push(Output::Replicate { to: member.node, append, last, max_bytes });
     }
 
     pub(super) fn replicated(
@@ -423,15 +380,7 @@ impl RaftCore {
         };
         peer.data_seq += 1;
         peer.note_commit_sent(self.commit.min(last));
-        peer.sent(
-            Inflight {
-                seq,
-                bytes,
-                sent_at: now,
-            },
-            (last, end),
-            retry_at + peer.latency.allowance.unwrap_or(0),
-        );
+        peer.sent(Inflight { seq, bytes, sent_at: now }, (last, end), retry_at + peer.latency.allowance.unwrap_or(0));
         if bytes > self.settings.max_inflight_bytes {
             peer.note_large_append(last);
         }

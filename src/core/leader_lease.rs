@@ -15,9 +15,7 @@ impl RaftCore {
     /// this term is committed, and for the rest of a term in which a leadership transfer was attempted.
     pub fn lease(&self) -> Option<Micros> {
         self.settings.lease_drift_ppm?;
-        let holds = self.role == RaftRole::Leader
-            && !self.transfer.attempted
-            && self.has_committed_in_term();
+        let holds = self.role == RaftRole::Leader && !self.transfer.attempted && self.has_committed_in_term();
         let until = holds.then(|| self.quorum_value(Micros::MAX, |peer| peer.lease_until));
         until.filter(|until| *until > 0)
     }
@@ -42,8 +40,6 @@ impl RaftCore {
     }
 
     pub(super) fn void_leases(&mut self) {
-        self.peers
-            .values_mut()
-            .for_each(|peer| peer.lease_until = 0);
+        self.peers.values_mut().for_each(|peer| peer.lease_until = 0);
     }
 }

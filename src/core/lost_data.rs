@@ -37,8 +37,7 @@ impl RaftCore {
     /// The log lacks the leader's entry at `index`. Begins a repair if this replica had acknowledged it.
     pub(super) fn check_missing(&mut self, index: LogIndex, out: &mut Vec<Output>) {
         let acknowledged = self.acknowledged;
-        if acknowledged.term != self.hard.term || index > acknowledged.index || self.is_repairing()
-        {
+        if acknowledged.term != self.hard.term || index > acknowledged.index || self.is_repairing() {
             return;
         }
         self.begin_repair(out);

@@ -44,10 +44,7 @@ impl RaftCore {
         if !self.may_change() {
             return Err(ChangeError::Busy);
         }
-        if let Some(why) = changes
-            .iter()
-            .find_map(|change| self.skip_refusal(now, change))
-        {
+        if let Some(why) = changes.iter().find_map(|change| self.skip_refusal(now, change)) {
             return Err(ChangeError::Invalid(why));
         }
         let next = current.after(changes).map_err(ChangeError::Invalid)?;
@@ -57,19 +54,14 @@ impl RaftCore {
     /// One change at a time, and none before an entry of the term is committed: otherwise two
     /// leaders could change the same configuration in different ways.
     pub(crate) fn may_change(&self) -> bool {
-        self.settled_configuration().is_some()
-            && self.has_committed_in_term()
-            && !self.is_transferring()
+        self.settled_configuration().is_some() && self.has_committed_in_term() && !self.is_transferring()
     }
 
     pub(super) fn append_configuration(&mut self, next: Configuration, out: &mut Vec<Output>) {
         let index = self.log.last().index + 1;
         let configuration = Arc::new(next);
         self.log.append(self.hard.term, 1);
-        let source = AppendSource::Configuration {
-            index,
-            configuration: Arc::clone(&configuration),
-        };
+        let source = AppendSource::Configuration { index, configuration: Arc::clone(&configuration) };
         self.persist(out, |write| write.append = source);
         self.adopt_configuration(index, configuration, out);
     }
@@ -143,9 +135,7 @@ impl RaftCore {
         let timeout = self.settings.election_timeout_min + self.allowance_for_commit(now);
         let done = |promotion: &&Promotion| {
             let peer = self.peers.get_mut(&promotion.learner.node);
-            let Some(peer) =
-                peer.filter(|peer| peer.answered == Some(promotion.learner) && !peer.repairing)
-            else {
+            let Some(peer) = peer.filter(|peer| peer.answered == Some(promotion.learner) && !peer.repairing) else {
                 return false;
             };
             if peer.match_index < peer.catch_up_goal || peer.match_index == 0 {
@@ -162,10 +152,7 @@ impl RaftCore {
     pub(super) fn track_new_members(&mut self, before: &[ReplicaId]) {
         let next = self.log.last().index + 1;
         for member in self.others().iter().filter(|who| !before.contains(who)) {
-            self.peers
-                .entry(member.node)
-                .or_default()
-                .start_term(next, 0);
+            self.peers.entry(member.node).or_default().start_term(next, 0);
         }
     }
 
@@ -173,8 +160,6 @@ impl RaftCore {
     /// does not count: it may be undone, and may need the votes of the removed replicas.
     pub(super) fn was_removed(&self, who: ReplicaId) -> bool {
         self.committed_configuration()
-            .is_some_and(|(_, configuration)| {
-                configuration.tombstones.contains(&who) && !configuration.is_voter(who)
-            })
+            .is_some_and(|(_, configuration)| configuration.tombstones.contains(&who) && !configuration.is_voter(who))
     }
 }

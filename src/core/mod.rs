@@ -120,15 +120,13 @@ pub use crate::released::core::*;
 pub use change::Change;
 pub use configuration::{Configuration, ConfigurationError, MemberInfo, Promotion};
 pub use interface::{
-    AppendSource, BootstrapMembers, ChangeError, EntrySummary, Event, Input, Output, PeerHello,
-    Persist, Recovered, Settings, SnapshotInput, SnapshotMark, TransferError,
+    AppendSource, BootstrapMembers, ChangeError, EntrySummary, Event, Input, Output, PeerHello, Persist, Recovered,
+    Settings, SnapshotInput, SnapshotMark, TransferError,
 };
 pub use message::*;
 
 use crate::types::random::Random;
-use crate::types::{
-    HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId,
-};
+use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId};
 use bootstrap::Bootstrap;
 pub(crate) use bootstrap::LEFT_OUT;
 #[cfg(feature = "grpc")]
@@ -257,9 +255,7 @@ impl RaftCore {
     ) -> Self {
         let fresh = recovered.last.index == 0 && recovered.hard_state.term == 0;
         // Snapshots hold committed entries only.
-        let applied = recovered
-            .stored
-            .map_or(recovered.snapshot.index, |mark| mark.last.index);
+        let applied = recovered.stored.map_or(recovered.snapshot.index, |mark| mark.last.index);
         let mut core = Self {
             me,
             random: Random::new(settings.seed),
@@ -295,9 +291,7 @@ impl RaftCore {
             sticky_until: if fresh {
                 0
             } else {
-                now + settings
-                    .election_timeout_max
-                    .max(recovered.told_election_timeout)
+                now + settings.election_timeout_max.max(recovered.told_election_timeout)
             },
             promised_until: now + recovered.told_election_timeout,
             clock_jumped_at: None,
@@ -332,23 +326,11 @@ impl RaftCore {
         }
         match input {
             Input::Tick => self.tick(now, out),
-            Input::Message {
-                from,
-                message,
-                entries,
-            } => {
+            Input::Message { from, message, entries } => {
                 self.receive(now, from, message, entries, out);
             }
-            Input::PeerUp {
-                peer,
-                class,
-                epoch,
-                hello,
-            } => {
-                self.peers
-                    .entry(peer.node)
-                    .or_default()
-                    .link_up(peer, class, epoch, hello);
+            Input::PeerUp { peer, class, epoch, hello } => {
+                self.peers.entry(peer.node).or_default().link_up(peer, class, epoch, hello);
                 self.on_link_up(now, peer, class, out);
             }
             Input::PeerDown { node, class, epoch } => {
@@ -489,10 +471,7 @@ impl RaftCore {
         let entries = if index <= self.durable {
             None
         } else {
-            self.writes
-                .iter()
-                .find(|(_, last)| *last >= index)
-                .map(|(id, _)| *id)
+            self.writes.iter().find(|(_, last)| *last >= index).map(|(id, _)| *id)
         };
         entries.max(self.term_write)
     }
@@ -511,30 +490,18 @@ impl RaftCore {
         if self.configurations.len() < before
             && let Some((index, configuration)) = self.configurations.last().cloned()
         {
-            out.push(Output::Event(Event::Configured {
-                index,
-                configuration,
-            }));
+            out.push(Output::Event(Event::Configured { index, configuration }));
         }
     }
 
-    fn adopt_configuration(
-        &mut self,
-        index: LogIndex,
-        configuration: Arc<Configuration>,
-        out: &mut Vec<Output>,
-    ) {
+    fn adopt_configuration(&mut self, index: LogIndex, configuration: Arc<Configuration>, out: &mut Vec<Output>) {
         let before = self.others();
-        self.configurations
-            .push((index, Arc::clone(&configuration)));
+        self.configurations.push((index, Arc::clone(&configuration)));
         self.configuration_changed();
         if self.role == RaftRole::Leader {
             self.track_new_members(&before);
         }
-        out.push(Output::Event(Event::Configured {
-            index,
-            configuration,
-        }));
+        out.push(Output::Event(Event::Configured { index, configuration }));
     }
 
     // ---- terms and failure ----
@@ -543,10 +510,7 @@ impl RaftCore {
     fn enter_term(&mut self, now: Micros, term: Term, out: &mut Vec<Output>) {
         debug_assert!(term > self.hard.term);
         self.step_down(now, "a newer term", out);
-        self.hard = HardState {
-            term,
-            voted_for: ReplicaId::default(),
-        };
+        self.hard = HardState { term, voted_for: ReplicaId::default() };
         self.leader = None;
         self.verified = 0;
         let hard = self.hard;
@@ -556,10 +520,7 @@ impl RaftCore {
     /// Becomes a follower in the same term and keeps its vote.
     fn step_down(&mut self, now: Micros, why: &'static str, out: &mut Vec<Output>) {
         if self.role == RaftRole::Leader {
-            out.push(Output::Event(Event::SteppedDown {
-                term: self.hard.term,
-                why,
-            }));
+            out.push(Output::Event(Event::SteppedDown { term: self.hard.term, why }));
             self.leader = None;
             self.transfer = Transfer::default();
             self.drop_reads(out);
@@ -573,10 +534,7 @@ impl RaftCore {
     fn fail(&mut self, reason: String, out: &mut Vec<Output>) {
         if self.role == RaftRole::Leader {
             let why = "the replica failed";
-            out.push(Output::Event(Event::SteppedDown {
-                term: self.hard.term,
-                why,
-            }));
+            out.push(Output::Event(Event::SteppedDown { term: self.hard.term, why }));
         }
         self.role = RaftRole::Follower;
         self.leader = None;
@@ -586,10 +544,7 @@ impl RaftCore {
 
     /// Draws a new timeout for every attempt, so that two candidates do not split the vote again and again.
     fn restart_election_timer(&mut self, now: Micros) {
-        let (min, max) = (
-            self.settings.election_timeout_min,
-            self.settings.election_timeout_max,
-        );
+        let (min, max) = (self.settings.election_timeout_min, self.settings.election_timeout_max);
         self.election_deadline = now + self.random.between(min, max) + self.campaign_delay();
     }
 
@@ -684,9 +639,7 @@ impl RaftCore {
 
     /// The configuration in force: the last one in the log, committed or not.
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
-        self.configurations
-            .last()
-            .map(|(_, configuration)| configuration)
+        self.configurations.last().map(|(_, configuration)| configuration)
     }
 
     /// Index of the configuration in force; 0 while there is none.
@@ -751,8 +704,7 @@ impl RaftCore {
     /// The progress of a member that has answered within an election timeout.
     fn active_peer(&self, now: Micros, who: ReplicaId) -> Option<&Peer> {
         let horizon = now.saturating_sub(self.settings.election_timeout_min);
-        self.counted_peer(who)
-            .filter(|peer| peer.last_contact >= horizon)
+        self.counted_peer(who).filter(|peer| peer.last_contact >= horizon)
     }
 
     /// Whether this replica and the peers for which `has` is true are a quorum.
@@ -763,19 +715,16 @@ impl RaftCore {
     /// The highest value that a quorum has reached, where `own` is that of this replica.
     fn quorum_value(&self, own: u64, reached: impl Fn(&Peer) -> u64) -> u64 {
         self.configuration().map_or(0, |configuration| {
-            configuration.quorum_index(|who| {
-                if who == self.me {
-                    own
-                } else {
-                    self.counted_peer(who).map_or(0, &reached)
-                }
-            })
+            configuration.quorum_index(
+                |who| {
+                    if who == self.me { own } else { self.counted_peer(who).map_or(0, &reached) }
+                },
+            )
         })
     }
 
     fn is_voter(&self) -> bool {
-        self.configuration()
-            .is_some_and(|configuration| configuration.is_voter(self.me))
+        self.configuration().is_some_and(|configuration| configuration.is_voter(self.me))
     }
 
     fn send(&self, to: NodeId, message: Message, after: Option<WriteId>, out: &mut Vec<Output>) {

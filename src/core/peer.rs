@@ -206,9 +206,7 @@ impl Peer {
     /// The peer could not append: probes again, but not before `until`.
     pub(super) fn back_off(&mut self, until: Micros) {
         self.probe();
-        self.progress = Progress::Probe {
-            outstanding: Some((self.data_seq, until)),
-        };
+        self.progress = Progress::Probe { outstanding: Some((self.data_seq, until)) };
     }
 
     /// Like [`back_off`](Self::back_off), but earlier appends may still be acknowledged: on a slow disk a refusal
@@ -216,9 +214,7 @@ impl Peer {
     pub(super) fn wait_while_busy(&mut self, until: Micros) {
         self.time_out();
         self.empty_since = None;
-        self.progress = Progress::Probe {
-            outstanding: Some((self.data_seq, until)),
-        };
+        self.progress = Progress::Probe { outstanding: Some((self.data_seq, until)) };
     }
 
     /// Probes from `next` on: the logs differ at the last probe.
@@ -242,12 +238,7 @@ impl Peer {
     }
 
     /// An append with entries up to `last` was sent, of a log that ends at `end`.
-    pub(super) fn sent(
-        &mut self,
-        append: Inflight,
-        (last, end): (LogIndex, LogIndex),
-        retry_at: Micros,
-    ) {
+    pub(super) fn sent(&mut self, append: Inflight, (last, end): (LogIndex, LogIndex), retry_at: Micros) {
         match &mut self.progress {
             Progress::Probe { outstanding } => *outstanding = Some((append.seq, retry_at)),
             Progress::Replicate => {
@@ -314,11 +305,7 @@ impl Peer {
 
     /// When the next append may be sent, and its limit on entry bytes. None if that depends on anything
     /// but time.
-    pub(super) fn send_window(
-        &self,
-        end: LogIndex,
-        settings: &Settings,
-    ) -> Option<(Micros, usize)> {
+    pub(super) fn send_window(&self, end: LogIndex, settings: &Settings) -> Option<(Micros, usize)> {
         let due = match self.progress {
             Progress::Probe { outstanding } => outstanding.is_none(),
             Progress::Snapshot { .. } => false,
@@ -363,11 +350,7 @@ mod tests {
             peer.link_up(ReplicaId::default(), Class::Data, 1, PeerHello::default());
             let (bytes, sent_at) = (0, 0);
             for seq in 0..2 {
-                let append = Inflight {
-                    seq,
-                    bytes,
-                    sent_at,
-                };
+                let append = Inflight { seq, bytes, sent_at };
                 peer.window.sent(append, false);
             }
             peer.window.answered(answer_time, 0);

@@ -44,8 +44,7 @@ impl RaftCore {
         self.transfer.preferred = Some((who, since));
         let attempts = self.takeovers.attempts.get(&who.node).copied();
         let wait = SETTLE_TIMEOUTS * self.settings.election_timeout_max;
-        let is_settled =
-            now - since >= Backoff::doubling(wait, MAX_DOUBLINGS).micros(attempts.unwrap_or(0));
+        let is_settled = now - since >= Backoff::doubling(wait, MAX_DOUBLINGS).micros(attempts.unwrap_or(0));
         self.transfer.preferred.take_if(|_| is_settled).map(|_| who)
     }
 

@@ -70,11 +70,7 @@ impl Reads {
 
     fn add(&mut self, index: LogIndex, origin: ReadOrigin) {
         let round = self.round + 1;
-        self.pending.push(PendingRead {
-            round,
-            index,
-            origin,
-        });
+        self.pending.push(PendingRead { round, index, origin });
     }
 }
 
@@ -84,11 +80,7 @@ impl RaftCore {
         match (self.role, self.leader) {
             (RaftRole::Leader, _) => self.queue_read(ReadOrigin::Local(id)),
             (_, Some(leader)) => {
-                let ask = ReadIndex {
-                    term: self.hard.term,
-                    incarnation: self.me.incarnation,
-                    id,
-                };
+                let ask = ReadIndex { term: self.hard.term, incarnation: self.me.incarnation, id };
                 self.note_read_attempt(id);
                 self.reply(leader, Message::ReadIndex(ask), out);
             }
@@ -128,11 +120,7 @@ impl RaftCore {
     }
 
     fn answer_read(&self, to: NodeId, id: u64, index: Option<LogIndex>, out: &mut Vec<Output>) {
-        let reply = ReadIndexReply {
-            term: self.hard.term,
-            id,
-            index,
-        };
+        let reply = ReadIndexReply { term: self.hard.term, id, index };
         self.reply(to, Message::ReadIndexReply(reply), out);
     }
 
@@ -149,10 +137,7 @@ impl RaftCore {
         let current = reply.term == self.hard.term && self.leader == Some(from.node);
         if let Some(index) = reply.index.filter(|_| current) {
             self.set_repair_floor(from.node, &reply, out);
-            out.push(Output::ReadReady {
-                id: reply.id,
-                index,
-            });
+            out.push(Output::ReadReady { id: reply.id, index });
         }
     }
 
@@ -177,17 +162,11 @@ impl RaftCore {
         }
         let confirmed = self.quorum_value(self.reads.round, |peer| peer.read_round);
         self.reads.confirmed = self.reads.confirmed.max(confirmed);
-        let done = self
-            .reads
-            .pending
-            .partition_point(|read| read.round <= self.reads.confirmed);
+        let done = self.reads.pending.partition_point(|read| read.round <= self.reads.confirmed);
         let done: Vec<_> = self.reads.pending.drain(..done).collect();
         for read in done {
             match read.origin {
-                ReadOrigin::Local(id) => out.push(Output::ReadReady {
-                    id,
-                    index: read.index,
-                }),
+                ReadOrigin::Local(id) => out.push(Output::ReadReady { id, index: read.index }),
                 ReadOrigin::Peer(node, id) => self.answer_read(node, id, Some(read.index), out),
             }
         }

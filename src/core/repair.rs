@@ -51,11 +51,7 @@ struct LeaderContact {
 impl Repair {
     /// Starts a repair. The index of `floor` is 0 while the floor is not known.
     pub(super) fn new(floor: LogId) -> Self {
-        Self {
-            floor,
-            survey: (floor == LogId::VOTE_LOST).then(BTreeSet::new),
-            ..Self::default()
-        }
+        Self { floor, survey: (floor == LogId::VOTE_LOST).then(BTreeSet::new), ..Self::default() }
     }
 }
 
@@ -74,10 +70,7 @@ impl RaftCore {
 
     /// Enters a repair after a loss of entries, term and vote.
     pub(super) fn begin_repair(&mut self, out: &mut Vec<Output>) {
-        self.repair = Some(Repair {
-            began_here: true,
-            ..Repair::new(LogId::VOTE_LOST)
-        });
+        self.repair = Some(Repair { began_here: true, ..Repair::new(LogId::VOTE_LOST) });
         self.persist_repair(Some(LogId::VOTE_LOST), out);
         // Replies wait for it as hellos do.
         self.term_write = self.repair.as_ref().and_then(|repair| repair.write);
@@ -99,9 +92,7 @@ impl RaftCore {
 
     /// Whether the driver should request a read now, to learn the floor.
     pub(crate) fn needs_repair_floor(&self) -> bool {
-        self.repair
-            .as_ref()
-            .is_some_and(|it| it.floor.index == 0 && it.contact.control && it.contact.data)
+        self.repair.as_ref().is_some_and(|it| it.floor.index == 0 && it.contact.control && it.contact.data)
             && self.leader.is_some()
             && (self.repair.as_ref()).is_some_and(|it| !it.began_here || it.contact.matched)
     }
@@ -120,11 +111,7 @@ impl RaftCore {
             return;
         };
         if (repair.contact.term, repair.contact.leader) != (term, leader) {
-            repair.contact = LeaderContact {
-                term,
-                leader,
-                ..LeaderContact::default()
-            };
+            repair.contact = LeaderContact { term, leader, ..LeaderContact::default() };
         }
         match class {
             Class::Control => repair.contact.control = true,
@@ -143,12 +130,7 @@ impl RaftCore {
     }
 
     /// The leader answered a read: its index is the floor, if none is known.
-    pub(super) fn set_repair_floor(
-        &mut self,
-        leader: NodeId,
-        reply: &ReadIndexReply,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn set_repair_floor(&mut self, leader: NodeId, reply: &ReadIndexReply, out: &mut Vec<Output>) {
         let Some(index) = reply.index.filter(|_| self.needs_repair_floor()) else {
             return;
         };

@@ -18,15 +18,9 @@ const STORE_TIME: Micros = 2_000_000;
 
 impl RaftCore {
     /// Refuses a configuration that the voters which have answered lately could not commit.
-    pub(super) fn check_quorum_of(
-        &self,
-        now: Micros,
-        next: &Configuration,
-    ) -> Result<(), ChangeError> {
+    pub(super) fn check_quorum_of(&self, now: Micros, next: &Configuration) -> Result<(), ChangeError> {
         if !self.missing_voters(now, next, |_| true).is_empty() {
-            return Err(ChangeError::Invalid(
-                "the voters that answer would be no quorum after this change",
-            ));
+            return Err(ChangeError::Invalid("the voters that answer would be no quorum after this change"));
         }
         // A new leader counts the start of its term as a contact with every member.
         let awaited = self.missing_voters(now, next, |peer| peer.state.is_some());
@@ -60,13 +54,7 @@ impl RaftCore {
 
     /// Whether `next` takes the vote from a voter that works, and has no quorum without the `failed` and the `doubtful`
     /// voters. To take it from a failed voter makes nothing worse, and is the way out if all disks are full.
-    pub(crate) fn rests_on(
-        &self,
-        now: Micros,
-        next: &Configuration,
-        failed: &[NodeId],
-        doubtful: &[NodeId],
-    ) -> bool {
+    pub(crate) fn rests_on(&self, now: Micros, next: &Configuration, failed: &[NodeId], doubtful: &[NodeId]) -> bool {
         let works = |who: ReplicaId| {
             let is_recent = |peer| self.has_answered_lately(now, peer);
             let answers = who == self.me || self.counted_peer(who).is_some_and(is_recent);
@@ -74,8 +62,7 @@ impl RaftCore {
         };
         let stays = |who| next.incoming.iter().any(|it| it.replica == who);
         let loses_vote = |who| !stays(who) || next.is_displaced(who);
-        let counts =
-            |who: ReplicaId| works(who) && !next.is_displaced(who) && !doubtful.contains(&who.node);
+        let counts = |who: ReplicaId| works(who) && !next.is_displaced(who) && !doubtful.contains(&who.node);
         let mut voters = self.configuration().into_iter().flat_map(|it| &it.incoming);
         voters.any(|it| works(it.replica) && loses_vote(it.replica)) && !next.is_quorum(counts)
     }
@@ -86,12 +73,7 @@ impl RaftCore {
     }
 
     /// The voters of `next` that are not heard, unless it has a quorum without them or leaves the voters as they are.
-    fn missing_voters(
-        &self,
-        now: Micros,
-        next: &Configuration,
-        answered: impl Fn(&Peer) -> bool,
-    ) -> Vec<NodeId> {
+    fn missing_voters(&self, now: Micros, next: &Configuration, answered: impl Fn(&Peer) -> bool) -> Vec<NodeId> {
         let is_recent = |peer: &&Peer| self.has_answered_lately(now, peer);
         let is_heard = |who: ReplicaId| {
             let peer = self.counted_peer(who).filter(is_recent);

@@ -10,9 +10,7 @@ use super::interface::{SnapshotInput, SnapshotMark};
 use super::message::{Message, SnapshotAck, SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use super::peer::{Peer, Progress};
 use super::{Configuration, Event, Output, RaftCore, RaftRole};
-use crate::types::{
-    Backoff, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, TermRuns, WriteId,
-};
+use crate::types::{Backoff, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, TermRuns, WriteId};
 
 /// Simultaneous transfers to peers.
 const MAX_TRANSFERS: usize = 2;
@@ -36,10 +34,7 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     pub(super) fn new(stored: Option<SnapshotMark>) -> Self {
-        Self {
-            stored,
-            install: None,
-        }
+        Self { stored, install: None }
     }
 
     pub(super) fn is_installing(&self) -> bool {
@@ -63,29 +58,13 @@ impl RaftCore {
                 self.log.compact(start);
                 self.compact_configurations(start.index);
             }
-            SnapshotInput::Took {
-                from,
-                id,
-                next_offset,
-                status,
-            } => {
+            SnapshotInput::Took { from, id, next_offset, status } => {
                 let ack = self.snapshot_ack(id, next_offset, status);
                 self.reply(from.node, ack, out);
             }
-            SnapshotInput::Received {
-                from,
-                mark,
-                genesis,
-                configuration,
-            } => self.received(
-                Install {
-                    from,
-                    mark,
-                    genesis,
-                    configuration,
-                },
-                out,
-            ),
+            SnapshotInput::Received { from, mark, genesis, configuration } => {
+                self.received(Install { from, mark, genesis, configuration }, out)
+            }
             SnapshotInput::Restored { mark, done } => self.restored(mark, done, out),
         }
     }
@@ -132,13 +111,7 @@ impl RaftCore {
         2 * self.settings.election_timeout_max
     }
 
-    pub(super) fn on_snapshot_ack(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        ack: SnapshotAck,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_snapshot_ack(&mut self, now: Micros, from: ReplicaId, ack: SnapshotAck, out: &mut Vec<Output>) {
         let last = self.log.last().index;
         let shortest = self.snapshot_timeout();
         let Some(peer) = self.replying_peer(now, from, ack.term, ack.incarnation, out) else {
@@ -151,11 +124,9 @@ impl RaftCore {
         };
         let mut until = now + peer.answer_timeout(shortest);
         match ack.status {
-            SnapshotStatus::Receiving => out.push(Output::SendChunks {
-                to: from.node,
-                id: ack.id,
-                offset: ack.next_offset,
-            }),
+            SnapshotStatus::Receiving => {
+                out.push(Output::SendChunks { to: from.node, id: ack.id, offset: ack.next_offset })
+            }
             SnapshotStatus::Installed if mark.last.index <= last => {
                 peer.matched(mark.last.index);
                 if peer.repairing {
@@ -175,10 +146,7 @@ impl RaftCore {
     /// The snapshot that this leader is sending to a peer.
     pub(crate) fn snapshot_for(&self, node: NodeId) -> Option<SnapshotMark> {
         let leads = self.role == RaftRole::Leader;
-        self.peers
-            .get(&node)
-            .filter(|_| leads)
-            .and_then(Peer::snapshot_sent)
+        self.peers.get(&node).filter(|_| leads).and_then(Peer::snapshot_sent)
     }
 
     /// Whether the next entry for a peer of this leader was compacted away.
@@ -200,10 +168,7 @@ impl RaftCore {
             return;
         }
         if self.log_covers(offer.last) {
-            let mark = SnapshotMark {
-                last: offer.last,
-                id: offer.id,
-            };
+            let mark = SnapshotMark { last: offer.last, id: offer.id };
             self.ack_covered(from, mark, out);
         } else {
             out.push(Output::TakeOffer { from, offer });
@@ -223,14 +188,7 @@ impl RaftCore {
     }
 
     /// Whether the sender is the leader and no other snapshot is being installed.
-    fn may_receive(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        term: u64,
-        id: u128,
-        out: &mut Vec<Output>,
-    ) -> bool {
+    fn may_receive(&mut self, now: Micros, from: ReplicaId, term: u64, id: u128, out: &mut Vec<Output>) -> bool {
         let leads = self.accept_leader(now, from.node, term, out);
         let status = match &self.snapshots.install {
             _ if self.failed => return false,
@@ -252,11 +210,7 @@ impl RaftCore {
     /// The log holds the snapshot's entries, which are committed: only the commit index moves.
     fn ack_covered(&mut self, from: ReplicaId, mark: SnapshotMark, out: &mut Vec<Output>) {
         let SnapshotMark { last, id } = mark;
-        if self
-            .log
-            .term_at(last.index)
-            .is_some_and(|term| term != last.term)
-        {
+        if self.log.term_at(last.index).is_some_and(|term| term != last.term) {
             let text = format!("the leader's snapshot {last} differs from the committed log here");
             return self.fail(text, out);
         }
@@ -335,17 +289,12 @@ impl RaftCore {
         let (index, configuration) = install.configuration.clone();
         self.configurations = vec![(index, Arc::clone(&configuration))];
         self.configuration_changed();
-        out.push(Output::Event(Event::Configured {
-            index,
-            configuration,
-        }));
+        out.push(Output::Event(Event::Configured { index, configuration }));
     }
 
     /// Forgets the configurations before the log's start but the newest, which is still in force.
     fn compact_configurations(&mut self, start: LogIndex) {
-        let below = self
-            .configurations
-            .partition_point(|(index, _)| *index <= start);
+        let below = self.configurations.partition_point(|(index, _)| *index <= start);
         self.configurations.drain(..below.saturating_sub(1));
     }
 

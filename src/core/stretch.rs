@@ -72,10 +72,7 @@ impl Stretch {
 
     /// Another replica leads.
     pub(super) fn end_election(&mut self) {
-        *self = Self {
-            report: self.report,
-            ..Self::default()
-        };
+        *self = Self { report: self.report, ..Self::default() };
     }
 
     /// This replica leads.
@@ -97,11 +94,7 @@ impl Settings {
     /// The time to add to a timeout that covers something which last `took` this long. It is 0 if the configured
     /// timeouts leave enough room.
     pub(super) fn allowance(&self, took: Micros) -> Micros {
-        if took > self.election_timeout_min / 2 {
-            took.saturating_mul(2).min(MAX_STRETCH)
-        } else {
-            0
-        }
+        if took > self.election_timeout_min / 2 { took.saturating_mul(2).min(MAX_STRETCH) } else { 0 }
     }
 }
 

@@ -28,10 +28,7 @@ pub(super) struct Transfer {
 impl Transfer {
     /// The state of a new leader.
     pub(super) fn new(commit: LogIndex) -> Self {
-        Self {
-            recent_commits: [commit; 3],
-            ..Self::default()
-        }
+        Self { recent_commits: [commit; 3], ..Self::default() }
     }
 
     pub(super) fn note_heartbeats(&mut self, commit: LogIndex) {
@@ -51,30 +48,19 @@ struct Attempt {
 
 impl RaftCore {
     /// Begins a transfer to `to`, or to the [best voter](Self::best_voter).
-    pub(super) fn begin_transfer(
-        &mut self,
-        now: Micros,
-        to: Option<NodeId>,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn begin_transfer(&mut self, now: Micros, to: Option<NodeId>, out: &mut Vec<Output>) {
         let target = if self.role != RaftRole::Leader {
             Err(TransferError::NotLeader)
         } else if self.transfer.attempt.is_some() {
             Err(TransferError::UnderWay)
         } else {
             let is_wanted = |node, _: &Peer| to.is_none_or(|to| to == node);
-            self.best_voter(now, is_wanted)
-                .ok_or(TransferError::NoTarget)
+            self.best_voter(now, is_wanted).ok_or(TransferError::NoTarget)
         };
         match target {
             Ok((target, peer)) => {
                 let time = self.time_for_transfer(now, peer);
-                self.transfer.attempt = Some(Attempt {
-                    target,
-                    time,
-                    deadline: now + time,
-                    timeout_now_sent: false,
-                });
+                self.transfer.attempt = Some(Attempt { target, time, deadline: now + time, timeout_now_sent: false });
                 self.send_timeout_now(now, out);
             }
             Err(why) => out.push(Output::Event(Event::HandOverFailed { why })),
@@ -88,16 +74,9 @@ impl RaftCore {
     }
 
     /// Of the voters that answer and that suit, the one that could answer commands soonest.
-    pub(super) fn best_voter(
-        &self,
-        now: Micros,
-        suits: impl Fn(NodeId, &Peer) -> bool,
-    ) -> Option<(ReplicaId, &Peer)> {
+    pub(super) fn best_voter(&self, now: Micros, suits: impl Fn(NodeId, &Peer) -> bool) -> Option<(ReplicaId, &Peer)> {
         let configuration = self.configuration()?;
-        let voters = self
-            .others
-            .iter()
-            .filter(|who| configuration.is_voter(**who));
+        let voters = self.others.iter().filter(|who| configuration.is_voter(**who));
         let active = voters.filter_map(|who| Some((*who, self.active_peer(now, *who)?)));
         let suitable = active.filter(|(who, peer)| suits(who.node, peer));
         let [recent_commit, ..] = self.transfer.recent_commits;
@@ -153,10 +132,7 @@ impl RaftCore {
             return;
         };
         let target = attempt.target;
-        let holds_all = self
-            .peers
-            .get(&target.node)
-            .is_some_and(|peer| peer.match_index == last.index);
+        let holds_all = self.peers.get(&target.node).is_some_and(|peer| peer.match_index == last.index);
         // With a stalled disk, this node could not learn from its successor what became of uncommitted commands.
         let awaits_commit = self.handover.stall_deadline().is_some() && self.commit < last.index;
         if holds_all && !awaits_commit {
@@ -165,11 +141,7 @@ impl RaftCore {
                 attempt.deadline = now + attempt.time;
             }
             self.transfer.attempted = true;
-            let request = TimeoutNow {
-                term: self.hard.term,
-                target: target.incarnation,
-                last,
-            };
+            let request = TimeoutNow { term: self.hard.term, target: target.incarnation, last };
             self.send(target.node, Message::TimeoutNow(request), None, out);
         }
     }
@@ -197,13 +169,7 @@ impl RaftCore {
         }
     }
 
-    pub(super) fn on_timeout_now(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        request: TimeoutNow,
-        out: &mut Vec<Output>,
-    ) {
+    pub(super) fn on_timeout_now(&mut self, now: Micros, from: ReplicaId, request: TimeoutNow, out: &mut Vec<Output>) {
         // Of an earlier term, or a repetition after the campaign began.
         if request.term != self.hard.term || self.leader != Some(from.node) {
             return;
@@ -216,11 +182,7 @@ impl RaftCore {
         if accepted {
             self.campaign(now, true, out);
         }
-        let reply = TimeoutNowReply {
-            term: self.hard.term,
-            incarnation: self.me.incarnation,
-            accepted,
-        };
+        let reply = TimeoutNowReply { term: self.hard.term, incarnation: self.me.incarnation, accepted };
         self.reply(from.node, Message::TimeoutNowReply(reply), out);
     }
 

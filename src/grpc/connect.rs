@@ -81,10 +81,7 @@ pub enum ConnectError {
 ///
 /// # Errors
 /// See [`ConnectError`]. With TLS that includes a server that refuses the certificate.
-pub async fn connect(
-    endpoint: &str,
-    identity: Option<&EdgeIdentity>,
-) -> Result<Channel, ConnectError> {
+pub async fn connect(endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<Channel, ConnectError> {
     connect_with(endpoint, identity, KEEPALIVE_INTERVAL, None, Arc::new(Ok)).await
 }
 
@@ -109,17 +106,12 @@ pub(crate) async fn connect_with(
         .initial_connection_window_size(call_window.map(|_| i32::MAX as u32))
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
-    let connected = settings
-        .connect_with_connector(Connector { transport, wrap })
-        .await;
+    let connected = settings.connect_with_connector(Connector { transport, wrap }).await;
     connected.map_err(|error| {
         let endpoint = endpoint.to_owned();
         match not_accepted(&error) {
             Some(why) => ConnectError::Certificate { endpoint, why },
-            None => ConnectError::Unreachable {
-                endpoint,
-                why: root_cause(&error),
-            },
+            None => ConnectError::Unreachable { endpoint, why: root_cause(&error) },
         }
     })
 }
@@ -143,9 +135,7 @@ fn not_accepted(error: &(dyn Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         // The error inside an I/O error is not its source.
-        let inner = error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref);
+        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         if let Some(NotAccepted(why)) = inner.and_then(|inner| inner.downcast_ref()) {
             return Some(why.clone());
         }
@@ -161,11 +151,13 @@ fn classify_tls_error(error: io::Error) -> io::Error {
     let why = match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(Alert::UnknownCA)) => {
             "the server reports UnknownCA for this client's certificate: its intermediates must follow it in its \
-             file, and the node must trust its CA".to_owned()
+             file, and the node must trust its CA"
+                .to_owned()
         }
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
             "the server's certificate is invalid: UnknownIssuer: this client must trust its CA, and its \
-             intermediates must follow it in the node's file".to_owned()
+             intermediates must follow it in the node's file"
+                .to_owned()
         }
         Some(rustls::Error::AlertReceived(
             alert @ (Alert::BadCertificate
@@ -189,10 +181,7 @@ pub(crate) fn check(endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<(
     prepare(endpoint, identity).map(drop)
 }
 
-fn prepare(
-    endpoint: &str,
-    identity: Option<&EdgeIdentity>,
-) -> Result<(Uri, Transport), ConnectError> {
+fn prepare(endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<(Uri, Transport), ConnectError> {
     if let Some(path) = unix_path(endpoint) {
         // The URI only provides the host header; the connector uses the path.
         return Ok((Uri::from_static("http://localhost"), Transport::Unix(path)));
@@ -200,9 +189,7 @@ fn prepare(
     let uri = parse_endpoint(endpoint)?;
     let transport = match (uri.scheme_str(), identity) {
         (Some("https"), None) => {
-            return Err(ConnectError::NoIdentity {
-                endpoint: endpoint.to_owned(),
-            });
+            return Err(ConnectError::NoIdentity { endpoint: endpoint.to_owned() });
         }
         (Some("https"), Some(identity)) => Transport::Tls(identity.client()?),
         _ => Transport::Plain,
@@ -222,19 +209,12 @@ fn unix_path(endpoint: &str) -> Option<PathBuf> {
 }
 
 fn parse_endpoint(endpoint: &str) -> Result<Uri, ConnectError> {
-    let text = if endpoint.contains("://") {
-        endpoint.to_owned()
-    } else {
-        format!("https://{endpoint}")
-    };
-    let refused = || ConnectError::Endpoint {
-        endpoint: endpoint.to_owned(),
-    };
+    let text = if endpoint.contains("://") { endpoint.to_owned() } else { format!("https://{endpoint}") };
+    let refused = || ConnectError::Endpoint { endpoint: endpoint.to_owned() };
     let uri: Uri = text.parse().map_err(|_| refused())?;
     let scheme = matches!(uri.scheme_str(), Some("http" | "https"));
     let path = matches!(uri.path(), "" | "/") && uri.query().is_none();
-    if scheme && path && uri.host().is_some_and(|host| !host.is_empty()) && uri.port_u16().is_some()
-    {
+    if scheme && path && uri.host().is_some_and(|host| !host.is_empty()) && uri.port_u16().is_some() {
         Ok(uri)
     } else {
         Err(refused())
@@ -362,15 +342,7 @@ mod tests {
         assert!(matches!(scheme("127.0.0.1:50051"), Ok(true)));
         assert!(matches!(scheme("https://node-1:50051"), Ok(true)));
         assert!(matches!(scheme("http://[::1]:50051/"), Ok(false)));
-        for wrong in [
-            "",
-            "node-1",
-            "ftp://a:1",
-            "https://a:1/path",
-            "https://a:1/?query",
-            "https://:1",
-            "a b:1",
-        ] {
+        for wrong in ["", "node-1", "ftp://a:1", "https://a:1/path", "https://a:1/?query", "https://:1", "a b:1"] {
             assert!(scheme(wrong).is_err(), "{wrong}");
         }
     }

@@ -42,10 +42,7 @@ pub(crate) struct Deadline {
 impl Default for Deadline {
     /// The deadline of a call without the header.
     fn default() -> Self {
-        Self {
-            at: Instant::now() + DEFAULT,
-            connection: None,
-        }
+        Self { at: Instant::now() + DEFAULT, connection: None }
     }
 }
 
@@ -61,10 +58,7 @@ impl Deadline {
 
     /// The deadline of a call that came at `arrival` with this timeout.
     pub(crate) fn after(arrival: Instant, timeout: Option<Duration>) -> Self {
-        Self {
-            at: arrival + budget(timeout),
-            connection: None,
-        }
+        Self { at: arrival + budget(timeout), connection: None }
     }
 
     pub(crate) fn proposer(self) -> Proposer {
@@ -134,10 +128,7 @@ pub(super) fn has_time_to_spare(headers: &HeaderMap, waited: Duration) -> bool {
 
 /// The status of a call that has outlasted its timeout.
 pub(super) fn expired() -> Status {
-    deadline_passed(
-        "the deadline passed before the call was answered",
-        Certainty::Unknown,
-    )
+    deadline_passed("the deadline passed before the call was answered", Certainty::Unknown)
 }
 
 fn timeout(headers: &HeaderMap) -> Option<Duration> {
@@ -189,32 +180,15 @@ mod tests {
             assert_eq!(parse(milli), Some(Duration::from_millis(1)), "{milli}");
         }
         assert_eq!(parse("1500m"), Some(Duration::from_millis(1500)));
-        assert_eq!(
-            parse("99999999H").map(|d| budget(Some(d)) <= MAX),
-            Some(true)
-        );
-        for wrong in [
-            "",
-            "S",
-            "1",
-            "1s",
-            "-1S",
-            "+1S",
-            "123456789S",
-            "1.5S",
-            "ä",
-            "1ä",
-        ] {
+        assert_eq!(parse("99999999H").map(|d| budget(Some(d)) <= MAX), Some(true));
+        for wrong in ["", "S", "1", "1s", "-1S", "+1S", "123456789S", "1.5S", "ä", "1ä"] {
             assert_eq!(parse(wrong), None, "{wrong}");
         }
     }
 
     #[test]
     fn a_deadline_that_the_leader_has_rounded_down_counts_as_missed() {
-        let after = |left| Deadline {
-            at: Instant::now() + left,
-            connection: None,
-        };
+        let after = |left| Deadline { at: Instant::now() + left, connection: None };
         assert!(after(Duration::from_millis(1)).is_missed());
         assert!(!after(MAX).is_missed());
     }

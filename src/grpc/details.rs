@@ -45,10 +45,7 @@ pub fn detail<M: Message + Name + Default>(status: &Status) -> Option<M> {
 
 impl Any {
     fn new(name: &str, message: &impl Message) -> Self {
-        Self {
-            type_url: format!("{TYPE_PREFIX}{name}"),
-            value: message.encode_to_vec(),
-        }
+        Self { type_url: format!("{TYPE_PREFIX}{name}"), value: message.encode_to_vec() }
     }
 
     /// Decodes the message if its type is `M`.
@@ -84,10 +81,7 @@ pub fn certainty(status: &Status) -> Certainty {
 pub(crate) fn is_final(status: &Status) -> bool {
     let is_refusal = matches!(
         status.code(),
-        Code::Unauthenticated
-            | Code::PermissionDenied
-            | Code::Unimplemented
-            | Code::InvalidArgument
+        Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::InvalidArgument
     );
     // With this header, a node refuses a request that is not gRPC, so that request was not the caller's. After losing a node,
     // nginx may ask another one for its `error_page`, and return the answer.
@@ -127,22 +121,11 @@ pub(crate) fn made_uncertain(status: &Status) -> Status {
         // Callers know an error of the connection by its lack of details. Its certainty was in its source.
         return Status::new(code, message);
     }
-    let unknown = proto::OutcomeUnknown {
-        certainty: Certainty::Unknown as i32,
-        ..Default::default()
-    };
+    let unknown = proto::OutcomeUnknown { certainty: Certainty::Unknown as i32, ..Default::default() };
     let mut details = vec![Any::new(&proto::OutcomeUnknown::full_name(), &unknown)];
     // The first certainty counts.
-    details.extend(
-        RpcStatus::decode(status.details())
-            .unwrap_or_default()
-            .details,
-    );
-    let details = RpcStatus {
-        code: code as i32,
-        message: message.to_owned(),
-        details,
-    };
+    details.extend(RpcStatus::decode(status.details()).unwrap_or_default().details);
+    let details = RpcStatus { code: code as i32, message: message.to_owned(), details };
     let details = details.encode_to_vec().into();
     Status::with_details_and_metadata(code, message, details, status.metadata().clone())
 }
@@ -180,19 +163,11 @@ mod encoding {
     }
 
     pub(crate) fn with_details(code: Code, message: String, details: Vec<Any>) -> Status {
-        let status = RpcStatus {
-            code: code as i32,
-            message: message.clone(),
-            details,
-        };
+        let status = RpcStatus { code: code as i32, message: message.clone(), details };
         Status::with_details(code, message, status.encode_to_vec().into())
     }
 
-    pub(crate) fn with_detail<M: Message + Name>(
-        code: Code,
-        message: String,
-        detail: &M,
-    ) -> Status {
+    pub(crate) fn with_detail<M: Message + Name>(code: Code, message: String, detail: &M) -> Status {
         with_details(code, message, vec![any(&M::full_name(), detail)])
     }
 }
@@ -228,19 +203,15 @@ mod tests {
     fn without_a_detail_only_refused_calls_are_certain() {
         for code in (0..17).map(Code::from_i32) {
             let expected = match code {
-                Code::Unauthenticated
-                | Code::PermissionDenied
-                | Code::Unimplemented
-                | Code::InvalidArgument => Certainty::NotApplied,
+                Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::InvalidArgument => {
+                    Certainty::NotApplied
+                }
                 _ => Certainty::Unknown,
             };
             assert_eq!(certainty(&Status::new(code, "why")), expected, "{code:?}");
         }
         // Older releases send no certainty.
-        let silent = any(
-            &proto::HandOverRefused::full_name(),
-            &proto::HandOverRefused::default(),
-        );
+        let silent = any(&proto::HandOverRefused::full_name(), &proto::HandOverRefused::default());
         assert_eq!(certainty(&with(silent)), Certainty::Unknown);
     }
 }

@@ -17,11 +17,7 @@ pub(crate) enum Piece {
     /// A whole header.
     Head { kind: u8, flags: u8 },
     /// Where some of the payload of a frame of this kind is. With `ends`, it is the last part.
-    Payload {
-        kind: u8,
-        at: Range<usize>,
-        ends: bool,
-    },
+    Payload { kind: u8, at: Range<usize>, ends: bool },
 }
 
 /// Splits one direction of a connection into frames.
@@ -39,10 +35,7 @@ pub(crate) struct Frames {
 impl Frames {
     /// Follows the frames that a client sends.
     pub(crate) fn of_client() -> Self {
-        Self {
-            preface: PREFACE,
-            ..Self::default()
-        }
+        Self { preface: PREFACE, ..Self::default() }
     }
 
     /// The bytes of the current frame's payload that are still to come.

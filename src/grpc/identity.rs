@@ -61,8 +61,7 @@ impl FromStr for Role {
 
     fn from_str(text: &str) -> Result<Self, ParseRoleError> {
         let role = text.parse::<ClientRole>();
-        role.map(Self::from)
-            .map_err(|_| ParseRoleError(text.to_owned()))
+        role.map(Self::from).map_err(|_| ParseRoleError(text.to_owned()))
     }
 }
 
@@ -102,10 +101,7 @@ impl Authentication {
     }
 
     /// Reads an end-entity certificate that a company's CAs have verified. Only a name in `roles` counts.
-    pub(crate) fn of_company_certificate(
-        certificate: &CertificateDer<'_>,
-        roles: &BTreeMap<StatedName, Role>,
-    ) -> Self {
+    pub(crate) fn of_company_certificate(certificate: &CertificateDer<'_>, roles: &BTreeMap<StatedName, Role>) -> Self {
         let found = names_in(certificate);
         let mut listed = found.iter().filter_map(|name| roles.get_key_value(name));
         let why = match (listed.next(), listed.next()) {
@@ -123,10 +119,7 @@ impl Authentication {
 }
 
 /// Keeps the names of clients and of peers apart. A client with a peer's name could act as that node.
-pub(crate) fn check_company_roles(
-    roles: &BTreeMap<StatedName, Role>,
-    peers: Option<&PeerName>,
-) -> Result<(), String> {
+pub(crate) fn check_company_roles(roles: &BTreeMap<StatedName, Role>, peers: Option<&PeerName>) -> Result<(), String> {
     let Some(peers) = peers else {
         return Ok(());
     };
@@ -161,10 +154,7 @@ mod tests {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
             Authentication::of_certificate(&certificate.expect("PEM"), cluster)
         };
-        let operator = Authentication::Client {
-            name: "operator".to_owned(),
-            role: Role::Operator,
-        };
+        let operator = Authentication::Client { name: "operator".to_owned(), role: Role::Operator };
         assert_eq!(caller(&certs.operator.cert, cluster), operator);
         for (pem, cluster) in [
             (&certs.operator.cert, ClusterId([1; 16])),
@@ -172,10 +162,7 @@ mod tests {
             (&node.peer.cert, cluster),
             (&certs.ca.client_ca().cert, cluster),
         ] {
-            assert!(matches!(
-                caller(pem, cluster),
-                Authentication::Refused { .. }
-            ));
+            assert!(matches!(caller(pem, cluster), Authentication::Refused { .. }));
         }
     }
 }

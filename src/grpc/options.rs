@@ -78,12 +78,7 @@ pub struct EdgeOptions {
 impl EdgeOptions {
     /// The default settings with this security.
     pub fn new(security: EdgeSecurity) -> Self {
-        Self {
-            security,
-            limits: EdgeLimits::default(),
-            roles: BTreeMap::new(),
-            backup: None,
-        }
+        Self { security, limits: EdgeLimits::default(), roles: BTreeMap::new(), backup: None }
     }
 }
 
@@ -106,9 +101,7 @@ pub enum EdgeError {
     #[error("{0} is a unix socket, which is served without TLS and for this user only")]
     UnixElsewhere(EdgeAddress),
     /// The settings of a unix socket for another listener.
-    #[error(
-        "{0} is not a unix socket, which these settings need: choose other settings or another listener"
-    )]
+    #[error("{0} is not a unix socket, which these settings need: choose other settings or another listener")]
     NoUnix(EdgeAddress),
     /// The backup directory cannot be used. An edge starts without it and does not return this.
     #[error("the backup directory cannot be used: {0}")]

@@ -92,9 +92,7 @@ pub struct Edge {
 
 impl std::fmt::Debug for Edge {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Edge")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
+        f.debug_struct("Edge").field("address", &self.address).finish_non_exhaustive()
     }
 }
 
@@ -179,13 +177,7 @@ impl Prepared {
             overload: Arc::clone(&self.overload),
             is_for_operators: port.is_for_operators,
             direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
-            routed: RoutedCalls::new(
-                routes,
-                metrics,
-                &self.overload,
-                Arc::clone(&self.budget),
-                self.kinds.clone(),
-            ),
+            routed: RoutedCalls::new(routes, metrics, &self.overload, Arc::clone(&self.budget), self.kinds.clone()),
         });
         let serving = self.edge.serving.clone();
         let serve = move |io| async move {
@@ -193,14 +185,8 @@ impl Prepared {
             server.serve(io).await;
         };
         let connections = Arc::clone(&self.edge.connections);
-        let accepting = accept::accept(
-            port.listener,
-            port.security,
-            port.permits,
-            connections,
-            Arc::clone(&self.overload),
-            serve,
-        );
+        let accepting =
+            accept::accept(port.listener, port.security, port.permits, connections, Arc::clone(&self.overload), serve);
         let accepting = accepting.instrument(self.labels.span());
         self.edge.accepting.push(tokio::spawn(accepting));
     }
@@ -226,9 +212,7 @@ impl Port {
     pub(crate) fn for_operators(listener: impl Into<EdgeListener>) -> Self {
         Self {
             listener: listener.into(),
-            security: Security::Plain {
-                role: Role::Operator,
-            },
+            security: Security::Plain { role: Role::Operator },
             permits: Arc::new(Semaphore::new(LOCAL_CONNECTIONS)),
             is_for_operators: true,
         }
@@ -282,10 +266,7 @@ pub(crate) struct Prepared {
     /// The services that every state machine has.
     pub(crate) routes: Routes,
     pub(crate) roles: Roles,
-    #[cfg_attr(
-        not(feature = "conveyor"),
-        allow(dead_code, reason = "Conveyor's services use it")
-    )]
+    #[cfg_attr(not(feature = "conveyor"), allow(dead_code, reason = "Conveyor's services use it"))]
     pub(crate) backup: Option<BackupServiceImpl<Untyped>>,
 }
 
@@ -462,38 +443,15 @@ impl EdgeBuilder {
         let roles = prepared.roles.clone();
         let machine = Arc::new(MachineService::new(intake, roles, handlers));
         let direct = &mut prepared.direct;
-        direct.add(
-            Role::Writer,
-            PROPOSE.to_owned(),
-            &machine,
-            |service, request| service.propose(request),
-        );
-        direct.add(
-            Role::Writer,
-            SUBMIT.to_owned(),
-            &machine,
-            |service, request| service.submit(request),
-        );
-        direct.add(
-            Role::Reader,
-            READ.to_owned(),
-            &machine,
-            |service, request| service.read(request),
-        );
+        direct.add(Role::Writer, PROPOSE.to_owned(), &machine, |service, request| service.propose(request));
+        direct.add(Role::Writer, SUBMIT.to_owned(), &machine, |service, request| service.submit(request));
+        direct.add(Role::Reader, READ.to_owned(), &machine, |service, request| service.read(request));
         let closing = prepared.edge.closing.subscribe();
-        let streams = MachineStreams::new(
-            Arc::clone(&machine),
-            prepared.limits,
-            closing,
-            &prepared.overload,
-        );
+        let streams = MachineStreams::new(Arc::clone(&machine), prepared.limits, closing, &prepared.overload);
         prepared.routes = prepared.routes.add_service(streams);
         let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
         let commands = accepting!(commands, prepared.limits.max_message_bytes);
-        let machine = accepting!(
-            MachineServer::from_arc(machine),
-            prepared.limits.max_message_bytes
-        );
+        let machine = accepting!(MachineServer::from_arc(machine), prepared.limits.max_message_bytes);
         prepared.routes = prepared.routes.add_service(machine).add_service(commands);
         Ok(prepared.start())
     }
@@ -512,16 +470,14 @@ impl EdgeBuilder {
         let security = self.secure(node, &address, &connections)?;
         let (trust, mut limits) = (security.trust(), self.options.limits);
         let has_large_commands = node.max_command_bytes() > MAX_COMMAND;
-        if has_large_commands && limits.max_message_bytes == EdgeLimits::default().max_message_bytes
-        {
+        if has_large_commands && limits.max_message_bytes == EdgeLimits::default().max_message_bytes {
             limits.max_message_bytes = MAX_LARGE_MESSAGE;
         }
         let roles = Roles::new(self.options.roles.clone()).with_names_of(&self.company_roles);
         let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
         let mut routes = self.hosted.add_to(routes, &roles)?;
 
-        let backup =
-            |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
+        let backup = |options| BackupServiceImpl::of_machine(node.clone(), options, roles.clone(), empty);
         let backup = self.options.backup.clone().map(backup);
         if let Some(server) = backup.clone().map(BackupServer::new) {
             routes = routes.add_service(accepting!(server, limits.max_message_bytes));
@@ -539,8 +495,7 @@ impl EdgeBuilder {
         let names = self.health_names();
         let closing = watch::Sender::new(false);
         let go_away = GoAway::new(node.labels(), self.max_connection_age);
-        let (health, reporting) =
-            health::start(node, trust.clone(), names, go_away.clone(), &closing);
+        let (health, reporting) = health::start(node, trust.clone(), names, go_away.clone(), &closing);
         let mut helpers = background(trust.clone(), backup.clone(), node.labels().span());
         helpers.push(reporting);
         let overload = Overload::new(node.labels(), limits.max_streams);
@@ -578,9 +533,7 @@ impl EdgeBuilder {
                 closing,
                 restored: backup.as_ref().map(BackupServiceImpl::restored),
             },
-            routes: routes
-                .add_service(cluster)
-                .add_service(accepting!(health, limits.max_message_bytes)),
+            routes: routes.add_service(cluster).add_service(accepting!(health, limits.max_message_bytes)),
             roles,
             backup,
         })
@@ -611,14 +564,10 @@ impl EdgeBuilder {
                 let trust = Trust::new(cluster, node.id(), identity, roles, peers, connections)?;
                 Ok(Security::Tls(Arc::new(trust)))
             }
-            (EdgeSecurity::PlainUnix { role }, EdgeAddress::Unix(_)) => {
-                Ok(Security::Plain { role: *role })
-            }
+            (EdgeSecurity::PlainUnix { role }, EdgeAddress::Unix(_)) => Ok(Security::Plain { role: *role }),
             (EdgeSecurity::PlainUnix { .. }, _) => Err(EdgeError::NoUnix(elsewhere())),
             (_, EdgeAddress::Unix(_)) => Err(EdgeError::UnixElsewhere(elsewhere())),
-            (EdgeSecurity::PlainLoopback { role }, EdgeAddress::Tcp(to)) => {
-                plain(*role, *to, self.plaintext_anywhere)
-            }
+            (EdgeSecurity::PlainLoopback { role }, EdgeAddress::Tcp(to)) => plain(*role, *to, self.plaintext_anywhere),
             #[cfg(feature = "insecure-edge")]
             (EdgeSecurity::PlainAnywhere { role }, EdgeAddress::Tcp(to)) => plain(*role, *to, true),
         }
@@ -632,11 +581,7 @@ pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + S
 }
 
 /// The budget of connections.
-fn connection_permits(
-    node: &AnyNode,
-    limits: EdgeLimits,
-    connections: &Arc<Connections>,
-) -> Arc<Semaphore> {
+fn connection_permits(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connections>) -> Arc<Semaphore> {
     let in_use = node.budgets_in_use();
     in_use.declare_budget(CONNECTIONS, connections, Connections::len);
     let open_files = getrlimit(Resource::Nofile).current;
@@ -662,11 +607,7 @@ fn affordable(max_connections: usize, open_files: Option<u64>) -> usize {
 }
 
 /// The reflection service, for `others` and the services that every edge has.
-fn reflect(
-    others: Reflection<'static>,
-    roles: &Roles,
-    limits: EdgeLimits,
-) -> Result<Routes, EdgeError> {
+fn reflect(others: Reflection<'static>, roles: &Roles, limits: EdgeLimits) -> Result<Routes, EdgeError> {
     let service = others
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)

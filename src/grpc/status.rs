@@ -8,8 +8,8 @@ use crate::error::{LeaderHint, ProposeError, ReadError, SessionRefusal, WaitErro
 use crate::node::{RaftNode, Stale};
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::{
-    Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded,
-    Rejected, ReplicaFailed, RoleRequired, SessionRefused, Unsupported,
+    Certainty, DeadlinePassed, Invalid, NotAppended, NotLeader, OutcomeUnknown, Overloaded, Rejected, ReplicaFailed,
+    RoleRequired, SessionRefused, Unsupported,
 };
 
 use super::details::{RetryInfo, any, with_detail, with_details};
@@ -54,36 +54,23 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
     };
     match error {
         ProposeError::NotLeader(hint) => Outcome::NotLeader(not_leader(hint)),
-        ProposeError::Overloaded {
-            budget,
-            retry_after_ms,
-        } => Outcome::Overloaded(Overloaded {
-            budget: budget.to_owned(),
-            retry_after_ms,
-            certainty: not_applied,
-        }),
-        ProposeError::Invalid(error) => Outcome::Invalid(Invalid {
-            field: error.field,
-            why: error.why,
-            item: None,
-            certainty: not_applied,
-        }),
-        ProposeError::Unknown { index, term } => Outcome::Unknown(OutcomeUnknown {
-            index,
-            term,
-            certainty: Certainty::Unknown as i32,
-        }),
-        ProposeError::Deadline | ProposeError::Overtaking => Outcome::NotAppended(NotAppended {
-            why: error.to_string(),
-            certainty: not_applied,
-        }),
-        ProposeError::Session(refusal) => Outcome::SessionRefused(session_refused(refusal)),
-        ProposeError::ShuttingDown => {
-            replica_failed("the node is shutting down; ask another one".to_owned())
+        ProposeError::Overloaded { budget, retry_after_ms } => {
+            Outcome::Overloaded(Overloaded { budget: budget.to_owned(), retry_after_ms, certainty: not_applied })
         }
-        ProposeError::Failed(why) => replica_failed(format!(
-            "the replica has failed: {why}; fix the cause, then restart the node"
-        )),
+        ProposeError::Invalid(error) => {
+            Outcome::Invalid(Invalid { field: error.field, why: error.why, item: None, certainty: not_applied })
+        }
+        ProposeError::Unknown { index, term } => {
+            Outcome::Unknown(OutcomeUnknown { index, term, certainty: Certainty::Unknown as i32 })
+        }
+        ProposeError::Deadline | ProposeError::Overtaking => {
+            Outcome::NotAppended(NotAppended { why: error.to_string(), certainty: not_applied })
+        }
+        ProposeError::Session(refusal) => Outcome::SessionRefused(session_refused(refusal)),
+        ProposeError::ShuttingDown => replica_failed("the node is shutting down; ask another one".to_owned()),
+        ProposeError::Failed(why) => {
+            replica_failed(format!("the replica has failed: {why}; fix the cause, then restart the node"))
+        }
     }
 }
 
@@ -132,15 +119,11 @@ pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
             unknown(late, &detail, &what)
         }
         Outcome::Invalid(detail) => invalid_status(&detail),
-        Outcome::NotAppended(detail) => {
-            with_detail(Code::DeadlineExceeded, detail.why.clone(), &detail)
-        }
+        Outcome::NotAppended(detail) => with_detail(Code::DeadlineExceeded, detail.why.clone(), &detail),
         Outcome::SessionRefused(detail) if late && detail.certainty() == Certainty::Applied => {
             with_detail(Code::DeadlineExceeded, BEHIND.to_owned(), &detail)
         }
-        Outcome::SessionRefused(detail) => {
-            with_detail(Code::FailedPrecondition, detail.message.clone(), &detail)
-        }
+        Outcome::SessionRefused(detail) => with_detail(Code::FailedPrecondition, detail.message.clone(), &detail),
         Outcome::ReplicaFailed(detail) => {
             // Failures of the node are texts; a full disk has a code of its own.
             let full = ["No space left", "disk full"];
@@ -160,9 +143,7 @@ fn session_refused(refusal: SessionRefusal) -> SessionRefused {
     let (reason, floor, window, certainty) = match refusal {
         SessionRefusal::Expired => ("Expired", 0, 0, Certainty::Unknown),
         SessionRefusal::Stale { floor } => ("Stale", floor, 0, Certainty::Unknown),
-        SessionRefusal::TooFarAhead { floor, window } => {
-            ("TooFarAhead", floor, window, Certainty::NotApplied)
-        }
+        SessionRefusal::TooFarAhead { floor, window } => ("TooFarAhead", floor, window, Certainty::NotApplied),
         SessionRefusal::AnswerNotKept => ("AnswerNotKept", 0, 0, Certainty::Applied),
     };
     SessionRefused {
@@ -199,10 +180,7 @@ fn not_leader_status(detail: &NotLeader) -> Status {
     // Also as trailers, for clients that do not decode details.
     let trailers = [
         ("conveyor-raft-leader-id", detail.leader_id.to_string()),
-        (
-            "conveyor-raft-leader-endpoint",
-            detail.leader_endpoint.clone(),
-        ),
+        ("conveyor-raft-leader-endpoint", detail.leader_endpoint.clone()),
     ];
     for (key, value) in trailers {
         if let Ok(value) = value.parse() {
@@ -219,11 +197,7 @@ pub(crate) fn not_leader_now(hint: LeaderHint) -> Status {
 
 /// A local read after a crash, before a leader has confirmed the state.
 pub(crate) fn unconfirmed(hint: LeaderHint, began_empty: bool) -> Status {
-    let cause = if began_empty {
-        "began with an empty data directory"
-    } else {
-        "was not shut down cleanly"
-    };
+    let cause = if began_empty { "began with an empty data directory" } else { "was not shut down cleanly" };
     not_leader_status(&NotLeader {
         why: format!("this node {cause} and waits for a leader to confirm its state"),
         ..not_leader(hint)
@@ -232,11 +206,8 @@ pub(crate) fn unconfirmed(hint: LeaderHint, began_empty: bool) -> Status {
 
 /// The outcome is unknown because the caller's deadline has passed, or because leadership was lost.
 pub(crate) fn unknown(late: bool, detail: &OutcomeUnknown, what: &str) -> Status {
-    let (code, why) = if late {
-        (Code::DeadlineExceeded, "the deadline passed")
-    } else {
-        (Code::Unknown, "leadership was lost")
-    };
+    let (code, why) =
+        if late { (Code::DeadlineExceeded, "the deadline passed") } else { (Code::Unknown, "leadership was lost") };
     with_detail(code, format!("{why} {what}"), detail)
 }
 
@@ -245,20 +216,12 @@ fn overloaded_status(detail: &Overloaded) -> Status {
         seconds: (detail.retry_after_ms / 1000) as i64,
         nanos: (detail.retry_after_ms % 1000) as i32 * 1_000_000,
     };
-    let retry = RetryInfo {
-        retry_delay: Some(delay),
-    };
-    let text = format!(
-        "overloaded: {} is used up; try again in {} ms",
-        detail.budget, detail.retry_after_ms
-    );
+    let retry = RetryInfo { retry_delay: Some(delay) };
+    let text = format!("overloaded: {} is used up; try again in {} ms", detail.budget, detail.retry_after_ms);
     with_details(
         Code::ResourceExhausted,
         text,
-        vec![
-            any(&Overloaded::full_name(), detail),
-            any("google.rpc.RetryInfo", &retry),
-        ],
+        vec![any(&Overloaded::full_name(), detail), any("google.rpc.RetryInfo", &retry)],
     )
 }
 
@@ -314,11 +277,8 @@ pub(crate) fn permission_denied(needed: Role, has: Role) -> Status {
 }
 
 fn role_required(code: Code, text: String, needed: Role, has: &str) -> Status {
-    let detail = RoleRequired {
-        needed: needed.name().to_owned(),
-        has: has.to_owned(),
-        certainty: Certainty::NotApplied as i32,
-    };
+    let detail =
+        RoleRequired { needed: needed.name().to_owned(), has: has.to_owned(), certainty: Certainty::NotApplied as i32 };
     with_detail(code, text, &detail)
 }
 
@@ -348,20 +308,13 @@ pub(crate) fn overloaded(budget: &str, retry_after_ms: u64) -> Status {
 
 /// The caller's deadline has passed. `certainty` is that of the request.
 pub(crate) fn deadline_passed(why: impl Into<String>, certainty: Certainty) -> Status {
-    let detail = DeadlinePassed {
-        why: why.into(),
-        certainty: certainty as i32,
-    };
+    let detail = DeadlinePassed { why: why.into(), certainty: certainty as i32 };
     with_detail(Code::DeadlineExceeded, detail.why.clone(), &detail)
 }
 
 /// This release does not support the request.
 pub(crate) fn unsupported(what: impl Into<String>) -> Status {
-    let detail = Unsupported {
-        what: what.into(),
-        feature_level: FEATURES.1,
-        certainty: Certainty::NotApplied as i32,
-    };
+    let detail = Unsupported { what: what.into(), feature_level: FEATURES.1, certainty: Certainty::NotApplied as i32 };
     with_detail(Code::Unimplemented, detail.what.clone(), &detail)
 }
 

@@ -149,14 +149,7 @@ impl EdgeIdentity {
         ca: Vec<CertificateDer<'static>>,
         crls: Vec<CertificateRevocationListDer<'static>>,
     ) -> Self {
-        Self {
-            chain,
-            key,
-            ca,
-            crls,
-            company: Company::default(),
-            reloading: None,
-        }
+        Self { chain, key, ca, crls, company: Company::default(), reloading: None }
     }
 
     /// Creates an identity from PEM texts in memory.
@@ -165,12 +158,7 @@ impl EdgeIdentity {
     /// If one does not hold what it should; the error then names it in place of a file.
     pub fn from_pem(ca: &str, cert: &str, key: &str, crl: &str) -> Result<Self, EdgeTlsError> {
         let text = |name, text: &str| (PathBuf::from(name), text.as_bytes().to_owned());
-        Self::parse(
-            text("CA", ca),
-            text("certificate", cert),
-            text("key", key),
-            Some(text("revocation list", crl)),
-        )
+        Self::parse(text("CA", ca), text("certificate", cert), text("key", key), Some(text("revocation list", crl)))
     }
 
     /// Reads the files.
@@ -217,24 +205,14 @@ impl EdgeIdentity {
             None => expiry::ends(OWN, self.chain.get(..1).unwrap_or_default()),
         };
         ends.extend(expiry::ends(OWN_CA, &self.ca));
-        ends.extend(
-            self.company
-                .cas
-                .iter()
-                .filter_map(|cas| cas.end(COMPANY_CA, self.presented_chain())),
-        );
+        ends.extend(self.company.cas.iter().filter_map(|cas| cas.end(COMPANY_CA, self.presented_chain())));
         ends
     }
 
     /// When each revocation list was issued.
     pub(super) fn lists(&self) -> Vec<(String, UnixTime)> {
         let mut lists = expiry::lists(OWN_CA, &self.crls);
-        lists.extend(
-            self.company
-                .cas
-                .iter()
-                .flat_map(|cas| cas.lists(COMPANY_CA)),
-        );
+        lists.extend(self.company.cas.iter().flat_map(|cas| cas.lists(COMPANY_CA)));
         lists
     }
 
@@ -262,20 +240,14 @@ impl EdgeIdentity {
         let [leaf, intermediates @ ..] = self.chain.as_slice() else {
             return Err(mismatch("there is no certificate"));
         };
-        let edge = Identity {
-            cluster,
-            role: Role::Edge(node),
-        };
+        let edge = Identity { cluster, role: Role::Edge(node) };
         if Identity::of_certificate(leaf).map_err(mismatch)? != edge {
-            return Err(mismatch(format!(
-                "the certificate is not that of node {node}'s edge in cluster {cluster}"
-            )));
+            return Err(mismatch(format!("the certificate is not that of node {node}'s edge in cluster {cluster}")));
         }
         let parsed = ParsedCertificate::try_from(leaf).map_err(mismatch)?;
         let algorithms = provider().signature_verification_algorithms.all;
         let (roots, now) = (self.roots()?, Clock::system().now());
-        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)
-            .map_err(mismatch)
+        verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms).map_err(mismatch)
     }
 
     fn roots(&self) -> Result<Arc<RootCertStore>, EdgeTlsError> {
@@ -294,10 +266,7 @@ impl EdgeIdentity {
             .map_err(mismatch)
     }
 
-    pub(super) fn server(
-        &self,
-        verifier: Arc<dyn ClientCertVerifier>,
-    ) -> Result<Arc<ServerConfig>, EdgeTlsError> {
+    pub(super) fn server(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<Arc<ServerConfig>, EdgeTlsError> {
         let (chain, key) = self.presented();
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -324,10 +293,7 @@ impl EdgeIdentity {
         let leaf = self.chain.first();
         let leaf = leaf.ok_or_else(|| mismatch("there is no client certificate"))?;
         match Identity::of_certificate(leaf).map_err(mismatch)? {
-            Identity {
-                cluster,
-                role: Role::Client(..),
-            } => Ok(cluster),
+            Identity { cluster, role: Role::Client(..) } => Ok(cluster),
             other => Err(mismatch(format!("{other} is not a client certificate"))),
         }
     }
@@ -346,9 +312,7 @@ impl EdgeIdentity {
             None => builder.with_webpki_verifier(self.own_server_verifier()?),
         };
         let (chain, key) = self.presented();
-        let mut config = builder
-            .with_client_auth_cert(chain, key)
-            .map_err(mismatch)?;
+        let mut config = builder.with_client_auth_cert(chain, key).map_err(mismatch)?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
         let cluster = self.company.cas.is_none().then(|| self.own_cluster());
@@ -364,13 +328,8 @@ impl EdgeIdentity {
 /// Clients have certificates of the same CA as nodes: only one that names a server of this cluster is accepted.
 pub(super) fn check_edge_of(cluster: ClusterId, leaf: &CertificateDer<'_>) -> Result<(), String> {
     match Identity::of_certificate(leaf).map_err(|error| error.to_string())? {
-        Identity {
-            cluster: theirs,
-            role: Role::Edge(_),
-        } if theirs == cluster => Ok(()),
-        other => Err(format!(
-            "{other} does not name a server of cluster {cluster}"
-        )),
+        Identity { cluster: theirs, role: Role::Edge(_) } if theirs == cluster => Ok(()),
+        other => Err(format!("{other} does not name a server of cluster {cluster}")),
     }
 }
 
@@ -383,11 +342,7 @@ fn mismatch(error: impl std::fmt::Display) -> EdgeTlsError {
 }
 
 fn content(path: &Path, what: &'static str, why: String) -> EdgeTlsError {
-    EdgeTlsError::Content {
-        path: path.to_owned(),
-        what,
-        why,
-    }
+    EdgeTlsError::Content { path: path.to_owned(), what, why }
 }
 
 /// A PEM text and where it is from.
@@ -410,9 +365,8 @@ fn check_key(path: &Path, access: KeyAccess) -> Result<(), EdgeTlsError> {
     access.check(path).map_err(|error| match error {
         CredentialsError::Mode { path, mode } => EdgeTlsError::KeyMode { path, mode },
         CredentialsError::Read { path, source } => EdgeTlsError::Read { path, source },
-        other => EdgeTlsError::Read {
-            path: path.to_owned(),
-            source: io::Error::new(io::ErrorKind::PermissionDenied, other),
-        },
+        other => {
+            EdgeTlsError::Read { path: path.to_owned(), source: io::Error::new(io::ErrorKind::PermissionDenied, other) }
+        }
     })
 }

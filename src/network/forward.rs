@@ -123,9 +123,7 @@ impl Drop for ForwardReply {
 
 impl fmt::Debug for ForwardReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ForwardReply")
-            .field(&self.0.is_some())
-            .finish()
+        f.debug_tuple("ForwardReply").field(&self.0.is_some()).finish()
     }
 }
 

@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 
 use super::{
-    EventSink, Forward, Held, LocalFacts, NetworkEvent, PeerAddress, PeerFacts, RaftNetwork,
-    SendOutcome, Unsent,
+    EventSink, Forward, Held, LocalFacts, NetworkEvent, PeerAddress, PeerFacts, RaftNetwork, SendOutcome, Unsent,
 };
 use crate::concurrency::lock;
 use crate::config::limits;
@@ -45,27 +44,13 @@ impl InProcessHub {
     }
 
     /// Connects a node.
-    pub fn attach(
-        &self,
-        replica: ReplicaId,
-        facts: LocalFacts,
-        sink: EventSink,
-    ) -> InProcessNetwork {
-        let port = Port {
-            replica,
-            facts,
-            sink,
-            dials: BTreeSet::new(),
-            up: BTreeMap::new(),
-        };
+    pub fn attach(&self, replica: ReplicaId, facts: LocalFacts, sink: EventSink) -> InProcessNetwork {
+        let port = Port { replica, facts, sink, dials: BTreeSet::new(), up: BTreeMap::new() };
         let mut hub = self.hub();
         hub.hang_up(replica.node);
         hub.ports.insert(replica.node, port);
         hub.connect();
-        InProcessNetwork {
-            hub: self.clone(),
-            me: replica,
-        }
+        InProcessNetwork { hub: self.clone(), me: replica }
     }
 
     /// Partitions a node from all others, or reconnects it.
@@ -108,17 +93,13 @@ impl InProcessHub {
         let hub = self.hub();
         let connected = |port: &&Port| port.facts.blank && port.up.contains_key(&node);
         let blank = hub.ports.values().filter(connected);
-        blank
-            .map(|port| (port.replica, port.facts.clone()))
-            .collect()
+        blank.map(|port| (port.replica, port.facts.clone())).collect()
     }
 }
 
 impl Hub {
     fn reaches(&self, from: NodeId, to: NodeId) -> bool {
-        !self.isolated.contains(&from)
-            && !self.isolated.contains(&to)
-            && self.sides.get(&from) == self.sides.get(&to)
+        !self.isolated.contains(&from) && !self.isolated.contains(&to) && self.sides.get(&from) == self.sides.get(&to)
     }
 
     /// Opens every stream that a node dials and can reach.
@@ -126,16 +107,9 @@ impl Hub {
         let mut wanted = Vec::new();
         for (node, port) in &self.ports {
             let reachable = |peer: &&NodeId| {
-                self.reaches(*node, **peer)
-                    && self.ports.contains_key(peer)
-                    && !port.up.contains_key(peer)
+                self.reaches(*node, **peer) && self.ports.contains_key(peer) && !port.up.contains_key(peer)
             };
-            wanted.extend(
-                port.dials
-                    .iter()
-                    .filter(reachable)
-                    .map(|peer| (*node, *peer)),
-            );
+            wanted.extend(port.dials.iter().filter(reachable).map(|peer| (*node, *peer)));
         }
         for (from, to) in wanted {
             self.next_epoch += 1;
@@ -146,16 +120,8 @@ impl Hub {
             };
             port.up.insert(to, epoch);
             for class in CLASSES {
-                let facts = PeerFacts {
-                    facts: facts.clone(),
-                    remote: None,
-                };
-                (port.sink)(&mut vec![NetworkEvent::Up {
-                    peer,
-                    class,
-                    epoch,
-                    facts,
-                }]);
+                let facts = PeerFacts { facts: facts.clone(), remote: None };
+                (port.sink)(&mut vec![NetworkEvent::Up { peer, class, epoch, facts }]);
             }
         }
     }
@@ -176,12 +142,7 @@ impl Port {
             let ends = ends(*peer);
             for class in CLASSES.into_iter().filter(|_| ends) {
                 let (node, epoch, reason) = (*peer, *epoch, "hung up".to_owned());
-                sink(&mut vec![NetworkEvent::Down {
-                    node,
-                    class,
-                    epoch,
-                    reason,
-                }]);
+                sink(&mut vec![NetworkEvent::Down { node, class, epoch, reason }]);
             }
             !ends
         });
@@ -198,11 +159,7 @@ impl RaftNetwork for InProcessNetwork {
     fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) -> SendOutcome {
         let hub = self.hub.hub();
         // A reply uses the stream that the peer dialled.
-        let (dialler, peer) = if message.is_reply() {
-            (to, self.me.node)
-        } else {
-            (self.me.node, to)
-        };
+        let (dialler, peer) = if message.is_reply() { (to, self.me.node) } else { (self.me.node, to) };
         let stream = hub.ports.get(&dialler).and_then(|port| port.up.get(&peer));
         let (Some(_), Some(target)) = (stream, hub.ports.get(&to)) else {
             return SendOutcome::Down;
@@ -216,13 +173,7 @@ impl RaftNetwork for InProcessNetwork {
         };
         let held = Held::default();
         let (from, message) = (self.me, *message);
-        (target.sink)(&mut vec![NetworkEvent::Message {
-            from,
-            message,
-            entries,
-            chunk,
-            held,
-        }]);
+        (target.sink)(&mut vec![NetworkEvent::Message { from, message, entries, chunk, held }]);
         SendOutcome::Sent
     }
 
@@ -251,10 +202,7 @@ impl RaftNetwork for InProcessNetwork {
 
     fn reopen(&mut self, to: NodeId) {
         let mut hub = self.hub.hub();
-        let ended = hub
-            .ports
-            .get_mut(&self.me.node)
-            .and_then(|port| port.up.remove(&to));
+        let ended = hub.ports.get_mut(&self.me.node).and_then(|port| port.up.remove(&to));
         if ended.is_some() {
             hub.connect();
         }
@@ -278,10 +226,7 @@ impl RaftNetwork for InProcessNetwork {
 impl Drop for InProcessNetwork {
     fn drop(&mut self) {
         let mut hub = self.hub.hub();
-        let mine = hub
-            .ports
-            .get(&self.me.node)
-            .is_some_and(|port| port.replica == self.me);
+        let mine = hub.ports.get(&self.me.node).is_some_and(|port| port.replica == self.me);
         if mine {
             hub.hang_up(self.me.node);
             hub.ports.remove(&self.me.node);
@@ -330,11 +275,7 @@ mod tests {
             hub.attach(replica, LocalFacts::default(), sink)
         };
         let mut nodes = [1, 2, 3].map(plug);
-        let peer = |node| PeerAddress {
-            node,
-            incarnation: None,
-            address: String::new(),
-        };
+        let peer = |node| PeerAddress { node, incarnation: None, address: String::new() };
         nodes[0].set_peers(&[peer(2), peer(3)]);
         nodes[0].set_peers(&[peer(3)]);
         let mut events = events.lock().expect("no test panics with it").clone();
@@ -345,8 +286,7 @@ mod tests {
     #[test]
     fn every_stream_has_a_new_epoch_and_the_current_facts_of_its_peer() {
         let (hub, (sender, events)) = (InProcessHub::default(), std::sync::mpsc::channel());
-        let sink: EventSink =
-            Arc::new(move |new| new.drain(..).for_each(|it| drop(sender.send(it))));
+        let sink: EventSink = Arc::new(move |new| new.drain(..).for_each(|it| drop(sender.send(it))));
         let seen = || -> Vec<_> {
             let told = events.try_iter().map(|event| match event {
                 NetworkEvent::Up { epoch, facts, .. } => (epoch, Some(facts.facts.blank)),
@@ -355,19 +295,12 @@ mod tests {
             });
             told.step_by(CLASSES.len()).collect()
         };
-        let facts = |blank| LocalFacts {
-            blank,
-            ..LocalFacts::default()
-        };
+        let facts = |blank| LocalFacts { blank, ..LocalFacts::default() };
         let plug = |node, life, blank| {
             let replica = ReplicaId::new(node, Incarnation([life; 16]));
             hub.attach(replica, facts(blank), Arc::clone(&sink))
         };
-        let peer = |node| PeerAddress {
-            node,
-            incarnation: None,
-            address: String::new(),
-        };
+        let peer = |node| PeerAddress { node, incarnation: None, address: String::new() };
         let mut one = plug(1, 1, false);
         one.set_peers(&[peer(2)]);
         let mut two = plug(2, 1, false);

@@ -98,9 +98,7 @@ pub(crate) fn can_be_dialled(address: &str) -> bool {
         return false;
     };
     let port = port.parse::<u16>().unwrap_or_default();
-    let bare = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
+    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let ip: Option<IpAddr> = bare.unwrap_or(host).parse().ok();
     let unreachable = |ip: IpAddr| ip.is_unspecified() || ip.is_multicast();
     port != 0 && !host.is_empty() && !ip.is_some_and(unreachable)

@@ -11,11 +11,7 @@ use crate::types::{NodeId, ReplicaId};
 
 /// Has a node that listens on all addresses advertise the one that its list gives it. A member that is stored at
 /// another address does not, because the leader would take that for a move and change the stored one.
-pub(super) fn advertise_listed(
-    cluster: &mut Cluster,
-    me: ReplicaId,
-    members: Option<&Configuration>,
-) {
+pub(super) fn advertise_listed(cluster: &mut Cluster, me: ReplicaId, members: Option<&Configuration>) {
     if cluster.advertise.is_none()
         && cluster.listen.ip().is_unspecified()
         && let Some(listed) = listed_address(&cluster.members, me.node)
@@ -84,9 +80,7 @@ impl Addresses {
     pub(super) fn mistakes(&self, members: Option<&Configuration>) -> Vec<String> {
         let stored = own_entry(self.me, members);
         // No peer dials a cluster of one.
-        let is_alone = members.map_or(self.single, |all| {
-            all.members().all(|member| member.replica == self.me)
-        });
+        let is_alone = members.map_or(self.single, |all| all.members().all(|member| member.replica == self.me));
         let mut advice = Vec::from_iter(self.own_address(stored).filter(|_| !is_alone));
         for Member { node, address } in self.others() {
             if !is_peer_address(address) {
@@ -143,9 +137,7 @@ impl Addresses {
     /// Which nodes a blank node is missing, while it knows of no cluster.
     pub(super) fn missing_peers(&self, is_connected: impl Fn(NodeId) -> bool) -> Option<String> {
         let missing = self.others().filter(|member| !is_connected(member.node));
-        let missing: Vec<_> = missing
-            .map(|member| format!("node {} at {}", member.node, member.address))
-            .collect();
+        let missing: Vec<_> = missing.map(|member| format!("node {} at {}", member.node, member.address)).collect();
         let need = match (self.joins, self.others().count()) {
             (true, 0) => {
                 let text = "this node joins without a list, so no member sees it waiting: name a member in \
@@ -153,9 +145,7 @@ impl Addresses {
                 return Some(text.to_owned());
             }
             (true, listed) if missing.len() == listed => "a node that joins has to reach a member",
-            (false, _) if !missing.is_empty() => {
-                "a cluster is founded once all listed nodes have met"
-            }
+            (false, _) if !missing.is_empty() => "a cluster is founded once all listed nodes have met",
             _ => return None,
         };
         Some(format!(
@@ -198,10 +188,7 @@ mod tests {
             peer_address: address.to_string(),
             ..MemberInfo::default()
         });
-        let members = Configuration {
-            incoming: members.collect(),
-            ..Configuration::default()
-        };
+        let members = Configuration { incoming: members.collect(), ..Configuration::default() };
         let advertised = cluster.advertise.as_deref().unwrap_or(WILDCARD);
         let addresses = Addresses::new(&cluster, me(), advertised);
         let members = Some(&members).filter(|_| !stored.is_empty());

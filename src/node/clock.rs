@@ -41,13 +41,8 @@ pub(crate) struct Now {
 
 impl Now {
     pub(super) fn read(clock: &Clock) -> Self {
-        let wall = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        Self {
-            mono: clock.now(),
-            wall: wall.as_micros() as Micros,
-        }
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self { mono: clock.now(), wall: wall.as_micros() as Micros }
     }
 }
 

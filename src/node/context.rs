@@ -148,10 +148,8 @@ impl NodeContext {
             inbox,
             pending: PendingProposals::default(),
             forwarded: ForwardedProposals::new(machine.response_from_peer),
-            forward_permits: in_use.semaphore(
-                "pipelined proposals on their way to the leader",
-                limits::MAX_FORWARDS_IN_FLIGHT,
-            ),
+            forward_permits: in_use
+                .semaphore("pipelined proposals on their way to the leader", limits::MAX_FORWARDS_IN_FLIGHT),
             apply_time: ApplyTime::default(),
             commands_per_sync: Arc::default(),
             in_use,
@@ -185,12 +183,7 @@ impl NodeContext {
             stale: watch::Sender::new(None),
             events: EventSink::default(),
             views: watch::Sender::default(),
-            feed: Feed::with_limits(
-                id.index,
-                time_us,
-                limits::WATCH_HISTORY,
-                limits::WATCH_BEHIND,
-            ),
+            feed: Feed::with_limits(id.index, time_us, limits::WATCH_HISTORY, limits::WATCH_BEHIND),
             metrics: NodeMetrics::new(labels),
             read_metrics: ReadMetrics::new(labels),
             proposal_metrics: ProposalMetrics::new(labels, clock, machine),
@@ -279,8 +272,7 @@ impl NodeContext {
     }
 
     pub(crate) fn set_lease(&self, until: Option<Micros>) {
-        self.lease
-            .store(until.unwrap_or_default(), Ordering::SeqCst);
+        self.lease.store(until.unwrap_or_default(), Ordering::SeqCst);
     }
 
     /// With a lease, the index from which on the state reflects everything that was acknowledged or shown by any
@@ -324,9 +316,7 @@ impl NodeContext {
 
     /// Shows in the status why `work` has failed, until [`clear_failure`](Self::clear_failure).
     pub(super) fn show_failure(&self, work: Retried, why: &str) {
-        self.published()
-            .retried
-            .insert(work, format!("{work}: {why}"));
+        self.published().retried.insert(work, format!("{work}: {why}"));
     }
 
     pub(super) fn clear_failure(&self, work: Retried) {
@@ -350,10 +340,7 @@ impl NodeContext {
     }
 
     /// Proposes a command that is due by log time, and counts the leases that it ends.
-    pub(super) fn propose_due<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<(), CommandError> {
+    pub(super) fn propose_due<S: StateMachine>(&self, command: &S::Command) -> Result<(), CommandError> {
         needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
         check_fits_log(&payload, self.max_entry_bytes)?;
@@ -363,8 +350,7 @@ impl NodeContext {
             metrics.count(&expired.unwrap_or_default());
         };
         let (kind, reply) = (EntryKind::Command, Reply::Callback(Box::new(count)));
-        self.inbox
-            .propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
+        self.inbox.propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
         Ok(())
     }
 
@@ -422,10 +408,7 @@ impl NodeContext {
 
     /// The index and digest of the applied state, or of the last view if there is none of that. It opens no view of a
     /// store, and so awaits `applied` only for a state in memory.
-    pub(crate) async fn summary<V>(
-        &self,
-        applied: impl Future<Output = Opened<Applied<V>>>,
-    ) -> Summary {
+    pub(crate) async fn summary<V>(&self, applied: impl Future<Output = Opened<Applied<V>>>) -> Summary {
         if let Some(summary) = self.view.latest() {
             return summary;
         }

@@ -166,30 +166,14 @@ enum Cause<'a> {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn new(parts: Parts<M, N>) -> Self {
-        let Parts {
-            core,
-            log,
-            network,
-            apply,
-            shared,
-            facts,
-            has_fixed_address,
-            listed,
-            snapshots,
-            auto_join,
-        } = parts;
+        let Parts { core, log, network, apply, shared, facts, has_fixed_address, listed, snapshots, auto_join } = parts;
         shared.declare_budgets();
         shared.set_commit(core.commit());
         let proposals = Proposals::new(&shared.budgets);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let snapshot_jobs = snapshots.jobs;
-        let snapshots = Snapshots::new(
-            &shared,
-            snapshots.options,
-            snapshots.stored,
-            snapshots.unused,
-        );
+        let snapshots = Snapshots::new(&shared, snapshots.options, snapshots.stored, snapshots.unused);
         let readiness = Readiness::new(shared.began_empty);
         let mut driver = Self {
             core,
@@ -260,29 +244,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.step(now, Input::Tick, Cause::Other);
         }
         self.shared.pending.expire(now.mono);
-        self.proposals
-            .expire_queued(now.mono, self.health.disk.stalls());
+        self.proposals.expire_queued(now.mono, self.health.disk.stalls());
     }
 
     /// Passes all that has arrived to the core.
     fn take_arrivals(&mut self, now: Now, queues: &mut Queues) {
-        queues
-            .requests
-            .drain(..)
-            .for_each(|request| self.request(now, request));
-        queues
-            .log
-            .drain(..)
-            .for_each(|event| self.log_event(now, event));
+        queues.requests.drain(..).for_each(|request| self.request(now, request));
+        queues.log.drain(..).for_each(|event| self.log_event(now, event));
         self.resume_appends(now);
-        queues
-            .network
-            .drain(..)
-            .for_each(|event| self.receive(now, event));
-        queues
-            .snapshots
-            .drain(..)
-            .for_each(|event| self.snapshot_event(now, event));
+        queues.network.drain(..).for_each(|event| self.receive(now, event));
+        queues.snapshots.drain(..).for_each(|event| self.snapshot_event(now, event));
         self.pass_answers(now, queues);
         self.release_import_waiters(now);
         // Commands and reads follow the events and these checks, so that they meet the present role, room and log time.
@@ -326,11 +297,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.publish_readiness();
         self.transfer.complete(&self.core, &self.shared);
         self.membership.complete_change(&self.core);
-        let Health {
-            incidents,
-            progress,
-            ..
-        } = &mut self.health;
+        let Health { incidents, progress, .. } = &mut self.health;
         incidents.report(&self.core, progress, now.mono);
     }
 
@@ -435,12 +402,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 Some(write) => self.deferred.push((write, to, message)),
                 None => self.send(to, &message, &[]),
             },
-            Output::Replicate {
-                to,
-                append,
-                last,
-                max_bytes,
-            } => {
+            Output::Replicate { to, append, last, max_bytes } => {
                 self.replicate(now, to, append, last, max_bytes);
             }
             Output::SendFirstEntry { to, message } => match self.log.read(1, 1, 1) {
@@ -459,23 +421,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Output::Event(event) => self.event(now, event),
             Output::OfferSnapshot { to, mark } => self.offer_snapshot(now, to, mark),
             Output::SendChunks { to, id, offset } => {
-                self.with_snapshots(now, |snapshots, _| {
-                    snapshots.send_chunks(now.mono, to, id, offset)
-                });
+                self.with_snapshots(now, |snapshots, _| snapshots.send_chunks(now.mono, to, id, offset));
             }
             Output::CheckSnapshot { mark } => {
                 self.with_snapshots(now, |snapshots, _| snapshots.check(mark));
             }
             Output::TakeOffer { from, offer } => {
-                self.with_snapshots(now, |snapshots, facts| {
-                    snapshots.take_offer(facts, from, offer)
-                });
+                self.with_snapshots(now, |snapshots, facts| snapshots.take_offer(facts, from, offer));
             }
             Output::TakeChunk { from, chunk } => {
                 if let Cause::Chunk(bytes) = cause {
-                    self.with_snapshots(now, |snapshots, _| {
-                        snapshots.take_chunk(from, chunk, bytes)
-                    });
+                    self.with_snapshots(now, |snapshots, _| snapshots.take_chunk(from, chunk, bytes));
                 }
             }
             Output::Restore { mark } => {

@@ -55,12 +55,8 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
         let _cluster = shared.labels().span().entered();
         let mut driver = driver();
         driver.set_decoder(decoder);
-        let event_loop = EventLoop {
-            driver,
-            shared: Arc::clone(&shared),
-            queues: Queues::default(),
-            stop_at: Micros::MAX,
-        };
+        let event_loop =
+            EventLoop { driver, shared: Arc::clone(&shared), queues: Queues::default(), stop_at: Micros::MAX };
         let task = runtime.spawn(event_loop.run());
         let ended = match own {
             Some(own) => own.block_on(task),
@@ -91,11 +87,7 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
     // Closing the log takes a while; callers must not wait for it.
     shared.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
-    shared.halt_after(if shared.killed.load(Ordering::Relaxed) {
-        Duration::ZERO
-    } else {
-        APPLY_GRACE
-    });
+    shared.halt_after(if shared.killed.load(Ordering::Relaxed) { Duration::ZERO } else { APPLY_GRACE });
     if let Some(Err(error)) = driver.map(Driver::close) {
         tracing::error!(node = shared.me.node, %error, "the log did not close cleanly");
     }
@@ -182,27 +174,14 @@ mod tests {
     fn node(hub: &InProcessHub, id: NodeId) -> Looping {
         let inbox = Arc::default();
         let medium = Memory::new(&MemoryDisk::new(), log_sink(&inbox));
-        let options = LogOptions {
-            segment_bytes: 8 << 20,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let log = LogStorage::open(medium, identity(id), options).expect("the log opens");
         let snapshots = (Default::default(), Box::new(drop) as SnapshotSink);
-        let node = OneThread::start(
-            log,
-            Router::new(),
-            inbox,
-            (id, 2, 0),
-            snapshots,
-            |me, facts, sink| hub.attach(me, facts.clone(), sink),
-        );
+        let node = OneThread::start(log, Router::new(), inbox, (id, 2, 0), snapshots, |me, facts, sink| {
+            hub.attach(me, facts.clone(), sink)
+        });
         let OneThread { driver, shared, .. } = node.expect("a state");
-        EventLoop {
-            driver,
-            shared,
-            queues: Queues::default(),
-            stop_at: Micros::MAX,
-        }
+        EventLoop { driver, shared, queues: Queues::default(), stop_at: Micros::MAX }
     }
 
     #[test]
@@ -210,8 +189,7 @@ mod tests {
         for answered in [true, false] {
             let mut node = node(&InProcessHub::default(), 1);
             let (shared, reply) = (Arc::clone(&node.shared), Reply::Callback(Box::new(drop)));
-            let mut proposal =
-                PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
+            let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
             proposal.id.index = 1;
             assert!(node.turn().is_some());
             shared.pending.add(std::iter::once(proposal));

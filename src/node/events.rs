@@ -134,16 +134,13 @@ impl NodeEvent {
             Self::SteppedDown { term, why } => tracing::info!(node, term, why, "stepped down"),
             Self::HandedOver { to } => tracing::info!(node, to, "leadership transferred"),
             // Ordinary at a stop: it does not lead any more, or is the last one.
-            Self::HandOverFailed {
-                why: why @ (TransferError::NotLeader | TransferError::NoTarget),
-            } => tracing::info!(node, %why, "leadership not transferred"),
+            Self::HandOverFailed { why: why @ (TransferError::NotLeader | TransferError::NoTarget) } => {
+                tracing::info!(node, %why, "leadership not transferred")
+            }
             Self::HandOverFailed { why } => {
                 tracing::warn!(node, %why, "leadership not transferred");
             }
-            Self::Configured {
-                index,
-                configuration,
-            } => {
+            Self::Configured { index, configuration } => {
                 let members = configuration.members().count();
                 tracing::info!(node, index, members, "configuration");
             }

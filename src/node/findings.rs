@@ -13,10 +13,7 @@ pub(crate) struct SerdeChecks {
 }
 
 impl SerdeChecks {
-    pub(crate) const ALL: Self = Self {
-        read_back: true,
-        fingerprints: true,
-    };
+    pub(crate) const ALL: Self = Self { read_back: true, fingerprints: true };
 }
 
 /// A check, whose latest finding the status shows.
@@ -65,10 +62,7 @@ pub(crate) enum Finding {
          version. Correct the program, and then `replace` the nodes whose state is wrong",
         nodes(.others)
     )]
-    Fingerprints {
-        others: Vec<NodeId>,
-        since: LogIndex,
-    },
+    Fingerprints { others: Vec<NodeId>, since: LogIndex },
     /// The router's state is close to one or more of its limits.
     #[cfg(feature = "conveyor")]
     #[error("{0}")]
@@ -76,9 +70,7 @@ pub(crate) enum Finding {
 }
 
 fn fields(names: &[String]) -> String {
-    let quoted = names
-        .iter()
-        .map(|name| format!("`{}`", name.escape_debug()));
+    let quoted = names.iter().map(|name| format!("`{}`", name.escape_debug()));
     let list = quoted.take(NAMED).collect::<Vec<_>>().join(", ");
     match names.len() {
         0 => list,

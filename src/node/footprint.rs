@@ -30,12 +30,7 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    pub(super) fn new(
-        cluster: &Cluster,
-        log: &LogOptions,
-        snapshots: &SnapshotOptions,
-        on_disk: bool,
-    ) -> Self {
+    pub(super) fn new(cluster: &Cluster, log: &LogOptions, snapshots: &SnapshotOptions, on_disk: bool) -> Self {
         Self {
             dir: cluster.data_dir.clone(),
             segment_bytes: log.segment_bytes,
@@ -52,12 +47,8 @@ impl Footprint {
 
     /// This blocks. Only a store in the usual directory is found.
     pub(super) fn measure_store(&self) {
-        let bytes = self
-            .on_disk
-            .then(|| size_of_files(self.dir.join(STORE)))
-            .flatten();
-        self.store_bytes
-            .store(bytes.unwrap_or(0), Ordering::Relaxed);
+        let bytes = self.on_disk.then(|| size_of_files(self.dir.join(STORE))).flatten();
+        self.store_bytes.store(bytes.unwrap_or(0), Ordering::Relaxed);
     }
 
     pub(super) fn store_bytes(&self) -> Option<u64> {
@@ -125,10 +116,7 @@ fn a_store_is_measured_with_its_directories_unless_it_has_links_or_many_files() 
 #[test]
 fn the_size_of_a_store_counts_only_during_an_export() {
     let reserve = |it: &Footprint| it.reserve(8 << 20, 100 << 20) >> 20;
-    let mut footprint = Footprint {
-        segment_bytes: 8 << 20,
-        ..Footprint::default()
-    };
+    let mut footprint = Footprint { segment_bytes: 8 << 20, ..Footprint::default() };
     assert_eq!(reserve(&footprint), 400 + 100 + 300 + 32);
     footprint.on_disk = true;
     assert_eq!(reserve(&footprint), 64 + 16 + 32);

@@ -116,11 +116,7 @@ impl Drop for Inner {
 
 impl AnyNode {
     pub(super) fn from_parts(shared: Arc<NodeContext>, jobs: mpsc::Sender<ApplyJob>) -> Self {
-        Self::of(Arc::new(Inner {
-            shared,
-            jobs,
-            sessions: Arc::default(),
-        }))
+        Self::of(Arc::new(Inner { shared, jobs, sessions: Arc::default() }))
     }
 
     /// The handle with its type. `S` has to be the node's state machine.
@@ -139,9 +135,7 @@ impl<S> Clone for RaftNode<S> {
 
 impl<S> std::fmt::Debug for RaftNode<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftNode")
-            .field("id", &self.shared().me)
-            .finish_non_exhaustive()
+        f.debug_struct("RaftNode").field("id", &self.shared().me).finish_non_exhaustive()
     }
 }
 
@@ -237,10 +231,7 @@ impl<S> RaftNode<S> {
     ///
     /// # Errors
     /// If the credentials cannot replace the current ones, which then stay in force.
-    pub fn reload_credentials(
-        &self,
-        credentials: Credentials,
-    ) -> Result<ReloadReport, ReloadError> {
+    pub fn reload_credentials(&self, credentials: Credentials) -> Result<ReloadReport, ReloadError> {
         let reload = |transport: &TransportObserver| transport.reload(credentials);
         self.transport().map_or(Ok(ReloadReport::default()), reload)
     }
@@ -257,9 +248,7 @@ impl<S> RaftNode<S> {
 
     /// Statistics of the open connections to and from the peers.
     pub fn transport_stats(&self) -> Vec<PeerTransportStats> {
-        self.transport()
-            .map(TransportObserver::stats)
-            .unwrap_or_default()
+        self.transport().map(TransportObserver::stats).unwrap_or_default()
     }
 
     /// What this node knows of itself and its peers. Peers, advice and failure are up to 100 ms old. Never waits,
@@ -401,23 +390,10 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// If the command is invalid, this node does not lead, or its queue is full: nothing entered
     /// the log. Later refusals come from the future.
-    pub fn submit(
-        &self,
-        command: S::Command,
-        options: ProposeOptions,
-    ) -> Result<Proposal<S>, ProposeError> {
+    pub fn submit(&self, command: S::Command, options: ProposeOptions) -> Result<Proposal<S>, ProposeError> {
         let timer = self.shared().time_proposal(S::command_kind(&command));
-        match self.queue_command(
-            &timer,
-            self.encode(None, &command),
-            options,
-            Proposer::Submit,
-        ) {
-            Ok(answer) => Ok(Proposal {
-                answer,
-                metrics: Arc::clone(&self.shared().proposal_metrics),
-                timer,
-            }),
+        match self.queue_command(&timer, self.encode(None, &command), options, Proposer::Submit) {
+            Ok(answer) => Ok(Proposal { answer, metrics: Arc::clone(&self.shared().proposal_metrics), timer }),
             Err(error) => {
                 let metrics = &self.shared().proposal_metrics;
                 metrics.finish(&timer, &Err(error.clone()));
@@ -434,9 +410,7 @@ impl<S: StateMachine> RaftNode<S> {
         payload: Result<Bytes, CommandError>,
         options: ProposeOptions,
     ) -> impl Future<Output = Result<S::Response, ProposeError>> {
-        let mut queued = self
-            .queue_command(&timer, payload, options, Proposer::Call)
-            .map_err(Box::new);
+        let mut queued = self.queue_command(&timer, payload, options, Proposer::Call).map_err(Box::new);
         std::future::poll_fn(move |context| {
             let result = match &mut queued {
                 Ok(answer) => ready!(Pin::new(answer).poll(context)).unwrap_or(Err(UNANSWERED)),
@@ -451,11 +425,7 @@ impl<S: StateMachine> RaftNode<S> {
 
 impl<S> RaftNode<S> {
     /// Encodes a command as the payload of an entry. The driver compares its version with the cluster's.
-    pub(crate) fn encode(
-        &self,
-        session: Option<InSession>,
-        command: &S::Command,
-    ) -> Result<Bytes, CommandError>
+    pub(crate) fn encode(&self, session: Option<InSession>, command: &S::Command) -> Result<Bytes, CommandError>
     where
         S: StateMachine,
     {
@@ -525,9 +495,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// [`applied`](Self::applied) without blocking, or `None` if that takes longer than `timeout`, or if there is no
     /// view.
     pub async fn applied_within(&self, timeout: Duration) -> Option<Arc<Applied<S::View>>> {
-        within(timeout, self.shared().applied_or_older::<S>())
-            .await?
-            .ok()
+        within(timeout, self.shared().applied_or_older::<S>()).await?.ok()
     }
 
     /// Returns the applied index and the digest of the state there. All nodes have the same digest at the same index.
@@ -542,11 +510,7 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// If that did not happen within `deadline`, or the node stopped.
-    pub async fn wait_applied(
-        &self,
-        index: LogIndex,
-        deadline: Duration,
-    ) -> Result<Arc<Applied<S::View>>, WaitError> {
+    pub async fn wait_applied(&self, index: LogIndex, deadline: Duration) -> Result<Arc<Applied<S::View>>, WaitError> {
         let applied = self.shared().applied_async::<S>();
         self.wait_for_view(index, deadline, applied).await
     }
@@ -572,12 +536,7 @@ impl<S> RaftNode<S> {
         };
         tokio::time::timeout(deadline, reached)
             .await
-            .unwrap_or_else(|_| {
-                Err(WaitError::Deadline {
-                    wanted: index,
-                    applied: shared.applied_index(),
-                })
-            })
+            .unwrap_or_else(|_| Err(WaitError::Deadline { wanted: index, applied: shared.applied_index() }))
     }
 }
 
@@ -627,13 +586,8 @@ impl<S> RaftNode<S> {
                 tokio::time::sleep(SNAPSHOT_POLL).await;
             }
         };
-        let late = || WaitError::Deadline {
-            wanted,
-            applied: self.status().snapshot.map_or(0, |last| last.index),
-        };
-        tokio::time::timeout(deadline, taken)
-            .await
-            .unwrap_or_else(|_| Err(late()))
+        let late = || WaitError::Deadline { wanted, applied: self.status().snapshot.map_or(0, |last| last.index) };
+        tokio::time::timeout(deadline, taken).await.unwrap_or_else(|_| Err(late()))
     }
 
     /// Subscribes to the events of this node. A listener that falls behind by more than 256 events is told how many
@@ -678,19 +632,13 @@ impl<S> RaftNode<S> {
     pub(crate) async fn await_import(&self, to: Option<NodeId>, timeout: Duration) {
         if self.shared().machine.on_disk {
             let (waiter, ended) = oneshot::channel();
-            self.shared()
-                .inbox
-                .request(Request::AwaitImport(to, waiter));
+            self.shared().inbox.request(Request::AwaitImport(to, waiter));
             let _ = tokio::time::timeout(timeout, ended).await;
         }
     }
 
     /// Transfers leadership at once, with a deadline.
-    pub(crate) async fn transfer_within(
-        &self,
-        to: Option<NodeId>,
-        timeout: Duration,
-    ) -> Result<NodeId, TransferError> {
+    pub(crate) async fn transfer_within(&self, to: Option<NodeId>, timeout: Duration) -> Result<NodeId, TransferError> {
         let (reply, answer) = oneshot::channel();
         self.shared().inbox.request(Request::Transfer { to, reply });
         match tokio::time::timeout(timeout, answer).await {
@@ -762,8 +710,7 @@ impl<S: StateMachine> Future for Proposal<S> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.answer).poll(context).map(|answer| {
             let answer = answer.unwrap_or(Err(UNANSWERED));
-            self.metrics
-                .finish_as(&self.timer, &answer, S::response_kind);
+            self.metrics.finish_as(&self.timer, &answer, S::response_kind);
             answer
         })
     }

@@ -43,16 +43,9 @@ pub(crate) enum Request {
     /// Close cleanly.
     Shutdown,
     /// Change the members, if the configuration in force is still the expected one.
-    Change {
-        expected: Option<LogIndex>,
-        changes: Vec<Change>,
-        reply: ChangeReply,
-    },
+    Change { expected: Option<LogIndex>, changes: Vec<Change>, reply: ChangeReply },
     /// Transfer leadership to this member, or to the voter that is furthest along.
-    Transfer {
-        to: Option<NodeId>,
-        reply: TransferReply,
-    },
+    Transfer { to: Option<NodeId>, reply: TransferReply },
     /// Keep the sender for as long as this node leads, and the target of a transfer receives or imports a snapshot.
     AwaitImport(Option<NodeId>, oneshot::Sender<()>),
     /// Have the leader raise the cluster to these versions despite a hold.

@@ -52,8 +52,7 @@ pub use start::restore::IN_MEMORY_FILE;
 pub use status::{CONTESTED_ADVICE, NO_SNAPSHOT_ADVICE};
 pub use status::{NodeStatus, NodeView, PeerStatus, SnapshotCounters, Stale};
 pub use watch::{
-    ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent,
-    WatchFrom, WatchOptions,
+    ChangedEntry, NodeWatch, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
 };
 
 #[doc(hidden)]

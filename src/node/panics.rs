@@ -28,8 +28,5 @@ fn logged(method: &'static str, panic: Box<dyn Any + Send>) -> Panicked {
 pub(crate) fn panic_text(panic: &Box<dyn Any + Send>) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-    format!(
-        "it panicked: {}",
-        text.unwrap_or_else(|| "no text".to_owned())
-    )
+    format!("it panicked: {}", text.unwrap_or_else(|| "no text".to_owned()))
 }

@@ -115,9 +115,7 @@ pub(crate) struct SurvivingDirectory {
 
 impl<S> fmt::Debug for Survivor<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Survivor")
-            .field("plan", &self.directory.plan)
-            .finish_non_exhaustive()
+        f.debug_struct("Survivor").field("plan", &self.directory.plan).finish_non_exhaustive()
     }
 }
 
@@ -168,9 +166,7 @@ impl SurvivingDirectory {
         // other entries there.
         let restored = match resume_store(state, &log)? {
             Some(head) => Ok((None, head)),
-            None => restore_snapshot(state, owner, &place, |take| {
-                folder.pick(start, |_| true, take)
-            }),
+            None => restore_snapshot(state, owner, &place, |take| folder.pick(start, |_| true, take)),
         };
         let (stored, head) = restored.map_err(|why| RecoverError::State(why.to_string()))?;
         let goes_on = stored.is_none() || log.term(head.last.index) == Some(head.last.term);
@@ -179,10 +175,8 @@ impl SurvivingDirectory {
         let (index, configuration) = newest.ok_or(RecoverError::Blank { directory: place })?;
         let mut at = (head.last, head.time_us);
         if goes_on {
-            log.entries_after(head.last.index, |entry| {
-                apply(&mut *replica, &configuration.skipped, &mut at, &entry)
-            })
-            .map_err(|why| RecoverError::State(why.to_string()))?;
+            log.entries_after(head.last.index, |entry| apply(&mut *replica, &configuration.skipped, &mut at, &entry))
+                .map_err(|why| RecoverError::State(why.to_string()))?;
         }
         let members = (index, configuration.members().cloned().collect());
         let mut plan = plan(dir, &log.verified, members);
@@ -192,12 +186,7 @@ impl SurvivingDirectory {
         plan.digest = replica.state().digest();
         let skipped = configuration.skipped.iter().copied();
         plan.skipped = skipped.filter(|skipped| *skipped <= at.0.index).collect();
-        let directory = Self {
-            time_us: at.1,
-            configuration,
-            plan,
-            _lock: lock,
-        };
+        let directory = Self { time_us: at.1, configuration, plan, _lock: lock };
         Ok((directory, replica))
     }
 
@@ -237,16 +226,15 @@ fn resume_store<F: Files>(
         return Ok(None);
     };
     let (last, found) = (head.last, &log.verified);
-    let why =
-        if state.progress.owner != (found.cluster, ReplicaId::new(found.node, found.incarnation)) {
-            "the store belongs to another replica than the log".to_owned()
-        } else if last.index < found.start.index {
-            return Ok(None);
-        } else if last != found.start && log.term(last.index) != Some(last.term) {
-            format!("the store is ahead of the log, which lacks entry {last}")
-        } else {
-            return Ok(Some(head));
-        };
+    let why = if state.progress.owner != (found.cluster, ReplicaId::new(found.node, found.incarnation)) {
+        "the store belongs to another replica than the log".to_owned()
+    } else if last.index < found.start.index {
+        return Ok(None);
+    } else if last != found.start && log.term(last.index) != Some(last.term) {
+        format!("the store is ahead of the log, which lacks entry {last}")
+    } else {
+        return Ok(Some(head));
+    };
     Err(RecoverError::State(why))
 }
 

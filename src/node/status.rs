@@ -250,17 +250,9 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let all = self
-            .advice
-            .iter()
-            .chain(&self.copy_troubles)
-            .chain(&self.stalls);
-        let all: Vec<_> = all
-            .chain(&self.slow)
-            .chain(self.retried.values())
-            .chain(self.findings.values())
-            .cloned()
-            .collect();
+        let all = self.advice.iter().chain(&self.copy_troubles).chain(&self.stalls);
+        let all: Vec<_> =
+            all.chain(&self.slow).chain(self.retried.values()).chain(self.findings.values()).cloned().collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 
@@ -270,15 +262,7 @@ impl PublishedStatus {
 }
 
 /// The leader, and its endpoint by this configuration.
-pub(crate) fn leader_hint(
-    node: Option<NodeId>,
-    configuration: Option<&Arc<Configuration>>,
-    term: Term,
-) -> LeaderHint {
+pub(crate) fn leader_hint(node: Option<NodeId>, configuration: Option<&Arc<Configuration>>, term: Term) -> LeaderHint {
     let member = node.and_then(|node| configuration?.member(node));
-    LeaderHint {
-        node,
-        endpoint: member.map_or_else(String::new, |member| member.client_endpoint.clone()),
-        term,
-    }
+    LeaderHint { node, endpoint: member.map_or_else(String::new, |member| member.client_endpoint.clone()), term }
 }

@@ -1,18 +1,14 @@
 //! Which versions a state machine supports, and what keeps a cluster from rising to newer ones.
 
 use super::panics::guarded;
-use crate::core::{
-    Configuration, FEATURES, LARGE_COMMANDS_LEVEL, RaftCore, Support, Unproven, Versions,
-};
+use crate::core::{Configuration, FEATURES, LARGE_COMMANDS_LEVEL, RaftCore, Support, Unproven, Versions};
 use crate::proto::{MemberVersions, UpgradeStatus};
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{Micros, NodeId};
 
 /// The versions in the payload of a configuration. A state that has none yet is at the first ones.
 pub(crate) fn versions_in(payload: &[u8]) -> Versions {
-    Configuration::decode(payload)
-        .unwrap_or_default()
-        .versions()
+    Configuration::decode(payload).unwrap_or_default().versions()
 }
 
 /// The version that a command needs, unless this program does not support it.
@@ -20,9 +16,7 @@ pub(crate) fn versions_in(payload: &[u8]) -> Versions {
 pub(crate) fn needed_by<S: StateMachine>(command: &S::Command) -> Result<u16, CommandError> {
     match guarded("command_version", || S::command_version(command)) {
         Ok(needed) if needed <= *S::VERSIONS.end() => Ok(needed),
-        Ok(needed) => Err(refusal(format!(
-            "needs version {needed}, which is beyond the state machine's `VERSIONS`"
-        ))),
+        Ok(needed) => Err(refusal(format!("needs version {needed}, which is beyond the state machine's `VERSIONS`"))),
         Err(panic) => Err(refusal(panic.to_string())),
     }
 }
@@ -75,17 +69,15 @@ impl MemberSupport {
         if wanted.level == LARGE_COMMANDS_LEVEL {
             (of_program.level, lacking) = (FEATURES.1, self.without_large_commands());
         }
-        let older = self.name(["runs", "run"], |support| {
-            support.is_some_and(|support| !support.newest.covers(of_program))
-        });
+        let older =
+            self.name(["runs", "run"], |support| support.is_some_and(|support| !support.newest.covers(of_program)));
         joined([older.map(|named| named + " an older program"), lacking])
     }
 
     /// Names the members that lack that setting. A hello does not show whether their release knows it.
     fn without_large_commands(&self) -> Option<String> {
-        let named = self.name(["lacks", "lack"], |support| {
-            support.is_some_and(|support| !support.newest.has_large_commands())
-        });
+        let named =
+            self.name(["lacks", "lack"], |support| support.is_some_and(|support| !support.newest.has_large_commands()));
         Some(named? + " the setting `large_commands`")
     }
 
@@ -119,9 +111,9 @@ impl MemberSupport {
     fn obstacles(&self, wanted: Versions) -> String {
         let holders = self.name(["holds", "hold"], |it| it.is_some_and(|it| it.holds));
         let held = holders.map(|named| named + " the upgrade until an operator finalises it");
-        let unknown = "this node has not seen a leader commit the upgrade yet; if that lasts, the leader's status says why";
-        joined([self.behind(wanted), self.absent(), held, self.unproven()])
-            .unwrap_or_else(|| unknown.to_owned())
+        let unknown =
+            "this node has not seen a leader commit the upgrade yet; if that lasts, the leader's status says why";
+        joined([self.behind(wanted), self.absent(), held, self.unproven()]).unwrap_or_else(|| unknown.to_owned())
     }
 
     fn name(&self, verb: [&str; 2], chosen: impl Fn(Option<Support>) -> bool) -> Option<String> {
@@ -137,9 +129,7 @@ impl MemberSupport {
             ("version", needed.machine.into(), current.machine.into())
         };
         let why = self.obstacles(needed);
-        refusal(format!(
-            "needs {what} {needs}, and the cluster is at {at}: {why}"
-        ))
+        refusal(format!("needs {what} {needs}, and the cluster is at {at}: {why}"))
     }
 
     pub(crate) fn status(&self, committed: Option<Versions>) -> UpgradeStatus {
@@ -167,20 +157,9 @@ mod tests {
     /// The member may have been removed since, and the level may have risen.
     #[test]
     fn only_a_current_log_shows_that_a_member_rules_out_large_commands() {
-        let newest = Versions {
-            level: 3,
-            machine: 1,
-        };
-        let members = MemberSupport {
-            members: vec![(
-                3,
-                Some(Support {
-                    newest,
-                    holds: false,
-                }),
-            )],
-            unproven: Vec::new(),
-        };
+        let newest = Versions { level: 3, machine: 1 };
+        let members =
+            MemberSupport { members: vec![(3, Some(Support { newest, holds: false }))], unproven: Vec::new() };
         assert!(members.without_large_commands().is_some());
         assert!(members.rules_out_large_commands(true));
         assert!(!members.rules_out_large_commands(false));

@@ -38,10 +38,7 @@ impl Mount {
             if place.next() != id && place.nth(1) != Some(device) {
                 return None;
             }
-            Some(Self {
-                source: file_system.nth(1)?.to_owned(),
-                options: file_system.next()?.to_owned(),
-            })
+            Some(Self { source: file_system.nth(1)?.to_owned(), options: file_system.next()?.to_owned() })
         })
     }
 

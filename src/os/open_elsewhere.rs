@@ -6,10 +6,7 @@ use std::fs::File;
 
 /// Whether the file was opened a second time, by any process, and is still open or mapped there. Duplicates and
 /// mappings of `file` itself do not count. `None` if the system does not tell, as for the file of another user.
-#[cfg(all(
-    target_os = "linux",
-    any(target_arch = "x86_64", target_arch = "aarch64")
-))]
+#[cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 pub(crate) fn is_open_elsewhere(file: &File) -> Option<bool> {
     use std::ffi::c_int;
     use std::io;
@@ -43,10 +40,7 @@ pub(crate) fn is_open_elsewhere(file: &File) -> Option<bool> {
 }
 
 /// This system does not tell.
-#[cfg(not(all(
-    target_os = "linux",
-    any(target_arch = "x86_64", target_arch = "aarch64")
-)))]
+#[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 pub(crate) fn is_open_elsewhere(_file: &File) -> Option<bool> {
     None
 }

@@ -122,8 +122,7 @@ mod tests {
         drop(reader);
 
         let path = new_file();
-        let mapped =
-            memmap2::MmapOptions::new().map_raw_read_only(&File::open(&path).expect("opened"));
+        let mapped = memmap2::MmapOptions::new().map_raw_read_only(&File::open(&path).expect("opened"));
         let mapped = mapped.expect("mapped");
         assert_eq!(len_after_removal(&path), Some(LEN), "it is mapped");
         drop(mapped);

@@ -41,10 +41,7 @@ pub(crate) struct SyncSteps {
 impl SyncSteps {
     /// Steps that are larger if the disk's syncs are slow.
     pub(crate) fn timed() -> Self {
-        Self {
-            clock: Some(Instant::now),
-            ..Self::fixed()
-        }
+        Self { clock: Some(Instant::now), ..Self::fixed() }
     }
 
     /// Steps that depend on no clock, for a simulated disk.
@@ -66,11 +63,7 @@ impl SyncSteps {
     ///
     /// # Errors
     /// If a sync has failed, now or earlier.
-    pub(crate) fn wrote(
-        &mut self,
-        bytes: usize,
-        sync: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<()> {
+    pub(crate) fn wrote(&mut self, bytes: usize, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.unsynced += bytes as u64;
         if self.failure.is_none() && (self.unsynced >= MIN_STEP || self.is_probe && bytes > 0) {
             let now = self.clock.map(|clock| clock());
@@ -144,10 +137,7 @@ mod tests {
 
     /// Writes a MiB in every 4 ms. `sync_ms` gets the number and the whole MiB of a sync. Returns those of each step.
     fn steps_of(mebibytes: u64, sync_ms: impl Fn(usize, u64) -> u64) -> Vec<u64> {
-        let mut steps = SyncSteps {
-            clock: Some(|| NOW.get()),
-            ..SyncSteps::fixed()
-        };
+        let mut steps = SyncSteps { clock: Some(|| NOW.get()), ..SyncSteps::fixed() };
         let (mut sizes, mut unsynced) = (Vec::new(), 0);
         for _ in 0..mebibytes * MIB / PIECE {
             pass(4000 * PIECE / MIB);
@@ -176,11 +166,7 @@ mod tests {
     #[test]
     fn fast_syncs_do_not_keep_the_steps_small_on_a_slow_disk() {
         let count = |fast: std::ops::Range<usize>| {
-            steps_of(
-                500,
-                |number, _| if fast.contains(&number) { 0 } else { 100 },
-            )
-            .len()
+            steps_of(500, |number, _| if fast.contains(&number) { 0 } else { 100 }).len()
         };
         let usual = count(0..0);
         for fast in 0..usual {
@@ -200,10 +186,7 @@ mod tests {
                 let steps = steps_of(200, sync_ms);
                 // Only a step that seemed to take no time lets the next one grow.
                 let large = steps.iter().filter(|step| **step > 2).count();
-                assert!(
-                    large <= usize::from(odd_ms < latency && latency > 1),
-                    "{steps:?}"
-                );
+                assert!(large <= usize::from(odd_ms < latency && latency > 1), "{steps:?}");
             }
         }
     }
@@ -228,11 +211,7 @@ mod tests {
     #[test]
     fn a_failed_sync_is_final_and_never_looks_like_an_interruption() {
         use io::ErrorKind::{ConnectionAborted, Interrupted, Other, StorageFull};
-        for (cause, reported) in [
-            (StorageFull, StorageFull),
-            (Interrupted, Other),
-            (ConnectionAborted, Other),
-        ] {
+        for (cause, reported) in [(StorageFull, StorageFull), (Interrupted, Other), (ConnectionAborted, Other)] {
             let mut steps = SyncSteps::fixed();
             let first = steps.wrote(MIN_STEP as usize, || Err(cause.into()));
             let second = steps.wrote(MIN_STEP as usize, || panic!("synced again"));

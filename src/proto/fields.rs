@@ -57,11 +57,7 @@ impl FieldWriter<'_> {
     }
 
     #[inline]
-    pub(crate) fn message(
-        &mut self,
-        tag: u32,
-        write: impl FnOnce(&mut FieldWriter<'_>),
-    ) -> &mut Self {
+    pub(crate) fn message(&mut self, tag: u32, write: impl FnOnce(&mut FieldWriter<'_>)) -> &mut Self {
         self.key(tag, LEN);
         // Most lengths take one byte; `widen` makes room for more.
         self.0.push(0);
@@ -114,11 +110,7 @@ impl<'a> FieldReader<'a> {
 
     #[inline]
     pub(crate) fn given_number(&mut self, tag: u32) -> Option<Option<u64>> {
-        if self.take_key(tag, VARINT) {
-            self.varint().map(Some)
-        } else {
-            Some(None)
-        }
+        if self.take_key(tag, VARINT) { self.varint().map(Some) } else { Some(None) }
     }
 
     #[inline]

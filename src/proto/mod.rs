@@ -28,10 +28,7 @@ pub use reads::{ListAnswer, ListRequest, ReadAnswer, ReadRequest};
 pub(crate) const BASE64_PREFIX: &str = "base64:";
 
 /// Bytes in JSON: as they are if they are UTF-8, else as Base64 behind [`BASE64_PREFIX`].
-pub(crate) fn bytes_as_text<S: serde::Serializer>(
-    bytes: &[u8],
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+pub(crate) fn bytes_as_text<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     use base64::Engine as _;
     match str::from_utf8(bytes) {
         Ok(text) if !text.starts_with(BASE64_PREFIX) => serializer.serialize_str(text),
@@ -43,10 +40,7 @@ pub(crate) fn bytes_as_text<S: serde::Serializer>(
 }
 
 /// A certainty in JSON.
-fn certainty_as_word<S: serde::Serializer>(
-    certainty: &i32,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+fn certainty_as_word<S: serde::Serializer>(certainty: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     let word = match Certainty::try_from(*certainty) {
         Ok(Certainty::NotApplied) => "not applied",
         Ok(Certainty::NoEffect) => "no effect",
@@ -62,10 +56,7 @@ fn role_as_word<S: serde::Serializer>(role: &i32, serializer: S) -> Result<S::Ok
 }
 
 /// A standing in JSON.
-fn standing_as_word<S: serde::Serializer>(
-    standing: &i32,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+fn standing_as_word<S: serde::Serializer>(standing: &i32, serializer: S) -> Result<S::Ok, S::Error> {
     let standing = Standing::try_from(*standing).unwrap_or_default();
     serializer.serialize_str(standing.word())
 }

@@ -33,9 +33,7 @@ pub struct RaftTransportService {
 
 impl std::fmt::Debug for RaftTransportService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftTransportService")
-            .field("node", &self.shared.me)
-            .finish_non_exhaustive()
+        f.debug_struct("RaftTransportService").field("node", &self.shared.me).finish_non_exhaustive()
     }
 }
 
@@ -54,11 +52,8 @@ impl RaftTransportService {
             let limit = CONNECTIONS_PER_PEER * members + CONNECTIONS_OVER;
             let full = pending >= MAX_HANDSHAKES || self.endpoint.open_connections() >= 2 * limit;
             // The address is validated below, so a spoofed one does not get further.
-            let room = if full {
-                Some(for_members).filter(|_| self.shared.is_members_address(remote))
-            } else {
-                Some(for_all)
-            };
+            let room =
+                if full { Some(for_members).filter(|_| self.shared.is_members_address(remote)) } else { Some(for_all) };
             let room = room.and_then(|room| Arc::clone(room).try_acquire_owned().ok());
             let Some(room) = room else {
                 let why = format!("{pending} handshakes are pending");
@@ -122,8 +117,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
 
 /// Whether a connection from this address is open, which shows that the network works.
 fn is_connected(shared: &Shared, remote: SocketAddr) -> bool {
-    let is_from_there =
-        |link: &Arc<Link>| link.is_open() && link.connection.remote_address() == remote;
+    let is_from_there = |link: &Arc<Link>| link.is_open() && link.connection.remote_address() == remote;
     lock(&shared.accepted).values().any(is_from_there)
 }
 
@@ -165,9 +159,7 @@ fn check_other_life(shared: &Shared, hello: &Hello) -> Result<(), Reason> {
     let Some(other) = other else {
         return Ok(());
     };
-    let expected = shared
-        .known_peer(hello.node)
-        .and_then(|peer| peer.expected());
+    let expected = shared.known_peer(hello.node).and_then(|peer| peer.expected());
     if expected == Some(hello.incarnation) {
         return Ok(());
     }
@@ -223,9 +215,7 @@ fn admit(shared: &Shared, link: &Arc<Link>) {
         before.close(CloseCode::Replaced);
     }
     for other in lock(&shared.accepted).values() {
-        if other.peer.node == link.peer.node
-            && other.replica.incarnation != link.replica.incarnation
-        {
+        if other.peer.node == link.peer.node && other.replica.incarnation != link.replica.incarnation {
             other.close(CloseCode::Replaced);
         }
     }

@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    SanType, SerialNumber, date_time_ymd,
 };
 
 pub use files::{CertsReport, InitOptions, add_client, add_nodes, init, renew};
@@ -90,9 +90,7 @@ pub enum CertsError {
     #[error("a certificate is valid for 1 to 3650 days, not {0}")]
     Days(u32),
     /// The directory has no certificate for that name.
-    #[error(
-        "the directory has no certificate of {0}; `conveyor-raft certs show` lists all, and --serial takes any"
-    )]
+    #[error("the directory has no certificate of {0}; `conveyor-raft certs show` lists all, and --serial takes any")]
     Nobody(String),
     /// Not a serial number.
     #[error(
@@ -124,10 +122,7 @@ impl CertsError {
 }
 
 fn list(files: &[PathBuf]) -> String {
-    let names: Vec<_> = files
-        .iter()
-        .map(|file| file.display().to_string())
-        .collect();
+    let names: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
     names.join(", ")
 }
 
@@ -150,9 +145,7 @@ impl PemPair {
 
 impl fmt::Debug for PemPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PemPair")
-            .field("cert", &self.cert)
-            .finish_non_exhaustive()
+        f.debug_struct("PemPair").field("cert", &self.cert).finish_non_exhaustive()
     }
 }
 
@@ -188,10 +181,7 @@ pub struct ClusterCa {
 
 impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClusterCa")
-            .field("cluster", &self.cluster)
-            .field("label", &self.label)
-            .finish_non_exhaustive()
+        f.debug_struct("ClusterCa").field("cluster", &self.cluster).field("label", &self.label).finish_non_exhaustive()
     }
 }
 
@@ -250,11 +240,7 @@ impl ClusterCa {
     /// If it is 0 or longer than a CA's.
     pub fn days(mut self, days: u32) -> Result<Self, CertsError> {
         self.life = DAY.saturating_mul(days);
-        if (DAY..=CA_LIFE).contains(&self.life) {
-            Ok(self)
-        } else {
-            Err(CertsError::Days(days))
-        }
+        if (DAY..=CA_LIFE).contains(&self.life) { Ok(self) } else { Err(CertsError::Days(days)) }
     }
 
     /// Issues both certificates of a node. `hosts` are the DNS names and IP addresses by which clients reach
@@ -273,12 +259,8 @@ impl ClusterCa {
     fn issue_peer(&self, node: NodeId) -> Result<PemPair, CertsError> {
         let dns = SanType::DnsName(peer_dns_name(self.cluster, node).try_into()?);
         let names = vec![self.identity(Role::Peer(node))?, dns];
-        let both = [
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        self.peer
-            .issue(&format!("node {node}"), names, &both, self.life)
+        let both = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        self.peer.issue(&format!("node {node}"), names, &both, self.life)
     }
 
     fn issue_edge(&self, node: NodeId, hosts: &[String]) -> Result<PemPair, CertsError> {
@@ -289,8 +271,7 @@ impl ClusterCa {
             names.push(host_name(host)?);
         }
         let server = [ExtendedKeyUsagePurpose::ServerAuth];
-        self.client
-            .issue(&format!("node {node} edge"), names, &server, self.life)
+        self.client.issue(&format!("node {node} edge"), names, &server, self.life)
     }
 
     /// Issues a client's certificate.
@@ -327,41 +308,21 @@ impl Authority {
         Self::self_signed(name, dated(BACKDATE, CA_LIFE)?, KeyPair::generate()?)
     }
 
-    fn self_signed(
-        name: &str,
-        mut params: CertificateParams,
-        key: KeyPair,
-    ) -> Result<Self, CertsError> {
+    fn self_signed(name: &str, mut params: CertificateParams, key: KeyPair) -> Result<Self, CertsError> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![
-            KeyUsagePurpose::KeyCertSign,
-            KeyUsagePurpose::CrlSign,
-            KeyUsagePurpose::DigitalSignature,
-        ];
+        params.key_usages =
+            vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
         let cert = params.self_signed(&key)?.pem();
-        let pair = PemPair {
-            cert,
-            key: key.serialize_pem(),
-        };
+        let pair = PemPair { cert, key: key.serialize_pem() };
         let issuer = Issuer::new(params, key);
         let crl = first_crl(&issuer)?;
-        Ok(Self {
-            pair,
-            crl,
-            issuer,
-            backdate: BACKDATE,
-        })
+        Ok(Self { pair, crl, issuer, backdate: BACKDATE })
     }
 
     fn load(pair: PemPair, crl: String) -> Result<Self, CertsError> {
         let issuer = pair.issuer()?;
-        Ok(Self {
-            pair,
-            crl,
-            issuer,
-            backdate: BACKDATE,
-        })
+        Ok(Self { pair, crl, issuer, backdate: BACKDATE })
     }
 
     fn issue(
@@ -407,9 +368,7 @@ fn host_name(host: &str) -> Result<SanType, CertsError> {
     }
     let label = |label: &str| {
         (1..=63).contains(&label.len())
-            && label
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
@@ -442,31 +401,16 @@ pub struct GeneratedCerts {
 ///
 /// # Errors
 /// If a name, node id or host is malformed.
-pub fn generate(
-    label: &str,
-    nodes: &[NodeId],
-    hosts: &[String],
-) -> Result<GeneratedCerts, CertsError> {
+pub fn generate(label: &str, nodes: &[NodeId], hosts: &[String]) -> Result<GeneratedCerts, CertsError> {
     issue_all(ClusterCa::generate(label)?, nodes, hosts)
 }
 
 /// Issues the certificates of a new cluster.
-fn issue_all(
-    ca: ClusterCa,
-    nodes: &[NodeId],
-    hosts: &[String],
-) -> Result<GeneratedCerts, CertsError> {
+fn issue_all(ca: ClusterCa, nodes: &[NodeId], hosts: &[String]) -> Result<GeneratedCerts, CertsError> {
     check_ids(nodes)?;
-    let nodes = nodes
-        .iter()
-        .map(|&node| ca.issue_node(node, hosts))
-        .collect::<Result<_, _>>()?;
+    let nodes = nodes.iter().map(|&node| ca.issue_node(node, hosts)).collect::<Result<_, _>>()?;
     let operator = ca.issue_client(ClientRole::Operator, "operator")?;
-    Ok(GeneratedCerts {
-        ca,
-        nodes,
-        operator,
-    })
+    Ok(GeneratedCerts { ca, nodes, operator })
 }
 
 fn check_ids(nodes: &[NodeId]) -> Result<(), CertsError> {

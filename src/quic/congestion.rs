@@ -135,11 +135,7 @@ impl LossTolerant {
             effective: 0,
             changed: now,
             delay: Delay::new(now),
-            losses: Losses {
-                debt: 0,
-                batch_sent: now,
-                batch_lost: 0,
-            },
+            losses: Losses { debt: 0, batch_sent: now, batch_lost: 0 },
             acked: None,
             flight: 0,
             may_grow: true,
@@ -149,11 +145,9 @@ impl LossTolerant {
 
     /// Judges a loss that is rare enough to be stray. It is isolated if earlier ones have been made up for.
     fn on_rare_loss(&mut self, now: Instant, sent: Instant, lost: u64, isolated: bool) {
-        self.unreduced
-            .take_if(|(_, since)| now - *since > PATH_MEMORY);
+        self.unreduced.take_if(|(_, since)| now - *since > PATH_MEMORY);
         if self.delay.queue_stands() {
-            self.unreduced
-                .get_or_insert_with(|| (self.cubic.clone_box().into(), now));
+            self.unreduced.get_or_insert_with(|| (self.cubic.clone_box().into(), now));
             self.cubic.on_congestion_event(now, sent, false, lost);
             self.delay.reduced(now);
             self.changed = now;
@@ -195,14 +189,7 @@ impl LossTolerant {
 }
 
 impl Controller for LossTolerant {
-    fn on_ack(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        bytes: u64,
-        app_limited: bool,
-        rtt: &RttEstimator,
-    ) {
+    fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.acked = Some((self.acked.map_or(0, |it| it.0) + bytes, sent));
         let holds = app_limited || !self.may_grow;
         self.cubic.on_ack(now, sent, bytes, holds, rtt);
@@ -244,11 +231,7 @@ impl Controller for LossTolerant {
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self {
-            cubic: self.cubic.clone_box(),
-            unreduced: self.unreduced.clone(),
-            ..*self
-        })
+        Box::new(Self { cubic: self.cubic.clone_box(), unreduced: self.unreduced.clone(), ..*self })
     }
 
     fn initial_window(&self) -> u64 {
@@ -292,8 +275,7 @@ mod tests {
         /// Returns the percentage of `WINDOW` that is left.
         fn lose(&mut self, packets: u64) -> u64 {
             let sent = self.1 - Duration::from_millis(30);
-            self.0
-                .on_congestion_event(self.1, sent, false, packets * PACKET);
+            self.0.on_congestion_event(self.1, sent, false, packets * PACKET);
             self.left()
         }
 
@@ -316,23 +298,15 @@ mod tests {
         let mut path = Path::of_30_ms(WINDOW);
         assert_eq!(path.deliver(40, 50).lose(1), 100);
         assert_eq!(path.deliver(200, 35).lose(1), 70);
-        assert_eq!(
-            path.deliver(10, 35).lose(1),
-            70,
-            "sent before the reduction"
-        );
+        assert_eq!(path.deliver(10, 35).lose(1), 70, "sent before the reduction");
         assert_eq!(path.deliver(200, 30).deliver(200, 35).lose(1), 49);
     }
 
     #[test]
     fn a_loss_without_a_new_queue_undoes_a_recent_reduction_for_delay() {
-        for (lost, packets, ms, left) in [
-            (1, 200, 35, 100),
-            (1, 200, 30, 100),
-            (5, 200, 30, 70),
-            (1, 11_000, 30, 70),
-            (50, 2000, 30, 70),
-        ] {
+        for (lost, packets, ms, left) in
+            [(1, 200, 35, 100), (1, 200, 30, 100), (5, 200, 30, 70), (1, 11_000, 30, 70), (50, 2000, 30, 70)]
+        {
             let mut path = Path::of_30_ms(WINDOW);
             assert_eq!(path.deliver(200, 35).lose(lost), 70);
             assert_eq!(path.deliver(packets, ms).lose(1), left);
@@ -368,10 +342,7 @@ mod tests {
             let mut path = Path::of_30_ms(WINDOW);
             path.deliver(21_000, path_ms);
             let mut left_after_draining = || {
-                assert_eq!(
-                    path.deliver(400, path_ms).deliver(400, queued_ms).lose(1),
-                    70
-                );
+                assert_eq!(path.deliver(400, path_ms).deliver(400, queued_ms).lose(1), 70);
                 path.deliver(400, path_ms).lose(1)
             };
             assert_eq!(left_after_draining(), 100);

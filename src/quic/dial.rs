@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
-    ClientConfig, Connecting, Connection, Endpoint, NoneTokenStore, RecvStream, SendStream,
-    TransportConfig, VarInt,
+    ClientConfig, Connecting, Connection, Endpoint, NoneTokenStore, RecvStream, SendStream, TransportConfig, VarInt,
 };
 use tokio::runtime::Handle;
 
@@ -45,14 +44,9 @@ const ASK_AGAIN: Duration = Duration::from_secs(5);
 const LONGEST_LOOK_UP: Duration = Duration::from_secs(60);
 
 /// The quinn configuration of a dialled connection.
-pub(super) fn client_config(
-    crypto: Arc<QuicClientConfig>,
-    transport: TransportConfig,
-) -> ClientConfig {
+pub(super) fn client_config(crypto: Arc<QuicClientConfig>, transport: TransportConfig) -> ClientConfig {
     let mut config = ClientConfig::new(crypto);
-    config
-        .transport_config(Arc::new(transport))
-        .token_store(Arc::new(NoneTokenStore));
+    config.transport_config(Arc::new(transport)).token_store(Arc::new(NoneTokenStore));
     config
 }
 
@@ -77,9 +71,7 @@ impl Attempt<'_> {
     /// Resolves when the attempt should restart: the target or this node's credentials changed, or the
     /// peer has dialled in while the attempt has no answer, so its first packet was probably lost.
     async fn outdated(&self, shared: &Shared, peer: &Peer, class: LinkClass) {
-        while peer.target(class).as_ref() == Some(self.target)
-            && shared.generation() == self.generation
-        {
+        while peer.target(class).as_ref() == Some(self.target) && shared.generation() == self.generation {
             peer.changed(class).notified().await;
             if lock(&self.unanswered).is_some_and(|since| since.elapsed() > RETRY_AFTER) {
                 return;
@@ -110,15 +102,7 @@ impl Dialer {
         class: LinkClass,
         epoch: u64,
     ) -> Self {
-        Self {
-            shared,
-            endpoint,
-            socket_runtime,
-            peer,
-            class,
-            epoch,
-            dial_failures: DialFailures::default(),
-        }
+        Self { shared, endpoint, socket_runtime, peer, class, epoch, dial_failures: DialFailures::default() }
     }
 
     /// Keeps the connection while there is a target. Never returns.
@@ -253,11 +237,7 @@ impl Dialer {
             if let Ok(dialled) = self.dial_name(address, attempt).await {
                 if self.class == LinkClass::Control {
                     let (link, _, _) = &dialled;
-                    let advice = (self.clone()).advise(
-                        configured.clone(),
-                        address.clone(),
-                        Arc::clone(link),
-                    );
+                    let advice = (self.clone()).advise(configured.clone(), address.clone(), Arc::clone(link));
                     tokio::spawn(advice);
                 }
                 return Ok(dialled);
@@ -483,21 +463,13 @@ impl Dialer {
         connecting.map_err(|error| Reason::Address(address.to_string(), error.to_string()))
     }
 
-    async fn dial_address(
-        &mut self,
-        address: SocketAddr,
-        attempt: &Attempt<'_>,
-    ) -> Result<Opened, Reason> {
+    async fn dial_address(&mut self, address: SocketAddr, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
         *lock(&attempt.dialled) = Some(address);
         self.establish(self.connect(address)?, attempt).await
     }
 
     /// Completes the handshake and exchanges the hellos.
-    async fn establish(
-        &mut self,
-        mut connecting: Connecting,
-        attempt: &Attempt<'_>,
-    ) -> Result<Opened, Reason> {
+    async fn establish(&mut self, mut connecting: Connecting, attempt: &Attempt<'_>) -> Result<Opened, Reason> {
         let epoch = self.epoch;
         self.epoch = self.epoch.wrapping_add(1);
         let mut known = None;
@@ -524,12 +496,7 @@ impl Dialer {
 
     /// The connection is up once the peer's hello has arrived: in TLS 1.3 the acceptor verifies the dialer's
     /// certificate after the dialer's handshake is done.
-    async fn exchange(
-        &self,
-        connection: Connection,
-        attempt: &Attempt<'_>,
-        epoch: u64,
-    ) -> Result<Opened, Reason> {
+    async fn exchange(&self, connection: Connection, attempt: &Attempt<'_>, epoch: u64) -> Result<Opened, Reason> {
         let (shared, target) = (&self.shared, attempt.target);
         let node = match shared.named_node(&connection)? {
             Some(node) => node,
@@ -544,9 +511,7 @@ impl Dialer {
         send_hello(&mut send, &mine).await?;
         let hello = match read_hello(&mut recv).await {
             // The counter rose after this hello was written, and a newer hello overtook it.
-            Err(Reason::Theirs(CloseCode::RolledBack))
-                if lock(&shared.facts).meta_seq > mine.facts.meta_seq =>
-            {
+            Err(Reason::Theirs(CloseCode::RolledBack)) if lock(&shared.facts).meta_seq > mine.facts.meta_seq => {
                 return Err(Reason::Theirs(CloseCode::Rotating));
             }
             other => other?,
@@ -557,10 +522,7 @@ impl Dialer {
             let why = "the answering hello does not match".to_owned();
             return Err(Reason::Ours(CloseCode::BadHello, why));
         }
-        if target
-            .incarnation
-            .is_some_and(|wanted| wanted != hello.incarnation)
-        {
+        if target.incarnation.is_some_and(|wanted| wanted != hello.incarnation) {
             let why = format!("the peer is incarnation {}", hello.incarnation);
             return Err(Reason::Ours(CloseCode::WrongDestination, why));
         }
@@ -619,30 +581,20 @@ impl Dialer {
         let epoch = link.epoch();
         let compresses = self.shared.sends_with(link).lz4;
         let compressor = compresses.then(|| Arc::clone(&self.shared.compressor));
-        self.peer
-            .send_queue(class, false)
-            .open_with(epoch, compressor);
+        self.peer.send_queue(class, false).open_with(epoch, compressor);
         tracing::debug!(peer = %link.replica, ?class, epoch, "up");
         self.shared.emit(NetworkEvent::Up {
             peer: link.replica,
             class,
             epoch,
-            facts: PeerFacts {
-                facts: link.facts.clone(),
-                remote: Some(link.connection.remote_address()),
-            },
+            facts: PeerFacts { facts: link.facts.clone(), remote: Some(link.connection.remote_address()) },
         });
     }
 
     fn down(&self, class: Class, epoch: u64, reason: String) {
         self.peer.send_queue(class, false).close(epoch);
         tracing::debug!(node = self.peer.node, ?class, epoch, %reason, "down");
-        self.shared.emit(NetworkEvent::Down {
-            node: self.peer.node,
-            class,
-            epoch,
-            reason,
-        });
+        self.shared.emit(NetworkEvent::Down { node: self.peer.node, class, epoch, reason });
     }
 
     async fn serve_stream(
@@ -705,11 +657,7 @@ mod tests {
         let options = TransportOptions::new(listen, credentials, Incarnation([1; 16]));
         let shared = Shared::new(&options, Default::default(), Arc::new(|_| ()));
         let (peer, class) = (shared.peer(2), LinkClass::Control);
-        let at = |port: u16| PeerAddress {
-            node: 2,
-            incarnation: None,
-            address: format!("127.0.0.1:{port}"),
-        };
+        let at = |port: u16| PeerAddress { node: 2, incarnation: None, address: format!("127.0.0.1:{port}") };
         let restarts = |answered: bool, age: Duration, change: &dyn Fn()| {
             let target = at(1);
             *lock(&peer.target) = Some(target.clone());

@@ -30,10 +30,9 @@ impl DialFailures {
             // That node may start again with an empty directory, and listens only briefly before it founds a cluster.
             Reason::Theirs(CloseCode::WrongDestination) => Redial::Slow(BACKOFF_MAX),
             Reason::Ours(code, _) | Reason::Theirs(code) => code.redial(),
-            Reason::TheirsUnknown(_)
-            | Reason::Certificate(_)
-            | Reason::OwnCertificate(_)
-            | Reason::Tls(_) => Redial::Slow(SLOW_RETRY),
+            Reason::TheirsUnknown(_) | Reason::Certificate(_) | Reason::OwnCertificate(_) | Reason::Tls(_) => {
+                Redial::Slow(SLOW_RETRY)
+            }
             _ => Redial::Backoff,
         };
         let limit = match redial {
@@ -47,11 +46,7 @@ impl DialFailures {
                 doubled(self.malformed + 5, BACKOFF_LONG)
             }
         };
-        if limit.is_zero() {
-            limit
-        } else {
-            Duration::from_micros(up_to(limit.as_micros() as u64))
-        }
+        if limit.is_zero() { limit } else { Duration::from_micros(up_to(limit.as_micros() as u64)) }
     }
 }
 

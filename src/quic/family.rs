@@ -10,11 +10,7 @@ use crate::types::NodeId;
 static HAS_ONLY_IPV6: LazyLock<bool> = LazyLock::new(has_only_ipv6);
 
 /// Warns if a socket at `local` can reach none of a peer's addresses. Returns whether it did.
-pub(super) fn warn_of_other_family(
-    node: NodeId,
-    local: SocketAddr,
-    addresses: &[SocketAddr],
-) -> bool {
+pub(super) fn warn_of_other_family(node: NodeId, local: SocketAddr, addresses: &[SocketAddr]) -> bool {
     let is_other = |address| is_other_family(local, address, || *HAS_ONLY_IPV6);
     if addresses.is_empty() || !addresses.iter().copied().all(is_other) {
         return false;

@@ -50,12 +50,7 @@ fn make() -> Result<Files, String> {
         leaf,
         key: PrivateKeyDer::from_pem_slice(node.peer.key.as_bytes()).map_err(unread)?,
         crl: CertificateRevocationListDer::from_pem_slice(crl.as_bytes()).map_err(unread)?,
-        pem: [
-            ca.cert.clone(),
-            node.peer.cert.clone(),
-            node.peer.key.clone(),
-            crl.to_owned(),
-        ],
+        pem: [ca.cert.clone(), node.peer.cert.clone(), node.peer.key.clone(), crl.to_owned()],
     })
 }
 
@@ -68,9 +63,7 @@ pub fn uri(bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     };
     match Identity::parse(text) {
-        Ok(identity) if identity.to_string() != text => {
-            Err(format!("{text:?} is taken as {identity}"))
-        }
+        Ok(identity) if identity.to_string() != text => Err(format!("{text:?} is taken as {identity}")),
         _ => Ok(()),
     }
 }
@@ -125,11 +118,7 @@ pub fn trust(bytes: &[u8]) -> Result<(), String> {
         return Ok(());
     };
     let same = credentials.cluster() == files.identity.cluster && credentials.node() == 1;
-    if same {
-        Ok(())
-    } else {
-        Err(format!("node {} of another name", credentials.node()))
-    }
+    if same { Ok(()) } else { Err(format!("node {} of another name", credentials.node())) }
 }
 
 /// A running endpoint, a connected peer, and the socket that sends the fuzzed datagrams.
@@ -176,11 +165,7 @@ fn beats() -> (EventSink, Receiver<u64>) {
     let beat = Mutex::new(beat);
     let sink = move |events: &mut Vec<NetworkEvent>| {
         for event in events.drain(..) {
-            if let NetworkEvent::Message {
-                message: Message::Heartbeat(came),
-                ..
-            } = event
-            {
+            if let NetworkEvent::Message { message: Message::Heartbeat(came), .. } = event {
                 let _ = lock(&beat).send(came.seq);
             }
         }
@@ -195,15 +180,8 @@ fn streams() -> (EventSink, Receiver<Option<u64>>) {
     let sink = move |events: &mut Vec<NetworkEvent>| {
         for event in events.drain(..) {
             let now = match event {
-                NetworkEvent::Up {
-                    class: Class::Control,
-                    epoch,
-                    ..
-                } => Some(epoch),
-                NetworkEvent::Down {
-                    class: Class::Control,
-                    ..
-                } => None,
+                NetworkEvent::Up { class: Class::Control, epoch, .. } => Some(epoch),
+                NetworkEvent::Down { class: Class::Control, .. } => None,
                 _ => continue,
             };
             let _ = lock(&stream).send(now);
@@ -220,11 +198,7 @@ impl Live {
         let mut peer = started(&certs, 2, of_peer)?;
         let stranger = UdpSocket::bind(nowhere()).map_err(text)?;
         let own = stranger.local_addr().map_err(text)?;
-        let at = |node, address: SocketAddr| PeerAddress {
-            node,
-            incarnation: None,
-            address: address.to_string(),
-        };
+        let at = |node, address: SocketAddr| PeerAddress { node, incarnation: None, address: address.to_string() };
         let one = at(1, node.local_addr());
         peer.set_peers(&[one.clone(), at(3, own)]);
         let timeout = stranger.set_read_timeout(Some(TIMEOUT));
@@ -235,17 +209,7 @@ impl Live {
         peer.set_peers(std::slice::from_ref(&one));
         let up = streams.recv_timeout(TIMEOUT);
         let epoch = up.map_err(text)?.ok_or("it is not up")?;
-        Ok(Self {
-            node,
-            peer,
-            epoch,
-            seq: 0,
-            beats,
-            streams,
-            at: one,
-            stranger,
-            first,
-        })
+        Ok(Self { node, peer, epoch, seq: 0, beats, streams, at: one, stranger, first })
     }
 
     /// Has the peer close its connections and dial again.
@@ -285,10 +249,7 @@ impl Live {
         }
         match self.beats.recv_timeout(TIMEOUT) {
             Ok(seq) if seq == self.seq => Ok(()),
-            other => Err(format!(
-                "{other:?} came for {} on the healthy link",
-                self.seq
-            )),
+            other => Err(format!("{other:?} came for {} on the healthy link", self.seq)),
         }
     }
 }
@@ -427,8 +388,7 @@ mod tests {
         let [ca, cert, key, crl] = [ca, cert, key, crl].map(|text| text.as_bytes());
         let whole = Credentials::from_pem(ca, cert, key, crl).expect("good");
         assert_eq!(whole.node(), 1);
-        let key =
-            CertifiedKey::from_der(vec![files.leaf.clone()], files.key.clone_key(), &provider());
+        let key = CertifiedKey::from_der(vec![files.leaf.clone()], files.key.clone_key(), &provider());
         let (cas, crls) = (vec![files.ca.clone()], vec![files.crl.clone()]);
         let key = Arc::new(key.expect("good"));
         Credentials::check(cas, crls, key, Clock::system()).expect("good");

@@ -101,8 +101,7 @@ impl Identity {
     /// # Errors
     /// If there is not exactly one, or it is not in canonical form.
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
-        let parsed =
-            webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
+        let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
         let mut uris = parsed.valid_uri_names();
         let (first, more) = (uris.next(), uris.count());
         match first {
@@ -146,10 +145,7 @@ impl Identity {
     ///
     /// # Errors
     /// If it is not such a certificate, or its DNS name does not match.
-    pub fn peer_of(
-        certificate: &CertificateDer<'_>,
-        cluster: ClusterId,
-    ) -> Result<NodeId, IdentityError> {
+    pub fn peer_of(certificate: &CertificateDer<'_>, cluster: ClusterId) -> Result<NodeId, IdentityError> {
         let identity = Self::of_certificate(certificate)?;
         let Role::Peer(node) = identity.role else {
             return Err(IdentityError::NotPeer);
@@ -157,8 +153,7 @@ impl Identity {
         if identity.cluster != cluster {
             return Err(IdentityError::OtherCluster(identity.cluster));
         }
-        let parsed =
-            webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
+        let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
         let wanted = peer_dns_name(cluster, node);
         let mut names = parsed.valid_dns_names();
         if names.next() != Some(wanted.as_str()) || names.next().is_some() {
@@ -211,13 +206,7 @@ mod tests {
 
     #[test]
     fn canonical_names_parse_and_print_the_same() {
-        for path in [
-            "peer/1",
-            "peer/18446744073709551615",
-            "edge/7",
-            "client/reader/a",
-            "client/operator/ops-2",
-        ] {
+        for path in ["peer/1", "peer/18446744073709551615", "edge/7", "client/reader/a", "client/operator/ops-2"] {
             let uri = format!("{SCHEME}{CLUSTER}/{path}");
             let identity = Identity::parse(&uri).expect("canonical");
             assert_eq!(identity.to_string(), uri);
@@ -247,11 +236,7 @@ mod tests {
             format!("{SCHEME}{CLUSTER}/client/reader/a?b"),
             format!("{SCHEME}user@{CLUSTER}/peer/1"),
         ] {
-            assert_eq!(
-                Identity::parse(&uri),
-                Err(IdentityError::NotCanonical),
-                "{uri}"
-            );
+            assert_eq!(Identity::parse(&uri), Err(IdentityError::NotCanonical), "{uri}");
         }
     }
 }

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use quinn::{
-    AckFrequencyConfig, Connection, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
-};
+use quinn::{AckFrequencyConfig, Connection, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
 use super::congestion::CongestionControl;
 use crate::config::limits::{MAX_FRAME_BODY, MAX_INFLIGHT, MAX_INFLIGHT_APPENDS};
@@ -164,8 +162,7 @@ impl Tuning {
     /// The silence after which a dialer sends a packet. Most connections of an idle cluster carry nothing else. Three
     /// heartbeats are at most an election timeout, in which a peer's restart should be noticed.
     pub(super) fn keep_alive(&self) -> Duration {
-        Duration::from_millis(self.heartbeat_ms.saturating_mul(3))
-            .clamp(IDLE_TIMEOUT_MIN / 4, self.idle_timeout / 4)
+        Duration::from_millis(self.heartbeat_ms.saturating_mul(3)).clamp(IDLE_TIMEOUT_MIN / 4, self.idle_timeout / 4)
     }
 }
 
@@ -188,10 +185,7 @@ pub(super) fn transport_config(side: Side, tuning: Tuning) -> TransportConfig {
     acks.max_ack_delay(Some(ACK_DELAY));
     // A late packet is acknowledged at once, before it counts as lost.
     acks.reordering_threshold(VarInt::from_u32(1));
-    config
-        .ack_frequency_config(Some(acks))
-        .packet_threshold(LOST_AFTER_PACKETS)
-        .time_threshold(LOST_AFTER_ROUND_TRIPS);
+    config.ack_frequency_config(Some(acks)).packet_threshold(LOST_AFTER_PACKETS).time_threshold(LOST_AFTER_ROUND_TRIPS);
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(tuning.mtu.bound());
     if tuning.mtu == Mtu::Loopback {
@@ -266,10 +260,7 @@ mod tests {
             discover_up_to(route, &mut config);
             // quinn's settings have no getters.
             let shown = format!("{config:?}");
-            assert!(
-                shown.contains(&format!("upper_bound: {bound},")),
-                "{route}: {shown}"
-            );
+            assert!(shown.contains(&format!("upper_bound: {bound},")), "{route}: {shown}");
         }
     }
 }

@@ -157,10 +157,7 @@ fn show_link(labels: &Labels, (_, class, dialled): LinkId, link: Option<&PeerTra
     set(CWND, link.map(|link| link.cwnd as f64));
     set(MTU, link.map(|link| link.mtu.into()));
     set(EPOCH, link.map(|link| f64::from(link.epoch as u32)));
-    set(
-        QUEUE,
-        Some(link.map_or(0.0, |link| link.queued_bytes as f64)),
-    );
+    set(QUEUE, Some(link.map_or(0.0, |link| link.queued_bytes as f64)));
     // Only the core's requests have answers.
     if dialled && class.messages().is_some() {
         let oldest = link.and_then(|link| link.oldest_unanswered);

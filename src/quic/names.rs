@@ -87,10 +87,7 @@ impl Name {
     }
 
     /// Joins the running look-up, or begins one, which calls `failed` if it fails or is slow.
-    pub(super) fn look_up(
-        self: &Arc<Self>,
-        failed: impl FnOnce(&Reason) + Send + 'static,
-    ) -> LookUp {
+    pub(super) fn look_up(self: &Arc<Self>, failed: impl FnOnce(&Reason) + Send + 'static) -> LookUp {
         let begin = || {
             let (name, begun) = (Arc::clone(self), Instant::now());
             let (sender, result) = watch::channel(None);
@@ -153,9 +150,8 @@ pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
 
 /// The names that tests resolve themselves, each with the delay and the answer.
 #[cfg(test)]
-pub(super) static RECORDS: Mutex<
-    std::collections::BTreeMap<&str, (std::time::Duration, Option<SocketAddr>)>,
-> = Mutex::new(std::collections::BTreeMap::new());
+pub(super) static RECORDS: Mutex<std::collections::BTreeMap<&str, (std::time::Duration, Option<SocketAddr>)>> =
+    Mutex::new(std::collections::BTreeMap::new());
 
 #[cfg(test)]
 mod tests {
@@ -192,12 +188,7 @@ mod tests {
         for _ in 0..3 {
             let report = report.clone();
             let mut look_up = name.look_up(move |why| report.send(why.name()).expect("heard"));
-            assert!(
-                look_up
-                    .until(Instant::now() + HELLO_TIMEOUT)
-                    .await
-                    .is_none()
-            );
+            assert!(look_up.until(Instant::now() + HELLO_TIMEOUT).await.is_none());
         }
         tokio::time::sleep(3 * HELLO_TIMEOUT).await;
         assert_eq!(name.known(), [address]);

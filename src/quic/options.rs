@@ -71,9 +71,7 @@ impl TransportOptions {
 pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) -> Tuning {
     Tuning {
         heartbeat_ms: options.heartbeat_interval_ms,
-        idle_timeout: options
-            .idle_timeout
-            .clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
+        idle_timeout: options.idle_timeout.clamp(IDLE_TIMEOUT_MIN, IDLE_TIMEOUT_MAX),
         mtu: options.mtu(),
         congestion,
     }
@@ -88,9 +86,6 @@ const MIN_RECEIVED_PAYLOAD: u16 = 1472;
 pub(super) fn payload(options: &TransportOptions) -> u16 {
     match options.mtu() {
         Mtu::Route => JUMBO_MTU,
-        other => other
-            .bound()
-            .saturating_add(RECEIVE_HEADROOM)
-            .max(MIN_RECEIVED_PAYLOAD),
+        other => other.bound().saturating_add(RECEIVE_HEADROOM).max(MIN_RECEIVED_PAYLOAD),
     }
 }

@@ -77,11 +77,7 @@ impl Peer {
     }
 
     pub(super) fn send_queue(&self, class: Class, replies: bool) -> &SendQueue {
-        let queues = if replies {
-            &self.replies
-        } else {
-            &self.requests
-        };
+        let queues = if replies { &self.replies } else { &self.requests };
         &queues[class as usize]
     }
 
@@ -168,11 +164,7 @@ mod tests {
     #[test]
     fn other_addresses_of_a_peer_are_tried_after_the_configured_one() {
         let (peer, from) = (Peer::new(2), SocketAddr::from(([127, 0, 0, 1], 1)));
-        let target = PeerAddress {
-            node: 2,
-            incarnation: None,
-            address: "old:1".to_owned(),
-        };
+        let target = PeerAddress { node: 2, incarnation: None, address: "old:1".to_owned() };
         assert_eq!(peer.addresses(&target), ["old:1"]);
         *lock(&peer.other_addresses) = vec!["new:1".to_owned(), "old:1".to_owned()];
         for stated in ["", "0.0.0.0:7", "127.0.0.1:0", "new:1"] {

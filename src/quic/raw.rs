@@ -54,25 +54,13 @@ impl RawEnd {
     ///
     /// # Errors
     /// If the endpoint cannot be set up.
-    pub fn seeded(
-        options: TransportOptions,
-        socket: Arc<dyn AsyncUdpSocket>,
-        seed: u8,
-    ) -> io::Result<Self> {
+    pub fn seeded(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>, seed: u8) -> io::Result<Self> {
         Self::new(options, socket, Some([seed; 32]))
     }
 
-    fn new(
-        options: TransportOptions,
-        socket: Arc<dyn AsyncUdpSocket>,
-        seed: Option<[u8; 32]>,
-    ) -> io::Result<Self> {
+    fn new(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>, seed: Option<[u8; 32]>) -> io::Result<Self> {
         let endpoint = new_endpoint(&options, Default::default(), socket, seed)?;
-        Ok(Self {
-            options,
-            endpoint,
-            adjust: |_| {},
-        })
+        Ok(Self { options, endpoint, adjust: |_| {} })
     }
 
     /// Listens on quinn's own socket, with default buffers and without splitting batches. Must be called within a
@@ -88,8 +76,7 @@ impl RawEnd {
     /// Changes the settings of later connections.
     #[must_use]
     pub fn adjusted(mut self, adjust: Adjust) -> Self {
-        let mut transport =
-            transport_config(Side::Accept, tuning(&self.options, Default::default()));
+        let mut transport = transport_config(Side::Accept, tuning(&self.options, Default::default()));
         adjust(&mut transport);
         let server = server_config(&self.options.credentials, transport);
         self.endpoint.set_server_config(Some(server));
@@ -109,15 +96,9 @@ impl RawEnd {
     ///
     /// # Errors
     /// If the node cannot be reached or another one answers.
-    pub async fn dial(
-        &self,
-        to: SocketAddr,
-        node: NodeId,
-        class: LinkClass,
-    ) -> io::Result<Connection> {
+    pub async fn dial(&self, to: SocketAddr, node: NodeId, class: LinkClass) -> io::Result<Connection> {
         let credentials = &self.options.credentials;
-        let mut transport =
-            transport_config(Side::Dial(class), tuning(&self.options, Default::default()));
+        let mut transport = transport_config(Side::Dial(class), tuning(&self.options, Default::default()));
         (self.adjust)(&mut transport);
         let config = client_config(credentials.client(), transport);
         let name = peer_dns_name(credentials.cluster(), node);

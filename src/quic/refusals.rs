@@ -100,17 +100,11 @@ impl Reason {
     /// Whether one end refused the other, rather than a connection being lost.
     pub(super) fn is_refusal(&self) -> bool {
         match self {
-            Self::Ours(code, _) | Self::Theirs(code) => !matches!(
-                code,
-                CloseCode::Shutdown | CloseCode::Replaced | CloseCode::Rotating
-            ),
-            Self::TheirsUnknown(_)
-            | Self::Certificate(_)
-            | Self::OwnCertificate(_)
-            | Self::Tls(_) => true,
-            Self::Dns(..) | Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => {
-                false
+            Self::Ours(code, _) | Self::Theirs(code) => {
+                !matches!(code, CloseCode::Shutdown | CloseCode::Replaced | CloseCode::Rotating)
             }
+            Self::TheirsUnknown(_) | Self::Certificate(_) | Self::OwnCertificate(_) | Self::Tls(_) => true,
+            Self::Dns(..) | Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => false,
         }
     }
 
@@ -122,9 +116,7 @@ impl Reason {
                 "compare the peer's certificate, its dates and CA with this node's CA bundle; \
                  `conveyor-raft certs` makes new ones"
             }
-            Self::OwnCertificate(_) => {
-                "compare this node's certificate, its dates and CA with the peer's CA bundle"
-            }
+            Self::OwnCertificate(_) => "compare this node's certificate, its dates and CA with the peer's CA bundle",
             Self::Tls(_) => "see that both run conveyor-raft and show a certificate",
             Self::Dns(..) | Self::Address(..) => "check the peer's address",
             Self::Timeout | Self::Lost(_) | Self::Stream(_) => "check the network",
@@ -157,24 +149,18 @@ impl From<ConnectionError> for Reason {
                 let number = close.error_code.into_inner();
                 CloseCode::from_number(number).map_or(Self::TheirsUnknown(number), Self::Theirs)
             }
-            ConnectionError::TransportError(error) => {
-                match u64::from(error.code).checked_sub(CRYPTO) {
-                    Some(alert) if alert_name(alert).is_some() => {
-                        Self::Certificate(explain(error.reason))
-                    }
-                    Some(_) => Self::Tls(error.reason),
-                    None => Self::Lost(error.to_string()),
-                }
-            }
-            ConnectionError::ConnectionClosed(close) => {
-                match u64::from(close.error_code).checked_sub(CRYPTO) {
-                    Some(alert) => match alert_name(alert) {
-                        Some(name) => Self::OwnCertificate(name),
-                        None => Self::Tls(format!("the peer sent alert {alert}")),
-                    },
-                    None => Self::Lost(format!("closed by the peer: {}", close.error_code)),
-                }
-            }
+            ConnectionError::TransportError(error) => match u64::from(error.code).checked_sub(CRYPTO) {
+                Some(alert) if alert_name(alert).is_some() => Self::Certificate(explain(error.reason)),
+                Some(_) => Self::Tls(error.reason),
+                None => Self::Lost(error.to_string()),
+            },
+            ConnectionError::ConnectionClosed(close) => match u64::from(close.error_code).checked_sub(CRYPTO) {
+                Some(alert) => match alert_name(alert) {
+                    Some(name) => Self::OwnCertificate(name),
+                    None => Self::Tls(format!("the peer sent alert {alert}")),
+                },
+                None => Self::Lost(format!("closed by the peer: {}", close.error_code)),
+            },
             ConnectionError::TimedOut => Self::Timeout,
             other => Self::Lost(other.to_string()),
         }
@@ -256,10 +242,7 @@ impl Refusals {
                 state.recent.remove(&key);
             }
         }
-        let fresh = Recent {
-            logged: now,
-            suppressed: 0,
-        };
+        let fresh = Recent { logged: now, suppressed: 0 };
         state.recent.insert((name, who), fresh);
         Some(0)
     }

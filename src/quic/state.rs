@@ -82,9 +82,7 @@ pub(super) struct Shared {
 
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared")
-            .field("me", &self.me)
-            .finish_non_exhaustive()
+        f.debug_struct("Shared").field("me", &self.me).finish_non_exhaustive()
     }
 }
 
@@ -93,21 +91,13 @@ impl Shared {
         NodeLabels::new(self.cluster, self.me.node)
     }
 
-    pub(super) fn new(
-        options: &TransportOptions,
-        congestion: CongestionControl,
-        sink: EventSink,
-    ) -> Arc<Self> {
+    pub(super) fn new(options: &TransportOptions, congestion: CongestionControl, sink: EventSink) -> Arc<Self> {
         let in_use = InUse::default();
-        let handshakes = [MAX_HANDSHAKES, MEMBER_HANDSHAKES]
-            .map(|permits| in_use.semaphore("handshakes", permits));
+        let handshakes = [MAX_HANDSHAKES, MEMBER_HANDSHAKES].map(|permits| in_use.semaphore("handshakes", permits));
         let shared = Arc::new(Self {
             me: ReplicaId::new(options.credentials.node(), options.incarnation),
             cluster: options.credentials.cluster(),
-            current: Mutex::new(Generation {
-                number: 1,
-                credentials: options.credentials.clone(),
-            }),
+            current: Mutex::new(Generation { number: 1, credentials: options.credentials.clone() }),
             has_trusted_company: options.credentials.peer_name().is_some().into(),
             endpoint: Mutex::default(),
             strict_expiry: options.strict_expiry,
@@ -158,29 +148,18 @@ impl Shared {
         declare("messages without an answer", |it| {
             it.sum_of_peers(|peer| peer.send_queues().map(SendQueue::unanswered).sum())
         });
-        declare("proposals and questions passed on", |it| {
-            it.sum_of_peers(|peer| peer.forwards.held())
-        });
+        declare("proposals and questions passed on", |it| it.sum_of_peers(|peer| peer.forwards.held()));
     }
 
     /// Queues count only while the transport runs.
     fn sum_of_peers(&self, used: fn(&Peer) -> usize) -> usize {
-        if lock(&self.endpoint).is_some() {
-            lock(&self.peers).values().map(|peer| used(peer)).sum()
-        } else {
-            0
-        }
+        if lock(&self.endpoint).is_some() { lock(&self.peers).values().map(|peer| used(peer)).sum() } else { 0 }
     }
 
     /// The number of open connections that no task serves.
     fn unserved(&self) -> usize {
-        let open = lock(&self.endpoint)
-            .as_ref()
-            .map_or(0, Endpoint::open_connections);
-        let dialled: usize = lock(&self.peers)
-            .values()
-            .map(|peer| peer.counters.handshakes())
-            .sum();
+        let open = lock(&self.endpoint).as_ref().map_or(0, Endpoint::open_connections);
+        let dialled: usize = lock(&self.peers).values().map(|peer| peer.counters.handshakes()).sum();
         let room = self.handshakes.iter().map(|room| room.available_permits());
         let accepted = MAX_HANDSHAKES + MEMBER_HANDSHAKES - room.sum::<usize>();
         open.saturating_sub(dialled + accepted + lock(&self.links).len())
@@ -191,10 +170,7 @@ impl Shared {
         if !extensions_fit(&lock(&self.facts)) {
             return Extensions::default();
         }
-        Extensions {
-            lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4,
-            ..link.extensions
-        }
+        Extensions { lz4: link.extensions.lz4 && *lock(&self.compression) == PeerCompression::Lz4, ..link.extensions }
     }
 
     pub(super) fn emit(&self, event: NetworkEvent) {
@@ -248,11 +224,7 @@ impl Shared {
         let of_peer = links.iter().filter(|link| link.peer.node == node);
         let mut links: Vec<_> = of_peer.map(|link| link.stats()).collect();
         links.sort_by_key(|link| (link.class, !link.dialled));
-        PeerTransport {
-            dialled: peer.counters.dialled(),
-            links,
-            frames: peer.counters.frames(),
-        }
+        PeerTransport { dialled: peer.counters.dialled(), links, frames: peer.counters.frames() }
     }
 }
 
@@ -282,11 +254,7 @@ mod tests {
         for _ in 0..2 {
             two.accepted_from(LinkClass::Control, at(1), "");
             assert!(!shared.is_members_address(at(1)), "it is no member");
-            *lock(&two.target) = Some(PeerAddress {
-                node: 2,
-                incarnation: None,
-                address: at(1).to_string(),
-            });
+            *lock(&two.target) = Some(PeerAddress { node: 2, incarnation: None, address: at(1).to_string() });
             assert!(shared.is_members_address(at(1)));
             two.accepted_from(LinkClass::Data, at(2), "");
             assert!(!shared.is_members_address(at(1)) && shared.is_members_address(at(2)));

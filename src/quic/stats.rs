@@ -140,13 +140,7 @@ impl Default for PeerCounters {
             sent: Default::default(),
             received: Default::default(),
             classes: LinkClass::ALL.map(|class| {
-                Mutex::new(DialledClass {
-                    class,
-                    state: LinkState::Down,
-                    connects: 0,
-                    stalls: 0,
-                    downs: Vec::new(),
-                })
+                Mutex::new(DialledClass { class, state: LinkState::Down, connects: 0, stalls: 0, downs: Vec::new() })
             }),
         }
     }
@@ -184,9 +178,7 @@ impl PeerCounters {
     pub(super) fn handshakes(&self) -> usize {
         let under_way = [LinkState::Dialling, LinkState::Hello];
         let classes = self.classes.iter();
-        classes
-            .filter(|of| under_way.contains(&lock(of).state))
-            .count()
+        classes.filter(|of| under_way.contains(&lock(of).state)).count()
     }
 }
 

@@ -37,12 +37,7 @@ impl Drop for ReportPanic {
 
 /// Watches the certificates and exports metrics. Never returns.
 pub(super) async fn periodic_work(shared: Arc<Shared>) {
-    tokio::join!(
-        shared.follow_clock(),
-        watch_expiry(&shared),
-        shared.close_untrusted(),
-        export_metrics(&shared)
-    );
+    tokio::join!(shared.follow_clock(), watch_expiry(&shared), shared.close_untrusted(), export_metrics(&shared));
 }
 
 /// Warns before certificates expire, and closes connections of expired ones if `strict_expiry` is

@@ -20,9 +20,7 @@ use super::tls::{WRONG_CLOCK, since_epoch};
 use super::{Credentials, RaftTransport, Secret, TransportOptions};
 use crate::concurrency::lock;
 use crate::core::{AppendAck, AppendStatus, Class, Message};
-use crate::network::{
-    EventSink, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
-};
+use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
 use crate::types::random::Random;
 use crate::types::{Incarnation, LogId, NodeId, ReplicaId};
 use crate::wire::Hello;
@@ -58,19 +56,11 @@ impl Node {
                 let _ = lock(&sender).send(event);
             }
         });
-        Self {
-            id: options.credentials.node(),
-            transport: RaftTransport::bind(options, sink).expect("bound"),
-            events,
-        }
+        Self { id: options.credentials.node(), transport: RaftTransport::bind(options, sink).expect("bound"), events }
     }
 
     fn at(&self, address: SocketAddr) -> PeerAddress {
-        PeerAddress {
-            node: self.id,
-            incarnation: None,
-            address: address.to_string(),
-        }
+        PeerAddress { node: self.id, incarnation: None, address: address.to_string() }
     }
 
     fn peer(&self) -> PeerAddress {
@@ -83,11 +73,8 @@ impl Node {
         while !peers.is_empty() {
             let left = end.saturating_duration_since(Instant::now());
             let event = self.events.recv_timeout(left);
-            if let NetworkEvent::Up {
-                peer,
-                class: Class::Control,
-                ..
-            } = event.unwrap_or_else(|_| panic!("not up: {peers:?}"))
+            if let NetworkEvent::Up { peer, class: Class::Control, .. } =
+                event.unwrap_or_else(|_| panic!("not up: {peers:?}"))
             {
                 peers.retain(|node| *node != peer.node);
             }
@@ -107,11 +94,7 @@ fn packets_grow_to_jumbo_frames_unless_either_end_has_a_limit() {
         (None, Some(1452), largest.min(1479)),
     ] {
         let [mut one, two] = [(1, dialer), (2, acceptor)].map(|(id, mtu)| {
-            Node::start(TransportOptions {
-                listen: ([0, 0, 0, 0], 0).into(),
-                mtu,
-                ..options(&certs, id)
-            })
+            Node::start(TransportOptions { listen: ([0, 0, 0, 0], 0).into(), mtu, ..options(&certs, id) })
         });
         let address = ([127, 0, 0, 1], two.transport.local_addr().port());
         one.transport.set_peers(&[two.at(address.into())]);
@@ -159,12 +142,8 @@ fn a_node_with_a_secret_connects_once_its_clock_is_right() {
 #[test]
 fn idle_connections_are_silent_between_slow_heartbeats() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
-    let [mut one, two] = [1, 2].map(|id| {
-        Node::start(TransportOptions {
-            heartbeat_interval_ms: 1000,
-            ..options(&certs, id)
-        })
-    });
+    let [mut one, two] =
+        [1, 2].map(|id| Node::start(TransportOptions { heartbeat_interval_ms: 1000, ..options(&certs, id) }));
     one.transport.set_peers(&[two.peer()]);
     one.up(vec![2]);
     let observer = one.transport.observer();
@@ -181,14 +160,8 @@ fn idle_connections_are_silent_between_slow_heartbeats() {
 fn idle_connections_survive_different_idle_timeouts() {
     let certs = generate("test", &[1, 2], &[]).expect("certificates");
     let short = Duration::from_secs(1);
-    let mut one = Node::start(TransportOptions {
-        heartbeat_interval_ms: 1000,
-        ..options(&certs, 1)
-    });
-    let two = Node::start(TransportOptions {
-        idle_timeout: short,
-        ..options(&certs, 2)
-    });
+    let mut one = Node::start(TransportOptions { heartbeat_interval_ms: 1000, ..options(&certs, 1) });
+    let two = Node::start(TransportOptions { idle_timeout: short, ..options(&certs, 2) });
     one.transport.set_peers(&[two.peer()]);
     one.up(vec![2]);
     let observer = one.transport.observer();
@@ -213,17 +186,9 @@ fn a_peer_is_dialled_where_it_last_answered_whatever_dns_says() {
     let [mut one, two, other] = [1, 2, 3].map(|id| Node::start(options(&certs, id)));
     let [right, wrong] = [&two, &other].map(|node| Some(node.transport.local_addr()));
     let (at_once, never) = (Duration::ZERO, 100 * TIMEOUT);
-    let peer = PeerAddress {
-        address: NAME.to_owned(),
-        ..two.peer()
-    };
+    let peer = PeerAddress { address: NAME.to_owned(), ..two.peer() };
     let observer = one.transport.observer();
-    for record in [
-        (at_once, right),
-        (at_once, None),
-        (at_once, wrong),
-        (never, None),
-    ] {
+    for record in [(at_once, right), (at_once, None), (at_once, wrong), (never, None)] {
         lock(&super::names::RECORDS).insert(NAME, record);
         one.transport.set_peers(std::slice::from_ref(&peer));
         one.up(vec![2]);
@@ -245,10 +210,7 @@ fn a_peer_listed_by_ip_is_dialled_where_it_connects_from_unless_it_is_to_vote() 
     let silent = UdpSocket::bind(("127.0.0.1", 0)).expect("bound");
     let published = silent.local_addr().expect("address");
     let [mut one, mut two] = [1, 2].map(|id| Node::start(options(&certs, id)));
-    two.transport.set_local(&LocalFacts {
-        peer_address: published.to_string(),
-        ..LocalFacts::default()
-    });
+    two.transport.set_local(&LocalFacts { peer_address: published.to_string(), ..LocalFacts::default() });
     two.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(published)]);
     one.up(vec![2]);
@@ -306,10 +268,7 @@ fn a_future_voter_proves_its_published_port_although_an_old_flow_leads_elsewhere
     let container = two.transport.local_addr();
     let host = Runtime::new().expect("a runtime");
     host.spawn(publish(port, container, one.transport.local_addr()));
-    two.transport.set_local(&LocalFacts {
-        peer_address: published.to_string(),
-        ..LocalFacts::default()
-    });
+    two.transport.set_local(&LocalFacts { peer_address: published.to_string(), ..LocalFacts::default() });
     let observer = one.transport.observer();
     observer.set_future_voters(&[2]);
     two.transport.set_peers(&[one.peer()]);
@@ -327,10 +286,8 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
     let old = silent.local_addr().expect("address");
     let [mut one, mut two, mut three] = [1, 2, 3].map(|id| Node::start(options(&certs, id)));
     for node in [&mut two, &mut three] {
-        node.transport.set_local(&LocalFacts {
-            peer_address: node.transport.local_addr().to_string(),
-            ..LocalFacts::default()
-        });
+        node.transport
+            .set_local(&LocalFacts { peer_address: node.transport.local_addr().to_string(), ..LocalFacts::default() });
     }
     three.transport.set_peers(&[one.peer()]);
     one.transport.set_peers(&[two.at(old), three.at(old)]);
@@ -338,9 +295,7 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
     one.up(vec![2, 3]);
     let moved = |one: &Node| -> Vec<_> {
         let peers = one.transport.moved_peers().into_iter();
-        peers
-            .map(|(who, facts)| (who.node, facts.peer_address))
-            .collect()
+        peers.map(|(who, facts)| (who.node, facts.peer_address)).collect()
     };
     let found = |node: &Node| (node.id, node.transport.local_addr().to_string());
     let found = [found(&two), found(&three)];
@@ -358,18 +313,12 @@ fn moved_peers_are_found_at_listed_and_stated_addresses() {
 
     // Later another process answers there.
     drop(silent);
-    let _other = Node::start(TransportOptions {
-        listen: old,
-        ..options(&certs, 4)
-    });
+    let _other = Node::start(TransportOptions { listen: old, ..options(&certs, 4) });
     until(&one, &[]);
 
     // Another process answers at the old address of node 2, and that of node 3 cannot be looked up.
     let three_instead = two.at(three.transport.local_addr());
-    let unknown = PeerAddress {
-        address: "no port".to_owned(),
-        ..three.peer()
-    };
+    let unknown = PeerAddress { address: "no port".to_owned(), ..three.peer() };
     one.transport.set_peers(&[three_instead, unknown]);
     one.up(vec![2, 3]);
     std::thread::sleep(Duration::from_millis(300));
@@ -406,11 +355,8 @@ struct Dialer {
 
 impl Dialer {
     fn new(certs: &GeneratedCerts, id: NodeId) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .expect("runtime");
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime");
         let end = {
             let _inside = runtime.enter();
             RawEnd::bind(options(certs, id)).expect("bound")

@@ -29,11 +29,7 @@ pub(crate) fn default_threads() -> usize {
 }
 
 fn threads_for(cores: usize) -> usize {
-    if cores < FEWEST_CORES {
-        1
-    } else {
-        cores.min(MOST_BY_DEFAULT)
-    }
+    if cores < FEWEST_CORES { 1 } else { cores.min(MOST_BY_DEFAULT) }
 }
 
 /// The runtimes of a transport, each on a thread of its own. Dropping this ends the threads and waits for them.
@@ -50,11 +46,7 @@ pub(super) struct Threads {
 impl Threads {
     /// Starts at least one thread. They log within `span`.
     pub(super) fn start(count: usize, node: NodeId, span: &Span) -> io::Result<Self> {
-        let mut this = Self {
-            threads: Vec::new(),
-            stops: Vec::new(),
-            senders: HashMap::new(),
-        };
+        let mut this = Self { threads: Vec::new(), stops: Vec::new(), senders: HashMap::new() };
         let first = Builder::new_current_thread().enable_all().build()?;
         this.add(first, format!("raft-quic-{node}"), span)?;
         for nth in 1..count {
@@ -77,10 +69,8 @@ impl Threads {
             span.in_scope(|| runtime.run_until(stopped));
             drop(keeps_first);
         };
-        self.threads.push(NetworkThread {
-            runtime: handle,
-            thread: std::thread::Builder::new().name(name).spawn(run)?,
-        });
+        self.threads
+            .push(NetworkThread { runtime: handle, thread: std::thread::Builder::new().name(name).spawn(run)? });
         self.stops.push(Arc::new(stop));
         Ok(())
     }
@@ -199,11 +189,7 @@ mod tests {
 
     /// The index of the thread that each new peer gets while `nodes` are the peers.
     fn assign(threads: &mut Threads, nodes: &[NodeId]) -> Vec<usize> {
-        let peer = |&node: &NodeId| PeerAddress {
-            node,
-            incarnation: None,
-            address: String::new(),
-        };
+        let peer = |&node: &NodeId| PeerAddress { node, incarnation: None, address: String::new() };
         let peers: Vec<_> = nodes.iter().map(peer).collect();
         for node in nodes {
             if !threads.senders.contains_key(node) {

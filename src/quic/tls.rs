@@ -21,8 +21,8 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::time_provider::TimeProvider;
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName,
-    OtherError, RootCertStore, SignatureScheme, WantsVerifier,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore,
+    SignatureScheme, WantsVerifier,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
@@ -81,24 +81,15 @@ impl TimeProvider for Clock {
 /// Cipher suites in order of speed on this CPU. AES-128 is required: QUIC protects its first packets
 /// with it.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    let mut cipher_suites = vec![
-        cipher_suite::TLS13_AES_128_GCM_SHA256,
-        cipher_suite::TLS13_AES_256_GCM_SHA384,
-    ];
+    let mut cipher_suites = vec![cipher_suite::TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_256_GCM_SHA384];
     if !has_aes() {
         cipher_suites.insert(0, cipher_suite::TLS13_CHACHA20_POLY1305_SHA256);
     }
-    Arc::new(CryptoProvider {
-        cipher_suites,
-        ..ring_provider()
-    })
+    Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
 }
 
 /// rustls' provider for *ring*, which all of TLS here uses.
-#[allow(
-    deprecated,
-    reason = "rustls 0.23.48 deprecates it for its lack of post-quantum algorithms"
-)]
+#[allow(deprecated, reason = "rustls 0.23.48 deprecates it for its lack of post-quantum algorithms")]
 pub(crate) fn ring_provider() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
@@ -164,14 +155,11 @@ pub(super) fn server_config(
 pub(super) fn client_config(
     key: Arc<CertifiedKey>,
     clock: Clock,
-    verify: impl FnOnce(
-        ConfigBuilder<ClientConfig, WantsVerifier>,
-    ) -> ConfigBuilder<ClientConfig, WantsClientCert>,
+    verify: impl FnOnce(ConfigBuilder<ClientConfig, WantsVerifier>) -> ConfigBuilder<ClientConfig, WantsClientCert>,
 ) -> Result<Arc<QuicClientConfig>, CredentialsError> {
     let builder = ClientConfig::builder_with_details(provider(), Arc::new(clock))
         .with_protocol_versions(&[&rustls::version::TLS13])?;
-    let mut config =
-        verify(builder).with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+    let mut config = verify(builder).with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.enable_early_data = false;
     config.resumption = Resumption::disabled();
@@ -206,9 +194,7 @@ pub(crate) fn verify_without_dates(
     }
     match result {
         Ok(()) => Ok(()),
-        Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)) => {
-            Err(TrustError::Revoked)
-        }
+        Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)) => Err(TrustError::Revoked),
         Err(error) => Err(TrustError::Untrusted(error.to_string())),
     }
 }
@@ -218,10 +204,7 @@ fn is_date(error: &rustls::Error) -> bool {
     let rustls::Error::InvalidCertificate(error) = error else {
         return false;
     };
-    matches!(
-        error,
-        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }
-    )
+    matches!(error, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
 }
 
 /// Why a PEM text yields no objects of the wanted kind.
@@ -246,10 +229,7 @@ pub(crate) fn pem_objects<T: PemObject>(text: &[u8]) -> Result<Vec<T>, PemError>
 pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(UnixTime, UnixTime)> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let validity = parsed.validity();
-    Some((
-        unix_time(validity.not_before),
-        unix_time(validity.not_after),
-    ))
+    Some((unix_time(validity.not_before), unix_time(validity.not_after)))
 }
 
 /// When a revocation list was issued.
@@ -281,9 +261,7 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self
-            .stock
-            .verify_client_cert(end_entity, intermediates, now)?;
+        let verified = self.stock.verify_client_cert(end_entity, intermediates, now)?;
         match Identity::peer_of(end_entity, self.cluster) {
             Ok(_) => Ok(verified),
             Err(error) => {

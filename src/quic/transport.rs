@@ -33,9 +33,7 @@ use super::tasks::{close, periodic_work, watched};
 use super::threads::{Threads, default_threads};
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
-use crate::network::{
-    EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
-};
+use crate::network::{EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent};
 use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Kind, SECOND_LIFE_RETRY, addresses_fit};
@@ -113,9 +111,7 @@ impl RaftTransport {
     ) -> Result<Self, TransportError> {
         let socket = bind_udp(options.listen)?;
         let payload = payload(&options);
-        Self::start(options, congestion, threads, sink, |threads| {
-            Ok(BatchSocket::new(socket, payload, threads.all())?)
-        })
+        Self::start(options, congestion, threads, sink, |threads| Ok(BatchSocket::new(socket, payload, threads.all())?))
     }
 
     /// As [`bind`](Self::bind), over the given socket, for tests with a simulated network. Verification
@@ -161,15 +157,7 @@ impl RaftTransport {
         tasks.spawn_on(watched(Arc::clone(&shared), periodic), accepting);
         let (stop, stopped) = oneshot::channel();
         threads.finish_with(close(Arc::clone(&shared), endpoint, stopped));
-        Ok(Self {
-            shared,
-            known: HashMap::new(),
-            local_addr,
-            tasks,
-            epochs,
-            stop: Some(stop),
-            threads,
-        })
+        Ok(Self { shared, known: HashMap::new(), local_addr, tasks, epochs, stop: Some(stop), threads })
     }
 
     /// The address that it listens on.
@@ -224,11 +212,7 @@ impl RaftTransport {
         };
         let sender = self.threads.assign(peer.node, peers);
         for class in LinkClass::ALL {
-            let (shared, peer, epoch) = (
-                Arc::clone(&self.shared),
-                Arc::clone(peer),
-                self.epochs.next(),
-            );
+            let (shared, peer, epoch) = (Arc::clone(&self.shared), Arc::clone(peer), self.epochs.next());
             let first = self.threads.first().clone();
             let dialer = Dialer::new(shared, endpoint.clone(), first, peer, class, epoch);
             let runtime = match class {
@@ -241,11 +225,7 @@ impl RaftTransport {
     }
 }
 
-fn cached_peer<'a>(
-    known: &'a mut HashMap<NodeId, Arc<Peer>>,
-    shared: &Shared,
-    node: NodeId,
-) -> Option<&'a Peer> {
+fn cached_peer<'a>(known: &'a mut HashMap<NodeId, Arc<Peer>>, shared: &Shared, node: NodeId) -> Option<&'a Peer> {
     match known.entry(node) {
         Entry::Occupied(entry) => Some(entry.into_mut()),
         Entry::Vacant(entry) => Some(entry.insert(shared.known_peer(node)?)),
@@ -324,14 +304,11 @@ impl RaftNetwork for RaftTransport {
 
     fn set_local(&mut self, facts: &LocalFacts) {
         if !addresses_fit(facts) {
-            tracing::error!(
-                "peer address and client endpoint are too long; the old ones stay in force"
-            );
+            tracing::error!("peer address and client endpoint are too long; the old ones stay in force");
             return;
         }
         let before = std::mem::replace(&mut *lock(&self.shared.facts), facts.clone());
-        let moved = before.peer_address != facts.peer_address
-            || before.client_endpoint != facts.client_endpoint;
+        let moved = before.peer_address != facts.peer_address || before.client_endpoint != facts.client_endpoint;
         if !moved {
             return;
         }
@@ -371,9 +348,7 @@ impl RaftNetwork for RaftTransport {
         // Only a peer to dial has a task that sends what is queued.
         match self.peer(to).filter(|peer| lock(&peer.target).is_some()) {
             Some(peer) => peer.forward(forwards),
-            None => forwards
-                .into_iter()
-                .for_each(|it| it.reply.answer(Err(Unsent))),
+            None => forwards.into_iter().for_each(|it| it.reply.answer(Err(Unsent))),
         }
     }
 }
@@ -384,9 +359,7 @@ pub struct TransportObserver(Arc<Shared>);
 
 impl std::fmt::Debug for TransportObserver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("TransportObserver")
-            .field(&self.0.me)
-            .finish()
+        f.debug_tuple("TransportObserver").field(&self.0.me).finish()
     }
 }
 
@@ -420,8 +393,7 @@ impl TransportObserver {
     pub fn certificate_ends(&self) -> Vec<(String, u64)> {
         let credentials = lock(&self.0.current).credentials.clone();
         let ends = credentials.ends().iter();
-        ends.map(|end| (end.name.clone(), end.at.as_secs()))
-            .collect()
+        ends.map(|end| (end.name.clone(), end.at.as_secs())).collect()
     }
 
     /// The name of peers, if a company's CAs are trusted.
@@ -441,9 +413,7 @@ impl TransportObserver {
     pub(crate) fn is_contested(&self, replica: ReplicaId) -> bool {
         let peer = self.0.known_peer(replica.node);
         let last = peer.and_then(|peer| *lock(&peer.contested));
-        last.is_some_and(|(connected, at)| {
-            connected == replica.incarnation && at.elapsed() < 2 * SECOND_LIFE_RETRY
-        })
+        last.is_some_and(|(connected, at)| connected == replica.incarnation && at.elapsed() < 2 * SECOND_LIFE_RETRY)
     }
 
     /// Whether a peer has last refused this node because another data directory with its ID is connected there.
@@ -537,9 +507,7 @@ pub(super) fn new_endpoint(
     // process instead of answering with a stateless reset.
     let mut signature = [0; 32];
     key.sign(b"connection ids", &mut signature);
-    let cid_key = signature
-        .first_chunk()
-        .map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let cid_key = signature.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let mut config = EndpointConfig::new(Arc::new(key));
     config
         .cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(cid_key)))
@@ -584,20 +552,13 @@ mod tests {
         let mut transport = RaftTransport::bind(options, Arc::new(|_| ())).expect("bound");
         // Without a target they are not dialled.
         let peers = [2, 3].map(|node| transport.shared.peer(node));
-        let at = |&(node, address): &(NodeId, &str)| PeerAddress {
-            node,
-            incarnation: None,
-            address: address.to_owned(),
-        };
-        for (others, expected) in [
-            (&[(2, "a"), (3, "b"), (2, "c")][..], ["a c", "b"]),
-            (&[(2, "d")], ["d", ""]),
-            (&[], ["", ""]),
-        ] {
+        let at =
+            |&(node, address): &(NodeId, &str)| PeerAddress { node, incarnation: None, address: address.to_owned() };
+        for (others, expected) in
+            [(&[(2, "a"), (3, "b"), (2, "c")][..], ["a c", "b"]), (&[(2, "d")], ["d", ""]), (&[], ["", ""])]
+        {
             transport.set_other_addresses(&others.iter().map(at).collect::<Vec<_>>());
-            let known = peers
-                .each_ref()
-                .map(|it| lock(&it.other_addresses).join(" "));
+            let known = peers.each_ref().map(|it| lock(&it.other_addresses).join(" "));
             assert_eq!(known, expected);
         }
     }

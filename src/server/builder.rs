@@ -17,9 +17,7 @@ use crate::grpc::{Caller, EdgeBuilder, Status};
 use crate::node::{NodeBuilder, RaftNode};
 #[cfg(feature = "conveyor")]
 use crate::router::RouterStateMachine;
-use crate::state_machine::{
-    DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError,
-};
+use crate::state_machine::{DiskStateMachine, InMemory, OnDisk, SerdeStateMachine, StateMachine, StoreError};
 
 /// Describes a server: its state machine, and what your program adds to it. [`run`](Self::run) or
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
@@ -31,9 +29,7 @@ pub struct ServerBuilder<S: StateMachine> {
 
 impl<S: StateMachine> fmt::Debug for ServerBuilder<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ServerBuilder")
-            .field("file", &self.host.file)
-            .finish_non_exhaustive()
+        f.debug_struct("ServerBuilder").field("file", &self.host.file).finish_non_exhaustive()
     }
 }
 
@@ -47,10 +43,7 @@ impl ServerBuilder<RouterStateMachine> {
     /// }
     /// ```
     pub fn router() -> Self {
-        Self {
-            host: Host::router(),
-            machine: PhantomData,
-        }
+        Self { host: Host::router(), machine: PhantomData }
     }
 }
 
@@ -99,10 +92,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     }
 
     fn of(machines: Arc<dyn Machines>) -> Self {
-        Self {
-            host: Host::new(machines, Handlers::of::<S>()),
-            machine: PhantomData,
-        }
+        Self { host: Host::new(machines, Handlers::of::<S>()), machine: PhantomData }
     }
 
     /// Answers the [queries of clients](crate::client::Client::query), as in the [module's example](super). `answer` may
@@ -178,10 +168,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// });
     /// # }
     /// ```
-    pub fn task<F>(
-        mut self,
-        task: impl Fn(RaftNode<S>, StopSignal) -> F + Send + Sync + 'static,
-    ) -> Self
+    pub fn task<F>(mut self, task: impl Fn(RaftNode<S>, StopSignal) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<(), TaskError>> + Send + 'static,
     {
@@ -220,13 +207,8 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// });
     /// # }
     /// ```
-    pub fn services(
-        mut self,
-        add: impl Fn(EdgeBuilder, &RaftNode<S>) -> EdgeBuilder + Send + Sync + 'static,
-    ) -> Self {
-        self.host
-            .services
-            .push(Box::new(move |edge, node| add(edge, &node.into_typed())));
+    pub fn services(mut self, add: impl Fn(EdgeBuilder, &RaftNode<S>) -> EdgeBuilder + Send + Sync + 'static) -> Self {
+        self.host.services.push(Box::new(move |edge, node| add(edge, &node.into_typed())));
         self
     }
 
@@ -238,10 +220,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// let builder = builder.node_options(|node| node.digest_every(1_000));
     /// # }
     /// ```
-    pub fn node_options(
-        mut self,
-        change: impl Fn(NodeBuilder) -> NodeBuilder + Send + Sync + 'static,
-    ) -> Self {
+    pub fn node_options(mut self, change: impl Fn(NodeBuilder) -> NodeBuilder + Send + Sync + 'static) -> Self {
         self.host.node_options.push(Box::new(change));
         self
     }
@@ -277,11 +256,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// let builder = builder.section("shop", |shop| _ = SHOP.set(shop));
     /// # }
     /// ```
-    pub fn section<T: DeserializeOwned>(
-        mut self,
-        name: &str,
-        accept: impl Fn(T) + Send + Sync + 'static,
-    ) -> Self {
+    pub fn section<T: DeserializeOwned>(mut self, name: &str, accept: impl Fn(T) + Send + Sync + 'static) -> Self {
         self.host.sections.push(Section::new(name, accept));
         self
     }

@@ -75,9 +75,7 @@ impl Certificates {
             }
             (None, None, None, _) if edge.crl.is_none() => None,
             _ if edge.company_ca.is_some() || edge.company_cert.is_some() => {
-                return Err(Failure::new(
-                    "[edge] needs client_ca, cert and key together, or none of them and no crl",
-                ));
+                return Err(Failure::new("[edge] needs client_ca, cert and key together, or none of them and no crl"));
             }
             _ => None,
         };
@@ -98,8 +96,7 @@ impl Certificates {
             None => None,
             Some(Source::Files(files)) => Some(Credentials::load_with(files, self.access)?),
             Some(Source::Secret(secret, cluster)) => {
-                let issued =
-                    Credentials::from_secret(&secret.read(self.access)?, cluster, self.node);
+                let issued = Credentials::from_secret(&secret.read(self.access)?, cluster, self.node);
                 Some(issued.context("[peers] cluster")?)
             }
         };
@@ -126,19 +123,12 @@ impl Certificates {
             return Ok(None);
         };
         self.check_trusts_are_apart()?;
-        let offer = Offer {
-            cas: files.cas()?,
-            certificate: files.certificate(),
-            own: self.own_edge()?,
-        };
+        let offer = Offer { cas: files.cas()?, certificate: files.certificate(), own: self.own_edge()? };
         let of_peers = &self.company_peers.files;
         let certificate = of_peers.certificate().ok().flatten();
         // Asked after the edge's files are read, so that files that turn bad in between are not taken for good ones.
         let peers_refuse = of_peers.paths().next().is_some() && self.peers().is_err();
-        let refusal = peers_refuse.then(|| PeersRefusal {
-            certificate,
-            cas: of_peers.cas().ok().flatten(),
-        });
+        let refusal = peers_refuse.then(|| PeersRefusal { certificate, cas: of_peers.cas().ok().flatten() });
         edge_reload::decide(old, offer, refusal.as_ref(), Clock::system().now()).map(Some)
     }
 
@@ -217,37 +207,25 @@ impl Certificates {
             own_trusts.push(("[edge]", &files.ca, files.crl.as_deref()));
         }
         let missing = |&(section, ca, crl): &(_, &PathBuf, _)| match CaBundle::load_own(ca, crl) {
-            Err(missing @ CompanyError::MissingList(_)) => {
-                Some(format!("{section} crl: {missing}"))
-            }
+            Err(missing @ CompanyError::MissingList(_)) => Some(format!("{section} crl: {missing}")),
             _ => None,
         };
         let missing = own_trusts.iter().filter_map(missing);
-        let skipped_own = own_trusts.iter().filter_map(|(_, ca, _)| {
-            skipped_own_cas(&ca.to_string_lossy(), &std::fs::read(ca).ok()?)
-        });
+        let skipped_own =
+            own_trusts.iter().filter_map(|(_, ca, _)| skipped_own_cas(&ca.to_string_lossy(), &std::fs::read(ca).ok()?));
         let companies = self.company_edge.iter().chain([&self.company_peers.files]);
         let skipped = companies.filter_map(|files| files.cas().ok()??.skipped().map(str::to_owned));
         let skipped: BTreeSet<_> = skipped.chain(skipped_own).collect();
         let of_edge = [self.lacks_list(), self.lacks_host(endpoint)];
-        missing
-            .chain(skipped)
-            .chain(of_edge.into_iter().flatten())
-            .collect()
+        missing.chain(skipped).chain(of_edge.into_iter().flatten()).collect()
     }
 
     /// The clients' intermediates are not known, but often they are those of the edge's own certificate.
     fn lacks_list(&self) -> Option<String> {
         let company = self.company_edge.as_ref()?;
         let (cas, certificate) = (company.cas().ok()??, company.certificate().ok()??);
-        let verified = cas.verify(
-            Chain::of(certificate.chain())?,
-            Usage::Server,
-            UnixTime::now(),
-        );
-        let warning = format!(
-            "[edge] company_crl refuses a client with the issuers of company_cert: {NO_LIST}"
-        );
+        let verified = cas.verify(Chain::of(certificate.chain())?, Usage::Server, UnixTime::now());
+        let warning = format!("[edge] company_crl refuses a client with the issuers of company_cert: {NO_LIST}");
         (explain(verified.err()?) == NO_LIST).then_some(warning)
     }
 
@@ -267,8 +245,7 @@ fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failu
     let peers = &config.peers;
     if [&peers.ca, &peers.cert, &peers.key, &peers.crl] != [&None; 4] {
         let file = |key: &str, path: &Option<PathBuf>| {
-            let missing =
-                || format!("[peers] needs ca, cert, key and crl together: `{key}` is missing");
+            let missing = || format!("[peers] needs ca, cert, key and crl together: `{key}` is missing");
             path.clone().ok_or_else(|| Failure::new(missing()))
         };
         return Ok(Some(Source::Files(CredentialFiles {
@@ -282,9 +259,7 @@ fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failu
     let variable = peers.secret.clone().map(SecretSource::Variable);
     match (file.or(variable), &peers.cluster) {
         (Some(secret), Some(cluster)) => Ok(Some(Source::Secret(secret, cluster.clone()))),
-        (Some(_), None) => Err(Failure::new(
-            "a secret needs [peers] cluster: a name that is the same on all nodes",
-        )),
+        (Some(_), None) => Err(Failure::new("a secret needs [peers] cluster: a name that is the same on all nodes")),
         (None, _) if peers.company_ca.is_some() => Ok(None),
         (None, _) => Err(Failure::new(
             "no certificates: set [peers] secret_file or CONVEYOR_RAFT_SECRET (`conveyor-raft certs secret` \
@@ -307,9 +282,7 @@ fn hosts(config: &Config, node: NodeId) -> Vec<String> {
 pub fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = ["localhost", "127.0.0.1", "::1"].into_iter().chain(others);
-    all.filter(|host| seen.insert(*host))
-        .map(str::to_owned)
-        .collect()
+    all.filter(|host| seen.insert(*host)).map(str::to_owned).collect()
 }
 
 /// The host of an address or URL, if a certificate can name it.

@@ -16,9 +16,7 @@ use crate::state_machine::StateMachine;
 
 /// Run a node of this service, or work on its files.
 #[derive(Parser)]
-#[command(
-    after_help = "The program conveyor-raft makes certificates, and manages the running cluster."
-)]
+#[command(after_help = "The program conveyor-raft makes certificates, and manages the running cluster.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,

@@ -27,20 +27,11 @@ impl CompanyFiles {
         if edge.company_ca.is_none() && !edge.company_roles.is_empty() {
             return Err(Failure::new("[edge] company_roles needs company_ca"));
         }
-        let paths = [
-            &edge.company_ca,
-            &edge.company_crl,
-            &edge.company_cert,
-            &edge.company_key,
-        ];
+        let paths = [&edge.company_ca, &edge.company_crl, &edge.company_cert, &edge.company_key];
         Self::new("[edge]", paths, config)
     }
 
-    fn new(
-        section: &'static str,
-        paths: [&Option<PathBuf>; 4],
-        config: &Config,
-    ) -> Result<Self, Failure> {
+    fn new(section: &'static str, paths: [&Option<PathBuf>; 4], config: &Config) -> Result<Self, Failure> {
         let [ca, crl, cert, key] = paths.map(Option::clone);
         let wrong = |why| Err(Failure::new(format!("{section} {why}")));
         if cert.is_some() != key.is_some() {
@@ -70,10 +61,7 @@ impl CompanyFiles {
         let cas = self.ca.as_ref().map(load).transpose();
         let cas = cas.context(format!("{} company_ca", self.section))?;
         // This only leaves out joined texts that would mix the trusts. Later checks report a mix that remains.
-        let own = self
-            .own_cas
-            .iter()
-            .flat_map(|ca| CaBundle::load_own(ca, None));
+        let own = self.own_cas.iter().flat_map(|ca| CaBundle::load_own(ca, None));
         Ok(cas.map(|cas| own.fold(cas, |cas, own| cas.distinct_from(own.cas()).unwrap_or(cas))))
     }
 
@@ -93,9 +81,7 @@ pub(super) fn edge_identity(
     Ok(match (own, cas, certificate) {
         (Some(mut identity), cas, certificate) => {
             if let Some(cas) = cas {
-                identity = identity
-                    .with_company_trust(cas)
-                    .context("[edge] company_ca")?;
+                identity = identity.with_company_trust(cas).context("[edge] company_ca")?;
             }
             match certificate {
                 Some(certificate) => identity.with_company_certificate(certificate),
@@ -124,16 +110,10 @@ pub(super) struct CompanyPeers {
 impl CompanyPeers {
     pub(super) fn new(config: &Config) -> Result<Self, Failure> {
         let peers = &config.peers;
-        let paths = [
-            &peers.company_ca,
-            &peers.company_crl,
-            &peers.company_cert,
-            &peers.company_key,
-        ];
+        let paths = [&peers.company_ca, &peers.company_crl, &peers.company_cert, &peers.company_key];
         let files = CompanyFiles::new("[peers]", paths, config)?;
         let name = peer_name(config)?;
-        if name.is_some() != files.ca.is_some() || (files.cert_and_key.is_some() && name.is_none())
-        {
+        if name.is_some() != files.ca.is_some() || (files.cert_and_key.is_some() && name.is_none()) {
             return Err(Failure::new(
                 "[peers] needs both company_ca and certificate_name for a company's certificates",
             ));
@@ -149,11 +129,7 @@ impl CompanyPeers {
     }
 
     /// The credentials of `node`, from these files and from the cluster's `own` certificates.
-    pub(super) fn credentials(
-        &self,
-        node: NodeId,
-        own: Option<Credentials>,
-    ) -> Result<Credentials, Failure> {
+    pub(super) fn credentials(&self, node: NodeId, own: Option<Credentials>) -> Result<Credentials, Failure> {
         let trust = self.files.cas()?.zip(self.name.clone());
         let certificate = self.files.certificate()?;
         let Some(mut credentials) = own else {
@@ -170,14 +146,10 @@ impl CompanyPeers {
             )));
         }
         if let Some((cas, name)) = trust {
-            credentials = credentials
-                .with_company_trust(cas, name)
-                .context("[peers] company_ca")?;
+            credentials = credentials.with_company_trust(cas, name).context("[peers] company_ca")?;
         }
         match certificate {
-            Some(certificate) => credentials
-                .with_company_certificate(certificate)
-                .context("[peers] company_cert"),
+            Some(certificate) => credentials.with_company_certificate(certificate).context("[peers] company_cert"),
             None => Ok(credentials),
         }
     }
@@ -195,11 +167,7 @@ impl CompanyPeers {
 }
 
 fn peer_name(config: &Config) -> Result<Option<PeerName>, Failure> {
-    let name = config
-        .peers
-        .certificate_name
-        .as_deref()
-        .map(str::parse::<PeerName>);
+    let name = config.peers.certificate_name.as_deref().map(str::parse::<PeerName>);
     name.transpose().context("[peers] certificate_name")
 }
 
@@ -209,10 +177,7 @@ pub(super) fn roles(config: &Config) -> Result<BTreeMap<StatedName, Role>, Failu
     let mut roles = BTreeMap::new();
     for (name, role) in &config.edge.company_roles {
         let name: StatedName = name.parse().context(KEY)?;
-        if roles
-            .insert(name.clone(), role.parse::<Role>().context(KEY)?)
-            .is_some()
-        {
+        if roles.insert(name.clone(), role.parse::<Role>().context(KEY)?).is_some() {
             return Err(Failure::new(format!("{KEY} lists {name} twice")));
         }
     }

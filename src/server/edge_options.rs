@@ -8,8 +8,7 @@ use tokio::net::TcpListener;
 use super::config::{Config, Plaintext, UNIX, resolve};
 use super::failure::{Context, Failure};
 use crate::grpc::{
-    EdgeAddress, EdgeError, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity,
-    Role, UnixSocket,
+    EdgeAddress, EdgeError, EdgeIdentity, EdgeLimits, EdgeListener, EdgeOptions, EdgeSecurity, Role, UnixSocket,
 };
 
 /// Listens at `HOST:PORT` or `unix:PATH`.
@@ -27,10 +26,7 @@ pub(super) fn operator_socket(config: &Config) -> Result<Option<UnixSocket>, Fai
     let Some(path) = &config.edge.operator_socket else {
         return Ok(None);
     };
-    let refused = format!(
-        "[edge] operator_socket: cannot listen on {}",
-        path.display()
-    );
+    let refused = format!("[edge] operator_socket: cannot listen on {}", path.display());
     UnixSocket::bind(path).map(Some).context(refused)
 }
 
@@ -86,10 +82,7 @@ pub(super) fn endpoint(config: &Config, listening: &EdgeAddress) -> String {
 }
 
 /// Checks the settings of the edge.
-pub(super) async fn options(
-    config: &Config,
-    identity: Option<EdgeIdentity>,
-) -> Result<EdgeOptions, Failure> {
+pub(super) async fn options(config: &Config, identity: Option<EdgeIdentity>) -> Result<EdgeOptions, Failure> {
     let edge = &config.edge;
     if !edge.listen.starts_with(UNIX) {
         let address = resolve("[edge] listen", &edge.listen).await?;
@@ -99,9 +92,7 @@ pub(super) async fn options(
         }
     }
     if edge.max_connection_age_s == Some(0) {
-        return Err(Failure::new(
-            "[edge] max_connection_age_s must be at least 1; drop it for no limit",
-        ));
+        return Err(Failure::new("[edge] max_connection_age_s must be at least 1; drop it for no limit"));
     }
     backup_address(config).await?;
     let roles = edge.roles.iter();
@@ -161,9 +152,7 @@ fn security(config: &Config, identity: Option<EdgeIdentity>) -> Result<EdgeSecur
             role if role > Role::Writer => Err(EdgeError::PlainRole(role).into()),
             role => Ok(EdgeSecurity::PlainLoopback { role }),
         },
-        (Plaintext::Unix, _) => Ok(EdgeSecurity::PlainUnix {
-            role: role(&edge.plaintext_role)?,
-        }),
+        (Plaintext::Unix, _) => Ok(EdgeSecurity::PlainUnix { role: role(&edge.plaintext_role)? }),
         (Plaintext::Off, Some(identity)) => Ok(EdgeSecurity::Tls(identity)),
         (Plaintext::Off, None) => Err(Failure::new(
             "[edge] needs client_ca, cert and key, or company_ca, company_cert and company_key; without TLS, set \

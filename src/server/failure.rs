@@ -28,10 +28,7 @@ impl Failure {
     pub fn new(text: impl Into<String>) -> Self {
         // Texts of causes may contain line breaks.
         let text = text.into();
-        Self {
-            text: text.split_whitespace().collect::<Vec<_>>().join(" "),
-            exit: Exit::Failed,
-        }
+        Self { text: text.split_whitespace().collect::<Vec<_>>().join(" "), exit: Exit::Failed }
     }
 
     /// Sets the exit code.

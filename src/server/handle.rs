@@ -41,12 +41,7 @@ pub struct Server<S> {
 
 impl<S> Clone for Server<S> {
     fn clone(&self) -> Self {
-        Self {
-            phase: self.phase.clone(),
-            stop: self.stop.clone(),
-            reloads: self.reloads.clone(),
-            machine: PhantomData,
-        }
+        Self { phase: self.phase.clone(), stop: self.stop.clone(), reloads: self.reloads.clone(), machine: PhantomData }
     }
 }
 
@@ -84,16 +79,10 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// If a setting, a certificate, a directory or an address cannot be used.
     pub async fn start(self) -> Result<Server<S>, ServerError> {
         let loaded = self.host.load(ServeArgs::without_flags());
-        let server =
-            loaded.and_then(|(config, origins)| Server::spawn(self.host, config, &origins));
+        let server = loaded.and_then(|(config, origins)| Server::spawn(self.host, config, &origins));
         let server = server.map_err(ServerError)?;
         server.untyped_node().await?;
-        Ok(Server {
-            phase: server.phase,
-            stop: server.stop,
-            reloads: server.reloads,
-            machine: PhantomData,
-        })
+        Ok(Server { phase: server.phase, stop: server.stop, reloads: server.reloads, machine: PhantomData })
     }
 }
 
@@ -125,12 +114,7 @@ impl Server<Untyped> {
             let ended = running.await.unwrap_or_else(|panic| Err(panic.into()));
             publish.send_replace(Phase::Ended(ended));
         });
-        Ok(Self {
-            phase,
-            stop,
-            reloads,
-            machine: PhantomData,
-        })
+        Ok(Self { phase, stop, reloads, machine: PhantomData })
     }
 }
 
@@ -166,14 +150,8 @@ impl<S> Server<S> {
     /// An edge that keeps a company's certificate still takes new CAs and lists.
     pub async fn reload(&self) -> Result<(), ServerError> {
         let (request, answer) = oneshot::channel();
-        self.reloads
-            .send(request)
-            .await
-            .map_err(|_| has_stopped())?;
-        answer
-            .await
-            .map_err(|_| has_stopped())?
-            .map_err(ServerError)
+        self.reloads.send(request).await.map_err(|_| has_stopped())?;
+        answer.await.map_err(|_| has_stopped())?.map_err(ServerError)
     }
 
     /// Transfers leadership, lets running calls and then the [tasks](ServerBuilder::task) finish, and closes the node.
@@ -218,10 +196,7 @@ impl<S> Server<S> {
         matches!(*self.phase.borrow(), Phase::Starting)
     }
 
-    async fn until<T>(
-        &self,
-        result: impl Fn(&Phase) -> Option<Result<T, ServerError>>,
-    ) -> Result<T, ServerError> {
+    async fn until<T>(&self, result: impl Fn(&Phase) -> Option<Result<T, ServerError>>) -> Result<T, ServerError> {
         let mut phase = self.phase.clone();
         loop {
             if let Some(result) = result(&phase.borrow_and_update()) {

@@ -71,10 +71,7 @@ impl Host {
             bytes: |view| view.typed::<RouterState>().approximate_bytes() as f64,
         };
         let machines = Arc::new(Make(RouterStateMachine::new));
-        Self {
-            router: Some(router),
-            ..Self::new(machines, Handlers::of::<RouterStateMachine>())
-        }
+        Self { router: Some(router), ..Self::new(machines, Handlers::of::<RouterStateMachine>()) }
     }
 
     pub(super) fn load(&self, args: ServeArgs) -> Result<(Config, Origins), Failure> {
@@ -104,10 +101,7 @@ impl Host {
         listener: EdgeListener,
         config: &Config,
     ) -> Result<Edge, EdgeError> {
-        let edge = self
-            .services
-            .iter()
-            .fold(edge, |edge, add| add(edge, node.clone()));
+        let edge = self.services.iter().fold(edge, |edge, add| add(edge, node.clone()));
         if let Some(router) = &self.router {
             return (router.serve)(edge, node.clone(), listener);
         }

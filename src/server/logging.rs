@@ -48,12 +48,7 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
     if tracing::dispatcher::get_default(|it| !it.is::<NoSubscriber>()) {
         return Ok(());
     }
-    let resumed = |dropped| {
-        tracing::warn!(
-            dropped,
-            "log lines were dropped: standard error was blocked"
-        )
-    };
+    let resumed = |dropped| tracing::warn!(dropped, "log lines were dropped: standard error was blocked");
     std::thread::Builder::new()
         .name("log".to_owned())
         .spawn(move || QUEUE.write_to(&mut io::stderr(), resumed))
@@ -72,10 +67,7 @@ pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
     };
     std::panic::set_hook(Box::new(|panic| {
         let why = panic.payload_as_str().unwrap_or("unknown cause");
-        let at = panic
-            .location()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let at = panic.location().map(ToString::to_string).unwrap_or_default();
         let backtrace = Backtrace::capture();
         match backtrace.status() {
             BacktraceStatus::Captured => tracing::error!(why, at, %backtrace, "a thread panicked"),
@@ -175,9 +167,7 @@ impl Queue {
     fn write_to(&self, out: &mut impl Write, resumed: impl Fn(u64)) {
         loop {
             let state = self.lock();
-            let waited = self
-                .changed
-                .wait_while(state, |state| state.lines.is_empty());
+            let waited = self.changed.wait_while(state, |state| state.lines.is_empty());
             let mut state = waited.unwrap_or_else(PoisonError::into_inner);
             let Some((severity, line)) = state.lines.pop_front() else {
                 continue;
@@ -232,11 +222,7 @@ impl<'a> MakeWriter<'a> for &'static Queue {
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> EventWriter {
-        if *event.level() <= Level::WARN {
-            EventWriter(self, Severity::High)
-        } else {
-            EventWriter(self, Severity::Low)
-        }
+        if *event.level() <= Level::WARN { EventWriter(self, Severity::High) } else { EventWriter(self, Severity::Low) }
     }
 }
 

@@ -61,9 +61,7 @@ where
         let (open_again, closed) = (Arc::clone(&self.0), ClosedStore::new(data_dir));
         let reopen = Box::new(move || closed.open(&*open_again));
         let opened = open().map(|store| any_replica(store.reopened_by(reopen)));
-        opened.map_err(|why| {
-            io::Error::other(format!("cannot open the store in {}: {why}", dir.display()))
-        })
+        opened.map_err(|why| io::Error::other(format!("cannot open the store in {}: {why}", dir.display())))
     }
 
     fn temporary(&self, parent: &Path, copy_of: Option<&Path>) -> io::Result<AnyReplica> {
@@ -79,10 +77,7 @@ where
             self.0(dir)
         });
         opened.map(any_replica).map_err(|why| {
-            let text = format!(
-                "cannot make a temporary store in {}: {why}",
-                parent.display()
-            );
+            let text = format!("cannot make a temporary store in {}: {why}", parent.display());
             io::Error::new(why.kind(), text)
         })
     }
@@ -97,17 +92,11 @@ struct ClosedStore {
 
 impl ClosedStore {
     fn new(data_dir: &Path) -> Self {
-        Self {
-            data_dir: data_dir.to_owned(),
-            was_in_use: AtomicBool::new(false),
-        }
+        Self { data_dir: data_dir.to_owned(), was_in_use: AtomicBool::new(false) }
     }
 
     /// Returns the store, and the lock of the data directory.
-    fn open<D>(
-        &self,
-        open: impl Fn(&Path) -> Result<D, StoreError>,
-    ) -> Result<(D, File), StoreError> {
+    fn open<D>(&self, open: impl Fn(&Path) -> Result<D, StoreError>) -> Result<(D, File), StoreError> {
         let locked = self.lock();
         self.was_in_use.store(locked.is_err(), Ordering::Relaxed);
         let (locked, dir) = (locked?, self.data_dir.join(STORE));

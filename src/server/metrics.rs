@@ -47,8 +47,7 @@ pub(super) fn install() -> Result<PrometheusHandle, Failure> {
     let builder = builder.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), SECONDS)?;
     let builder = builder.set_buckets_for_metric(Matcher::Suffix("_entries".into()), ENTRIES)?;
     let recorder = builder.install_recorder();
-    let recorder = recorder
-        .context("[metrics] listen: pass the program's own recorder to `ServerBuilder::metrics`")?;
+    let recorder = recorder.context("[metrics] listen: pass the program's own recorder to `ServerBuilder::metrics`")?;
     tokio::spawn(upkeep(recorder.clone()));
     Ok(recorder)
 }
@@ -80,21 +79,13 @@ impl Health {
         match (yes, self.why_not) {
             (true, _) => (StatusCode::OK, format!("{text}\n")),
             (false, None) => (StatusCode::SERVICE_UNAVAILABLE, format!("not {text}\n")),
-            (false, Some(why)) => (
-                StatusCode::SERVICE_UNAVAILABLE,
-                format!("not {text}: {why}\n"),
-            ),
+            (false, Some(why)) => (StatusCode::SERVICE_UNAVAILABLE, format!("not {text}: {why}\n")),
         }
     }
 }
 
 /// Serves until the future is dropped. That also closes its connections, which would go on reporting a closed node.
-pub(super) async fn serve(
-    listener: Option<&TcpListener>,
-    host: Arc<Host>,
-    node: AnyNode,
-    probe: Probe,
-) -> Infallible {
+pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node: AnyNode, probe: Probe) -> Infallible {
     // A host that exports the metrics itself does not tell when it is scraped.
     let updating = async {
         loop {
@@ -122,11 +113,7 @@ async fn check_health(node: &AnyNode, mut probe: Probe, health: &Mutex<Health>) 
     loop {
         let (live, ready) = probe.look(node, Instant::now());
         let why_not = probe.why_not();
-        *health.lock().unwrap_or_else(PoisonError::into_inner) = Health {
-            live,
-            ready,
-            why_not,
-        };
+        *health.lock().unwrap_or_else(PoisonError::into_inner) = Health { live, ready, why_not };
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -199,13 +186,8 @@ async fn render(host: &Host, node: &AnyNode) -> Option<String> {
         return Some(text);
     };
     let waiting = node.waiting_nodes();
-    let is_peer =
-        |id| members.member(id).is_some() || waiting.iter().any(|it| it.replica.node == id);
-    Some(without_former_peers(
-        &text,
-        node.labels().with(&[]),
-        is_peer,
-    ))
+    let is_peer = |id| members.member(id).is_some() || waiting.iter().any(|it| it.replica.node == id);
+    Some(without_former_peers(&text, node.labels().with(&[]), is_peer))
 }
 
 /// Looks only at the first scrape, since a process has one recorder.
@@ -232,9 +214,7 @@ fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> boo
         let peer = label(line, "peer").and_then(|id| id.parse().ok());
         peer.is_none_or(&is_peer)
             || !line.starts_with("conveyor_raft_")
-            || ["cluster", "node"]
-                .into_iter()
-                .any(|key| label(line, key) != own(key))
+            || ["cluster", "node"].into_iter().any(|key| label(line, key) != own(key))
     });
     lines.collect()
 }

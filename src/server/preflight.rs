@@ -34,10 +34,7 @@ pub(super) async fn check_backups(config: &Config) -> Result<(), Failure> {
 pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     let edge = &config.edge;
     let unix = edge.listen.strip_prefix(UNIX).map(Path::new);
-    for (key, path) in [
-        ("listen", unix),
-        ("operator_socket", edge.operator_socket.as_deref()),
-    ] {
+    for (key, path) in [("listen", unix), ("operator_socket", edge.operator_socket.as_deref())] {
         if let Some(path) = path {
             socket(path).context(format!("[edge] {key}: cannot listen on {}", path.display()))?;
         }
@@ -47,17 +44,12 @@ pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     for (key, at) in [
         ("[edge] listen", unix.is_none().then_some(&edge.listen)),
         ("[metrics] listen", config.metrics.listen.as_ref()),
-        (
-            "[backup] plaintext_listen",
-            config.backup.plaintext_listen.as_ref(),
-        ),
+        ("[backup] plaintext_listen", config.backup.plaintext_listen.as_ref()),
     ] {
         let Some(at) = at else { continue };
         let address = own_address(key, at).await?;
         if let Some((other, _)) = taken.iter().find(|(_, it)| collide(*it, address)) {
-            return Err(Failure::new(format!(
-                "{key}: cannot listen on {address}: {other} has that port"
-            )));
+            return Err(Failure::new(format!("{key}: cannot listen on {address}: {other} has that port")));
         }
         taken.push((key, address));
     }
@@ -74,8 +66,7 @@ async fn own_address(key: &str, at: &str) -> Result<SocketAddr, Failure> {
 }
 
 fn collide(a: SocketAddr, b: SocketAddr) -> bool {
-    let covers =
-        |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
+    let covers = |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
     a.port() == b.port() && a.port() != 0 && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
 }
 

@@ -83,9 +83,7 @@ pub(super) async fn run(
         // A renewal that was refused is tried again anyway, without a further line in the log.
         let renews = is_due && !clients.refused;
         let clients = clients.reload(now.edge, at_once || renews, || {
-            reload_edge(certificates, edge, is_new, &mut last_kept, || {
-                installed = before.clone()
-            })
+            reload_edge(certificates, edge, is_new, &mut last_kept, || installed = before.clone())
         });
         if let Some(request) = request {
             let _ = request.send(peers.and(clients));
@@ -102,11 +100,7 @@ struct Watched {
 
 impl Watched {
     fn new(of: &'static str, last: Vec<Content>) -> Self {
-        Self {
-            of,
-            last,
-            refused: false,
-        }
+        Self { of, last, refused: false }
     }
 
     /// Reloads files that changed, and retries refused ones: a certificate may become valid later. Each refusal

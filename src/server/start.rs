@@ -71,9 +71,7 @@ pub(crate) async fn certificate_warnings(config: &Config) -> Vec<String> {
     let listen = resolve("[edge] listen", &config.edge.listen).await;
     let endpoint = listen.map(|at| edge_options::endpoint(config, &EdgeAddress::Tcp(at)));
     let certificates = node_id(config).and_then(|node| Certificates::new(config, node));
-    certificates.map_or(Vec::new(), |all| {
-        all.warnings(&endpoint.unwrap_or_default())
-    })
+    certificates.map_or(Vec::new(), |all| all.warnings(&endpoint.unwrap_or_default()))
 }
 
 /// Also checks what `serve` finds out by opening its directories and listeners.
@@ -86,17 +84,8 @@ pub(crate) async fn dry_run(config: &Config) -> Result<(), Failure> {
 }
 
 /// `opened` is called when the log is applied, before any client is served.
-pub(super) async fn start(
-    host: &Host,
-    config: &Config,
-    opened: impl FnOnce(),
-) -> Result<(AnyNode, Edge), Failure> {
-    let Checked {
-        raft,
-        cluster,
-        edge: mut options,
-        company_roles,
-    } = check(config).await?;
+pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -> Result<(AnyNode, Edge), Failure> {
+    let Checked { raft, cluster, edge: mut options, company_roles } = check(config).await?;
     let id = raft.node_id;
     let listener = edge_options::listen(&config.edge.listen).await?;
     let operators = edge_options::operator_socket(config)?;
@@ -104,20 +93,14 @@ pub(super) async fn start(
     let backups = edge_options::backup_listener(config).await?;
     let endpoint = edge_options::endpoint(config, &listener.address()?);
     if endpoint.is_empty() {
-        tracing::warn!(
-            "followers cannot tell clients the address of this node: set [edge] advertise"
-        );
+        tracing::warn!("followers cannot tell clients the address of this node: set [edge] advertise");
     }
     let changes = host.node_options.iter();
-    let mut builder = changes.fold(node_builder(config, raft), |builder, change| {
-        change(builder)
-    });
+    let mut builder = changes.fold(node_builder(config, raft), |builder, change| change(builder));
     // After the host's changes, which may replace all options of the log.
     builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
     let replica = open(host, config).await?;
-    let node = builder
-        .start_untyped(replica, cluster.client_endpoint(&endpoint))
-        .await?;
+    let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;
     opened();
     if let Some(backup) = &mut options.backup {
         let listening = node.peer_address().to_string();
@@ -160,10 +143,7 @@ pub(super) async fn start(
 pub(super) async fn release(store: Option<ReleaseStore>) {
     if let Some(release) = store {
         let released = tokio::task::spawn_blocking(move || release());
-        if !matches!(
-            tokio::time::timeout(CLOSE_TIMEOUT, released).await,
-            Ok(Ok(()))
-        ) {
+        if !matches!(tokio::time::timeout(CLOSE_TIMEOUT, released).await, Ok(Ok(()))) {
             tracing::error!("the last view of the store did not close");
         }
     }
@@ -223,17 +203,12 @@ async fn cluster(config: &Config, id: u64, credentials: Credentials) -> Result<C
     let others = peers.list.iter().filter(|peer| peer.id != id);
     let others = others.map(|peer| (peer.id, peer.addr.clone()));
     // A listener on all addresses has none that others could dial; the list may name this node.
-    let own = peers
-        .list
-        .iter()
-        .find(|peer| peer.id == id && listen.ip().is_unspecified());
+    let own = peers.list.iter().find(|peer| peer.id == id && listen.ip().is_unspecified());
     let advertise = peers.advertise.as_ref().or(own.map(|peer| &peer.addr));
     let cluster = match (peers.single, peers.list.is_empty(), peers.join) {
         (true, true, false) => Cluster::single(dir, credentials).listen(listen),
         (true, ..) => {
-            return Err(Failure::new(
-                "[peers] single = true contradicts [peers] list and join: drop one of them",
-            ));
+            return Err(Failure::new("[peers] single = true contradicts [peers] list and join: drop one of them"));
         }
         (false, _, true) => Cluster::joining(dir, credentials, listen, others),
         (false, _, false) => Cluster::new(dir, credentials, listen, others),
@@ -265,9 +240,6 @@ mod tests {
             );
             log_options(&toml::from_str(&text).expect("settings")).pool_segments
         };
-        assert_eq!(
-            ["", "pool_segments = 0", "pool_segments = 5"].map(limit),
-            [2, 0, 5]
-        );
+        assert_eq!(["", "pool_segments = 0", "pool_segments = 5"].map(limit), [2, 0, 5]);
     }
 }

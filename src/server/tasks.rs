@@ -101,10 +101,7 @@ impl Tasks {
             return Ok(());
         }
         let tasks = self.running.len();
-        tracing::error!(
-            tasks,
-            "tasks of the host are cancelled, since they did not end within {within:?}"
-        );
+        tracing::error!(tasks, "tasks of the host are cancelled, since they did not end within {within:?}");
         // The tasks of the next node may need their ports.
         let _ = timeout(CANCEL_TIMEOUT, self.running.shutdown()).await;
         Err(Failure::new(format!(

@@ -55,16 +55,9 @@ pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
 
 /// Names a character of `line` that comes with pasting and looks like a valid one.
 pub fn pasted_character(line: &str) -> Option<String> {
-    let is_odd = |it: &char| {
-        matches!(
-            it,
-            '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}'
-        )
-    };
+    let is_odd = |it: &char| matches!(it, '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}');
     let odd = u32::from(line.chars().find(is_odd)?);
-    Some(format!(
-        "(the line has U+{odd:04X}: type its spaces and quotes again)"
-    ))
+    Some(format!("(the line has U+{odd:04X}: type its spaces and quotes again)"))
 }
 
 /// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
@@ -92,11 +85,7 @@ pub fn decode(bytes: Bytes) -> io::Result<Bytes> {
     };
     bytes.read_exact(&mut [0; 3][..mark])?;
     if let Some(unit) = unit {
-        bytes = Box::new(Utf16 {
-            bytes: BufReader::new(bytes),
-            unit,
-            decoded: Cursor::default(),
-        });
+        bytes = Box::new(Utf16 { bytes: BufReader::new(bytes), unit, decoded: Cursor::default() });
     }
     let after_cr = false;
     Ok(Box::new(LineEnds { bytes, after_cr }))
@@ -126,14 +115,10 @@ struct Gzip(MultiGzDecoder<Bytes>);
 
 impl Read for Gzip {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        self.0
-            .read(out)
-            .map_err(|error| match error.raw_os_error() {
-                Some(_) => error,
-                None => unreadable(format!(
-                    "its gzip data is damaged or cut off ({error}): copy it again"
-                )),
-            })
+        self.0.read(out).map_err(|error| match error.raw_os_error() {
+            Some(_) => error,
+            None => unreadable(format!("its gzip data is damaged or cut off ({error}): copy it again")),
+        })
     }
 }
 

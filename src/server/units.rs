@@ -26,9 +26,7 @@ impl Unit {
             ("_ms", Self::Milliseconds),
             ("_s", Self::Seconds),
         ];
-        let (_, unit) = endings
-            .into_iter()
-            .find(|(ending, _)| key.ends_with(ending))?;
+        let (_, unit) = endings.into_iter().find(|(ending, _)| key.ends_with(ending))?;
         Some(unit)
     }
 
@@ -42,7 +40,9 @@ impl Unit {
             return Ok(number);
         }
         if has_ambiguous_comma(&text) {
-            return Err("a comma before three digits is ambiguous: write 1500 without it, or a fraction as 1.5".to_owned());
+            return Err(
+                "a comma before three digits is ambiguous: write 1500 without it, or a fraction as 1.5".to_owned()
+            );
         }
         let in_steps_of = |step: Duration| {
             let nanos = duration(&text)?.as_nanos();
@@ -70,18 +70,10 @@ impl Unit {
     }
 
     /// A parser for clap of the values in `range`.
-    pub fn within(
-        self,
-        range: RangeInclusive<u64>,
-    ) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    pub fn within(self, range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
         move |text| match self.parse(text)? {
             number if range.contains(&number) => Ok(number),
-            _ => Err(format!(
-                "expected {} to {} {}",
-                range.start(),
-                range.end(),
-                self.name()
-            )),
+            _ => Err(format!("expected {} to {} {}", range.start(), range.end(), self.name())),
         }
     }
 
@@ -167,15 +159,9 @@ mod tests {
     #[test]
     fn a_value_that_would_be_guessed_or_rounded_is_refused() {
         for (unit, texts) in [
-            (
-                Seconds,
-                &["", "s", "1.5", "500ms", "-1", "-1s", "1 month", "64MiB"][..],
-            ),
+            (Seconds, &["", "s", "1.5", "500ms", "-1", "-1s", "1 month", "64MiB"][..]),
             (Days, &["36h", "1y"]),
-            (
-                Bytes,
-                &["", "MiB", "1.5", "-1KiB", "30s", "64MiB/s", "99EiB"],
-            ),
+            (Bytes, &["", "MiB", "1.5", "-1KiB", "30s", "64MiB/s", "99EiB"]),
         ] {
             for text in texts {
                 let error = unit.parse(text).expect_err(text);

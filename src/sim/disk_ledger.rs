@@ -7,9 +7,7 @@ use bytes::{Buf, BufMut};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::workload::{Ledger, LedgerWorkload, Workload};
-use crate::state_machine::{
-    ApplyContext, Batch, CommandError, DiskStateMachine, OnDisk, StateMachine, StoreError,
-};
+use crate::state_machine::{ApplyContext, Batch, CommandError, DiskStateMachine, OnDisk, StateMachine, StoreError};
 use crate::types::random::Random;
 use crate::wal::{Files, MemoryDisk};
 
@@ -39,13 +37,8 @@ impl DiskLedger {
         disk.write(FILE, 0, &[])?;
         let mut journal = vec![0; disk.size(FILE)? as usize];
         disk.read(FILE, 0, &mut journal)?;
-        let mut store = Self {
-            disk: disk.clone(),
-            end: 0,
-            hash: 0,
-            ledger: Ledger::default(),
-            records: BTreeMap::new(),
-        };
+        let mut store =
+            Self { disk: disk.clone(), end: 0, hash: 0, ledger: Ledger::default(), records: BTreeMap::new() };
         let mut rest = journal.as_slice();
         while let (Ok(len), Ok(hash)) = (rest.try_get_u64(), rest.try_get_u64())
             && let Some(transaction) = rest.split_off(..len as usize)
@@ -70,11 +63,7 @@ impl DiskLedger {
             match kind {
                 COMMAND => {
                     let [index, term, time_us, command] = [(); 4].map(|()| rest.get_u64());
-                    let context = ApplyContext {
-                        index,
-                        term,
-                        time_us,
-                    };
+                    let context = ApplyContext { index, term, time_us };
                     self.ledger.apply(&context, command);
                 }
                 PUT => {
@@ -145,11 +134,7 @@ impl DiskStateMachine for DiskLedger {
         Ok(self.ledger.clone())
     }
 
-    fn export(
-        view: &Ledger,
-        mut from: &[u8],
-        out: &mut Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
+    fn export(view: &Ledger, mut from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
         let (nth, mut all) = (from.try_get_u64().unwrap_or(0), Vec::new());
         view.freeze().write(&mut all)?;
         let mut parts = all.chunks(PART).skip(nth as usize);

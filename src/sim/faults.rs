@@ -211,10 +211,7 @@ impl FaultCounts {
 
     /// How often this kind was injected into a node in this state. Faults of messages have no node.
     pub fn of_pair(&self, fault: impl Into<FaultKind>, state: NodeState) -> u64 {
-        self.pairs
-            .get(&(fault.into(), state))
-            .copied()
-            .unwrap_or_default()
+        self.pairs.get(&(fault.into(), state)).copied().unwrap_or_default()
     }
 
     /// Adds the counts of another run.

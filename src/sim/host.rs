@@ -238,13 +238,9 @@ impl<S: StateMachine> Host<S> {
         let log = log.map_err(StartFailure::Log)?;
         let mut state = ReplicaState::with_limits(machine, SESSION_LIMITS);
         let restored = restore_replica(&log, &mut state, identity(id), self.knows_level);
-        let restored = restored.map_err(|why| why.to_string()).map_err(|why| {
-            if why.contains(TOO_OLD) {
-                StartFailure::TooOld(why)
-            } else {
-                StartFailure::State(why)
-            }
-        })?;
+        let restored = restored
+            .map_err(|why| why.to_string())
+            .map_err(|why| if why.contains(TOO_OLD) { StartFailure::TooOld(why) } else { StartFailure::State(why) })?;
         self.life = life;
         self.disk_faults = false;
         self.failed_starts = 0;
@@ -252,15 +248,7 @@ impl<S: StateMachine> Host<S> {
         self.incarnation = Some(me.incarnation);
         let facts = restored.facts(log.meta_seq(), format!("node-{id}"), String::new());
         let network = network.attach(me, life, facts.clone());
-        let made = NodeParts {
-            me,
-            nodes,
-            log,
-            network,
-            facts,
-            restored,
-            knows_level: self.knows_level,
-        };
+        let made = NodeParts { me, nodes, log, network, facts, restored, knows_level: self.knows_level };
         let shared = made.shared(inbox, state);
         let (jobs, snapshots) = (Jobs::default(), Queue::default());
         let folder = SnapshotFolder::new(made.log.files());
@@ -286,8 +274,7 @@ impl<S: StateMachine> Host<S> {
             last_burst: 0,
             seen: Seen::default(),
             started: now,
-            clock: MILLION - u128::from(rates.clock_ppm)
-                + u128::from(self.random.below(2 * rates.clock_ppm + 1)),
+            clock: MILLION - u128::from(rates.clock_ppm) + u128::from(self.random.below(2 * rates.clock_ppm + 1)),
         }));
         Ok(())
     }
@@ -308,34 +295,21 @@ impl<S: StateMachine> Host<S> {
     }
 
     /// The durable content of the disk, and whether it was read just now.
-    pub(crate) fn durable(
-        &mut self,
-        invariants: &Invariants,
-    ) -> Result<(Arc<Image>, bool), String> {
+    pub(crate) fn durable(&mut self, invariants: &Invariants) -> Result<(Arc<Image>, bool), String> {
         let syncs = self.disk.syncs();
         if let Some((at, image)) = &self.image
             && *at == syncs
         {
             return Ok((Arc::clone(image), false));
         }
-        let image = Arc::new(read_disk::<S>(
-            &self.disk,
-            self.node,
-            self.limits,
-            invariants,
-        )?);
+        let image = Arc::new(read_disk::<S>(&self.disk, self.node, self.limits, invariants)?);
         self.image = Some((syncs, Arc::clone(&image)));
         Ok((image, true))
     }
 
     /// Follows the newest configuration of a log that ends at `last`. One that was dropped stays on the disk until the
     /// entries that replace it are durable.
-    pub(crate) fn note_configuration(
-        &mut self,
-        newest: LogIndex,
-        durable: LogIndex,
-        last: LogIndex,
-    ) {
+    pub(crate) fn note_configuration(&mut self, newest: LogIndex, durable: LogIndex, last: LogIndex) {
         if newest > self.configured || durable >= self.configured.min(last) {
             self.configured = newest;
         }
@@ -367,15 +341,11 @@ impl<S: StateMachine> Host<S> {
 
     /// Whether its state was corrupted and it still runs.
     pub(crate) fn is_diverged(&self) -> bool {
-        self.process
-            .as_deref()
-            .is_some_and(|process| process.diverged)
+        self.process.as_deref().is_some_and(|process| process.diverged)
     }
 
     pub(crate) fn is_installing(&self) -> bool {
-        self.process
-            .as_deref()
-            .is_some_and(|process| process.driver.core().is_installing())
+        self.process.as_deref().is_some_and(|process| process.driver.core().is_installing())
     }
 
     pub(crate) fn leads(&self) -> Option<Term> {
@@ -395,11 +365,7 @@ struct NodeParts {
 }
 
 impl NodeParts {
-    fn shared<S: StateMachine>(
-        &self,
-        inbox: Arc<Inbox>,
-        state: ReplicaState<S>,
-    ) -> Arc<NodeContext> {
+    fn shared<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>) -> Arc<NodeContext> {
         let (address, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
         let applied = self.restored.applied;
         let view = Arc::new(StateView::new(state, applied));
@@ -416,25 +382,17 @@ impl NodeParts {
         jobs: SnapshotSink,
         rates: &Rates,
     ) -> Driver<Memory, Endpoint> {
-        let others: Vec<_> = (1..=self.nodes as NodeId)
-            .filter(|other| *other != self.me.node)
-            .collect();
+        let others: Vec<_> = (1..=self.nodes as NodeId).filter(|other| *other != self.me.node).collect();
         let founding = BootstrapMembers {
             single: others.is_empty(),
             peer_address: self.facts.peer_address.clone(),
             others: others.clone(),
             ..BootstrapMembers::default()
         };
-        let listed = others.iter().map(|&node| PeerAddress {
-            node,
-            incarnation: None,
-            address: format!("node-{node}"),
-        });
+        let listed =
+            others.iter().map(|&node| PeerAddress { node, incarnation: None, address: format!("node-{node}") });
         let listed = listed.collect();
-        let config = RaftConfig {
-            node_id: self.me.node,
-            ..RaftConfig::default()
-        };
+        let config = RaftConfig { node_id: self.me.node, ..RaftConfig::default() };
         let settings = simulated(settings(&config, self.me));
         let mut core = self.restored.core(self.me, settings, founding, 1);
         core.set_features((LOWEST_LEVEL, self.knows_level));
@@ -511,9 +469,7 @@ impl<S: StateMachine> Process<S> {
             Task::Apply => self.apply(),
             Task::Snapshot(nth) => {
                 if let Some(event) = self.snapshotters[nth].step() {
-                    self.shared
-                        .inbox
-                        .enqueue(|queues| queues.snapshots.push(event));
+                    self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
                 }
             }
         }
@@ -541,11 +497,7 @@ impl<S: StateMachine> Process<S> {
         let mut chain = self.chain.clone();
         chain.0.truncate(core.durable() as usize);
         let hard = core.hard_state();
-        Image {
-            hard,
-            chain,
-            repairing: core.is_repairing(),
-        }
+        Image { hard, chain, repairing: core.is_repairing() }
     }
 
     /// Whether it has written the cluster's first entry, which is not durable and was not sent yet.
@@ -569,9 +521,7 @@ impl<S: StateMachine> Process<S> {
     /// The number of entries in the applier's oldest job.
     pub(super) fn next_entries(&self) -> u64 {
         match lock(&self.jobs).front() {
-            Some(ApplyJob::Entries { last, .. }) => {
-                last.saturating_sub(self.shared.applied_index())
-            }
+            Some(ApplyJob::Entries { last, .. }) => last.saturating_sub(self.shared.applied_index()),
             _ => 0,
         }
     }
@@ -580,12 +530,7 @@ impl<S: StateMachine> Process<S> {
     pub(crate) fn has_large_work(&self) -> bool {
         let jobs = lock(&self.jobs);
         let next = jobs.front();
-        next.is_some_and(|job| {
-            matches!(
-                job,
-                ApplyJob::Freeze(_) | ApplyJob::Sync | ApplyJob::Restore(_)
-            )
-        })
+        next.is_some_and(|job| matches!(job, ApplyJob::Freeze(_) | ApplyJob::Sync | ApplyJob::Restore(_)))
     }
 
     /// Queued snapshots to write and to remove.
@@ -608,12 +553,7 @@ impl<S: StateMachine> Process<S> {
             return None;
         }
         let published = self.shared.published();
-        Some(
-            published
-                .failure
-                .clone()
-                .unwrap_or_else(|| "no reason".to_owned()),
-        )
+        Some(published.failure.clone().unwrap_or_else(|| "no reason".to_owned()))
     }
 }
 
@@ -664,9 +604,5 @@ fn snapshot_options(rates: &Rates) -> SnapshotOptions {
 
 /// Appends that fit the small logs of a simulation, and leases.
 fn simulated(settings: Settings) -> Settings {
-    Settings {
-        max_append_bytes: 16 << 10,
-        lease_drift_ppm: Some(LEASE_DRIFT_PPM),
-        ..settings
-    }
+    Settings { max_append_bytes: 16 << 10, lease_drift_ppm: Some(LEASE_DRIFT_PPM), ..settings }
 }

@@ -18,9 +18,7 @@ pub(crate) struct Limits {
 impl Limits {
     pub(crate) fn of(workload: &impl Workload) -> Self {
         let stated = workload.max_command_bytes();
-        Self {
-            command_bytes: stated.clamp(DEFAULT_COMMAND_BYTES, MAX_LARGE_COMMAND),
-        }
+        Self { command_bytes: stated.clamp(DEFAULT_COMMAND_BYTES, MAX_LARGE_COMMAND) }
     }
 
     pub(crate) fn has_large_commands(self) -> bool {
@@ -29,11 +27,7 @@ impl Limits {
 
     /// The feature level that an upgraded node offers. With large commands, an upgrade turns their setting on.
     pub(crate) fn new_level(self) -> u32 {
-        if self.has_large_commands() {
-            LARGE_COMMANDS_LEVEL
-        } else {
-            2
-        }
+        if self.has_large_commands() { LARGE_COMMANDS_LEVEL } else { 2 }
     }
 
     /// The feature level that a node offers before its upgrade.

@@ -68,6 +68,4 @@ pub use report::{Failure, Report};
 pub use run::{simulate, simulate_plan};
 pub use shrink::shrink;
 pub use steady::SteadyCluster;
-pub use workload::{
-    Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers, RouterWorkload, Workload,
-};
+pub use workload::{Ledger, LedgerWorkload, RegisterCommand, RegisterWorkload, Registers, RouterWorkload, Workload};

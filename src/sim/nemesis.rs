@@ -43,11 +43,9 @@ impl<W: Workload> World<W> {
             FaultKind::SyncRevert => self.fail_sync(node, SyncFault::Revert, strike.draw),
             FaultKind::SyncLate => self.fail_sync(node, SyncFault::Late, strike.draw),
             FaultKind::ReadError => self.fail_read(node, strike.draw),
-            FaultKind::Join
-            | FaultKind::Remove
-            | FaultKind::Replace
-            | FaultKind::Promote
-            | FaultKind::Demote => self.change_members(strike, node)?,
+            FaultKind::Join | FaultKind::Remove | FaultKind::Replace | FaultKind::Promote | FaultKind::Demote => {
+                self.change_members(strike, node)?
+            }
             FaultKind::HandOver => self.transfer_leadership(node, other),
             FaultKind::Diverge => self.diverge(node),
             FaultKind::Poison => self.poison(node, strike.draw),
@@ -57,10 +55,9 @@ impl<W: Workload> World<W> {
                 self.waiting_strikes.push(*strike);
                 false
             }
-            FaultKind::SplitLearners
-            | FaultKind::SplitMinority
-            | FaultKind::SplitJoint
-            | FaultKind::SplitZone => self.partition(strike),
+            FaultKind::SplitLearners | FaultKind::SplitMinority | FaultKind::SplitJoint | FaultKind::SplitZone => {
+                self.partition(strike)
+            }
             _ => self.disturb(strike, node, other),
         };
         if done {
@@ -70,9 +67,7 @@ impl<W: Workload> World<W> {
             self.counted.faults.count_in(strike.fault, state);
             let (name, long) = (strike.fault.name(), strike.long);
             let state = state.name();
-            self.record(|| {
-                format!("{name} at node {node}, {state} (other {other}), for {long} us")
-            });
+            self.record(|| format!("{name} at node {node}, {state} (other {other}), for {long} us"));
         }
         Ok(())
     }
@@ -96,11 +91,7 @@ impl<W: Workload> World<W> {
                 Target::In(_) | Target::Installing => self.node_of(strike.target).is_some(),
                 Target::Node(_) | Target::Leader => self.is_joint(),
             };
-            if comes {
-                self.schedule.add(self.now, Event::Strike(strike))
-            } else {
-                self.waiting_strikes.push(strike)
-            }
+            if comes { self.schedule.add(self.now, Event::Strike(strike)) } else { self.waiting_strikes.push(strike) }
         }
     }
 
@@ -130,10 +121,7 @@ impl<W: Workload> World<W> {
         let Some(process) = process.filter(|process| !process.diverged) else {
             return false;
         };
-        let (me, diverged) = (
-            process.me,
-            process.diverge(|machine| workload.spoil(machine)),
-        );
+        let (me, diverged) = (process.me, process.diverge(|machine| workload.spoil(machine)));
         if diverged {
             self.invariants.diverged.insert(me);
         }
@@ -227,8 +215,7 @@ impl<W: Workload> World<W> {
             return false;
         }
         self.crash(node, crash);
-        self.schedule
-            .add(self.now + 1_000 + long, Event::Start(node));
+        self.schedule.add(self.now + 1_000 + long, Event::Start(node));
         true
     }
 
@@ -325,8 +312,7 @@ impl<W: Workload> World<W> {
         if !running {
             self.crash(node, Crash::PowerCut);
             before = Some(self.disk_image(node)?);
-            self.schedule
-                .add(self.now + 1_000 + strike.long, Event::Start(node));
+            self.schedule.add(self.now + 1_000 + strike.long, Event::Start(node));
         }
         let host = self.host(node);
         let mut draw = strike.draw >> 16;

@@ -12,9 +12,7 @@ use super::faults::{FaultCounts, FaultKind};
 use super::plan::LinkRates;
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
-use crate::network::{
-    Forward, Held, LocalFacts, NetworkEvent, PeerAddress, PeerFacts, RaftNetwork, SendOutcome,
-};
+use crate::network::{Forward, Held, LocalFacts, NetworkEvent, PeerAddress, PeerFacts, RaftNetwork, SendOutcome};
 use crate::types::random::Random;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wire::{FrameLimits, Received, carry};
@@ -139,19 +137,9 @@ impl Network {
 
     /// Connects a new process.
     pub(crate) fn attach(&self, replica: ReplicaId, life: u64, facts: LocalFacts) -> Endpoint {
-        let port = Port {
-            replica,
-            life,
-            facts,
-            peers: Vec::new(),
-            dials: BTreeSet::new(),
-            bulk: BTreeSet::new(),
-        };
+        let port = Port { replica, life, facts, peers: Vec::new(), dials: BTreeSet::new(), bulk: BTreeSet::new() };
         self.state().ports.insert(replica.node, port);
-        Endpoint {
-            network: self.clone(),
-            me: replica,
-        }
+        Endpoint { network: self.clone(), me: replica }
     }
 
     /// Removes a process. Its peers notice at the next `dial`.
@@ -196,11 +184,7 @@ impl Network {
         let Some((key, epoch)) = packet.stream else {
             return true;
         };
-        if state
-            .streams
-            .get(&key)
-            .is_some_and(|stream| stream.epoch == epoch)
-        {
+        if state.streams.get(&key).is_some_and(|stream| stream.epoch == epoch) {
             return true;
         }
         let message = matches!(packet.event, NetworkEvent::Message { .. });
@@ -253,10 +237,7 @@ impl Network {
         state.close_dead_streams();
         let mut wanted = Vec::new();
         for (node, port) in &state.ports {
-            let targets = port
-                .dials
-                .iter()
-                .filter(|peer| state.ports.contains_key(peer));
+            let targets = port.dials.iter().filter(|peer| state.ports.contains_key(peer));
             for peer in targets {
                 let wants = |class: &Class| *class != Class::Bulk || port.bulk.contains(peer);
                 let classes = CLASSES.into_iter().filter(wants);
@@ -298,11 +279,7 @@ impl Links {
     }
 
     fn frame_limits(&self, node: NodeId) -> FrameLimits {
-        FrameLimits::at_level(
-            self.ports
-                .get(&node)
-                .map_or(0, |port| port.facts.knows_level),
-        )
+        FrameLimits::at_level(self.ports.get(&node).map_or(0, |port| port.facts.knows_level))
     }
 
     /// Delivers an event to a process, unless the stream that carries it ends before.
@@ -313,12 +290,7 @@ impl Links {
         stream: Option<(StreamKey, u64)>,
         event: NetworkEvent,
     ) {
-        let packet = Packet {
-            to,
-            life,
-            stream,
-            event,
-        };
+        let packet = Packet { to, life, stream, event };
         self.out.push((at, packet));
     }
 
@@ -326,9 +298,7 @@ impl Links {
     fn is_cut(&self, (one, other, class): StreamKey) -> bool {
         let cut = |pair| {
             let link = self.links.get(&pair);
-            link.is_some_and(|link| {
-                link.cut_until[class as usize].max(link.clogged_until) > self.now
-            })
+            link.is_some_and(|link| link.cut_until[class as usize].max(link.clogged_until) > self.now)
         };
         cut((one, other)) || cut((other, one))
     }
@@ -344,26 +314,13 @@ impl Links {
         self.next_epoch += 1;
         let epoch = self.next_epoch;
         let (life, replica) = (from.life, to.replica);
-        let facts = PeerFacts {
-            facts: to.facts.clone(),
-            remote: None,
-        };
+        let facts = PeerFacts { facts: to.facts.clone(), remote: None };
         let (latency, now) = (self.rates.latency.clone(), self.now);
         let at = now + 1 + self.link(dialler, peer).random.within(&latency);
         let peer_life = self.ports.get(&peer).map_or(0, |port| port.life);
-        let stream = Stream {
-            epoch,
-            dialler: life,
-            peer: peer_life,
-            arrives: [at, at],
-        };
+        let stream = Stream { epoch, dialler: life, peer: peer_life, arrives: [at, at] };
         self.streams.insert(key, stream);
-        let event = NetworkEvent::Up {
-            peer: replica,
-            class,
-            epoch,
-            facts,
-        };
+        let event = NetworkEvent::Up { peer: replica, class, epoch, facts };
         self.deliver(at, (dialler, life), Some((key, epoch)), event);
     }
 
@@ -371,12 +328,9 @@ impl Links {
     fn close_dead_streams(&mut self) {
         let keys: Vec<_> = self.streams.keys().copied().collect();
         for key in keys {
-            let alive = |node: NodeId, life: u64| {
-                self.ports.get(&node).is_some_and(|port| port.life == life)
-            };
+            let alive = |node: NodeId, life: u64| self.ports.get(&node).is_some_and(|port| port.life == life);
             let stream = self.streams.get(&key);
-            let dead = stream
-                .is_some_and(|stream| !alive(key.0, stream.dialler) || !alive(key.1, stream.peer));
+            let dead = stream.is_some_and(|stream| !alive(key.0, stream.dialler) || !alive(key.1, stream.peer));
             let idle = self.is_cut(key) && self.link(key.0, key.1).random.chance(100);
             if dead || idle {
                 self.close(key);
@@ -389,12 +343,7 @@ impl Links {
             return;
         };
         let (to, node, class) = key;
-        let event = NetworkEvent::Down {
-            node,
-            class,
-            epoch: stream.epoch,
-            reason: "simulated".to_owned(),
-        };
+        let event = NetworkEvent::Down { node, class, epoch: stream.epoch, reason: "simulated".to_owned() };
         self.deliver(self.now, (to, stream.dialler), None, event);
     }
 
@@ -438,14 +387,7 @@ impl Links {
             at = at.max(*arrives);
             *arrives = at;
         }
-        let (epoch, life) = (
-            stream.epoch,
-            if key.0 == to {
-                stream.dialler
-            } else {
-                stream.peer
-            },
-        );
+        let (epoch, life) = (stream.epoch, if key.0 == to { stream.dialler } else { stream.peer });
         for at in std::iter::once(at).chain(twice.then_some(again)) {
             let event = message_event(from, received);
             self.deliver(at, (to, life), Some((key, epoch)), event);
@@ -464,11 +406,7 @@ impl Links {
         if self.archive.len() == ARCHIVE {
             self.archive.pop_front();
         }
-        self.archive.push_back(Archived {
-            from,
-            to: replica,
-            received: received.clone(),
-        });
+        self.archive.push_back(Archived { from, to: replica, received: received.clone() });
         let (rate, many) = (self.rates.replay, self.archive.len() as u64);
         let link = self.link(from.node, to);
         if !link.happens(rate) {
@@ -526,11 +464,7 @@ impl RaftNetwork for Endpoint {
         state.sent.push((to, *message));
         let class = message.class();
         let request = !message.is_reply();
-        let key = if request {
-            (self.me.node, to, class)
-        } else {
-            (to, self.me.node, class)
-        };
+        let key = if request { (self.me.node, to, class) } else { (to, self.me.node, class) };
         let Some(epoch) = state.streams.get(&key).map(|stream| stream.epoch) else {
             return SendOutcome::Down;
         };
@@ -568,9 +502,7 @@ impl RaftNetwork for Endpoint {
         let dials: BTreeSet<_> = peers.iter().map(|peer| peer.node).collect();
         let me = self.me.node;
         let streams = state.streams.keys().copied();
-        let unwanted: Vec<_> = streams
-            .filter(|(dialler, peer, _)| *dialler == me && !dials.contains(peer))
-            .collect();
+        let unwanted: Vec<_> = streams.filter(|(dialler, peer, _)| *dialler == me && !dials.contains(peer)).collect();
         unwanted.into_iter().for_each(|key| state.close(key));
         if let Some(port) = state.ports.get_mut(&me) {
             port.dials = dials;
@@ -611,11 +543,7 @@ impl RaftNetwork for Endpoint {
 }
 
 /// Encodes a message and decodes it again, as two transports do.
-fn through_the_codec(
-    message: &Message,
-    body: &[Bytes],
-    limits: FrameLimits,
-) -> Result<Received, String> {
+fn through_the_codec(message: &Message, body: &[Bytes], limits: FrameLimits) -> Result<Received, String> {
     let received = carry(message, body, limits).map_err(|error| format!("{message:?}: {error}"))?;
     if received.message == *message {
         Ok(received)

@@ -46,22 +46,17 @@ impl<W: Workload> World<W> {
         self.counted.faults.count_in(FaultKind::OldCopy, state);
         self.record(|| format!("node {node} gets a copy that ends at {}", copy.last));
         self.schedule.add(self.now + 1_000, Event::Start(node));
-        self.schedule
-            .add(self.now + NOTICE_WITHIN, Event::CheckLoss(node));
+        self.schedule.add(self.now + NOTICE_WITHIN, Event::CheckLoss(node));
     }
 
     /// Whether the node's leader counts it for committed entries that the copy lacks.
     fn would_be_revealed(&self, copy: &OldCopy) -> bool {
         let core_of = |node| Some(process_on(&self.hosts, node)?.1.driver.core());
-        let (Some(leader), Some(follower)) =
-            (self.leader().and_then(core_of), core_of(copy.of.node))
-        else {
+        let (Some(leader), Some(follower)) = (self.leader().and_then(core_of), core_of(copy.of.node)) else {
             return false;
         };
         let matched = leader.peer(copy.of.node).map_or(0, |peer| peer.match_index);
-        follower.me() == copy.of
-            && follower.term() == leader.term()
-            && matched.min(leader.commit()) > copy.last
+        follower.me() == copy.of && follower.term() == leader.term() && matched.min(leader.commit()) > copy.last
     }
 
     pub(crate) fn replace_if_unnoticed(&mut self, node: NodeId) {

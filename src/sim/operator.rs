@@ -47,23 +47,14 @@ impl<W: Workload> World<W> {
         Ok(true)
     }
 
-    pub(crate) fn request_change(
-        &mut self,
-        leader: NodeId,
-        expected: Option<LogIndex>,
-        change: Change,
-    ) {
+    pub(crate) fn request_change(&mut self, leader: NodeId, expected: Option<LogIndex>, change: Change) {
         let host = self.host(leader);
         let life = host.life;
         if let Some(process) = host.process.as_deref_mut() {
             process.change_pending_until = process.paused_until;
             let (reply, _) = oneshot::channel();
             let changes = vec![change];
-            let request = Request::Change {
-                expected,
-                changes,
-                reply,
-            };
+            let request = Request::Change { expected, changes, reply };
             process.shared.inbox.request(request);
         }
         self.schedule_driver(At { node: leader, life }, 0);
@@ -72,14 +63,10 @@ impl<W: Workload> World<W> {
     /// Whether a configuration after the one at `committed` may still be committed: it is in a log that
     /// can win an election, or a leader was asked for it and is paused or waits for voters.
     pub(crate) fn change_in_flight(&self, committed: LogIndex) -> bool {
-        let (_, current) = self
-            .invariants
-            .committed_configuration()
-            .unwrap_or_default();
+        let (_, current) = self.invariants.committed_configuration().unwrap_or_default();
         let beyond = |host: &Host<W::Machine>| {
             let process = host.process.as_deref();
-            let asked = process
-                .is_some_and(|it| it.change_pending_until >= self.now || it.driver.holds_change());
+            let asked = process.is_some_and(|it| it.change_pending_until >= self.now || it.driver.holds_change());
             // The next leader has the newest committed entry.
             let last = process.map(|process| process.driver.core().last());
             let lost = last.is_some_and(|last| last.term < self.invariants.committed_term());
@@ -108,19 +95,12 @@ impl<W: Workload> World<W> {
         if current.tombstones.contains(&info.replica) {
             return None;
         }
-        Some(if draw.is_multiple_of(4) {
-            Change::AddLearner(info)
-        } else {
-            Change::AddVoter(info)
-        })
+        Some(if draw.is_multiple_of(4) { Change::AddLearner(info) } else { Change::AddVoter(info) })
     }
 
     /// A change that replaces a lost directory by an empty one.
     fn replace_change(&mut self, current: &Configuration, node: NodeId) -> Option<Change> {
-        let old = current
-            .incoming
-            .iter()
-            .find(|one| one.replica.node == node)?;
+        let old = current.incoming.iter().find(|one| one.replica.node == node)?;
         let new = self.blank_replica(node)?;
         let known = current.members().any(|one| one.replica == new.replica);
         let fresh = new.replica != old.replica && !known;
@@ -148,10 +128,7 @@ impl<W: Workload> World<W> {
         let sound = stay.iter().filter(|who| self.is_intact(**who)).count();
         let before = sound + gone.iter().filter(|who| self.is_intact(**who)).count();
         let enough = |sound: usize, of: usize| sound > of / 2;
-        !gone.is_empty()
-            && stay.len() >= 2
-            && enough(sound, stay.len())
-            && enough(before, stay.len() + gone.len())
+        !gone.is_empty() && stay.len() >= 2 && enough(sound, stay.len()) && enough(before, stay.len() + gone.len())
     }
 
     /// Whether a replica keeps all its promises.
@@ -163,12 +140,7 @@ impl<W: Workload> World<W> {
     }
 
     /// Gives a removed node that still runs an empty directory.
-    fn empty_removed(
-        &mut self,
-        current: &Arc<Configuration>,
-        strike: &Strike,
-        node: NodeId,
-    ) -> bool {
+    fn empty_removed(&mut self, current: &Arc<Configuration>, strike: &Strike, node: NodeId) -> bool {
         let replica = self.running(node).and_then(|host| host.replica());
         let removed = replica.is_some_and(|who| current.tombstones.contains(&who));
         if strike.fault != FaultKind::Join || !removed {
@@ -215,8 +187,7 @@ impl<W: Workload> World<W> {
     }
 
     pub(crate) fn operate(&mut self) {
-        self.schedule
-            .add(self.now + OPERATOR_INTERVAL, Event::Operate);
+        self.schedule.add(self.now + OPERATOR_INTERVAL, Event::Operate);
         self.skip();
         if self.healed {
             self.upgrade_all();
@@ -256,16 +227,10 @@ impl<W: Workload> World<W> {
             host.process.as_deref().is_some_and(|process| {
                 let core = process.driver.core();
                 let known = core.committed_configuration();
-                core.quarantined() == Some(index)
-                    && known.is_some_and(|(_, known)| known.skipped.contains(&index))
+                core.quarantined() == Some(index) && known.is_some_and(|(_, known)| known.skipped.contains(&index))
             })
         };
-        let stopped: Vec<_> = self
-            .hosts
-            .iter()
-            .filter(stopped)
-            .map(|host| host.node)
-            .collect();
+        let stopped: Vec<_> = self.hosts.iter().filter(stopped).map(|host| host.node).collect();
         for node in stopped {
             self.record(|| format!("node {node} is started again, the cluster skips {index}"));
             self.crash_for(node, Crash::Kill, OPERATOR_INTERVAL);
@@ -276,10 +241,7 @@ impl<W: Workload> World<W> {
     fn upgrade_all(&mut self) {
         let processes = self.hosts.iter().filter_map(|host| host.process.as_deref());
         let level = processes.map(|process| process.driver.core().feature_level());
-        if level
-            .max()
-            .is_none_or(|level| level <= self.limits.old_level())
-        {
+        if level.max().is_none_or(|level| level <= self.limits.old_level()) {
             return;
         }
         for node in 1..=self.hosts.len() as NodeId {
@@ -314,12 +276,7 @@ const REPAIR_STEPS: u64 = 60;
 impl<W: Workload> World<W> {
     /// Repairs a log and restarts the node, if that is possible. Until the repair ends, the promises of
     /// the image `before` count for the replica.
-    pub(crate) fn repair(
-        &mut self,
-        node: NodeId,
-        error: &StartFailure,
-        before: Option<&Arc<Image>>,
-    ) -> bool {
+    pub(crate) fn repair(&mut self, node: NodeId, error: &StartFailure, before: Option<&Arc<Image>>) -> bool {
         let damaged = matches!(error, StartFailure::Log(OpenError::Corrupt(_)));
         let chosen = self.repairs.chance(REPAIRED);
         let interrupted = self.repairs.chance(INTERRUPTED);
@@ -345,8 +302,7 @@ impl<W: Workload> World<W> {
         host.disk.crash(crash);
         host.repairing = true;
         if let Some(replica) = host.replica() {
-            self.invariants
-                .mark_repaired(replica, before.map(Arc::clone));
+            self.invariants.mark_repaired(replica, before.map(Arc::clone));
         }
         self.counted.repairs += u64::from(done.is_ok());
         self.record(|| {
@@ -374,9 +330,7 @@ impl<W: Workload> World<W> {
         self.invariants.lost_replicas.remove(&me);
         self.counted.rejoined += 1;
         if self.disk_image(at.node)?.repairing {
-            return Err(format!(
-                "durable_promises: {me} counts, and its disk says that it does not"
-            ));
+            return Err(format!("durable_promises: {me} counts, and its disk says that it does not"));
         }
         self.record(|| format!("node {} has recovered everything", at.node));
         self.check_survival()

@@ -19,11 +19,6 @@ pub struct SimOptions {
 impl SimOptions {
     /// Ten seconds of faults, every check.
     pub fn new(seed: u64) -> Self {
-        Self {
-            seed,
-            nodes: None,
-            chaos_us: 10_000_000,
-            truth_every: 1,
-        }
+        Self { seed, nodes: None, chaos_us: 10_000_000, truth_every: 1 }
     }
 }

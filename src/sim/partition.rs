@@ -49,9 +49,7 @@ impl<W: Workload> World<W> {
         }
         let leader = self.leader()?;
         let configuration = self.leaders_configuration()?;
-        let numbers = |set: &[MemberInfo]| -> Vec<NodeId> {
-            set.iter().map(|member| member.replica.node).collect()
-        };
+        let numbers = |set: &[MemberInfo]| -> Vec<NodeId> { set.iter().map(|member| member.replica.node).collect() };
         let voters = numbers(&configuration.incoming);
         let before = numbers(&configuration.outgoing);
         let learners = numbers(&configuration.learners);
@@ -92,11 +90,7 @@ impl<W: Workload> World<W> {
         let mut random = Random::named(strike.draw, "class", 0);
         let classes = [Class::Control, Class::Data, Class::Bulk];
         let class = random.pick(&classes).unwrap_or(Class::Data);
-        let peers = if random.chance(500) {
-            vec![other]
-        } else {
-            (1..=self.hosts.len() as NodeId).collect()
-        };
+        let peers = if random.chance(500) { vec![other] } else { (1..=self.hosts.len() as NodeId).collect() };
         for peer in peers {
             for (from, to) in [(node, peer), (peer, node)] {
                 match strike.fault {

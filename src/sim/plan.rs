@@ -153,13 +153,8 @@ const AT_INSTALLS: [FaultKind; 8] = [
     FaultKind::DiskFull,
 ];
 /// States that a fault can wait for.
-const STATES: [NodeState; 5] = [
-    NodeState::Blank,
-    NodeState::Follower,
-    NodeState::PreCandidate,
-    NodeState::Candidate,
-    NodeState::Leader,
-];
+const STATES: [NodeState; 5] =
+    [NodeState::Blank, NodeState::Follower, NodeState::PreCandidate, NodeState::Candidate, NodeState::Leader];
 /// Faults of a plan that wait for a state.
 const AIMED_EACH: u64 = 3;
 
@@ -223,15 +218,7 @@ impl Plan {
         if random.chance(250) {
             strikes.push(throttled_leader(&mut random, chaos));
         }
-        Self {
-            seed,
-            nodes,
-            spares,
-            chaos_us: chaos,
-            truth_every: options.truth_every,
-            rates,
-            strikes,
-        }
+        Self { seed, nodes, spares, chaos_us: chaos, truth_every: options.truth_every, rates, strikes }
     }
 
     /// The number of faults that are injected at a given time.
@@ -327,10 +314,7 @@ impl Rates {
 
     /// Ends all faults; only large background tasks still take long.
     pub(crate) fn heal(&mut self) {
-        self.links = LinkRates {
-            latency: 50..1_000,
-            ..LinkRates::default()
-        };
+        self.links = LinkRates { latency: 50..1_000, ..LinkRates::default() };
         self.sync = 50..2_000;
         self.prepare = 50..5_000;
         self.apply = 10..200;
@@ -344,73 +328,41 @@ impl Rates {
 
 /// A fault at any time, without duration.
 fn once(fault: FaultKind, target: Target, random: &mut Random, chaos: Micros) -> Strike {
-    Strike {
-        at: 1 + random.below(chaos.max(1)),
-        fault,
-        target,
-        other: 1,
-        long: 0,
-        draw: random.next(),
-    }
+    Strike { at: 1 + random.below(chaos.max(1)), fault, target, other: 1, long: 0, draw: random.next() }
 }
 
 /// The state of one node is corrupted.
 fn diverges(random: &mut Random, nodes: u64, chaos: Micros) -> Strike {
-    let target = if random.chance(400) {
-        Target::Leader
-    } else {
-        Target::Node(1 + random.below(nodes))
-    };
+    let target = if random.chance(400) { Target::Leader } else { Target::Node(1 + random.below(nodes)) };
     once(FaultKind::Diverge, target, random, chaos)
 }
 
 /// An early leader lacks processor time for as long as the faults last, since it takes seconds to notice that.
 fn throttled_leader(random: &mut Random, chaos: Micros) -> Strike {
     let target = Target::In(NodeState::Leader);
-    Strike {
-        long: chaos,
-        ..once(FaultKind::Throttle, target, random, chaos / 4)
-    }
+    Strike { long: chaos, ..once(FaultKind::Throttle, target, random, chaos / 4) }
 }
 
 /// The directory of a node is copied, and put back later.
 fn old_copy(random: &mut Random, nodes: u64, chaos: Micros) -> Strike {
     let target = Target::Node(1 + random.below(nodes));
-    Strike {
-        long: 20_000 + random.below(LONGEST / 2),
-        ..once(FaultKind::OldCopy, target, random, chaos)
-    }
+    Strike { long: 20_000 + random.below(LONGEST / 2), ..once(FaultKind::OldCopy, target, random, chaos) }
 }
 
 /// Changes of members, each with a partition between the members concerned.
 fn role_partitions(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike> {
-    let changes = [
-        FaultKind::Join,
-        FaultKind::Remove,
-        FaultKind::Replace,
-        FaultKind::Promote,
-        FaultKind::Demote,
-    ];
+    let changes = [FaultKind::Join, FaultKind::Remove, FaultKind::Replace, FaultKind::Promote, FaultKind::Demote];
     let mut strikes = Vec::new();
     for _ in 0..1 + random.below(4) {
         let change = random.pick(&changes).unwrap_or(FaultKind::Remove);
         let node = Target::Node(1 + random.below(nodes));
         let change = once(change, node, random, chaos);
-        let kind = random.pick(&[
-            FaultKind::SplitJoint,
-            FaultKind::SplitJoint,
-            FaultKind::SplitLearners,
-        ]);
+        let kind = random.pick(&[FaultKind::SplitJoint, FaultKind::SplitJoint, FaultKind::SplitLearners]);
         strikes.push(Strike {
             // It waits until the configuration is joint.
             at: change.at.saturating_sub(1).max(1),
             long: 50_000 + random.below(LONGEST),
-            ..once(
-                kind.unwrap_or(FaultKind::SplitJoint),
-                Target::Leader,
-                random,
-                chaos,
-            )
+            ..once(kind.unwrap_or(FaultKind::SplitJoint), Target::Leader, random, chaos)
         });
         strikes.push(change);
     }
@@ -424,12 +376,7 @@ fn stalled_power_cuts(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Str
         let node = Target::Node(1 + random.below(nodes));
         let cut = once(FaultKind::Subset, node, random, chaos);
         let long = 20_000 + random.below(200_000);
-        strikes.push(Strike {
-            at: cut.at.saturating_sub(long).max(1),
-            fault: FaultKind::Stall,
-            long: long + 1,
-            ..cut
-        });
+        strikes.push(Strike { at: cut.at.saturating_sub(long).max(1), fault: FaultKind::Stall, long: long + 1, ..cut });
         strikes.push(cut);
     }
     strikes
@@ -438,10 +385,7 @@ fn stalled_power_cuts(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Str
 /// A fault of a node in the middle of an install, which a fault at a random time rarely meets.
 fn at_install(random: &mut Random, chaos: Micros) -> Strike {
     let fault = random.pick(&AT_INSTALLS).unwrap_or(FaultKind::Isolate);
-    Strike {
-        long: random.below(LONGEST),
-        ..once(fault, Target::Installing, random, chaos)
-    }
+    Strike { long: random.below(LONGEST), ..once(fault, Target::Installing, random, chaos) }
 }
 
 /// Pairs of a fault and a state. Consecutive seeds go through all pairs: drawn at random, a fault rarely
@@ -468,23 +412,14 @@ fn releases(random: &mut Random, nodes: u64, chaos: Micros) -> Vec<Strike> {
             strikes.push(once(FaultKind::Upgrade, Target::Node(node), random, chaos));
         }
         if random.chance(250) {
-            strikes.push(once(
-                FaultKind::Downgrade,
-                Target::Node(node),
-                random,
-                chaos,
-            ));
+            strikes.push(once(FaultKind::Downgrade, Target::Node(node), random, chaos));
         }
     }
     strikes
 }
 
 fn rate(random: &mut Random, most: u64) -> u64 {
-    if random.chance(500) {
-        1 + random.below(most)
-    } else {
-        0
-    }
+    if random.chance(500) { 1 + random.below(most) } else { 0 }
 }
 
 fn slow(random: &mut Random, most: Micros) -> Range<Micros> {
@@ -543,9 +478,7 @@ impl fmt::Display for Plan {
         for (name, range) in ranges(&mut rates) {
             writeln!(f, "{name} {}..{}", range.start, range.end)?;
         }
-        self.strikes
-            .iter()
-            .try_for_each(|strike| writeln!(f, "{strike}"))
+        self.strikes.iter().try_for_each(|strike| writeln!(f, "{strike}"))
     }
 }
 
@@ -608,11 +541,7 @@ impl FromStr for Plan {
             spares: 0,
             chaos_us: 0,
             truth_every: 1,
-            rates: Rates {
-                snapshots: 50..1_000,
-                work: 0..1,
-                ..Rates::default()
-            },
+            rates: Rates { snapshots: 50..1_000, work: 0..1, ..Rates::default() },
             strikes: Vec::new(),
         };
         for (line, text) in (1..).zip(text.lines()) {
@@ -622,10 +551,7 @@ impl FromStr for Plan {
         }
         let why = if !(1..=9).contains(&plan.nodes) {
             "`nodes` must be from 1 to 9"
-        } else if ranges(&mut plan.rates)
-            .iter()
-            .any(|(_, range)| range.is_empty())
-        {
+        } else if ranges(&mut plan.rates).iter().any(|(_, range)| range.is_empty()) {
             "`latency`, `sync`, `prepare`, `apply` and `proposals` are required"
         } else {
             return Ok(plan);
@@ -681,9 +607,7 @@ fn read_strike(words: &[&str]) -> Result<Strike, String> {
             "leader" => Target::Leader,
             "next-installing" => Target::Installing,
             node => match node.strip_prefix("next-") {
-                Some(state) => Target::In(
-                    NodeState::named(state).ok_or_else(|| format!("unknown state `{state}`"))?,
-                ),
+                Some(state) => Target::In(NodeState::named(state).ok_or_else(|| format!("unknown state `{state}`"))?),
                 None => Target::Node(number(node)?),
             },
         },
@@ -694,6 +618,5 @@ fn read_strike(words: &[&str]) -> Result<Strike, String> {
 }
 
 fn number(text: &str) -> Result<u64, String> {
-    text.parse()
-        .map_err(|_| format!("`{text}` is not a number"))
+    text.parse().map_err(|_| format!("`{text}` is not a number"))
 }

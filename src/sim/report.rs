@@ -78,10 +78,7 @@ impl Failure {
     pub fn kind(&self) -> String {
         let is_name = |word: &str| word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
         // The name may follow the place of the failure, as in "node 2: log_recovery: ...".
-        let mut prefixes = self
-            .what
-            .split_inclusive(": ")
-            .filter_map(|it| it.strip_suffix(": "));
+        let mut prefixes = self.what.split_inclusive(": ").filter_map(|it| it.strip_suffix(": "));
         if let Some(name) = prefixes.find(|word| is_name(word)) {
             return name.to_owned();
         }
@@ -96,11 +93,7 @@ impl fmt::Display for Failure {
         for line in &self.tail {
             writeln!(f, "  {line}")?;
         }
-        write!(
-            f,
-            "seed {} after {} events at {} us: {}",
-            self.plan.seed, self.report.events, self.at_us, self.what
-        )
+        write!(f, "seed {} after {} events at {} us: {}", self.plan.seed, self.report.events, self.at_us, self.what)
     }
 }
 

@@ -125,18 +125,11 @@ impl<W: Workload> World<W> {
             };
             !world.hosts.iter().any(votes)
         };
-        self.check_soon(
-            "divergence_detected: a diverged state is not detected",
-            found,
-        )
+        self.check_soon("divergence_detected: a diverged state is not detected", found)
     }
 
     /// Fails unless something holds soon after the last fault.
-    pub(super) fn check_soon(
-        &mut self,
-        what: &str,
-        holds: impl Fn(&Self) -> bool,
-    ) -> Result<(), String> {
+    pub(super) fn check_soon(&mut self, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), String> {
         if holds(self) || self.run(self.now + LAST_FAULTS_DURATION + LIVENESS_TIMEOUT, holds)? {
             return Ok(());
         }
@@ -158,8 +151,7 @@ impl<W: Workload> World<W> {
             let level = world.limits.new_level();
             configuration.feature_level == level || !world.all_know(&configuration, level)
         };
-        let what =
-            "feature_level: all members know a feature level, and the cluster is at a lower one";
+        let what = "feature_level: all members know a feature level, and the cluster is at a lower one";
         self.check_soon(what, raised)
     }
 
@@ -220,9 +212,7 @@ impl<W: Workload> World<W> {
             while is_member(self) {
                 if self.now > give_up {
                     let roles = self.roles();
-                    return Err(format!(
-                        "changes_keep_quorum: node {lost} is not removed: {roles}"
-                    ));
+                    return Err(format!("changes_keep_quorum: node {lost} is not removed: {roles}"));
                 }
                 self.try_change(Change::Remove(lost))?;
             }
@@ -230,10 +220,7 @@ impl<W: Workload> World<W> {
         self.proposing = true;
         self.check_answers_within(LIVENESS_TIMEOUT, "changes_keep_quorum: the rest")?;
         self.proposing = false;
-        self.check_soon(
-            "convergence: the nodes do not become equal",
-            Self::has_converged,
-        )
+        self.check_soon("convergence: the nodes do not become equal", Self::has_converged)
     }
 
     /// Requests a change as soon as a leader takes one, and gives it time to decide.
@@ -242,10 +229,7 @@ impl<W: Workload> World<W> {
             let leader = world.leader().and_then(|it| process_on(&world.hosts, it));
             leader.is_some_and(|(_, process)| process.driver.core().may_change())
         };
-        self.check_soon(
-            "changes_keep_quorum: no leader takes changes",
-            takes_changes,
-        )?;
+        self.check_soon("changes_keep_quorum: no leader takes changes", takes_changes)?;
         if let Some(leader) = self.leader() {
             self.record(|| format!("node {leader} is asked for {change:?}"));
             self.request_change(leader, None, change);
@@ -317,16 +301,11 @@ impl<W: Workload> World<W> {
         self.check_answers_within(SLOW_TERM, "liveness: a slow cluster under load")?;
         if (self.leader(), self.invariants.elections()) != elected {
             let roles = self.roles();
-            return Err(format!(
-                "stable_leader: a slow cluster lost its leader: {roles}"
-            ));
+            return Err(format!("stable_leader: a slow cluster lost its leader: {roles}"));
         }
         self.heal();
         self.proposing = false;
-        self.check_soon(
-            "convergence: the nodes do not become equal",
-            Self::has_converged,
-        )
+        self.check_soon("convergence: the nodes do not become equal", Self::has_converged)
     }
 
     /// `liveness`: forwarded commands are applied too.
@@ -343,10 +322,7 @@ impl<W: Workload> World<W> {
         self.check_serves("liveness: the healed cluster")?;
         self.check_followers_serve()?;
         self.proposing = false;
-        self.check_soon(
-            "convergence: the nodes do not become equal",
-            Self::has_converged,
-        )?;
+        self.check_soon("convergence: the nodes do not become equal", Self::has_converged)?;
         let grown = self.invariants.highest_term() - terms;
         if grown > TERMS {
             return Err(format!("bounded_terms: healing took {grown} terms"));
@@ -386,10 +362,7 @@ impl<W: Workload> World<W> {
                 let repairing = if host.repairing { " under repair," } else { "" };
                 let published = process.shared.published();
                 let advice = published.advice.clone().unwrap_or_default();
-                let of = core
-                    .configurations()
-                    .last()
-                    .map(|(index, of)| (*index, summary(of)));
+                let of = core.configurations().last().map(|(index, of)| (*index, summary(of)));
                 let (index, members) = of.unwrap_or_default();
                 format!(
                     "{}{wiped}:{repairing} {role:?} in term {term}, last {last}, commit {commit}, \

@@ -8,12 +8,7 @@ use super::workload::Workload;
 
 /// Returns the smallest plan found in at most `runs` runs that breaks the same invariant.
 pub fn shrink<W: Workload + Clone>(workload: &W, failure: &Failure, runs: usize) -> Failure {
-    let mut shrinker = Shrinker {
-        workload,
-        kind: failure.kind(),
-        best: failure.clone(),
-        left: runs,
-    };
+    let mut shrinker = Shrinker { workload, kind: failure.kind(), best: failure.clone(), left: runs };
     shrinker.end_where_it_failed();
     loop {
         let before = (shrinker.best.plan.clone(), shrinker.left);

@@ -34,8 +34,7 @@ impl<W: Workload> World<W> {
         if let Some(process) = host.process.as_deref_mut() {
             process.paused_until = process.paused_until.max(now + THROTTLE_PAUSE);
         }
-        self.schedule
-            .add(now + THROTTLE_PERIOD, Event::Throttle(node));
+        self.schedule.add(now + THROTTLE_PERIOD, Event::Throttle(node));
     }
 
     /// `slow_leader`: the leader of a healthy cluster becomes slow. It must notice, and hand over only with the setting.
@@ -62,10 +61,7 @@ impl<W: Workload> World<W> {
             process.is_some_and(|(_, process)| process.shared.published().slow.is_some())
         };
         if !self.run(self.now + DETECTION_TIME, has_noticed)? {
-            return Err(format!(
-                "slow_leader: node {node} does not notice: {}",
-                self.roles()
-            ));
+            return Err(format!("slow_leader: node {node} does not notice: {}", self.roles()));
         }
         let (must_leave, time, wrong) = match self.rates.hand_over_when_slow {
             0 => (false, STAYING_TIME, "is replaced without the setting"),
@@ -73,17 +69,11 @@ impl<W: Workload> World<W> {
         };
         let is_replaced = |world: &Self| world.leader().is_some_and(|leader| leader != node);
         if self.run(self.now + time, is_replaced)? != must_leave {
-            return Err(format!(
-                "slow_leader: node {node} {wrong}: {}",
-                self.roles()
-            ));
+            return Err(format!("slow_leader: node {node} {wrong}: {}", self.roles()));
         }
         self.heal();
         self.check_answers_within(HANDOVER_TIME, "slow_leader: the cluster")?;
         self.proposing = false;
-        self.check_soon(
-            "convergence: the nodes do not become equal",
-            Self::has_converged,
-        )
+        self.check_soon("convergence: the nodes do not become equal", Self::has_converged)
     }
 }

@@ -55,12 +55,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         mut medium: impl FnMut(NodeId, EventSink) -> M,
     ) -> Result<Self, String> {
         let hub = InProcessHub::default();
-        let mut cluster = Self {
-            nodes: Vec::new(),
-            now: 1,
-            leader: 0,
-            last: 0,
-        };
+        let mut cluster = Self { nodes: Vec::new(), now: 1, leader: 0, last: 0 };
         for id in 1..=nodes {
             let inbox: Arc<Inbox> = Arc::default();
             let medium = medium(id, log_sink(&inbox));
@@ -78,9 +73,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             });
         }
         let leads = |node: &Node<S, M>| node.node.driver.core().is_leader();
-        cluster.run("elects no leader", |cluster| {
-            cluster.nodes.iter().any(leads)
-        })?;
+        cluster.run("elects no leader", |cluster| cluster.nodes.iter().any(leads))?;
         cluster.leader = cluster.nodes.iter().position(leads).unwrap_or_default();
         Ok(cluster)
     }
@@ -132,11 +125,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         self.run("does not apply", |cluster| cluster.nodes.iter().all(done))?;
         let mut digests = self.nodes.iter().map(|node| node.node.applied().digest);
         let first = digests.next().unwrap_or_default();
-        if digests.all(|digest| digest == first) {
-            Ok(first)
-        } else {
-            Err("the nodes' states differ".to_owned())
-        }
+        if digests.all(|digest| digest == first) { Ok(first) } else { Err("the nodes' states differ".to_owned()) }
     }
 
     fn run(&mut self, what: &str, mut done: impl FnMut(&Self) -> bool) -> Result<(), String> {
@@ -155,17 +144,9 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
 
     /// Whether anything happened.
     fn round(&mut self) -> bool {
-        let now = Now {
-            mono: self.now,
-            wall: EPOCH + self.now,
-        };
+        let now = Now { mono: self.now, wall: EPOCH + self.now };
         let mut busy = false;
-        for Node {
-            node,
-            deadline,
-            queues,
-        } in &mut self.nodes
-        {
+        for Node { node, deadline, queues } in &mut self.nodes {
             node.shared.inbox.take(queues);
             if queues.is_empty() && now.mono < *deadline {
                 continue;
@@ -186,10 +167,7 @@ mod tests {
 
     #[test]
     fn every_node_of_a_steady_cluster_has_what_was_answered() {
-        let options = LogOptions {
-            segment_bytes: 8 << 20,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let disks = [(); 3].map(|()| MemoryDisk::new());
         let medium = |node: NodeId, sink| Memory::new(&disks[node as usize - 1], sink);
         let cluster = SteadyCluster::start(3, &options, RouterStateMachine::new, medium);

@@ -7,20 +7,15 @@ use tracing::level_filters::LevelFilter;
 use super::plan::{Strike, Target};
 use super::world::World;
 use super::{
-    DiskLedgerWorkload, FaultCounts, FaultKind, Ledger, LedgerWorkload, NodeState, Plan, Random,
-    RegisterWorkload, Report, RouterWorkload, SimOptions, Workload, shrink, simulate,
-    simulate_plan,
+    DiskLedgerWorkload, FaultCounts, FaultKind, Ledger, LedgerWorkload, NodeState, Plan, Random, RegisterWorkload,
+    Report, RouterWorkload, SimOptions, Workload, shrink, simulate, simulate_plan,
 };
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::test_subscriber::Logged;
 use crate::types::test_tier::by_tier;
 
 fn options(seed: u64) -> SimOptions {
-    SimOptions {
-        chaos_us: 3_000_000,
-        truth_every: by_tier(97, 7),
-        ..SimOptions::new(seed)
-    }
+    SimOptions { chaos_us: 3_000_000, truth_every: by_tier(97, 7), ..SimOptions::new(seed) }
 }
 
 fn run<W: Workload>(workload: W, options: &SimOptions) -> Report {
@@ -41,20 +36,11 @@ fn everyday_seeds_break_no_invariant() {
         acked += report.acked;
         elections += report.elections;
     }
-    assert!(
-        acked > by_tier(66, 400),
-        "only {acked} commands were answered"
-    );
+    assert!(acked > by_tier(66, 400), "only {acked} commands were answered");
     assert!(elections > by_tier(1, 4), "only {elections} elections");
     let missing = faults.not_injected();
-    assert!(
-        missing.len() < by_tier(FaultKind::ALL.len() - 8, 14),
-        "never happened: {missing:?}"
-    );
-    let leaders: u64 = FaultKind::ALL
-        .iter()
-        .map(|fault| faults.of_pair(*fault, NodeState::Leader))
-        .sum();
+    assert!(missing.len() < by_tier(FaultKind::ALL.len() - 8, 14), "never happened: {missing:?}");
+    let leaders: u64 = FaultKind::ALL.iter().map(|fault| faults.of_pair(*fault, NodeState::Leader)).sum();
     assert!(leaders > 0, "no leader was ever struck");
 }
 
@@ -80,10 +66,7 @@ fn a_seed_gives_the_same_run_with_and_without_a_subscriber() {
     assert_eq!(run_plan(LedgerWorkload, &plan), without);
     let lines = logged.take();
     for target in ["conveyor_raft::cluster", "conveyor_raft::protocol"] {
-        assert!(
-            lines.iter().any(|line| line.starts_with(target)),
-            "{target}"
-        );
+        assert!(lines.iter().any(|line| line.starts_with(target)), "{target}");
     }
 }
 
@@ -95,14 +78,9 @@ fn a_command_without_room_ends_at_its_deadline() {
     plan.rates.prepare = 600_000_000..600_000_001;
     plan.strikes.clear();
     let mut world = World::new(LedgerWorkload, plan);
-    world
-        .run(20_000_000, |_| false)
-        .expect("every command is answered");
+    world.run(20_000_000, |_| false).expect("every command is answered");
     let report = world.report();
-    assert!(
-        report.proposed > report.acked + report.unknown + 100,
-        "{report:?}"
-    );
+    assert!(report.proposed > report.acked + report.unknown + 100, "{report:?}");
 }
 
 #[test]
@@ -169,20 +147,14 @@ fn a_wrong_script_is_refused_with_line_and_reason() {
         let error = script.replacen(from, to, 1).parse::<Plan>();
         error.expect_err("it is wrong").to_string()
     };
-    assert_eq!(
-        damaged("seed 1", "seed one"),
-        "line 1: `one` is not a number"
-    );
+    assert_eq!(damaged("seed 1", "seed one"), "line 1: `one` is not a number");
     assert_eq!(damaged("nodes", "knots"), "line 2: unknown name `knots`");
     assert!(damaged("latency", "# latency").contains("are required"));
     let tail = |line: &str| {
         let error = format!("{script}{line}").parse::<Plan>();
         error.expect_err("the last line is wrong").why
     };
-    assert_eq!(
-        tail("at 5 hail 1 other 1 for 1 draw 1"),
-        "unknown fault `hail`"
-    );
+    assert_eq!(tail("at 5 hail 1 other 1 for 1 draw 1"), "unknown fault `hail`");
     assert!(tail("at 5 kill").contains("a fault is"));
     assert!(tail("what is this").contains("unknown line"));
 }
@@ -201,9 +173,7 @@ fn scripts_of_bugs_that_were_found_break_no_invariant() {
         if plan.rates.proposals.start < by_tier(50_000, 0) {
             continue;
         }
-        let machine = text
-            .lines()
-            .find_map(|line| line.strip_prefix("# machine "));
+        let machine = text.lines().find_map(|line| line.strip_prefix("# machine "));
         let ran = match machine {
             Some("registers") => simulate_plan(RegisterWorkload, &plan),
             Some("router") => simulate_plan(RouterWorkload, &plan),
@@ -268,9 +238,7 @@ struct FlawedAfterRestart {
 /// Each run counts its own starts.
 impl Clone for FlawedAfterRestart {
     fn clone(&self) -> Self {
-        Self {
-            starts: Cell::new(0),
-        }
+        Self { starts: Cell::new(0) }
     }
 }
 
@@ -279,10 +247,7 @@ impl Workload for FlawedAfterRestart {
 
     fn machine(&self) -> Flawed {
         self.starts.set(self.starts.get() + 1);
-        Flawed {
-            flawed: self.starts.get() > 3,
-            ..Flawed::default()
-        }
+        Flawed { flawed: self.starts.get() > 3, ..Flawed::default() }
     }
 
     fn command(&self, id: u64, _: &mut Random) -> u64 {
@@ -292,24 +257,15 @@ impl Workload for FlawedAfterRestart {
 
 #[test]
 fn a_flawed_machine_is_found_and_the_failure_shrinks() {
-    let workload = FlawedAfterRestart {
-        starts: Cell::new(0),
-    };
-    let plans = (0..100).map(|seed| {
-        Plan::draw(&SimOptions {
-            nodes: Some(3),
-            ..options(seed)
-        })
-    });
+    let workload = FlawedAfterRestart { starts: Cell::new(0) };
+    let plans = (0..100).map(|seed| Plan::draw(&SimOptions { nodes: Some(3), ..options(seed) }));
     // Spare nodes could get the three sound machines, and leave a flawed majority to outvote a sound member.
     let busy = plans.filter(|plan| plan.strikes() > 20 && plan.spares == 0);
     // Only the first restart matters, which three runs find out.
     let mut strikes = [(FaultKind::Kill, Target::Node(1)); 12];
     strikes[..3].fill((FaultKind::Isolate, Target::Node(2)));
     let plans = by_tier(vec![quiet(1, &strikes)], busy.collect());
-    let failure = plans
-        .into_iter()
-        .find_map(|plan| simulate_plan(workload.clone(), &plan).err());
+    let failure = plans.into_iter().find_map(|plan| simulate_plan(workload.clone(), &plan).err());
     let failure = failure.expect("the digests differ");
     assert_eq!(failure.kind(), "state_machine_safety", "{failure}");
     let small = shrink(&workload, &failure, by_tier(3, 60));
@@ -344,10 +300,7 @@ fn quiet(seed: u64, strikes: &[(FaultKind, Target)]) -> Plan {
 
 #[test]
 fn a_fault_that_waits_for_an_install_comes_only_with_one() {
-    let strikes = [
-        (FaultKind::Isolate, Target::Node(1)),
-        (FaultKind::Kill, Target::Installing),
-    ];
+    let strikes = [(FaultKind::Isolate, Target::Node(1)), (FaultKind::Kill, Target::Installing)];
     for (snapshot_every, kills) in [(8, 1), (0, 0)] {
         let mut plan = quiet(8, &strikes);
         plan.rates.snapshot_every = snapshot_every;
@@ -355,8 +308,7 @@ fn a_fault_that_waits_for_an_install_comes_only_with_one() {
         plan.rates.work = 0..1;
         // The node returns in time to get a snapshot before the run ends.
         plan.chaos_us = by_tier(2_000_000, 5_000_000);
-        (plan.strikes[0].at, plan.strikes[1].at) =
-            by_tier((800_000, 900_000), (2_000_000, 2_400_000));
+        (plan.strikes[0].at, plan.strikes[1].at) = by_tier((800_000, 900_000), (2_000_000, 2_400_000));
         plan.strikes[0].long = by_tier(800_000, 2_000_000);
         let report = run_plan(LedgerWorkload, &plan);
         assert_eq!(report.faults.of(FaultKind::Kill), kills, "{plan}");

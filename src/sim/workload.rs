@@ -6,9 +6,7 @@ use imbl::{OrdMap, Vector};
 
 use super::checker::{Action, Answer, Observation};
 use crate::router::{RouterCommand, RouterStateMachine};
-use crate::state_machine::{
-    ApplyContext, CommandError, Frozen, RestoreError, StateMachine, StoreError,
-};
+use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine, StoreError};
 use crate::types::random::Random;
 use crate::wal::MemoryDisk;
 
@@ -118,13 +116,8 @@ impl StateMachine for Ledger {
     }
 
     fn decode(payload: &[u8]) -> Result<u64, CommandError> {
-        let number = payload
-            .first_chunk()
-            .map(|bytes| u64::from_le_bytes(*bytes));
-        number.ok_or_else(|| CommandError {
-            field: "command".to_owned(),
-            why: "shorter than 8 bytes".to_owned(),
-        })
+        let number = payload.first_chunk().map(|bytes| u64::from_le_bytes(*bytes));
+        number.ok_or_else(|| CommandError { field: "command".to_owned(), why: "shorter than 8 bytes".to_owned() })
     }
 
     fn apply(&mut self, context: &ApplyContext, command: u64) -> u64 {
@@ -180,9 +173,7 @@ pub(super) fn read_frozen<const N: usize>(
 impl Frozen for Ledger {
     fn write(self: Box<Self>, out: &mut dyn std::io::Write) -> std::io::Result<()> {
         out.write_all(&self.digest.to_le_bytes())?;
-        self.entries
-            .iter()
-            .try_for_each(|entry| out.write_all(&entry.to_le_bytes()))
+        self.entries.iter().try_for_each(|entry| out.write_all(&entry.to_le_bytes()))
     }
 }
 
@@ -235,12 +226,7 @@ impl Workload for RouterWorkload {
     fn command(&self, id: u64, random: &mut Random) -> RouterCommand {
         // Few names, so that commands overwrite each other.
         let name = format!("mask-{}", random.below(20));
-        let endpoint = format!(
-            "10.0.{}.{}:{}",
-            id >> 24 & 255,
-            id >> 16 & 255,
-            id & 0xffff | 1
-        );
+        let endpoint = format!("10.0.{}.{}:{}", id >> 24 & 255, id >> 16 & 255, id & 0xffff | 1);
         RouterCommand::register_service(name, format!("type-{id}"), endpoint)
     }
 }
@@ -295,10 +281,7 @@ impl StateMachine for Registers {
     }
 
     fn decode(payload: &[u8]) -> Result<RegisterCommand, CommandError> {
-        let bad = |why: &str| CommandError {
-            field: "command".to_owned(),
-            why: why.to_owned(),
-        };
+        let bad = |why: &str| CommandError { field: "command".to_owned(), why: why.to_owned() };
         let words = payload.first_chunk::<40>();
         let words = words.ok_or_else(|| bad("shorter than 40 bytes"))?;
         let (words, _) = words.as_chunks::<8>();
@@ -310,17 +293,10 @@ impl StateMachine for Registers {
             READ => Action::Read,
             WRITE => Action::Write(new),
             SWAP => Action::Swap(new),
-            COMPARE_AND_SET => Action::CompareAndSet {
-                expected: u64::from_le_bytes(expected),
-                new,
-            },
+            COMPARE_AND_SET => Action::CompareAndSet { expected: u64::from_le_bytes(expected), new },
             _ => return Err(bad("of an unknown kind")),
         };
-        Ok(RegisterCommand {
-            id: u64::from_le_bytes(id),
-            key: u64::from_le_bytes(key),
-            action,
-        })
+        Ok(RegisterCommand { id: u64::from_le_bytes(id), key: u64::from_le_bytes(key), action })
     }
 
     fn apply(&mut self, context: &ApplyContext, command: RegisterCommand) -> Answer {
@@ -367,9 +343,7 @@ impl StateMachine for Registers {
         let (digest, pairs) = read_frozen(reader)?;
         self.digest = digest;
         let pairs = pairs.into_iter().map(u128::from_le_bytes);
-        self.values = pairs
-            .map(|pair| ((pair >> 64) as u64, pair as u64))
-            .collect();
+        self.values = pairs.map(|pair| ((pair >> 64) as u64, pair as u64)).collect();
         Ok(())
     }
 
@@ -407,16 +381,9 @@ impl Workload for RegisterWorkload {
             0..30 => Action::Read,
             30..60 => Action::Write(id),
             60..75 => Action::Swap(id),
-            _ => Action::CompareAndSet {
-                expected: id.saturating_sub(KEYS * (1 + random.below(4))),
-                new: id,
-            },
+            _ => Action::CompareAndSet { expected: id.saturating_sub(KEYS * (1 + random.below(4))), new: id },
         };
-        RegisterCommand {
-            id,
-            key: id % KEYS,
-            action,
-        }
+        RegisterCommand { id, key: id % KEYS, action }
     }
 
     fn again(&self, id: u64, command: &RegisterCommand) -> Option<RegisterCommand> {
@@ -424,10 +391,7 @@ impl Workload for RegisterWorkload {
     }
 
     fn observes(&self, command: &RegisterCommand) -> Option<Observation> {
-        Some(Observation {
-            key: command.key,
-            action: command.action,
-        })
+        Some(Observation { key: command.key, action: command.action })
     }
 
     fn answers(&self, response: &Answer) -> Answer {
@@ -443,18 +407,11 @@ impl Workload for RegisterWorkload {
 mod tests {
     use super::*;
 
-    const CONTEXT: ApplyContext = ApplyContext {
-        index: 9,
-        term: 2,
-        time_us: 7,
-    };
+    const CONTEXT: ApplyContext = ApplyContext { index: 9, term: 2, time_us: 7 };
 
     #[test]
     fn commands_come_back_from_their_bytes() {
-        let cas = Action::CompareAndSet {
-            expected: 3,
-            new: 5,
-        };
+        let cas = Action::CompareAndSet { expected: 3, new: 5 };
         for action in [Action::Read, Action::Write(4), Action::Swap(u64::MAX), cas] {
             for id in [1, 13, u64::MAX] {
                 let command = RegisterCommand { id, key: 2, action };
@@ -473,14 +430,7 @@ mod tests {
         let mut registers = Registers::default();
         for id in 1..40 {
             let action = Action::Write(id << 40);
-            registers.apply(
-                &CONTEXT,
-                RegisterCommand {
-                    id,
-                    key: id % 7,
-                    action,
-                },
-            );
+            registers.apply(&CONTEXT, RegisterCommand { id, key: id % 7, action });
         }
         let mut bytes = Vec::new();
         registers.freeze().write(&mut bytes).expect("to memory");
@@ -497,11 +447,7 @@ mod tests {
     fn a_read_applied_twice_changes_the_digest() {
         let mut registers = Registers::default();
         let action = Action::Read;
-        let read = RegisterCommand {
-            id: 1,
-            key: 1,
-            action,
-        };
+        let read = RegisterCommand { id: 1, key: 1, action };
         assert_eq!(registers.apply(&CONTEXT, read), Answer::Value(0));
         let once = registers.digest();
         assert_eq!(registers.apply(&CONTEXT, read), Answer::Value(0));

@@ -29,8 +29,7 @@ const TAIL: usize = 40;
 pub(crate) const OPERATOR_INTERVAL: Micros = 100_000;
 
 /// Faults that need the operator.
-pub(crate) const NEED_OPERATOR: [FaultKind; 3] =
-    [FaultKind::Poison, FaultKind::Upgrade, FaultKind::Downgrade];
+pub(crate) const NEED_OPERATOR: [FaultKind; 3] = [FaultKind::Poison, FaultKind::Upgrade, FaultKind::Downgrade];
 
 pub(crate) struct World<W: Workload> {
     pub(crate) plan: Plan,
@@ -87,17 +86,12 @@ impl<W: Workload> World<W> {
             network: Network::new(seed, plan.rates.links.clone()),
             rates: plan.rates.clone(),
             now: 1,
-            hosts: (1..=all)
-                .map(|node| Host::new(seed, node, limits, level))
-                .collect(),
+            hosts: (1..=all).map(|node| Host::new(seed, node, limits, level)).collect(),
             schedule: Schedule::default(),
             invariants: Invariants::new(workload.proposes_by_itself()),
             clients: Clients::new(seed, plan.rates.apply_cost > 0 || plan.rates.forward > 0),
             chooser: Random::named(seed, "chooser", 0),
-            counted: Report {
-                trace: seed,
-                ..Report::default()
-            },
+            counted: Report { trace: seed, ..Report::default() },
             kept_down: Vec::new(),
             proposing: true,
             quiet_until: 0,
@@ -147,18 +141,12 @@ impl<W: Workload> World<W> {
             ..self.counted.clone()
         };
         report.faults.add(&self.network.faults());
-        report
-            .faults
-            .count_forwarded(ForwardResult::NoResponse, self.clients.without_response);
+        report.faults.count_forwarded(ForwardResult::NoResponse, self.clients.without_response);
         report
     }
 
     /// Runs until `done`, at most until `end`. Returns whether it was done.
-    pub(crate) fn run(
-        &mut self,
-        end: Micros,
-        mut done: impl FnMut(&Self) -> bool,
-    ) -> Result<bool, String> {
+    pub(crate) fn run(&mut self, end: Micros, mut done: impl FnMut(&Self) -> bool) -> Result<bool, String> {
         while let Some((at, event)) = self.schedule.next(end) {
             self.now = at;
             self.network.set_now(at);
@@ -234,9 +222,7 @@ impl<W: Workload> World<W> {
         if self.kept_down.contains(&node) || self.running(node).is_some() {
             return Ok(());
         }
-        let machine = self
-            .workload
-            .machine_on(&self.hosts[node as usize - 1].store);
+        let machine = self.workload.machine_on(&self.hosts[node as usize - 1].store);
         let machine = machine.map_err(|why| format!("the store of node {node}: {why}"))?;
         let (network, rates) = (self.network.clone(), self.rates.clone());
         let host = self.host(node);
@@ -317,24 +303,14 @@ impl<W: Workload> World<W> {
             Damage::None => return Ok(false),
         };
         let process = self.live(at);
-        let image = Image {
-            hard: process.driver.core().hard_state(),
-            chain: process.chain.clone(),
-            repairing: false,
-        };
+        let image = Image { hard: process.driver.core().hard_state(), chain: process.chain.clone(), repairing: false };
         let lacks = image.lacks_of(before);
         if lacks && !may_lack {
-            return Err(format!(
-                "log_recovery: node {} lost durable entries and starts without an error",
-                at.node
-            ));
+            return Err(format!("log_recovery: node {} lost durable entries and starts without an error", at.node));
         }
         let lied = matches!(damage, Damage::LostSync(_));
         if !lied && image.exceeds(before) {
-            return Err(format!(
-                "log_recovery: node {} has entries that were never on its disk",
-                at.node
-            ));
+            return Err(format!("log_recovery: node {} has entries that were never on its disk", at.node));
         }
         if lacks {
             self.record(|| format!("node {} lacks what it had promised", at.node));
@@ -352,10 +328,7 @@ impl<W: Workload> World<W> {
         let network = self.network.clone();
         let host = self.host(node);
         let life = host.life;
-        let unfounded = host
-            .process
-            .as_deref()
-            .is_some_and(Process::bootstrap_is_private);
+        let unfounded = host.process.as_deref().is_some_and(Process::bootstrap_is_private);
         host.crash(crash, &network);
         if unfounded {
             self.invariants.forget_bootstrap();
@@ -440,12 +413,7 @@ impl<W: Workload> World<W> {
                 }
                 Task::Apply => {
                     let entries_take = process.job_time(rates.apply_cost);
-                    (
-                        &rates.apply,
-                        entries_take + host.apply_delay,
-                        slowness,
-                        process.has_large_work(),
-                    )
+                    (&rates.apply, entries_take + host.apply_delay, slowness, process.has_large_work())
                 }
                 // The first writes whole states, the other mostly single chunks.
                 Task::Snapshot(nth) => {
@@ -491,12 +459,10 @@ impl<W: Workload> World<W> {
 
     fn schedule_deliveries(&mut self) {
         for (arrives, packet) in self.network.take_packets() {
-            self.schedule
-                .add(arrives.max(self.now + 1), Event::Deliver(Box::new(packet)));
+            self.schedule.add(arrives.max(self.now + 1), Event::Deliver(Box::new(packet)));
         }
         for (at, event) in self.network.take_forward_events() {
-            self.schedule
-                .add(at.max(self.now + 1), Event::Forward(Box::new(event)));
+            self.schedule.add(at.max(self.now + 1), Event::Forward(Box::new(event)));
         }
     }
 
@@ -511,10 +477,7 @@ impl<W: Workload> World<W> {
     }
 
     fn deliver(&mut self, packet: Packet) {
-        let at = At {
-            node: packet.to,
-            life: packet.life,
-        };
+        let at = At { node: packet.to, life: packet.life };
         let (now, verbose) = (self.now, self.verbose);
         if self.network.is_deliverable(&packet)
             && let Some(process) = self.process(at)
@@ -523,10 +486,7 @@ impl<W: Workload> World<W> {
             if verbose {
                 eprintln!("{now:>9} node {} gets {event:?}", at.node);
             }
-            process
-                .shared
-                .inbox
-                .enqueue(|queues| queues.network.push(event));
+            process.shared.inbox.enqueue(|queues| queues.network.push(event));
             self.schedule_driver(at, 0);
         }
     }
@@ -566,14 +526,7 @@ impl<W: Workload> World<W> {
         };
         let times = (now, process.local(now));
         let (workload, invariants) = (&self.workload, &mut self.invariants);
-        self.clients.act_in_session(
-            workload,
-            invariants,
-            &process.shared,
-            at.life,
-            times,
-            route,
-        )?;
+        self.clients.act_in_session(workload, invariants, &process.shared, at.life, times, route)?;
         self.schedule_driver(at, 0);
         Ok(())
     }
@@ -602,30 +555,19 @@ impl<W: Workload> World<W> {
             return Ok(());
         };
         let (shared, local) = (&process.shared, process.local(self.now));
-        self.clients.propose(
-            &self.workload,
-            &mut self.invariants,
-            shared,
-            at.life,
-            local,
-            route,
-        )?;
+        self.clients.propose(&self.workload, &mut self.invariants, shared, at.life, local, route)?;
         self.schedule_driver(at, 0);
         Ok(())
     }
 
     pub(crate) fn poll(&mut self, at: At) -> Result<(), String> {
         let local = self.live(at).last_burst;
-        self.clients
-            .poll(&self.workload, &mut self.invariants, at.node, local)
+        self.clients.poll(&self.workload, &mut self.invariants, at.node, local)
     }
 }
 
 /// The process that runs on a node.
-pub(super) fn process_on<S: StateMachine>(
-    hosts: &[Host<S>],
-    node: NodeId,
-) -> Option<(At, &Process<S>)> {
+pub(super) fn process_on<S: StateMachine>(hosts: &[Host<S>], node: NodeId) -> Option<(At, &Process<S>)> {
     let host = &hosts[node as usize - 1];
     let life = host.life;
     Some((At { node, life }, host.process.as_deref()?))

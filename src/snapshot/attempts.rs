@@ -29,12 +29,7 @@ impl Default for CopyAttempts {
 
 impl CopyAttempts {
     pub(crate) fn starting_at(first_pause: Micros) -> Self {
-        Self {
-            backoff: Backoff::new(first_pause, LONGEST_PAUSE),
-            failures: 0,
-            retry_at: 0,
-            failed_with: None,
-        }
+        Self { backoff: Backoff::new(first_pause, LONGEST_PAUSE), failures: 0, retry_at: 0, failed_with: None }
     }
 
     /// Counts the failure of an attempt that had `free` bytes, and returns the pause.

@@ -11,9 +11,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 
-use super::file::{
-    self, BorrowingPace, CHUNK, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished,
-};
+use super::file::{self, BorrowingPace, CHUNK, SnapshotHead, SnapshotSum, chunk_head, end_mark, finished};
 use super::folder::{EXPORTED, StoredSnapshot};
 use crate::concurrency::lock;
 use crate::state_machine::{ExportParts, Frozen, StoreError};
@@ -103,16 +101,8 @@ impl Export {
         }
         add(Bytes::copy_from_slice(&end_mark(all.finalize())), None);
         let hash = finished(whole);
-        let view = IndexedView {
-            parts,
-            pieces,
-            cached: Mutex::default(),
-        };
-        Ok(Self::of(
-            head,
-            SnapshotSum { len, hash },
-            Source::View(view),
-        ))
+        let view = IndexedView { parts, pieces, cached: Mutex::default() };
+        Ok(Self::of(head, SnapshotSum { len, hash }, Source::View(view)))
     }
 
     /// Writes `state` to a file. `number` tells it from the files of earlier exports, which may still be read.
@@ -125,10 +115,7 @@ impl Export {
         (files, number): (&Arc<F>, u64),
         pace: &mut BorrowingPace<'_>,
     ) -> Result<Self, StoreError> {
-        let file = StreamFile {
-            files: Arc::clone(files),
-            name: format!("{EXPORTED}{number}"),
-        };
+        let file = StreamFile { files: Arc::clone(files), name: format!("{EXPORTED}{number}") };
         let write = || file::write(&**files, &file.name, head, state, pace);
         let written = catch_unwind(AssertUnwindSafe(write));
         let sum = written.map_err(|_| "its `export_stream` panicked")??;
@@ -136,11 +123,7 @@ impl Export {
     }
 
     fn of(head: &SnapshotHead, sum: SnapshotSum, source: Source) -> Self {
-        let snapshot = StoredSnapshot {
-            last: head.last,
-            time_us: head.time_us,
-            sum,
-        };
+        let snapshot = StoredSnapshot { last: head.last, time_us: head.time_us, sum };
         Self { snapshot, source }
     }
 
@@ -199,11 +182,7 @@ impl IndexedView {
     }
 }
 
-fn read_part(
-    parts: &ExportParts,
-    from: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<Option<Vec<u8>>, StoreError> {
+fn read_part(parts: &ExportParts, from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
     let next = catch_unwind(AssertUnwindSafe(|| parts(from, out)));
     match next.map_err(|_| "its `export` panicked")?? {
         Some(next) if next == from => Err("its `export` does not advance".into()),
@@ -230,12 +209,7 @@ mod tests {
     use crate::wal::MemoryDisk;
 
     fn export(parts: ExportParts) -> Result<Export, StoreError> {
-        Export::new(
-            &SnapshotHead::default(),
-            b"sessions",
-            parts,
-            &mut |_| Ok(()),
-        )
+        Export::new(&SnapshotHead::default(), b"sessions", parts, &mut |_| Ok(()))
     }
 
     #[test]

@@ -230,11 +230,7 @@ pub(crate) fn write<F: Files>(
         name,
         pace,
         // A simulation must not depend on the time that a sync takes.
-        steps: if F::TELLS_ROOM {
-            SyncSteps::timed()
-        } else {
-            SyncSteps::fixed()
-        },
+        steps: if F::TELLS_ROOM { SyncSteps::timed() } else { SyncSteps::fixed() },
         at: 0,
         whole: Context::new(&SHA256),
         chunk: vec![0; CHUNK_HEAD],
@@ -292,18 +288,14 @@ impl<F: Files> ChunkWriter<'_, F> {
         }
         let all = std::mem::take(&mut self.all).finalize();
         self.write_bytes(&end_mark(all))?;
-        Ok(SnapshotSum {
-            len: self.at,
-            hash: finished(self.whole),
-        })
+        Ok(SnapshotSum { len: self.at, hash: finished(self.whole) })
     }
 }
 
 impl<F: Files> Write for ChunkWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let fits = bytes.len().min(CHUNK_HEAD + CHUNK - self.chunk.len());
-        self.chunk
-            .extend_from_slice(bytes.get(..fits).unwrap_or_default());
+        self.chunk.extend_from_slice(bytes.get(..fits).unwrap_or_default());
         if self.chunk.len() == CHUNK_HEAD + CHUNK {
             self.put_chunk()?;
         }
@@ -340,11 +332,7 @@ pub(crate) fn sum<F: Files>(files: &F, name: &str) -> io::Result<SnapshotSum> {
 }
 
 /// Computes the same as [`sum`], unless `pace` cancels it.
-pub(super) fn paced_sum<F: Files>(
-    files: &F,
-    name: &str,
-    pace: &mut Pace,
-) -> io::Result<SnapshotSum> {
+pub(super) fn paced_sum<F: Files>(files: &F, name: &str, pace: &mut Pace) -> io::Result<SnapshotSum> {
     let len = files.size(name)?;
     let mut whole = Context::new(&SHA256);
     let mut buffer = vec![0; STRIDE];

@@ -61,18 +61,11 @@ pub(crate) enum ChooseError {
     #[error("the log in {place} begins after entry {start}, and no snapshot that covers it can be used ({}): \
          the state cannot be rebuilt here. If another version of the program wrote the snapshot, start that \
          one. If the file is damaged or lost, put it back, or move this directory away and replace the node", troubles.join("; "))]
-    NoneUsable {
-        place: String,
-        start: LogIndex,
-        troubles: Vec<String>,
-    },
+    NoneUsable { place: String, start: LogIndex, troubles: Vec<String> },
     #[error("the snapshot in {place} is intact, but this program cannot restore it ({}): correct the state's type or \
          its `restore`, for example with `#[serde(default)]` on a missing field, or start the version of the program \
          that wrote it. Keep this directory, since no data is lost", troubles.join("; "))]
-    NotUnderstood {
-        place: String,
-        troubles: Vec<String>,
-    },
+    NotUnderstood { place: String, troubles: Vec<String> },
 }
 
 /// The snapshots in a log's directory.
@@ -139,13 +132,9 @@ impl<F: Files> SnapshotFolder<F> {
     }
 
     /// Lets `check` read the file of step 1, and removes the file if that fails.
-    pub(crate) fn check_written<T>(
-        &self,
-        check: impl FnOnce(&mut SnapshotFile<F>) -> io::Result<T>,
-    ) -> io::Result<T> {
+    pub(crate) fn check_written<T>(&self, check: impl FnOnce(&mut SnapshotFile<F>) -> io::Result<T>) -> io::Result<T> {
         let file = SnapshotFile::open(&self.files, WRITING).map_err(io::Error::other);
-        file.and_then(|mut file| check(&mut file))
-            .inspect_err(|_| drop(self.sweep()))
+        file.and_then(|mut file| check(&mut file)).inspect_err(|_| drop(self.sweep()))
     }
 
     /// Step 2: syncs the file.
@@ -222,10 +211,7 @@ impl<F: Files> SnapshotFolder<F> {
         let (mut troubles, mut intact) = (Vec::new(), false);
         for last in self.list()? {
             if last.index < start.index || !fits(last) {
-                troubles.push(format!(
-                    "{}: the log does not continue from it",
-                    name_of(last)
-                ));
+                troubles.push(format!("{}: the log does not continue from it", name_of(last)));
                 continue;
             }
             let restored = self.open(last).map_err(Refusal::from).and_then(|file| {
@@ -255,11 +241,7 @@ impl<F: Files> SnapshotFolder<F> {
         if troubles.is_empty() {
             troubles.push("there is none".to_owned());
         }
-        Err(ChooseError::NoneUsable {
-            place: self.files.place(),
-            start: start.index,
-            troubles,
-        })
+        Err(ChooseError::NoneUsable { place: self.files.place(), start: start.index, troubles })
     }
 }
 

@@ -138,21 +138,12 @@ mod tests {
         assert_eq!(ok.validate(), Ok(()));
         let key = |options: SnapshotOptions| options.validate().expect_err("refused").key;
         for chunk_bytes in [0, 511, 1 << 20] {
-            let wrong = SnapshotOptions {
-                chunk_bytes,
-                ..ok.clone()
-            };
+            let wrong = SnapshotOptions { chunk_bytes, ..ok.clone() };
             assert_eq!(key(wrong), "chunk_bytes");
         }
-        let slow = SnapshotOptions {
-            send_bytes_per_second: 0,
-            ..ok.clone()
-        };
+        let slow = SnapshotOptions { send_bytes_per_second: 0, ..ok.clone() };
         assert_eq!(key(slow), "send_bytes_per_second");
-        let slow = SnapshotOptions {
-            write_bytes_per_second: MIB - 1,
-            ..ok
-        };
+        let slow = SnapshotOptions { write_bytes_per_second: MIB - 1, ..ok };
         assert_eq!(key(slow), "write_bytes_per_second");
     }
 }

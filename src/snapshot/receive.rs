@@ -60,11 +60,7 @@ pub(crate) struct Receiver<F> {
 
 impl<F: Files> Receiver<F> {
     pub(crate) fn new(folder: SnapshotFolder<F>) -> Self {
-        Self {
-            folder,
-            current: None,
-            other: None,
-        }
+        Self { folder, current: None, other: None }
     }
 
     fn files(&self) -> &F {
@@ -90,10 +86,7 @@ impl<F: Files> Receiver<F> {
             let kept = if more { Some(old) } else { self.other };
             self.other = kept.filter(|it| it.len > 0);
         }
-        self.current = Some(Partial {
-            offered,
-            len: found,
-        });
+        self.current = Some(Partial { offered, len: found });
         self.forget_others()?;
         Ok(self.state())
     }
@@ -111,11 +104,7 @@ impl<F: Files> Receiver<F> {
             return Ok(0);
         }
         let chunk = u64::from(offered.chunk.max(1));
-        Ok(if len == offered.sum.len {
-            len
-        } else {
-            len / chunk * chunk
-        })
+        Ok(if len == offered.sum.len { len } else { len / chunk * chunk })
     }
 
     fn state(&self) -> Taken {
@@ -131,13 +120,7 @@ impl<F: Files> Receiver<F> {
     ///
     /// # Errors
     /// Those of the files.
-    pub(crate) fn chunk(
-        &mut self,
-        id: u128,
-        offset: u64,
-        crc: u32,
-        bytes: &[u8],
-    ) -> io::Result<Option<Taken>> {
+    pub(crate) fn chunk(&mut self, id: u128, offset: u64, crc: u32, bytes: &[u8]) -> io::Result<Option<Taken>> {
         let Some(mut it) = self.current.filter(|it| it.offered.sum.id() == id) else {
             return Ok(None);
         };
@@ -180,9 +163,8 @@ impl<F: Files> Receiver<F> {
         };
         let taken = current.len + self.other.map_or(0, |other| other.len);
         let len = current.offered.sum.len;
-        let must_stop = |room: &DiskRoom| {
-            takes_reserve(*room, taken) && (!fits(*room, len - current.len) || import_needs_room())
-        };
+        let must_stop =
+            |room: &DiskRoom| takes_reserve(*room, taken) && (!fits(*room, len - current.len) || import_needs_room());
         let why = match self.files().usable_room().filter(must_stop) {
             Some(room) => no_room(self.files(), room, taken).to_string(),
             None => match self.chunk(id, offset, crc, bytes) {
@@ -216,10 +198,7 @@ impl<F: Files> Receiver<F> {
     ///
     /// # Errors
     /// Those of the files.
-    pub(crate) fn check(
-        &mut self,
-        pace: &mut Pace,
-    ) -> io::Result<Option<(StoredSnapshot, SnapshotHead)>> {
+    pub(crate) fn check(&mut self, pace: &mut Pace) -> io::Result<Option<(StoredSnapshot, SnapshotHead)>> {
         let Some(it) = self.current else {
             return Ok(None);
         };
@@ -228,11 +207,7 @@ impl<F: Files> Receiver<F> {
         let opened = SnapshotFile::open(self.folder.files(), &name);
         match opened {
             Ok(file) if sum == it.offered.sum && file.head.last == it.offered.last => {
-                let stored = StoredSnapshot {
-                    last: it.offered.last,
-                    time_us: file.head.time_us,
-                    sum,
-                };
+                let stored = StoredSnapshot { last: it.offered.last, time_us: file.head.time_us, sum };
                 Ok(Some((stored, file.head)))
             }
             _ => {

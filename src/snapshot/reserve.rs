@@ -73,24 +73,13 @@ impl fmt::Display for Size {
 #[test]
 fn a_copy_stops_at_the_reserve_or_at_half_of_what_was_free() {
     // The disk, its free space at the beginning, and what the copy may take, in MiB.
-    for (size, free, allowed) in [
-        (100_000, 1_000, 872),
-        (1_024, 400, 336),
-        (120, 44, 28),
-        (100_000, 60, 30),
-    ] {
+    for (size, free, allowed) in [(100_000, 1_000, 872), (1_024, 400, 336), (120, 44, 28), (100_000, 60, 30)] {
         let stops = |taken: &u64| {
-            let room = DiskRoom {
-                free: (free - taken) * MIB,
-                size: size * MIB,
-            };
+            let room = DiskRoom { free: (free - taken) * MIB, size: size * MIB };
             takes_reserve(room, taken * MIB)
         };
         assert_eq!((0..free).find(stops), Some(allowed + 1));
     }
-    assert!(!takes_reserve(
-        DiskRoom { free: 0, size: MIB },
-        SMALL_COPY - 1
-    ));
+    assert!(!takes_reserve(DiskRoom { free: 0, size: MIB }, SMALL_COPY - 1));
     assert!(!takes_reserve(DiskRoom { free: 0, size: 0 }, u64::MAX));
 }

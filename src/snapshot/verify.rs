@@ -76,20 +76,13 @@ fn verify_once(files: &Arc<DirReader>) -> Result<Option<LogId>, VerifyError> {
             return Err("it belongs to another cluster".into());
         }
         io::copy(&mut file, &mut io::sink())?;
-        if file.is_read() {
-            Ok(())
-        } else {
-            Err("bytes follow its end".into())
-        }
+        if file.is_read() { Ok(()) } else { Err("bytes follow its end".into()) }
     };
     match read() {
         Ok(()) => Ok(Some(last)),
         Err(_) if !folder.list()?.contains(&last) => {
             Err(io::Error::other("the node has replaced them meanwhile; try again").into())
         }
-        Err(why) => Err(VerifyError::Damaged {
-            file: name_of(last),
-            why: why.to_string(),
-        }),
+        Err(why) => Err(VerifyError::Damaged { file: name_of(last), why: why.to_string() }),
     }
 }

@@ -64,9 +64,7 @@ impl ChunkWindow {
             return;
         }
         (self.needed, self.next, self.repeated) = (offset, self.next.max(offset), false);
-        let round_trip = *self
-            .round_trip
-            .get_or_insert(now.saturating_sub(self.offered_at));
+        let round_trip = *self.round_trip.get_or_insert(now.saturating_sub(self.offered_at));
         let horizon = now.saturating_sub(ROUND_TRIPS * round_trip + SLACK);
         self.answers.retain(|at| *at >= horizon);
         self.answers.push_front(now);
@@ -104,9 +102,7 @@ mod tests {
 
     /// Answers with these chunk numbers, and returns those of the chunks that are sent then.
     fn answer(window: &mut ChunkWindow, ms: Micros, needed: &[u64]) -> Vec<u64> {
-        needed
-            .iter()
-            .for_each(|nth| window.answered(ms * 1000, nth * CHUNK));
+        needed.iter().for_each(|nth| window.answered(ms * 1000, nth * CHUNK));
         std::iter::from_fn(|| Some(window.take()?.0 / CHUNK)).collect()
     }
 
@@ -118,9 +114,7 @@ mod tests {
             assert_eq!(sent.len(), size);
             needed = sent.iter().map(|nth| nth + 1).collect();
         }
-        let slowly = (1..)
-            .zip(needed)
-            .map(|(s, nth)| answer(&mut window, s * 1000, &[nth]));
+        let slowly = (1..).zip(needed).map(|(s, nth)| answer(&mut window, s * 1000, &[nth]));
         assert_eq!(slowly.flatten().count(), 2);
     }
 

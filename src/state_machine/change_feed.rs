@@ -106,11 +106,7 @@ impl Changes {
 
     /// Records from here on, as [`recording`](Self::recording).
     pub(crate) fn record(&mut self, renewals: bool) {
-        self.recording = if renewals {
-            Recording::All
-        } else {
-            Recording::WithoutRenewals
-        };
+        self.recording = if renewals { Recording::All } else { Recording::WithoutRenewals };
     }
 
     /// Forgets all changes, and keeps the buffers.
@@ -192,9 +188,7 @@ impl Changes {
         if !self.records(cause) {
             return;
         }
-        let same = |known: &Arc<dyn RecordEncoder>| {
-            std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(encoder))
-        };
+        let same = |known: &Arc<dyn RecordEncoder>| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(encoder));
         if !self.encoder.as_ref().is_some_and(same) {
             // Numbers of another encoder mean other records.
             self.encode_deferred();
@@ -223,13 +217,7 @@ impl Changes {
     }
 
     /// No key and no value comes near 4 GiB.
-    fn push(
-        &mut self,
-        cause: Cause,
-        kind: Kind,
-        key: impl Display,
-        write: impl FnOnce(&mut Vec<u8>),
-    ) {
+    fn push(&mut self, cause: Cause, kind: Kind, key: impl Display, write: impl FnOnce(&mut Vec<u8>)) {
         let (key_start, value_start) = (self.keys.len(), self.values.len());
         if !matches!(kind, Kind::Deferred(_)) {
             // Writing to a `String` fails only if the key's `Display` does.
@@ -298,10 +286,7 @@ impl Changes {
 
     /// Keys and values of the records that were [`put`](Self::put).
     pub(crate) fn written(&self) -> impl Iterator<Item = (&str, &[u8])> {
-        let put = self
-            .recorded
-            .iter()
-            .filter(|record| record.kind == Kind::Put);
+        let put = self.recorded.iter().filter(|record| record.kind == Kind::Put);
         put.map(|record| (&self.keys[record.key()], &self.values[record.value()]))
     }
 
@@ -319,13 +304,7 @@ impl Changes {
                 (key.into(), Some(encoded.into()))
             }
         };
-        Change {
-            index,
-            time_us,
-            key,
-            value,
-            cause: record.cause,
-        }
+        Change { index, time_us, key, value, cause: record.cause }
     }
 }
 

@@ -10,9 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use super::scratch::ScratchDir;
 use super::store_error::StoreError;
-use super::{
-    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
-};
+use super::{ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine};
 use crate::concurrency::lock;
 use crate::types::Micros;
 
@@ -99,11 +97,7 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// empty for the first part.
     ///
     /// Parts are read more than once: the same view and position must give the same bytes.
-    fn export(
-        _view: &Self::View,
-        _from: &[u8],
-        _out: &mut Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
+    fn export(_view: &Self::View, _from: &[u8], _out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
         Err("it has to implement `export`, or `export_stream` and set `EXPORTS_STREAM`".into())
     }
 
@@ -174,15 +168,13 @@ pub trait DiskStateMachine: Sized + Send + 'static {
 }
 
 /// Applies a command within a transaction.
-pub(crate) type Apply<'a, C, R> =
-    dyn FnMut(&ApplyContext, C, &mut Changes) -> Result<R, StoreError> + 'a;
+pub(crate) type Apply<'a, C, R> = dyn FnMut(&ApplyContext, C, &mut Changes) -> Result<R, StoreError> + 'a;
 
 /// The node's part of a transaction.
 type Run<'a, C, R> = dyn FnMut(&mut Apply<'_, C, R>) -> Result<Vec<RecordChange>, StoreError> + 'a;
 
 /// [`DiskStateMachine::export`] of one view.
-pub(crate) type ExportParts =
-    Box<dyn Fn(&[u8], &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> + Send + Sync>;
+pub(crate) type ExportParts = Box<dyn Fn(&[u8], &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> + Send + Sync>;
 
 /// Opens a closed store again. The file keeps nodes out of its directory.
 pub(crate) type Reopen<D> = Box<dyn Fn() -> Result<(D, File), StoreError> + Send + Sync>;
@@ -280,16 +272,10 @@ impl<D: DiskStateMachine> OnDisk<D> {
     ///
     /// # Errors
     /// Those of the file system and of `open`.
-    pub fn scratch(
-        parent: impl AsRef<Path>,
-        open: impl FnOnce(&Path) -> Result<D, StoreError>,
-    ) -> io::Result<Self> {
+    pub fn scratch(parent: impl AsRef<Path>, open: impl FnOnce(&Path) -> Result<D, StoreError>) -> io::Result<Self> {
         let dir = ScratchDir::new(parent.as_ref())?;
         let opened = open(&dir.path).and_then(Self::new);
-        Ok(Self {
-            _scratch: Some(dir),
-            ..opened.map_err(io::Error::other)?
-        })
+        Ok(Self { _scratch: Some(dir), ..opened.map_err(io::Error::other)? })
     }
 
     /// Lets readers open the store again after it is [released](StoreControl::release).
@@ -344,8 +330,7 @@ pub trait StoreControl {
     /// Calls [`DiskStateMachine::records`].
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, StoreError>;
     /// Makes the `changes` of records in a transaction without commands.
-    fn change_records(&mut self, changes: &dyn Fn() -> Vec<RecordChange>)
-    -> Result<(), StoreError>;
+    fn change_records(&mut self, changes: &dyn Fn() -> Vec<RecordChange>) -> Result<(), StoreError>;
     /// Calls [`DiskStateMachine::is_empty`].
     fn is_empty(&mut self) -> Result<bool, StoreError>;
     /// Calls [`DiskStateMachine::sync`].
@@ -374,8 +359,7 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
     fn transact(&mut self, run: &mut Run<'_, D::Command, D::Response>) -> Result<(), StoreError> {
         let mut complete = false;
         self.held = Mutex::default();
-        self.store()?
-            .apply(Batch(&mut |apply| run(apply).inspect(|_| complete = true)))?;
+        self.store()?.apply(Batch(&mut |apply| run(apply).inspect(|_| complete = true)))?;
         if !complete {
             return Err("its `apply` did not run the batch, or ignored an error".into());
         }
@@ -383,10 +367,7 @@ impl<D: DiskStateMachine> Store<D::Command, D::Response> for OnDisk<D> {
     }
 
     fn hooks(&self) -> Hooks<D::Command> {
-        Hooks {
-            begin_term: D::begin_term,
-            upgrade: D::upgrade,
-        }
+        Hooks { begin_term: D::begin_term, upgrade: D::upgrade }
     }
 
     fn due_command(&self, time_us: Micros) -> Result<Option<D::Command>, StoreError> {
@@ -403,10 +384,7 @@ impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
         self.store()?.is_empty()
     }
 
-    fn change_records(
-        &mut self,
-        changes: &dyn Fn() -> Vec<RecordChange>,
-    ) -> Result<(), StoreError> {
+    fn change_records(&mut self, changes: &dyn Fn() -> Vec<RecordChange>) -> Result<(), StoreError> {
         self.transact(&mut |_| Ok(changes()))
     }
 
@@ -493,18 +471,10 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
         self.apply_and_tell(context, command, &mut Changes::disabled())
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: D::Command,
-        changes: &mut Changes,
-    ) -> D::Response {
+    fn apply_and_tell(&mut self, context: &ApplyContext, command: D::Command, changes: &mut Changes) -> D::Response {
         let (mut command, mut response) = (Some(command), None);
         let done = self.transact(&mut |apply| {
-            response = command
-                .take()
-                .map(|command| apply(context, command, changes))
-                .transpose()?;
+            response = command.take().map(|command| apply(context, command, changes)).transpose()?;
             Ok(vec![(PROGRESS, Some(Vec::new()))])
         });
         done.expect("the store works");

@@ -23,9 +23,7 @@ use rmp_serde::{Deserializer, Serializer, decode, encode};
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine,
-};
+use super::{ApplyContext, Changes, CommandError, Frozen, RecordVisitor, RestoreError, StateMachine};
 use crate::types::Micros;
 use copies::Copies;
 pub(crate) use copies::take_clone_time;
@@ -126,12 +124,7 @@ pub struct InMemory<T> {
 impl<T: SerdeStateMachine> InMemory<T> {
     /// Takes the state before the first command, which must be the same on every node.
     pub fn new(state: T) -> Self {
-        Self {
-            state: Arc::new(state),
-            ignored: Vec::new(),
-            next_pass: Pass::default(),
-            copies: Copies::default(),
-        }
+        Self { state: Arc::new(state), ignored: Vec::new(), next_pass: Pass::default(), copies: Copies::default() }
     }
 
     fn state_mut(&mut self) -> &mut T {
@@ -178,12 +171,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         self.state_mut().apply(context, command)
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: T::Command,
-        changes: &mut Changes,
-    ) -> T::Response {
+    fn apply_and_tell(&mut self, context: &ApplyContext, command: T::Command, changes: &mut Changes) -> T::Response {
         self.state_mut().apply_and_tell(context, command, changes)
     }
 
@@ -194,11 +182,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         changes: &mut Changes,
     ) -> Result<T::Response, CommandError> {
         // The leader has decoded it, so one pass will do unless it has the markers for too deep a nesting.
-        let command = if most_levels(payload) < COMMAND_DEPTH - 1 {
-            read(payload, COMMAND_DEPTH)
-        } else {
-            read_request(payload)
-        };
+        let command =
+            if most_levels(payload) < COMMAND_DEPTH - 1 { read(payload, COMMAND_DEPTH) } else { read_request(payload) };
         Ok(self.apply_and_tell(context, command.map_err(invalid)?, changes))
     }
 
@@ -268,8 +253,7 @@ pub trait SerdeState: Send {
 }
 
 /// Returns the state that a restore would make of a snapshot, or why a restore would fail.
-pub(crate) type StateDecoder =
-    Box<dyn FnMut(&mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable>>;
+pub(crate) type StateDecoder = Box<dyn FnMut(&mut dyn Read) -> Result<Box<dyn SerdeState>, Unreadable>>;
 
 /// Why a snapshot cannot be restored as the state's type.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -288,11 +272,7 @@ impl Unreadable {
     }
 
     fn at_field(field: String, why: String) -> Self {
-        Self {
-            field,
-            why,
-            needs_second_pass: false,
-        }
+        Self { field, why, needs_second_pass: false }
     }
 }
 
@@ -359,13 +339,11 @@ pub(crate) fn read_response<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> 
 /// Types such as addresses take their readable form, the only one that serde reads within `flatten` and `tag`.
 pub(super) fn write(value: &impl Serialize, out: impl Write) -> io::Result<()> {
     let mut serializer = Serializer::new(out).with_struct_map().with_human_readable();
-    value
-        .serialize(&mut serializer)
-        .map_err(|error| match error {
-            // The error of `out` keeps its kind, so that a full disk is reported as one.
-            encode::Error::InvalidValueWrite(error) => error.into(),
-            other => io::Error::other(other),
-        })
+    value.serialize(&mut serializer).map_err(|error| match error {
+        // The error of `out` keeps its kind, so that a full disk is reported as one.
+        encode::Error::InvalidValueWrite(error) => error.into(),
+        other => io::Error::other(other),
+    })
 }
 
 fn read<V: DeserializeOwned>(from: &[u8], depth: usize) -> io::Result<V> {
@@ -382,29 +360,18 @@ fn read_with<'de, V>(
 ) -> io::Result<V> {
     let malformed = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     deserializer.set_max_depth(depth);
-    let value = seed
-        .deserialize(&mut deserializer)
-        .map_err(|error| match error {
-            decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => {
-                error
-            }
-            other => malformed(&other.to_string()),
-        })?;
+    let value = seed.deserialize(&mut deserializer).map_err(|error| match error {
+        decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => error,
+        other => malformed(&other.to_string()),
+    })?;
     // The decoder does not tell its position, so it has to find that no further value begins.
     match bool::deserialize(&mut deserializer) {
-        Err(decode::Error::InvalidMarkerRead(end))
-            if end.kind() == io::ErrorKind::UnexpectedEof =>
-        {
-            Ok(value)
-        }
+        Err(decode::Error::InvalidMarkerRead(end)) if end.kind() == io::ErrorKind::UnexpectedEof => Ok(value),
         Err(decode::Error::InvalidMarkerRead(error)) => Err(error),
         _ => Err(malformed("bytes are left over after its end")),
     }
 }
 
 fn invalid(error: io::Error) -> CommandError {
-    CommandError {
-        field: "command".to_owned(),
-        why: error.to_string(),
-    }
+    CommandError { field: "command".to_owned(), why: error.to_string() }
 }

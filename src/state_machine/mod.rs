@@ -12,9 +12,7 @@ pub(crate) use change_feed::packed::PackedChanges;
 pub use change_feed::{Cause, Change, Changes, RecordEncoder};
 pub(crate) use disk::{Apply, ExportParts, Exported, Hooks, PROGRESS, Store, StoreControl};
 pub use disk::{Batch, DiskStateMachine, OnDisk, RecordChange};
-pub(crate) use in_memory::{
-    Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass,
-};
+pub(crate) use in_memory::{Fingerprint, SerdeState, Unreadable, take_clone_time, with_second_pass};
 pub use in_memory::{InMemory, SerdeStateMachine};
 #[cfg(feature = "grpc")]
 pub(crate) use in_memory::{deny_unknown_fields, read_request, with_json_rules};
@@ -163,9 +161,7 @@ pub enum ResponseKind {
 /// # Speed
 ///
 /// [`apply_payload`](Self::apply_payload) applies a command straight from the bytes of the log, without an owned copy.
-#[diagnostic::on_unimplemented(
-    note = "wrap a `SerdeStateMachine` in `InMemory`, and a `DiskStateMachine` in `OnDisk`"
-)]
+#[diagnostic::on_unimplemented(note = "wrap a `SerdeStateMachine` in `InMemory`, and a `DiskStateMachine` in `OnDisk`")]
 pub trait StateMachine: Send + 'static {
     /// A request to change the state.
     type Command: Send + 'static;
@@ -310,13 +306,7 @@ pub trait StateMachine: Send + 'static {
     ///     }
     /// }
     /// ```
-    fn scan(
-        _view: &Self::View,
-        _prefix: &str,
-        _after: Option<&str>,
-        _visit: &mut RecordVisitor<'_>,
-    ) {
-    }
+    fn scan(_view: &Self::View, _prefix: &str, _after: Option<&str>, _visit: &mut RecordVisitor<'_>) {}
 
     // Leases and timers.
 

@@ -134,10 +134,7 @@ impl<S: StateMachine> TestCluster<S> {
             if let Some(leader) = typed(&leader) {
                 return leader;
             }
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "no node of this version takes over: {self:#?}"
-            );
+            assert!(begun.elapsed() < TIMEOUT, "no node of this version takes over: {self:#?}");
             let nodes = self.nodes();
             assert!(!nodes.is_empty(), "no node runs this version");
             leader.hand_over(nodes[attempts % nodes.len()].id()).await;
@@ -151,8 +148,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.wait("a leader, and a node of this version", || {
             let leader = self.find_leader()?;
             let id = leader.status().id.node;
-            let follows =
-                |it: &RaftNode<S>| it.leader_id() == Some(id) && self.hub.reaches(it.id(), id);
+            let follows = |it: &RaftNode<S>| it.leader_id() == Some(id) && self.hub.reaches(it.id(), id);
             typed(&leader).or_else(|| self.nodes().into_iter().find(follows))
         })
         .await
@@ -170,10 +166,7 @@ impl<S: StateMachine> TestCluster<S> {
         let begun = Instant::now();
         loop {
             let node = self.entrance().await;
-            let options = ProposeOptions {
-                deadline: Some(TIMEOUT),
-                forward: !node.is_leader(),
-            };
+            let options = ProposeOptions { deadline: Some(TIMEOUT), forward: !node.is_leader() };
             match node.propose_with(command.clone(), options).await {
                 Err(error) if is_transient(&error) && begun.elapsed() < TIMEOUT => {}
                 outcome => return outcome,
@@ -266,10 +259,7 @@ impl<S: StateMachine> TestCluster<S> {
                 let changed = leader.change_members(changes, ChangeOptions::default());
                 refusal = changed.await.err();
             }
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "node {id} has not become a voter (last error: {refusal:?}): {self:#?}"
-            );
+            assert!(begun.elapsed() < TIMEOUT, "node {id} has not become a voter (last error: {refusal:?}): {self:#?}");
             tokio::time::sleep(POLL).await;
         }
     }
@@ -287,10 +277,7 @@ impl<S: StateMachine> TestCluster<S> {
             assert_equal("digests", digests);
         }
         let states = self.states().await;
-        if states
-            .iter()
-            .any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0)
-        {
+        if states.iter().any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0) {
             return;
         }
         drop(states);
@@ -316,10 +303,7 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Panics
     /// As `assert_converged`.
-    pub async fn assert_converged_by<T: PartialEq + Debug>(
-        &self,
-        read: impl Fn(&S::View) -> T,
-    ) -> T {
+    pub async fn assert_converged_by<T: PartialEq + Debug>(&self, read: impl Fn(&S::View) -> T) -> T {
         let states = self.states().await;
         let found = states.iter().map(|(id, it)| (*id, read(&it.view)));
         assert_equal("states", found.collect());
@@ -439,10 +423,7 @@ impl<S: StateMachine> TestCluster<S> {
             if let Some(found) = found() {
                 return found;
             }
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "timed out waiting for {what}: {self:#?}"
-            );
+            assert!(begun.elapsed() < TIMEOUT, "timed out waiting for {what}: {self:#?}");
             tokio::time::sleep(POLL).await;
         }
     }
@@ -459,11 +440,7 @@ fn is_transient(error: &ProposeError) -> bool {
 
 fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>) {
     let equal = found.iter().all(|(_, it)| *it == found[0].1);
-    assert!(
-        equal,
-        "the nodes have diverged; {what} by node: {:#?}",
-        BTreeMap::from_iter(found)
-    );
+    assert!(equal, "the nodes have diverged; {what} by node: {:#?}", BTreeMap::from_iter(found));
 }
 
 impl<S: StateMachine> Debug for TestCluster<S> {
@@ -481,8 +458,7 @@ impl<S: StateMachine> Debug for TestCluster<S> {
             )
         };
         let hosts = self.hosts.all().into_iter();
-        let nodes =
-            hosts.map(|(id, host)| (id, host.node.as_ref().map_or("killed".into(), describe)));
+        let nodes = hosts.map(|(id, host)| (id, host.node.as_ref().map_or("killed".into(), describe)));
         f.debug_map().entries(nodes).finish()
     }
 }

@@ -60,11 +60,7 @@ pub(super) struct Reference<'a, S: StateMachine, T> {
 }
 
 /// The entry before the first command.
-const FOUNDING: ApplyContext = ApplyContext {
-    index: 1,
-    term: 1,
-    time_us: 1_700_000_000_000_000,
-};
+const FOUNDING: ApplyContext = ApplyContext { index: 1, term: 1, time_us: 1_700_000_000_000_000 };
 
 /// Takes a new state machine to its newest version, as the first entry of a cluster does.
 pub(super) fn upgraded<S: StateMachine>(mut machine: S) -> S {
@@ -77,11 +73,7 @@ pub(super) fn upgraded<S: StateMachine>(mut machine: S) -> S {
 /// The entry of the command at position `nth`, counted from 0. Log time advances by a second for each.
 pub(super) fn context(nth: usize) -> ApplyContext {
     let index = nth as u64 + 2;
-    ApplyContext {
-        index,
-        term: 1,
-        time_us: (1_700_000_000 + index) * 1_000_000,
-    }
+    ApplyContext { index, term: 1, time_us: (1_700_000_000 + index) * 1_000_000 }
 }
 
 impl<'a, S, T> Reference<'a, S, T>
@@ -96,22 +88,16 @@ where
         read: &'a dyn Fn(&S::View) -> T,
     ) -> Checked<Self> {
         let payloads = commands.iter().enumerate().map(encode::<S>);
-        let mut this = Self {
-            new,
-            read,
-            payloads: payloads.collect::<Checked<_>>()?,
-            responses: Vec::new(),
-            states: Vec::new(),
-        };
+        let mut this =
+            Self { new, read, payloads: payloads.collect::<Checked<_>>()?, responses: Vec::new(), states: Vec::new() };
         Rule::Determinism.guard("while it applied the commands", || this.record())?;
         assert!(
             this.states.iter().any(|state| state.0 != this.states[0].0),
             "give commands that change the state, and a function that reads it"
         );
         std::thread::sleep(PAUSE);
-        Rule::Determinism.guard("in a second run", || {
-            this.replay(&mut this.after(0)?, 0, Rule::Determinism, "in a second run")
-        })?;
+        Rule::Determinism
+            .guard("in a second run", || this.replay(&mut this.after(0)?, 0, Rule::Determinism, "in a second run"))?;
         Rule::Encoding.guard("with the original commands", || this.originals(commands))?;
         Rule::Encoding.guard("with a response", || this.encoded_responses())?;
         this.digests()?;
@@ -227,12 +213,7 @@ where
             let response = watched.apply(&context(nth), payload, &what)?;
             let what = format!("with a watcher, the response to {what}");
             Rule::Determinism.equal(&what, &response, &self.responses[nth])?;
-            self.expect(
-                &watched.machine,
-                nth + 1,
-                Rule::Determinism,
-                "with a watcher",
-            )?;
+            self.expect(&watched.machine, nth + 1, Rule::Determinism, "with a watcher")?;
             if nth.is_multiple_of(self.payloads.len().div_ceil(PLACES)) {
                 watched.check_scans()?;
             }
@@ -247,10 +228,7 @@ where
         Rule::Snapshot.works("write", watched.machine.freeze().write(&mut bytes))?;
         let result = with_second_pass(|_| restored.restore(&mut bytes.as_slice()));
         Rule::Snapshot.works("restore", result)?;
-        let mut at = ApplyContext {
-            term: 2,
-            ..context(count)
-        };
+        let mut at = ApplyContext { term: 2, ..context(count) };
         let times = (0..=DOUBLINGS).map(move |nth| at.time_us + (1_000_000 << nth));
         let first_due = |machine: &S| times.clone().find(|time| machine.due(*time).is_some());
         let first = first_due(&watched.machine);
@@ -312,8 +290,7 @@ where
             watched.apply(&next(), &payload, DUE)?;
             // A state that counts its entries changes with each, and then only its records tell.
             let counts = once != self.state(&watched.machine).0;
-            let found =
-                format!("when nothing was due any more, {DUE} changed {before:?} to {once:?}");
+            let found = format!("when nothing was due any more, {DUE} changed {before:?} to {once:?}");
             Rule::Timers.require(records == watched.copy && (once == before || counts), found)?;
         }
         Ok(())
@@ -333,21 +310,12 @@ where
         // A store may be left incomplete: the node imports again.
         if !S::ON_DISK && !bytes.is_empty() {
             let restored = machine.restore(&mut bytes[..bytes.len() / 2].chain(Failing));
-            Rule::Snapshot.require(
-                restored.is_err(),
-                "`restore` ignored an error of its reader",
-            )?;
-            self.expect(
-                &machine,
-                last,
-                Rule::Snapshot,
-                "after a `restore` that failed",
-            )?;
+            Rule::Snapshot.require(restored.is_err(), "`restore` ignored an error of its reader")?;
+            self.expect(&machine, last, Rule::Snapshot, "after a `restore` that failed")?;
         }
-        for (mut machine, when) in [
-            ((self.new)()?, "restored into a new state machine"),
-            (machine, "restored over a later state"),
-        ] {
+        for (mut machine, when) in
+            [((self.new)()?, "restored into a new state machine"), (machine, "restored over a later state")]
+        {
             let mut unread = bytes.as_slice();
             let result = with_second_pass(|_| {
                 unread = bytes.as_slice();
@@ -383,16 +351,12 @@ fn due<S: StateMachine>(machine: &S, time_us: u64) -> Checked<Option<Vec<u8>>> {
 fn encode<S: StateMachine>((nth, command): (usize, &S::Command)) -> Checked<Vec<u8>> {
     const BEFORE: &[u8] = b"envelope";
     let (rule, number, mut out) = (Rule::Encoding, nth + 1, BEFORE.to_vec());
-    rule.guard(&format!("with command {number}"), || {
-        rule.works("encode", S::encode(command, &mut out))
-    })?;
+    rule.guard(&format!("with command {number}"), || rule.works("encode", S::encode(command, &mut out)))?;
     let overwritten = || rule.broken("`encode` changed what its buffer held, instead of appending");
     let payload = out.strip_prefix(BEFORE).ok_or_else(overwritten)?;
     let found = format!("command {number} takes more than {MAX_LARGE_COMMAND} bytes");
     rule.require(payload.len() <= MAX_LARGE_COMMAND, found)?;
-    rule.guard(&format!("with command {number}"), || {
-        rule.works("decode", S::decode(payload).map(drop))
-    })?;
+    rule.guard(&format!("with command {number}"), || rule.works("decode", S::decode(payload).map(drop)))?;
     // The client edge decodes whatever a client sends.
     for len in [0, payload.len() / 2, payload.len().saturating_sub(1)] {
         let when = format!("when `decode` got the first {len} bytes of command {number}");

@@ -104,8 +104,5 @@ impl Frozen for Map {
 }
 
 fn invalid(error: serde_json::Error) -> CommandError {
-    CommandError {
-        field: "command".into(),
-        why: error.to_string(),
-    }
+    CommandError { field: "command".into(), why: error.to_string() }
 }

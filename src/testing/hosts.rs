@@ -91,22 +91,14 @@ impl Hosts {
     /// Replaces the node of a host, which is created if it is new. Returns its disk.
     pub(super) fn set(&self, id: NodeId, node: Option<Arc<dyn AnyNode>>) -> MemoryDisk {
         let mut hosts = lock(&self.0);
-        let host = hosts.entry(id).or_insert_with(|| Host {
-            disk: MemoryDisk::new(),
-            node: None,
-            joins: false,
-        });
+        let host = hosts.entry(id).or_insert_with(|| Host { disk: MemoryDisk::new(), node: None, joins: false });
         host.node = node;
         host.disk.clone()
     }
 
     /// Gives a host an empty disk, with which its node joins the cluster.
     pub(super) fn wipe(&self, id: NodeId) {
-        let host = Host {
-            disk: MemoryDisk::new(),
-            node: None,
-            joins: true,
-        };
+        let host = Host { disk: MemoryDisk::new(), node: None, joins: true };
         lock(&self.0).insert(id, host);
     }
 

@@ -72,10 +72,7 @@ pub(super) type Checked<T = ()> = Result<T, Violation>;
 
 impl Rule {
     pub(super) fn broken(self, found: impl Into<String>) -> Violation {
-        Violation {
-            rule: self,
-            found: found.into(),
-        }
+        Violation { rule: self, found: found.into() }
     }
 
     pub(super) fn require(self, kept: bool, found: impl Into<String>) -> Checked {
@@ -83,11 +80,7 @@ impl Rule {
     }
 
     pub(super) fn equal<T: PartialEq + Debug>(self, what: &str, got: &T, expected: &T) -> Checked {
-        if got == expected {
-            Ok(())
-        } else {
-            Err(self.broken(format!("{what} is {got:?} instead of {expected:?}")))
-        }
+        if got == expected { Ok(()) } else { Err(self.broken(format!("{what} is {got:?} instead of {expected:?}"))) }
     }
 
     /// Turns the error of `call`, a method of the state machine, into a violation.

@@ -8,8 +8,7 @@ use std::path::Path;
 use super::conformance::{Reference, context, upgraded};
 use super::rules::{Checked, Rule, Violation};
 use crate::state_machine::{
-    Apply, Changes, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store,
-    StoreControl, StoreError,
+    Apply, Changes, DiskStateMachine, OnDisk, RecordChange, ScratchDir, StateMachine, Store, StoreControl, StoreError,
 };
 
 /// The value of a record that is looked for in exports.
@@ -42,10 +41,7 @@ where
     T: PartialEq + Debug,
 {
     let new = || Rule::Reopening.works("open", OnDisk::scratch(std::env::temp_dir(), &open));
-    let check = StoreCheck {
-        reference: Reference::check(&new, commands.into_iter().collect(), &read)?,
-        open: &open,
-    };
+    let check = StoreCheck { reference: Reference::check(&new, commands.into_iter().collect(), &read)?, open: &open };
     Rule::Emptiness.guard("with a new store", || check.emptiness())?;
     Rule::Transaction.guard("with a batch", || check.transactions())?;
     Rule::Reopening.guard("with a store that was opened again", || check.reopening())?;
@@ -95,18 +91,12 @@ where
         apply: &mut Apply<'_, D::Command, D::Response>,
     ) -> Result<Vec<D::Response>, StoreError> {
         let (payloads, changes) = (&self.reference.payloads, &mut Changes::disabled());
-        let responses =
-            commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes));
+        let responses = commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes));
         responses.collect()
     }
 
     /// Applies these commands and changes of records in one transaction.
-    fn commit(
-        &self,
-        store: &mut OnDisk<D>,
-        commands: Range<usize>,
-        changes: Vec<RecordChange>,
-    ) -> Checked {
+    fn commit(&self, store: &mut OnDisk<D>, commands: Range<usize>, changes: Vec<RecordChange>) -> Checked {
         let mut responses = Vec::new();
         let done = store.transact(&mut |apply| {
             responses = self.run(commands.clone(), apply)?;
@@ -131,10 +121,7 @@ where
         let changed = states.iter().position(|state| state.0 != states[0].0);
         self.commit(&mut store, 0..changed.unwrap_or_default(), Vec::new())?;
         let empty = rule.works("is_empty", store.is_empty())?;
-        rule.require(
-            !empty,
-            "it is true for a store with data; is it implemented?",
-        )
+        rule.require(!empty, "it is true for a store with data; is it implemented?")
     }
 
     fn transactions(&self) -> Checked {
@@ -174,8 +161,7 @@ where
         let mut store = self.open(&dir)?;
         let what = "the table of records";
         rule.equal(what, &records(&mut store)?, &some_records(b"kept"))?;
-        self.reference
-            .replay(&mut store, half, rule, "opened again")
+        self.reference.replay(&mut store, half, rule, "opened again")
     }
 
     fn export_and_import(&self) -> Checked {
@@ -187,10 +173,7 @@ where
         let carried = bytes.windows(MARK.len()).any(|window| window == MARK);
         Rule::Records.require(!carried, "an export contains a record of its sender")?;
         if !D::EXPORTS_STREAM {
-            rule.require(
-                parts::<D>(&view)? == bytes,
-                "`export` gave other bytes the second time",
-            )?;
+            rule.require(parts::<D>(&view)? == bytes, "`export` gave other bytes the second time")?;
         }
         drop(view);
 
@@ -209,8 +192,7 @@ where
             Rule::Records.equal(what, &found, &some_records(b"own"))?;
         }
         let when = "imported and opened again";
-        self.reference
-            .expect(&receiver, self.count(), Rule::Reopening, when)
+        self.reference.expect(&receiver, self.count(), Rule::Reopening, when)
     }
 }
 

@@ -23,28 +23,17 @@ impl<S: StateMachine> Watched<S> {
         Ok(Self { machine, copy })
     }
 
-    pub(super) fn apply(
-        &mut self,
-        at: &ApplyContext,
-        payload: &[u8],
-        what: &str,
-    ) -> Checked<S::Response> {
-        let applied = self.follow(at, what, |machine, changes| {
-            machine.apply_payload(at, payload, changes)
-        });
+    pub(super) fn apply(&mut self, at: &ApplyContext, payload: &[u8], what: &str) -> Checked<S::Response> {
+        let applied = self.follow(at, what, |machine, changes| machine.apply_payload(at, payload, changes));
         Rule::Encoding.works("decode", applied?)
     }
 
     pub(super) fn begin_term(&mut self, at: &ApplyContext) -> Checked {
-        self.follow(at, "`begin_term`", |machine, changes| {
-            machine.begin_term_and_tell(at, changes)
-        })
+        self.follow(at, "`begin_term`", |machine, changes| machine.begin_term_and_tell(at, changes))
     }
 
     pub(super) fn upgrade(&mut self, at: &ApplyContext, version: u16) -> Checked {
-        self.follow(at, "`upgrade`", |machine, changes| {
-            machine.upgrade(at, version, changes)
-        })
+        self.follow(at, "`upgrade`", |machine, changes| machine.upgrade(at, version, changes))
     }
 
     fn follow<R>(
@@ -62,13 +51,8 @@ impl<S: StateMachine> Watched<S> {
         changes.end();
         for (nth, change) in changes.iter().enumerate() {
             let key = change.key.into_owned();
-            let prefixes = if changes.is_deferred(nth) {
-                S::DEFERRED_PREFIXES
-            } else {
-                &["/"]
-            };
-            let found =
-                format!("{what} reported the key {key:?}, which starts with none of {prefixes:?}");
+            let prefixes = if changes.is_deferred(nth) { S::DEFERRED_PREFIXES } else { &["/"] };
+            let found = format!("{what} reported the key {key:?}, which starts with none of {prefixes:?}");
             Rule::Watch.require(prefixes.iter().any(|it| key.starts_with(it)), found)?;
             match change.value {
                 Some(value) => self.copy.insert(key, value.into_owned()),
@@ -91,14 +75,9 @@ impl<S: StateMachine> Watched<S> {
             Ok(records.into_iter().map(|(key, _)| key).collect())
         };
         let some = self.copy.keys().step_by(self.copy.len() / KEYS + 1);
-        let parents = some
-            .clone()
-            .filter_map(|key| Some(&key[..=key.rfind('/')?]));
+        let parents = some.clone().filter_map(|key| Some(&key[..=key.rfind('/')?]));
         for prefix in some.map(String::as_str).chain(parents).chain(["/"]) {
-            let (all, what) = (
-                keys(prefix, None, usize::MAX)?,
-                format!("the scan of {prefix:?}"),
-            );
+            let (all, what) = (keys(prefix, None, usize::MAX)?, format!("the scan of {prefix:?}"));
             let mut sorted = Vec::from_iter(&all);
             sorted.sort();
             let expected = self.copy.keys().filter(|key| key.starts_with(prefix));
@@ -116,12 +95,7 @@ impl<S: StateMachine> Watched<S> {
 }
 
 /// The records that `scan` lists if it is told to stop after `limit` of them.
-fn scan<S: StateMachine>(
-    machine: &S,
-    prefix: &str,
-    after: Option<&str>,
-    limit: usize,
-) -> Checked<Vec<Record>> {
+fn scan<S: StateMachine>(machine: &S, prefix: &str, after: Option<&str>, limit: usize) -> Checked<Vec<Record>> {
     let mut records = Vec::new();
     if S::TELLS_CHANGES {
         let scanned = S::try_scan(&machine.view(), prefix, after, &mut |key, write| {

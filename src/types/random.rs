@@ -1,9 +1,5 @@
 //! The seeded generator for election timeouts, jitter, the simulator and tests. It is not for secrets.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    reason = "only the simulator exports it and uses all of it"
-)]
+#![allow(dead_code, unreachable_pub, reason = "only the simulator exports it and uses all of it")]
 
 /// A small generator (SplitMix64). The same seed and name give the same numbers for ever.
 #[derive(Clone, Debug, Default)]
@@ -18,9 +14,8 @@ impl Random {
     /// component, an additional draw in one changes nothing in the others.
     pub fn named(seed: u64, name: &str, number: u64) -> Self {
         let start = seed ^ number.wrapping_mul(0xd6e8_feb8_6659_fd93);
-        let mut stream = Self(name.bytes().fold(start, |state, byte| {
-            (state ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        }));
+        let mut stream =
+            Self(name.bytes().fold(start, |state, byte| (state ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)));
         stream.0 = stream.next();
         stream
     }

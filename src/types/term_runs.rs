@@ -13,11 +13,7 @@ pub(crate) struct TermRuns {
 
 impl TermRuns {
     pub(crate) fn new(snapshot: LogId, last: LogIndex, runs: Vec<LogId>) -> Self {
-        let mut log = Self {
-            snapshot,
-            last: snapshot,
-            runs,
-        };
+        let mut log = Self { snapshot, last: snapshot, runs };
         log.end_at(last);
         log
     }
@@ -79,10 +75,7 @@ impl TermRuns {
         {
             first.index = start.index + 1;
         }
-        let ends = self
-            .runs
-            .get(1)
-            .map_or(self.last.index + 1, |next| next.index);
+        let ends = self.runs.get(1).map_or(self.last.index + 1, |next| next.index);
         if gone > 0 && ends <= start.index + 1 {
             self.runs.remove(0);
         }
@@ -93,11 +86,7 @@ impl TermRuns {
     /// that differ at `index` may match. It skips a whole term at a time (Raft paper, section 5.3).
     pub(crate) fn agreement_below(&self, index: LogIndex, term: Term) -> LogId {
         let index = index.min(self.last.index);
-        let below = self
-            .runs
-            .iter()
-            .rev()
-            .find(|run| run.index <= index && run.term <= term);
+        let below = self.runs.iter().rev().find(|run| run.index <= index && run.term <= term);
         let Some(run) = below else {
             return self.snapshot;
         };
@@ -179,15 +168,9 @@ mod tests {
         let log = log(&terms);
         for index in 0..=12u64 {
             for term in 0..=7u64 {
-                let expected = (1..=index.min(10))
-                    .rev()
-                    .find(|&i| terms[i as usize - 1] <= term);
+                let expected = (1..=index.min(10)).rev().find(|&i| terms[i as usize - 1] <= term);
                 let found = log.agreement_below(index, term);
-                assert_eq!(
-                    found.index,
-                    expected.unwrap_or(0),
-                    "index {index} term {term}"
-                );
+                assert_eq!(found.index, expected.unwrap_or(0), "index {index} term {term}");
                 assert_eq!(log.term_at(found.index), Some(found.term));
             }
         }

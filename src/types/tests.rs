@@ -6,11 +6,7 @@ fn ids_print_and_parse_back() {
     let id = ClusterId::random().expect("random");
     assert_eq!(id.to_string().parse(), Ok(id));
     assert_eq!("AA".parse::<ClusterId>(), Err(ParseIdError));
-    assert_eq!(
-        "A".repeat(32).parse::<ClusterId>(),
-        Err(ParseIdError),
-        "upper case is not canonical"
-    );
+    assert_eq!("A".repeat(32).parse::<ClusterId>(), Err(ParseIdError), "upper case is not canonical");
 }
 
 #[test]

@@ -39,11 +39,8 @@ impl DirectWrites {
     /// Opens a segment's `file` a second time. If that fails, the segment is written through the cache.
     pub(super) fn open(&self, path: &Path, file: &File) -> Option<DirectSegment> {
         let opened = os::open_direct(path, file, MIN_UNIT).and_then(DirectSegment::new);
-        let warn =
-            |error: &io::Error| warn(path, &format!("opening the file for them failed: {error}"));
-        opened
-            .inspect_err(|error| self.warning.call_once(|| warn(error)))
-            .ok()
+        let warn = |error: &io::Error| warn(path, &format!("opening the file for them failed: {error}"));
+        opened.inspect_err(|error| self.warning.call_once(|| warn(error))).ok()
     }
 }
 
@@ -139,20 +136,13 @@ mod tests {
             (LEAST, Err(Errno::INVAL), None),
         ] {
             let bytes = Vec::from_iter((0..len).map(|nth| (nth % 251) as u8));
-            let files = [most, Ok(usize::MAX)].map(|most| Noting {
-                most,
-                writes: RefCell::default(),
-            });
+            let files = [most, Ok(usize::MAX)].map(|most| Noting { most, writes: RefCell::default() });
             let written = write(Some(&files[0]), &files[1], &bytes, 4096);
             assert_eq!(written.is_ok(), expected.is_some(), "{most:?}");
             let parts = expected.map_or([0..0, 0..0], |direct| [0..direct, direct..len]);
             for (file, part) in files.into_iter().zip(parts) {
-                let write =
-                    (!part.is_empty()).then(|| (4096 + part.start as u64, bytes[part].to_vec()));
-                assert!(
-                    file.writes.take() == Vec::from_iter(write),
-                    "{len}, {most:?}"
-                );
+                let write = (!part.is_empty()).then(|| (4096 + part.start as u64, bytes[part].to_vec()));
+                assert!(file.writes.take() == Vec::from_iter(write), "{len}, {most:?}");
             }
         }
     }
@@ -167,18 +157,13 @@ mod tests {
         ] {
             assert!(obstacle(kind, is_through, block).is_some_and(|why| why.contains(named)));
         }
-        assert_eq!(
-            [EXT4, XFS].map(|kind| obstacle(Some(kind), true, 4096)),
-            [None; 2]
-        );
+        assert_eq!([EXT4, XFS].map(|kind| obstacle(Some(kind), true, 4096)), [None; 2]);
     }
 
     #[test]
     fn a_name_that_leads_to_another_file_is_not_written_to() {
         let [own, other] = [(); 2].map(|()| tempfile::NamedTempFile::new().expect("a file"));
-        let direct = DirectWrites {
-            warning: Once::new(),
-        };
+        let direct = DirectWrites { warning: Once::new() };
         assert!(direct.open(other.path(), own.as_file()).is_none());
         assert!(direct.warning.is_completed());
     }

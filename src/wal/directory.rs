@@ -76,13 +76,7 @@ impl DirFiles {
     }
 
     fn open(&self, name: &str, create: bool, truncate: bool) -> io::Result<File> {
-        OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(create)
-            .truncate(truncate)
-            .mode(0o600)
-            .open(self.path(name))
+        OpenOptions::new().read(true).write(true).create(create).truncate(truncate).mode(0o600).open(self.path(name))
     }
 
     fn fill(&self, file: &File, len: u64) -> io::Result<()> {
@@ -107,11 +101,7 @@ impl DirFiles {
 /// The error of a sync of a new segment's zeros. NFS and FUSE may report a full disk only then. That file holds nothing yet,
 /// so another one can take its place.
 fn failed_fill(error: io::Error) -> io::Error {
-    if lacked_room(&error) {
-        error
-    } else {
-        failed_sync(error)
-    }
+    if lacked_room(&error) { error } else { failed_sync(error) }
 }
 
 /// Whether `path` still leads to an open file.
@@ -229,11 +219,7 @@ impl Files for DirFiles {
 
     fn map(&self, name: &str) -> io::Result<Arc<Mapping>> {
         let file = self.file(name, false)?;
-        if self.through {
-            Mapping::copy_of_file(&file)
-        } else {
-            Mapping::of_file(&file)
-        }
+        if self.through { Mapping::copy_of_file(&file) } else { Mapping::of_file(&file) }
     }
 
     fn map_to_append(&self, name: &str, written: usize) -> io::Result<Arc<Mapping>> {
@@ -283,10 +269,7 @@ impl Files for DirFiles {
 
     fn usable_room(&self) -> Option<DiskRoom> {
         let free = os::usable_bytes(&self.dir)?;
-        Some(DiskRoom {
-            free,
-            ..self.disk_room()?
-        })
+        Some(DiskRoom { free, ..self.disk_room()? })
     }
 
     fn replaced(&self, segment: &str) -> Option<String> {
@@ -349,10 +332,7 @@ impl MappedDir {
     #[must_use]
     pub fn with_direct_writes(self, wanted: bool) -> Self {
         let files = &self.files;
-        if wanted
-            && let Some(direct) =
-                DirectWrites::new(&files.dir, &files.path, files.through, files.unit)
-        {
+        if wanted && let Some(direct) = DirectWrites::new(&files.dir, &files.path, files.through, files.unit) {
             files.direct.get_or_init(|| direct);
         }
         self
@@ -364,29 +344,18 @@ impl MappedDir {
     /// # Errors
     /// If the directory holds another program's log, is in use by another process or is on an unsupported file
     /// system, or on an error of the operating system.
-    pub fn open(
-        path: impl AsRef<Path>,
-        sink: EventSink,
-        options: &LogOptions,
-    ) -> Result<Self, OpenError> {
+    pub fn open(path: impl AsRef<Path>, sink: EventSink, options: &LogOptions) -> Result<Self, OpenError> {
         let path = path.as_ref();
         let place = path.display().to_string();
         let io = |what: &str| OpenError::io(format!("{what} {place}"));
         legacy::refuse(path)?;
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(path)
-            .map_err(io("making the directory"))?;
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io("making the directory"))?;
         let dir = File::open(path).map_err(io("opening the directory"))?;
         let file_system = FileSystem::of(&dir).map_err(io("statfs of"))?;
         file_system.check(&place, options)?;
         let ram = file_system.is_ram();
         if ram {
-            tracing::warn!(
-                place,
-                "the log is on a RAM file system: it is lost when the machine restarts"
-            );
+            tracing::warn!(place, "the log is on a RAM file system: it is lost when the machine restarts");
         }
         let lock = take_lock(path, &place)?;
         let stopping = Arc::new(AtomicBool::new(false));
@@ -398,8 +367,7 @@ impl MappedDir {
             let _ = file.free(|| is_stopping.load(Ordering::Relaxed));
             remaining.fetch_sub(len, Ordering::Relaxed);
         };
-        let freeing =
-            Worker::spawn("wal-free", false, free).map_err(io("starting a thread for"))?;
+        let freeing = Worker::spawn("wal-free", false, free).map_err(io("starting a thread for"))?;
         let files = Arc::new(DirFiles {
             path: path.to_owned(),
             unit: unit_of(&dir),
@@ -443,12 +411,7 @@ fn take_lock(path: &Path, place: &str) -> Result<File, OpenError> {
 }
 
 /// Locks the lock file of the directory `place`.
-pub(super) fn lock_file(
-    file: File,
-    how: FlockOperation,
-    timeout: Duration,
-    place: &str,
-) -> Result<File, OpenError> {
+pub(super) fn lock_file(file: File, how: FlockOperation, timeout: Duration, place: &str) -> Result<File, OpenError> {
     let give_up = Instant::now() + timeout;
     loop {
         match rustix::fs::flock(&file, how) {
@@ -457,9 +420,7 @@ pub(super) fn lock_file(
                 thread::sleep(Duration::from_millis(5));
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(OpenError::Locked {
-                    directory: place.to_owned(),
-                });
+                return Err(OpenError::Locked { directory: place.to_owned() });
             }
             Err(error) => return Err(OpenError::io(format!("locking {place}"))(error.into())),
         }
@@ -521,10 +482,7 @@ mod tests {
     fn a_removal_leaves_the_freeing_to_another_thread() {
         const LEN: u64 = 17 << 20;
         let dir = tempfile::tempdir().expect("a directory");
-        let options = LogOptions {
-            allow_unsupported_fs: true,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
         let mut medium = MappedDir::open(dir.path(), Arc::new(drop), &options).expect("opened");
         let files = Arc::clone(medium.files());
         let (pass_on, passed) = std::sync::mpsc::channel();
@@ -548,10 +506,7 @@ mod tests {
     fn a_failed_sync_is_no_shortage() {
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         assert!(is_shortage(&full()) && !is_shortage(&failed_sync(full())));
-        assert!(
-            lacked_room(&failed_sync(full())),
-            "the message still says so"
-        );
+        assert!(lacked_room(&failed_sync(full())), "the message still says so");
     }
 
     #[test]

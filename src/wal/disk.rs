@@ -39,8 +39,7 @@ impl<M: Medium> LogStorage<M> {
                 replaced: files.replaced(&segment.unwrap_or_default()),
             })
         };
-        self.medium
-            .submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+        self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
     }
 
     pub(super) fn looked_at_disk(

@@ -18,9 +18,7 @@ pub enum OpenError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// Another process (or another node of this one) has the directory open.
-    #[error(
-        "{directory} is in use by another process; stop that one, or give this node a directory of its own"
-    )]
+    #[error("{directory} is in use by another process; stop that one, or give this node a directory of its own")]
     Locked {
         /// The directory.
         directory: String,
@@ -79,9 +77,7 @@ pub enum OpenError {
     #[error(transparent)]
     Corrupt(Box<Damage>),
     /// The files were written by a newer version.
-    #[error(
-        "{file} has format version {found}, this program supports {known}; use the newer program"
-    )]
+    #[error("{file} has format version {found}, this program supports {known}; use the newer program")]
     Version {
         /// The file.
         file: String,
@@ -229,9 +225,7 @@ pub enum ReadError {
         last: LogIndex,
     },
     /// They are damaged.
-    #[error(
-        "{file} is damaged at offset {offset} (index {index}); restart the node to have the log checked"
-    )]
+    #[error("{file} is damaged at offset {offset} (index {index}); restart the node to have the log checked")]
     Damaged {
         /// The file.
         file: String,
@@ -289,11 +283,7 @@ pub(super) fn lacked_room(error: &io::Error) -> bool {
 
 /// What follows an error that fails the log in the directory `place`, if there is something to do about it.
 pub(super) fn advice(error: &io::Error, place: &str) -> String {
-    if lacked_room(error) {
-        format!("; the disk of {place} is full, so make room on it")
-    } else {
-        String::new()
-    }
+    if lacked_room(error) { format!("; the disk of {place} is full, so make room on it") } else { String::new() }
 }
 
 /// Why the bytes at an offset of a segment are not the next batch.

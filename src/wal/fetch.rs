@@ -61,12 +61,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// Begins to read from `first` on, unless that is under way for `reader`. At the end it calls `done`, and the medium
     /// reports an event.
-    pub(crate) fn fetch(
-        &mut self,
-        reader: u64,
-        first: LogIndex,
-        done: impl FnOnce() + Send + 'static,
-    ) {
+    pub(crate) fn fetch(&mut self, reader: u64, first: LogIndex, done: impl FnOnce() + Send + 'static) {
         if self.is_fetching(reader, first) {
             return;
         }
@@ -169,9 +164,8 @@ impl<M: Medium> LogStorage<M> {
     }
 
     pub(super) fn drop_unused_fetches(&mut self, now: Micros) {
-        self.fetches.retain(|_, fetch| {
-            fetch.result.get().is_none() || now < *fetch.unused_since.get_or_insert(now) + KEPT_FOR
-        });
+        self.fetches
+            .retain(|_, fetch| fetch.result.get().is_none() || now < *fetch.unused_since.get_or_insert(now) + KEPT_FOR);
     }
 }
 
@@ -186,9 +180,7 @@ fn excerpt(segment: &Segment, first: LogIndex) -> Segment {
 
 /// Announces the read of entries `first..=last`. It steps from header to header, and would wait for the disk at each.
 fn read_ahead(files: &impl Files, segment: &Segment, first: LogIndex, last: LogIndex) {
-    if let (Some((_, near)), Some((batch, _))) =
-        (segment.index.seek(first), segment.index.seek(last))
-    {
+    if let (Some((_, near)), Some((batch, _))) = (segment.index.seek(first), segment.index.seek(last)) {
         // The end of a truncated batch is not known.
         let end = batch.end.min(near.at + 4 * FETCH_BYTES);
         files.read_ahead(&segment.name, near.at.into()..end.into());
@@ -197,10 +189,7 @@ fn read_ahead(files: &impl Files, segment: &Segment, first: LogIndex, last: LogI
 
 /// Takes entries `first..=last` off verified frames, as many as fit into `max_bytes`, but at least one.
 fn split_runs(frames: &mut Bytes, first: LogIndex, last: LogIndex, max_bytes: usize) -> Runs {
-    let mut found = Runs {
-        last: first - 1,
-        ..Runs::default()
-    };
+    let mut found = Runs { last: first - 1, ..Runs::default() };
     let mut run = 0;
     while found.last < last
         && let Ok((header, _)) = EntryHeader::read_from_prefix(&frames[run..])

@@ -17,10 +17,8 @@ const HIDDEN_OPTIONS: &str = "overlayfs with options that /proc does not show";
 
 const SIGNAL: &str = "where a full disk could end the process by a signal (SIGBUS), because WriteMode::Mapped and \
                       SyncPolicy::UnsafeNoSync share the log's mapping with its files";
-const REMOTE: &str =
-    "where syncs and locks are only as reliable as the server or program behind it";
-const NO_JOURNAL: &str =
-    "which has no journal, so that a power cut can damage files that were synced";
+const REMOTE: &str = "where syncs and locks are only as reliable as the server or program behind it";
+const NO_JOURNAL: &str = "which has no journal, so that a power cut can damage files that were synced";
 const UNTESTED: &str = "on which the log is not tested";
 
 /// The types from `statfs`, each with its name and with the risk for which it can be refused.
@@ -37,11 +35,7 @@ const KNOWN: [(u64, &str, &str); 15] = [
     (0x00c3_6400, "CephFS", REMOTE),
     (0x0102_1997, "9p", REMOTE),
     (0x6573_5546, "FUSE or virtiofs", REMOTE),
-    (
-        0x8584_58f6,
-        "ramfs",
-        "which loses the log when the machine restarts, and can use up all memory",
-    ),
+    (0x8584_58f6, "ramfs", "which loses the log when the machine restarts, and can use up all memory"),
     (0x4d44, "FAT", NO_JOURNAL),
     (0x2011_bab0, "exFAT", NO_JOURNAL),
 ];
@@ -49,9 +43,7 @@ const KNOWN: [(u64, &str, &str); 15] = [
 /// Why the file system of this name is refused.
 pub(super) fn risk(found: &str) -> &'static str {
     match found {
-        VOLATILE => {
-            "which ignores syncs, so that a crash of the machine loses acknowledged commands"
-        }
+        VOLATILE => "which ignores syncs, so that a crash of the machine loses acknowledged commands",
         HIDDEN_OPTIONS => "which ignores syncs if one of them is volatile",
         _ => (KNOWN.iter().find(|known| known.1 == found)).map_or(UNTESTED, |known| known.2),
     }
@@ -88,10 +80,7 @@ impl FileSystem {
     /// Refuses a file system that puts the log at risk, unless the options allow it.
     pub(super) fn check(self, place: &str, options: &LogOptions) -> Result<(), Refused> {
         let Some(kind) = self.kind else {
-            tracing::warn!(
-                place,
-                "this portable build is for development; use Linux in production"
-            );
+            tracing::warn!(place, "this portable build is for development; use Linux in production");
             return Ok(());
         };
         // A write of a private mapping's bytes reports a full disk as an error, whereas a store into a shared one cannot.
@@ -115,10 +104,7 @@ impl FileSystem {
             return Err(Refused { directory, found });
         }
         let risk = risk(&found);
-        tracing::warn!(
-            place,
-            "as allow_unsupported_fs permits, the log is on {found}, {risk}"
-        );
+        tracing::warn!(place, "as allow_unsupported_fs permits, the log is on {found}, {risk}");
         Ok(())
     }
 }
@@ -139,10 +125,7 @@ mod tests {
     fn refusal(kind: u64, is_volatile: Option<bool>, options: &LogOptions) -> Option<String> {
         let kind = Some(kind);
         let file_system = FileSystem { kind, is_volatile };
-        let allowed = LogOptions {
-            allow_unsupported_fs: true,
-            ..options.clone()
-        };
+        let allowed = LogOptions { allow_unsupported_fs: true, ..options.clone() };
         file_system.check("data", &allowed).expect("allowed");
         let said = OpenError::from(file_system.check("data", options).err()?).to_string();
         assert!(said.contains("allow_unsupported_fs"), "{said}");
@@ -157,11 +140,7 @@ mod tests {
             (WriteMode::Auto, SyncPolicy::UnsafeNoSync, false),
             (WriteMode::Mapped, SyncPolicy::Sync, false),
         ] {
-            let options = LogOptions {
-                write_mode,
-                sync,
-                ..LogOptions::default()
-            };
+            let options = LogOptions { write_mode, sync, ..LogOptions::default() };
             for kind in [EXT4, XFS, TMPFS] {
                 assert_eq!(refusal(kind, None, &options), None);
             }

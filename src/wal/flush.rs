@@ -36,8 +36,7 @@ impl<F: Files> SyncJob<F> {
     fn run(&self) -> Result<(), FlushError> {
         let sync = self.policy == SyncPolicy::Sync;
         if let Some(meta) = &self.meta {
-            meta::write_both(&*self.files, &meta[..], sync)
-                .map_err(|error| FlushError::Meta(error.into()))?;
+            meta::write_both(&*self.files, &meta[..], sync).map_err(|error| FlushError::Meta(error.into()))?;
         }
         if let Some((name, map, range)) = &self.range {
             let written = self.files.write_map(name, map, range.clone());
@@ -76,10 +75,7 @@ impl Tail {
 impl<M: Medium> LogStorage<M> {
     /// Whether anything is not yet durable.
     pub(super) fn unsynced(&self) -> bool {
-        let open = self
-            .tails
-            .iter()
-            .any(|tail| tail.closed > tail.synced || tail.open.is_some());
+        let open = self.tails.iter().any(|tail| tail.closed > tail.synced || tail.open.is_some());
         open || self.meta_dirty || self.newest_write > self.durable_write
     }
 
@@ -108,8 +104,7 @@ impl<M: Medium> LogStorage<M> {
                 let _ = outcome.set(result.clone());
                 MediumEvent(Event::Flushed { took, result })
             };
-            self.medium
-                .submit(Lane::Sync, Duration::ZERO, Box::new(task));
+            self.medium.submit(Lane::Sync, Duration::ZERO, Box::new(task));
         }
     }
 
@@ -134,14 +129,7 @@ impl<M: Medium> LogStorage<M> {
             Some(front) if self.tails.len() > 1 => (front.id, front.last),
             _ => (self.newest_write, self.last().index),
         };
-        let mut flight = SyncInFlight {
-            id,
-            last,
-            upto: None,
-            bytes: 0,
-            meta: meta.is_some(),
-            outcome: Arc::default(),
-        };
+        let mut flight = SyncInFlight { id, last, upto: None, bytes: 0, meta: meta.is_some(), outcome: Arc::default() };
         let (mut range, mut seals) = (None, false);
         if let Some(front) = self.tails.front_mut()
             && front.closed > front.synced
@@ -200,20 +188,12 @@ impl<M: Medium> LogStorage<M> {
                 Ok(None)
             }
             Event::Trimmed(result) => self.trimmed(result).map(|()| None),
-            Event::Disk {
-                room,
-                usable,
-                replaced,
-            } => self.looked_at_disk(room, usable, replaced).map(|()| None),
+            Event::Disk { room, usable, replaced } => self.looked_at_disk(room, usable, replaced).map(|()| None),
             Event::Unmapped | Event::Fetched => Ok(None),
         }
     }
 
-    fn flushed(
-        &mut self,
-        took: Duration,
-        result: Result<(), FlushError>,
-    ) -> Result<Option<WriteId>, LogFailure> {
+    fn flushed(&mut self, took: Duration, result: Result<(), FlushError>) -> Result<Option<WriteId>, LogFailure> {
         let covers_log = self.flight.as_ref().is_some_and(|it| it.upto.is_some());
         let synced = covers_log && self.options.sync == SyncPolicy::Sync && result.is_ok();
         self.disk.sync_took = synced.then_some(took);

@@ -18,11 +18,7 @@ pub(super) struct Holds(Box<[AtomicU32]>);
 
 impl Holds {
     pub(super) fn new(len: usize) -> Self {
-        Self(
-            (0..len.div_ceil(STEP as usize))
-                .map(|_| AtomicU32::new(0))
-                .collect(),
-        )
+        Self((0..len.div_ceil(STEP as usize)).map(|_| AtomicU32::new(0)).collect())
     }
 
     fn steps(&self, bytes: &Range<usize>) -> &[AtomicU32] {

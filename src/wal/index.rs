@@ -50,12 +50,7 @@ impl SegmentIndex {
 
     /// Begins a batch whose first frame will be at `start`.
     pub(crate) fn open_batch(&mut self, first: LogIndex, start: u32) {
-        self.batches.push(BatchSpan {
-            first,
-            start,
-            end: start,
-            count: 0,
-        });
+        self.batches.push(BatchSpan { first, start, end: start, count: 0 });
     }
 
     /// Removes the last batch if it has no entry.
@@ -115,37 +110,22 @@ impl SegmentIndex {
     /// The last known entry of `batch` at or below offset `limit`.
     pub(crate) fn last_mark_below(&self, batch: &BatchSpan, limit: u32) -> Position {
         let first_mark = batch.first.next_multiple_of(STRIDE);
-        let nth = first_mark
-            .checked_sub(self.mark_first)
-            .map(|gap| (gap / STRIDE) as usize);
-        let in_batch = batch
-            .last()
-            .checked_sub(first_mark)
-            .map_or(0, |gap| gap / STRIDE + 1);
+        let nth = first_mark.checked_sub(self.mark_first).map(|gap| (gap / STRIDE) as usize);
+        let in_batch = batch.last().checked_sub(first_mark).map_or(0, |gap| gap / STRIDE + 1);
         let marks = nth.and_then(|nth| self.marks.get(nth..nth + in_batch as usize));
         let marks = marks.unwrap_or_default();
         let below = marks.partition_point(|&at| at <= limit).checked_sub(1);
-        let (index, at) = below.map_or((batch.first, batch.start), |below| {
-            (first_mark + below as u64 * STRIDE, marks[below])
-        });
+        let (index, at) =
+            below.map_or((batch.first, batch.start), |below| (first_mark + below as u64 * STRIDE, marks[below]));
         Position { index, at }
     }
 
     /// The batches from that of `first` on, as long as they start within `bytes` and their start is `wanted`.
-    pub(crate) fn excerpt(
-        &self,
-        first: LogIndex,
-        bytes: u32,
-        wanted: impl Fn(u32) -> bool,
-    ) -> Self {
+    pub(crate) fn excerpt(&self, first: LogIndex, bytes: u32, wanted: impl Fn(u32) -> bool) -> Self {
         let after = self.batches.partition_point(|batch| batch.first <= first);
         let rest = &self.batches[after.saturating_sub(1)..];
         let count = rest.partition_point(|it| it.start - rest[0].start < bytes && wanted(it.start));
-        Self {
-            batches: rest[..count].to_vec(),
-            mark_first: self.mark_first,
-            marks: self.marks.clone(),
-        }
+        Self { batches: rest[..count].to_vec(), mark_first: self.mark_first, marks: self.marks.clone() }
     }
 
     /// Drops `from` and everything after it.
@@ -209,10 +189,7 @@ mod tests {
         assert_eq!(offset_of(&index, 14), Some(8192 + 160));
         for wanted in 15..115 {
             let second = 12288 + 64;
-            assert_eq!(
-                offset_of(&index, wanted),
-                Some(second + (wanted as u32 - 15) * 40)
-            );
+            assert_eq!(offset_of(&index, wanted), Some(second + (wanted as u32 - 15) * 40));
         }
         assert_eq!(offset_of(&index, 9), None);
         assert_eq!(offset_of(&index, 116), None);
@@ -232,10 +209,7 @@ mod tests {
                 index.push(from + nth, 60_000 + nth as u32 * 40, 40);
             }
             for nth in 0..70 {
-                assert_eq!(
-                    offset_of(&index, from + nth),
-                    Some(60_000 + nth as u32 * 40)
-                );
+                assert_eq!(offset_of(&index, from + nth), Some(60_000 + nth as u32 * 40));
             }
         }
     }

@@ -8,9 +8,7 @@ use serde::Serialize;
 use zerocopy::FromZeros;
 
 use super::io::Files;
-use super::layout::{
-    BatchKind, Lsn, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, SegmentHeader, parse_name,
-};
+use super::layout::{BatchKind, Lsn, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, SegmentHeader, parse_name};
 use super::scan::{self, Batch, Cursor, LiveSegment, Reader};
 use super::{OpenError, meta};
 use crate::entry::{entries_in, frame_len};
@@ -151,25 +149,14 @@ type Each<'e> = &'e mut dyn FnMut(Item<'_>) -> ControlFlow<()>;
 /// # Errors
 /// If the directory cannot be read, or was written by a newer version. Damage is not an error but an
 /// [`Item::Stop`].
-pub fn inspect<F: Files>(
-    files: &F,
-    indexes: RangeInclusive<LogIndex>,
-    each: Each<'_>,
-) -> Result<(), OpenError> {
+pub fn inspect<F: Files>(files: &F, indexes: RangeInclusive<LogIndex>, each: Each<'_>) -> Result<(), OpenError> {
     let names = files.list();
     let names = names.map_err(OpenError::io(format!("reading {}", files.place())))?;
     let is_log = |name: &String| name == META_FILE || scan::is_segment(name);
     if !names.iter().any(is_log) {
-        return Err(OpenError::NoLog {
-            directory: files.place(),
-        });
+        return Err(OpenError::NoLog { directory: files.place() });
     }
-    let mut dump = Dump {
-        files,
-        indexes,
-        meta: None,
-        each,
-    };
+    let mut dump = Dump { files, indexes, meta: None, each };
     match dump.all(&names) {
         Err(Ended::Failed(error)) => Err(error),
         Ok(()) | Err(Ended::ByCaller) => Ok(()),
@@ -204,8 +191,7 @@ impl<F: Files> Dump<'_, '_, F> {
             };
             match self.segment(name, seq) {
                 // A running node renames and removes segments meanwhile.
-                Err(Ended::Failed(OpenError::Io { source, .. }))
-                    if source.kind() == io::ErrorKind::NotFound => {}
+                Err(Ended::Failed(OpenError::Io { source, .. })) if source.kind() == io::ErrorKind::NotFound => {}
                 Err(Ended::Failed(OpenError::Io { what, source })) => {
                     self.stop(name, 0, format!("{what}: {source}"), None, None)?;
                 }
@@ -289,12 +275,7 @@ impl<F: Files> Dump<'_, '_, F> {
         }
     }
 
-    fn batches(
-        &mut self,
-        live: &LiveSegment,
-        secret: &[u8; 16],
-        has_header: bool,
-    ) -> Result<(), Ended> {
+    fn batches(&mut self, live: &LiveSegment, secret: &[u8; 16], has_header: bool) -> Result<(), Ended> {
         let unit = live.header.unit.get();
         let shape = (live.seq, unit);
         let mut reader = Reader::new(self.files, &live.name, live.size);
@@ -390,13 +371,7 @@ impl<F: Files> Dump<'_, '_, F> {
         claims: Option<(LogIndex, u32)>,
         next: Option<u32>,
     ) -> Result<(), Ended> {
-        self.emit_item(Item::Stop(StopItem {
-            file: file.to_owned(),
-            offset,
-            what,
-            claims,
-            next,
-        }))
+        self.emit_item(Item::Stop(StopItem { file: file.to_owned(), offset, what, claims, next }))
     }
 }
 

@@ -188,10 +188,7 @@ impl MetaSlot {
     pub(crate) fn raise_term(&mut self, term: Term) -> bool {
         let is_newer = term > self.term.get();
         if is_newer {
-            self.set_hard_state(HardState {
-                term,
-                ..HardState::default()
-            });
+            self.set_hard_state(HardState { term, ..HardState::default() });
         }
         is_newer
     }
@@ -394,11 +391,7 @@ impl BatchHeader {
     /// The header for position `at`. Its checksum covers the position and the log's secret, so that neither an earlier
     /// use of the file, nor a misplaced write, nor a payload can pass for it.
     pub(crate) fn sealed(self, at: Lsn, secret: &[u8; 16]) -> Self {
-        let mut header = Self {
-            magic: U32::new(BATCH_MAGIC),
-            segment_seq: U64::new(at.segment()),
-            ..self
-        };
+        let mut header = Self { magic: U32::new(BATCH_MAGIC), segment_seq: U64::new(at.segment()), ..self };
         header.crc = U32::new(header.seeded_crc(at, secret));
         header
     }
@@ -435,6 +428,5 @@ impl BatchHeader {
 
 /// Whether bytes begin like a batch that was closed in segment `seq`, even if the checksum is wrong.
 pub(crate) fn looks_closed(bytes: &[u8], seq: u64) -> bool {
-    bytes.get(..4) == Some(&BATCH_MAGIC.to_le_bytes())
-        && bytes.get(8..16) == Some(&seq.to_le_bytes())
+    bytes.get(..4) == Some(&BATCH_MAGIC.to_le_bytes()) && bytes.get(8..16) == Some(&seq.to_le_bytes())
 }

@@ -19,9 +19,7 @@ pub(super) fn refuse(path: &Path) -> Result<(), OpenError> {
     let below = names(path).filter(|name| name.starts_with(BELOW));
     let mut places = below.map(|name| path.join(name)).chain([path.to_owned()]);
     match places.find(|place| is_rocksdb(place)) {
-        Some(place) => Err(OpenError::FormerNode {
-            directory: place.display().to_string(),
-        }),
+        Some(place) => Err(OpenError::FormerNode { directory: place.display().to_string() }),
         None => Ok(()),
     }
 }

@@ -100,12 +100,7 @@ pub(super) struct BatchEnd {
 
 impl Tail {
     /// Continues a segment at `at`. With a `head`, its header is still to be written.
-    pub(super) fn new(
-        segment: PreparedSegment,
-        unit: u32,
-        at: u32,
-        head: Option<SegmentHeader>,
-    ) -> io::Result<Self> {
+    pub(super) fn new(segment: PreparedSegment, unit: u32, at: u32, head: Option<SegmentHeader>) -> io::Result<Self> {
         let writer = segment.map.writer(2 * unit as usize, at as usize);
         let mut writer = writer.ok_or_else(|| io::Error::other("the mapping has a writer"))?;
         if head.is_none() {
@@ -468,10 +463,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// Bytes of memory that the index takes.
     pub fn index_memory(&self) -> usize {
-        self.segments
-            .iter()
-            .map(|segment| segment.index.memory())
-            .sum()
+        self.segments.iter().map(|segment| segment.index.memory()).sum()
     }
 
     /// How many segments there are.

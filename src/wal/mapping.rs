@@ -90,10 +90,7 @@ impl Mapping {
     }
 
     /// Memory in place of a file, with what `fill` stores.
-    pub(crate) fn anonymous_with(
-        len: usize,
-        fill: impl FnOnce(&mut [u8]),
-    ) -> io::Result<Arc<Self>> {
+    pub(crate) fn anonymous_with(len: usize, fill: impl FnOnce(&mut [u8])) -> io::Result<Arc<Self>> {
         let mut memory = MmapMut::map_anon(len)?;
         fill(&mut memory);
         Ok(Self::new(MmapRaw::from(memory), Backing::Memory, 0))
@@ -127,9 +124,7 @@ impl Mapping {
     pub(super) fn private(file: &Arc<File>, written: usize) -> io::Result<Arc<Self>> {
         let len = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         if written > len || !written.is_multiple_of(page_size()) {
-            return Err(io::Error::other(
-                "the log does not end at a page of its file",
-            ));
+            return Err(io::Error::other("the log does not end at a page of its file"));
         }
         os::keep_access_time(file);
         // The memory comes first, since a call that replaces no pages can fail without harm.
@@ -231,10 +226,7 @@ impl Mapping {
         if read_only > 0 {
             self.marks.set_head_final();
         }
-        Some(Writer {
-            map: Arc::clone(self),
-            readable: end,
-        })
+        Some(Writer { map: Arc::clone(self), readable: end })
     }
 
     /// Published bytes; `None` if part of the range is not.
@@ -257,10 +249,7 @@ impl Mapping {
         if let Some(direct) = &self.direct {
             direct.holds.add(&range);
         }
-        Some(Bytes::from_owner(Run {
-            map: Arc::clone(self),
-            range,
-        }))
+        Some(Bytes::from_owner(Run { map: Arc::clone(self), range }))
     }
 
     /// Whether readers hold bytes of this mapping.
@@ -290,9 +279,7 @@ impl Mapping {
     /// published.
     #[inline]
     fn store(&self, at: usize, bytes: &[u8]) {
-        let fits = at
-            .checked_add(bytes.len())
-            .is_some_and(|end| end <= self.len());
+        let fits = at.checked_add(bytes.len()).is_some_and(|end| end <= self.len());
         assert!(fits, "store outside of the mapping");
         // SAFETY: the range lies within the mapping, as was just checked. By the callers' checks no other
         // thread stores or reads there. `bytes` cannot overlap, since no slice covers memory that is still
@@ -315,11 +302,7 @@ impl Mapping {
     /// is only slower.
     pub(crate) fn populate(&self, range: Range<usize>) -> io::Result<()> {
         if let Err(error) = os::populate(&self.raw, &range) {
-            return if os::is_fatal(&error) {
-                Err(error)
-            } else {
-                Ok(())
-            };
+            return if os::is_fatal(&error) { Err(error) } else { Ok(()) };
         }
         let extend = |touched| (range.start <= touched).then_some(range.end.max(touched));
         let _ = (self.touched).fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
@@ -350,8 +333,7 @@ impl Mapping {
                 self.touched.store(0, Ordering::Relaxed);
                 // SAFETY: by the check in `set_durable` these are whole pages of the mapping that are never stored to
                 // again. The file has the same bytes, and is not reused while readers hold any, so no slice changes.
-                let _ =
-                    unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
+                let _ = unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
             }
             Backing::Private(file) => {
                 let replace = |range| {
@@ -369,8 +351,7 @@ impl Mapping {
     /// Whether a [`release`](Self::release) up to `end` has kept pages for readers that have gone since.
     pub(super) fn has_abandoned_pages(&self, end: usize) -> bool {
         let end = end.min(self.durable.load(Ordering::Relaxed));
-        self.direct()
-            .is_some_and(|direct| direct.holds.has_free(end))
+        self.direct().is_some_and(|direct| direct.holds.has_free(end))
     }
 
     /// Replaces the anonymous pages of a range by those of `file`, read-only.
@@ -529,10 +510,7 @@ impl Writer {
     pub(crate) fn put_head(&mut self, copy_at: usize, header: &[u8]) {
         let data = self.map.marks.data();
         let fits = header.len() <= copy_at && copy_at + header.len() <= data;
-        assert!(
-            fits && !self.head_is_final(),
-            "segment header written twice"
-        );
+        assert!(fits && !self.head_is_final(), "segment header written twice");
         self.map.store(0, header);
         self.map.store(copy_at, header);
         self.set_head_final();
@@ -569,10 +547,7 @@ impl Writer {
     /// Shows everything below `end` to readers.
     #[inline]
     pub(crate) fn publish(&mut self, end: usize) {
-        assert!(
-            end >= self.readable && end <= self.map.len(),
-            "publishing backwards"
-        );
+        assert!(end >= self.readable && end <= self.map.len(), "publishing backwards");
         self.readable = end;
         self.map.marks.publish(end);
     }

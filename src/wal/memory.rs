@@ -100,11 +100,7 @@ struct Inode {
 impl Inode {
     /// A file with these bytes, all of them durable.
     fn durable(bytes: &Arc<Vec<u8>>) -> Self {
-        Self {
-            cache: Arc::clone(bytes),
-            durable: Arc::clone(bytes),
-            ..Self::default()
-        }
+        Self { cache: Arc::clone(bytes), durable: Arc::clone(bytes), ..Self::default() }
     }
 
     fn settle_range(&mut self, range: Range<usize>) {
@@ -131,9 +127,7 @@ impl Inode {
             let span = page * PAGE..((page + 1) * PAGE).min(self.cache.len());
             self.cache.get(span.clone()) != self.durable.get(span)
         };
-        (range.start / PAGE..range.end.div_ceil(PAGE))
-            .filter(page_differs)
-            .collect()
+        (range.start / PAGE..range.end.div_ceil(PAGE)).filter(page_differs).collect()
     }
 
     fn page(&self, page: usize) -> &[u8] {
@@ -354,10 +348,7 @@ impl MemoryDisk {
             inode.settle_all();
             inode.cache.to_vec()
         };
-        names
-            .iter()
-            .map(|(name, inode)| (name.clone(), bytes(inode)))
-            .collect()
+        names.iter().map(|(name, inode)| (name.clone(), bytes(inode))).collect()
     }
 
     /// An independent copy. The log over this disk must have been dropped.
@@ -383,12 +374,8 @@ impl MemoryDisk {
     /// log over this disk may be in use.
     pub fn after_power_cut(&self) -> Self {
         let disk = self.lock();
-        let mut copy = Disk {
-            names: disk.durable_names.clone(),
-            boot: disk.boot.wrapping_add(1),
-            quota: None,
-            ..disk.settings()
-        };
+        let mut copy =
+            Disk { names: disk.durable_names.clone(), boot: disk.boot.wrapping_add(1), quota: None, ..disk.settings() };
         for number in disk.durable_names.values() {
             let inode = disk.files.get(number);
             let twin = inode.map(|inode| Inode::durable(&inode.durable));
@@ -537,9 +524,7 @@ impl Files for MemoryDisk {
     }
 
     fn size(&self, name: &str) -> io::Result<u64> {
-        self.lock()
-            .inode(name)
-            .map(|inode| inode.cache.len() as u64)
+        self.lock().inode(name).map(|inode| inode.cache.len() as u64)
     }
 
     fn read(&self, name: &str, offset: u64, buf: &mut [u8]) -> io::Result<()> {
@@ -559,9 +544,7 @@ impl Files for MemoryDisk {
         let inode = disk.create(name);
         let end = offset as usize + bytes.len();
         // A page written anew is dirty anew, even with the same bytes.
-        inode
-            .given_up
-            .retain(|page, _| page * PAGE >= end || (page + 1) * PAGE <= offset as usize);
+        inode.given_up.retain(|page, _| page * PAGE >= end || (page + 1) * PAGE <= offset as usize);
         let cache = Arc::make_mut(&mut inode.cache);
         if cache.len() < end {
             cache.resize(end, 0);
@@ -580,11 +563,7 @@ impl Files for MemoryDisk {
         let mut disk = self.lock();
         disk.changes()?;
         disk.allocates()?;
-        let used: u64 = disk
-            .files
-            .values()
-            .map(|inode| inode.cache.len() as u64)
-            .sum();
+        let used: u64 = disk.files.values().map(|inode| inode.cache.len() as u64).sum();
         if disk.quota.is_some_and(|quota| used + len > quota) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -732,10 +711,7 @@ impl Stepper {
 
     /// Runs all waiting tasks, and those that they submit.
     pub fn run_all(&self) {
-        while [Lane::Sync, Lane::Prepare, Lane::Warm]
-            .iter()
-            .any(|&lane| self.run(lane))
-        {}
+        while [Lane::Sync, Lane::Prepare, Lane::Warm].iter().any(|&lane| self.run(lane)) {}
     }
 }
 
@@ -743,28 +719,17 @@ impl Memory {
     /// A medium whose tasks run at once. Those with a delay, such as retries after a shortage, wait for the
     /// stepper.
     pub fn new(disk: &MemoryDisk, sink: EventSink) -> Self {
-        Self {
-            disk: Arc::new(disk.clone()),
-            sink,
-            stepped: false,
-            queue: Queue::default(),
-        }
+        Self { disk: Arc::new(disk.clone()), sink, stepped: false, queue: Queue::default() }
     }
 
     /// A medium whose tasks wait for the stepper.
     pub fn stepped(disk: &MemoryDisk, sink: EventSink) -> Self {
-        Self {
-            stepped: true,
-            ..Self::new(disk, sink)
-        }
+        Self { stepped: true, ..Self::new(disk, sink) }
     }
 
     /// The stepper of this medium.
     pub fn stepper(&self) -> Stepper {
-        Stepper {
-            queue: Arc::clone(&self.queue),
-            sink: Arc::clone(&self.sink),
-        }
+        Stepper { queue: Arc::clone(&self.queue), sink: Arc::clone(&self.sink) }
     }
 }
 

@@ -4,9 +4,7 @@ use std::io;
 
 use super::OpenError;
 use super::io::{Files, Medium};
-use super::layout::{
-    HINT_FILE, HintRecord, META_FILE, META_SLOT, META_STRIDE, MetaSlot, Record, VERSION,
-};
+use super::layout::{HINT_FILE, HintRecord, META_FILE, META_SLOT, META_STRIDE, MetaSlot, Record, VERSION};
 use super::log::LogStorage;
 use super::scan::{io_error, is_segment};
 
@@ -36,10 +34,7 @@ pub(crate) struct MetaSlots {
 
 /// Reads META; a file that is too short counts as damaged.
 pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
-    let fail = |source| OpenError::Io {
-        what: format!("reading META in {}", files.place()),
-        source,
-    };
+    let fail = |source| OpenError::Io { what: format!("reading META in {}", files.place()), source };
     let size = files.size(META_FILE).map_err(fail)?;
     let mut trouble = Vec::new();
     let mut newest: Option<(MetaSlot, u64)> = None;
@@ -57,19 +52,11 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
             Record::Valid(_) => {}
             Record::Damaged => trouble.push(format!("slot {nth} has a wrong checksum")),
             Record::Newer(found) => {
-                return Err(OpenError::Version {
-                    file: format!("META in {}", files.place()),
-                    found,
-                    known: VERSION,
-                });
+                return Err(OpenError::Version { file: format!("META in {}", files.place()), found, known: VERSION });
             }
         }
     }
-    Ok(MetaSlots {
-        newest: newest.map(|it| it.0),
-        offset: newest.map_or(0, |it| it.1),
-        trouble: trouble.join("; "),
-    })
+    Ok(MetaSlots { newest: newest.map(|it| it.0), offset: newest.map_or(0, |it| it.1), trouble: trouble.join("; ") })
 }
 
 /// The newest valid slot of META.
@@ -92,9 +79,7 @@ pub(crate) fn read_valid<F: Files>(files: &F) -> Result<(MetaSlot, MetaSlots), O
         let file = format!("META in {}", files.place());
         return Err(OpenError::MetaDamaged { file, why });
     }
-    Err(OpenError::NoLog {
-        directory: files.place(),
-    })
+    Err(OpenError::NoLog { directory: files.place() })
 }
 
 /// Writes the newest slot over the other one, then over itself. This is needed even if both are equal: after a failed

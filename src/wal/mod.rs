@@ -85,9 +85,7 @@ pub use directory::{DirFiles, MappedDir};
 #[doc(hidden)]
 pub use error::{Damage, LogFailure, OpenError, ReadError, RepairError, WriteError};
 #[doc(hidden)]
-pub use inspect::{
-    BatchItem, EntryItem, HeaderItem, HintItem, Item, MetaItem, SegmentItem, StopItem, inspect,
-};
+pub use inspect::{BatchItem, EntryItem, HeaderItem, HintItem, Item, MetaItem, SegmentItem, StopItem, inspect};
 pub use io::DiskRoom;
 #[doc(hidden)]
 pub use io::{EventSink, Files, Lane, Medium, MediumEvent, Task};

@@ -49,10 +49,7 @@ impl DirReader {
         if !dir.metadata().map_err(failed())?.is_dir() {
             return Err(failed()(io::ErrorKind::NotADirectory.into()));
         }
-        Ok(Self {
-            unit: unit_of(&dir),
-            path,
-        })
+        Ok(Self { unit: unit_of(&dir), path })
     }
 
     /// Takes the lock that a running node holds. No process can open the log until the file is dropped.
@@ -207,13 +204,7 @@ impl<'a, F: Files> OfflineLog<'a, F> {
                 .collect(),
             spare: listing.spare(&recovered.chain),
         };
-        Ok(Self {
-            files,
-            meta,
-            contents,
-            segments,
-            verified,
-        })
+        Ok(Self { files, meta, contents, segments, verified })
     }
 
     /// The founder's incarnation; none while the replica is blank.

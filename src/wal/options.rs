@@ -142,8 +142,7 @@ impl LogOptions {
         }
         if self.max_entry_bytes < limits::MAX_LARGE_ENTRY {
             let least = limits::MAX_LARGE_ENTRY;
-            let why =
-                format!("must keep its default with `large_commands`, or be at least {least}");
+            let why = format!("must keep its default with `large_commands`, or be at least {least}");
             return Err(ConfigError::new("max_entry_bytes", why));
         }
         if self.segment_bytes < limits::TWO_LARGE_FRAMES as u64 {
@@ -235,20 +234,11 @@ mod tests {
         let ok = LogOptions::default();
         assert_eq!(ok.validate(), Ok(()));
         let key = |options: LogOptions| options.validate().expect_err("refused").key;
-        let small = LogOptions {
-            segment_bytes: 4 * MIB,
-            ..ok.clone()
-        };
+        let small = LogOptions { segment_bytes: 4 * MIB, ..ok.clone() };
         assert_eq!(key(small), "segment_bytes");
-        let entry = LogOptions {
-            max_entry_bytes: 40 << 20,
-            ..ok.clone()
-        };
+        let entry = LogOptions { max_entry_bytes: 40 << 20, ..ok.clone() };
         assert_eq!(key(entry), "max_entry_bytes");
-        let window = LogOptions {
-            ready_window_bytes: 1 << 20,
-            ..ok
-        };
+        let window = LogOptions { ready_window_bytes: 1 << 20, ..ok };
         assert_eq!(key(window), "ready_window_bytes");
     }
 
@@ -264,26 +254,14 @@ mod tests {
         assert_eq!(window_mib(|log| log.ready_window_bytes = 50 << 20), Ok(50));
         assert_eq!(window_mib(|log| log.max_entry_bytes = 20 << 20), Ok(41));
         assert_eq!(window_mib(|log| log.early_close_bytes = 64 << 10), Ok(35));
-        assert_eq!(
-            window_mib(|log| log.early_close_bytes = 0),
-            Err("early_close_bytes")
-        );
-        assert_eq!(
-            window_mib(|log| log.segment_bytes = 32 * MIB),
-            Err("segment_bytes")
-        );
-        assert_eq!(
-            window_mib(|log| log.max_entry_bytes = 16 << 20),
-            Err("max_entry_bytes")
-        );
+        assert_eq!(window_mib(|log| log.early_close_bytes = 0), Err("early_close_bytes"));
+        assert_eq!(window_mib(|log| log.segment_bytes = 32 * MIB), Err("segment_bytes"));
+        assert_eq!(window_mib(|log| log.max_entry_bytes = 16 << 20), Err("max_entry_bytes"));
     }
 
     #[test]
     fn a_window_without_the_reserve_is_told_what_it_must_leave() {
-        let mut options = LogOptions {
-            ready_window_bytes: 0,
-            ..LogOptions::default()
-        };
+        let mut options = LogOptions { ready_window_bytes: 0, ..LogOptions::default() };
         while options.validate_sizes().is_err() {
             options.ready_window_bytes += 4096;
         }

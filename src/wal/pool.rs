@@ -18,10 +18,7 @@ impl<M: Medium> LogStorage<M> {
     /// of `snapshot_bytes`. With 0, it keeps only `pool_segments`.
     pub(crate) fn set_space_budget(&mut self, log_bytes: u64, snapshot_bytes: u64) {
         let snapshot_and_segment = snapshot_bytes.saturating_add(self.options.segment_bytes);
-        self.budget = SpaceBudget {
-            log_bytes,
-            free_bytes: snapshot_and_segment.saturating_mul(2),
-        };
+        self.budget = SpaceBudget { log_bytes, free_bytes: snapshot_and_segment.saturating_mul(2) };
     }
 
     /// The number of free files that may be kept now.
@@ -55,7 +52,6 @@ impl<M: Medium> LogStorage<M> {
             }
             MediumEvent(Event::Unmapped)
         };
-        self.medium
-            .submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+        self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
     }
 }

@@ -15,11 +15,7 @@ use super::{LogIdentity, LogOptions, OpenError, legacy, meta};
 ///
 /// # Errors
 /// Those of opening the log, except for a lock and for damaged segments.
-pub fn check_directory(
-    path: &Path,
-    identity: LogIdentity,
-    options: &LogOptions,
-) -> Result<(), OpenError> {
+pub fn check_directory(path: &Path, identity: LogIdentity, options: &LogOptions) -> Result<(), OpenError> {
     let place = path.display().to_string();
     let failed = || OpenError::io(format!("using the directory {place}"));
     legacy::refuse(path)?;

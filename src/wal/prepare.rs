@@ -53,11 +53,7 @@ fn name_segment<F: Files>(files: &F, free: &str, seq: u64) -> io::Result<String>
 
 /// Makes pages writable in advance. Fails only if a store into them would kill the process: released
 /// implementations of [`Files`] may return any error.
-pub(super) fn make_writable<F: Files>(
-    files: &F,
-    map: &Mapping,
-    range: Range<usize>,
-) -> io::Result<()> {
+pub(super) fn make_writable<F: Files>(files: &F, map: &Mapping, range: Range<usize>) -> io::Result<()> {
     match files.warm(map, range) {
         Err(error) if is_fatal(&error) => Err(error),
         _ => Ok(()),
@@ -72,10 +68,7 @@ pub(super) fn make_file<F: Files>(files: &F, request: &PrepareRequest) -> io::Re
 
 /// Makes a segment file and maps it. Its header is written only when the segment before it is sealed and
 /// synced.
-pub(super) fn prepare<F: Files>(
-    files: &F,
-    request: &PrepareRequest,
-) -> io::Result<PreparedSegment> {
+pub(super) fn prepare<F: Files>(files: &F, request: &PrepareRequest) -> io::Result<PreparedSegment> {
     prepare_with(files, request, None)
 }
 
@@ -104,12 +97,7 @@ fn prepare_with<F: Files>(
             continue;
         }
         name_segment(files, &free.name, request.seq)?;
-        return Ok(PreparedSegment {
-            seq: request.seq,
-            map,
-            warm: warm as u32,
-            recycled: request.reuse.is_some(),
-        });
+        return Ok(PreparedSegment { seq: request.seq, map, warm: warm as u32, recycled: request.reuse.is_some() });
     }
     let why = format!("{FILES} files in a row have pages that cannot be written");
     Err(io::Error::other(why))
@@ -117,10 +105,7 @@ fn prepare_with<F: Files>(
 
 /// Whether an error means that the disk is full.
 fn is_full(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
-    )
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 /// Whether an error of opening, creating, allocating or mapping a file may go away by itself. The error of
@@ -154,10 +139,7 @@ impl<M: Medium> LogStorage<M> {
         self.medium.submit(Lane::Prepare, delay, Box::new(task));
     }
 
-    pub(super) fn prepared(
-        &mut self,
-        result: io::Result<PreparedSegment>,
-    ) -> Result<(), LogFailure> {
+    pub(super) fn prepared(&mut self, result: io::Result<PreparedSegment>) -> Result<(), LogFailure> {
         let request = self.preparing.take();
         if let (Err(error), Some(request)) = (&result, &request)
             && error.kind() == io::ErrorKind::OutOfMemory
@@ -212,8 +194,7 @@ impl<M: Medium> LogStorage<M> {
             let result = make_writable(&*files, &map, from as usize..upto as usize);
             MediumEvent(Event::Warmed { seq, upto, result })
         };
-        self.medium
-            .submit(Lane::Warm, Duration::ZERO, Box::new(task));
+        self.medium.submit(Lane::Warm, Duration::ZERO, Box::new(task));
     }
 
     pub(super) fn warmed(&mut self, seq: u64, upto: u32, result: io::Result<()>) {

@@ -52,8 +52,7 @@ impl Published {
         // `readable` before `hole`: a header that opened below this `readable` is then seen.
         let end = self.readable.load(Ordering::Acquire);
         let hole = self.hole.load(Ordering::Acquire);
-        let clear =
-            hole == NO_HOLE || range.end <= hole || range.start >= hole.saturating_add(header);
+        let clear = hole == NO_HOLE || range.end <= hole || range.start >= hole.saturating_add(header);
         let published = range.start >= self.data.load(Ordering::Relaxed) && range.end <= end;
         published && clear && range.start <= range.end
     }

@@ -35,28 +35,17 @@ impl<M: Medium> LogStorage<M> {
     ///
     /// # Errors
     /// [`ReadError`], also for entries that do not exist or were compacted.
-    pub fn read(
-        &self,
-        first: LogIndex,
-        last: LogIndex,
-        max_bytes: usize,
-    ) -> Result<Runs, ReadError> {
+    pub fn read(&self, first: LogIndex, last: LogIndex, max_bytes: usize) -> Result<Runs, ReadError> {
         self.check_range(first, last)?;
         read(&*self.files, &self.segments, first, last, max_bytes)
     }
 
     pub(super) fn check_range(&self, first: LogIndex, last: LogIndex) -> Result<(), ReadError> {
         if first <= last && first < self.first_index() {
-            return Err(ReadError::Compacted {
-                wanted: first,
-                first: self.first_index(),
-            });
+            return Err(ReadError::Compacted { wanted: first, first: self.first_index() });
         }
         if first <= last && last > self.last().index {
-            return Err(ReadError::Beyond {
-                wanted: last,
-                last: self.last().index,
-            });
+            return Err(ReadError::Beyond { wanted: last, last: self.last().index });
         }
         Ok(())
     }
@@ -117,16 +106,10 @@ pub(super) fn read_from<F: Files>(
     last: LogIndex,
     max_bytes: usize,
 ) -> Result<Runs, ReadError> {
-    let mut found = Runs {
-        last: first.saturating_sub(1),
-        ..Runs::default()
-    };
+    let mut found = Runs { last: first.saturating_sub(1), ..Runs::default() };
     while found.last < last && (found.bytes < max_bytes || found.bytes == 0) {
         let index = found.last + 1;
-        let batch = find(files, segments, index).ok_or(ReadError::Beyond {
-            wanted: index,
-            last: found.last,
-        })?;
+        let batch = find(files, segments, index).ok_or(ReadError::Beyond { wanted: index, last: found.last })?;
         if source == Source::Memory && batch.segment.map_at(batch.near.at).is_none() {
             break;
         }
@@ -151,11 +134,7 @@ pub(super) fn frame_bytes<F: Files>(files: &F, segment: &Segment) -> u64 {
 }
 
 /// The batch that holds an entry.
-fn find<'a, F: Files>(
-    files: &'a F,
-    segments: &'a VecDeque<Segment>,
-    index: LogIndex,
-) -> Option<BatchReader<'a, F>> {
+fn find<'a, F: Files>(files: &'a F, segments: &'a VecDeque<Segment>, index: LogIndex) -> Option<BatchReader<'a, F>> {
     let mut newest_first = segments.iter().rev();
     newest_first.find_map(|segment| BatchReader::new(files, segment, index))
 }
@@ -172,12 +151,7 @@ struct BatchReader<'a, F> {
 impl<'a, F: Files> BatchReader<'a, F> {
     fn new(files: &'a F, segment: &'a Segment, index: LogIndex) -> Option<Self> {
         let (batch, near) = segment.index.seek(index)?;
-        Some(Self {
-            files,
-            segment,
-            batch,
-            near,
-        })
+        Some(Self { files, segment, batch, near })
     }
 
     /// One run from `index` on, of at most `left` bytes, or of one larger entry if `must`.
@@ -191,10 +165,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
         let begin = self.walk(self.near, |position, _| position.index < index)?;
         let cap = begin.at.saturating_add(left.min(RUN_BYTES) as u32);
         let mut end = if self.batch.last() <= last && self.batch.end <= cap {
-            Position {
-                index: self.batch.last() + 1,
-                at: self.batch.end,
-            }
+            Position { index: self.batch.last() + 1, at: self.batch.end }
         } else {
             let near = self.near_end(begin, last, cap);
             self.walk(near, |position, next| position.index <= last && next <= cap)?
@@ -220,11 +191,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
     }
 
     /// Steps from frame to frame while `go(position, end of its frame)` is true, up to the end of the batch.
-    fn walk(
-        &self,
-        from: Position,
-        go: impl Fn(Position, u32) -> bool,
-    ) -> Result<Position, ReadError> {
+    fn walk(&self, from: Position, go: impl Fn(Position, u32) -> bool) -> Result<Position, ReadError> {
         let mut position = from;
         // Truncated frames may follow the last entry.
         while position.index <= self.batch.last() {
@@ -236,10 +203,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
             if !go(position, next as u32) {
                 break;
             }
-            position = Position {
-                index: position.index + 1,
-                at: next as u32,
-            };
+            position = Position { index: position.index + 1, at: next as u32 };
         }
         Ok(position)
     }
@@ -280,18 +244,11 @@ impl<'a, F: Files> BatchReader<'a, F> {
 
     fn read_cold(&self, at: usize, buf: &mut [u8]) -> Result<(), ReadError> {
         let read = self.files.read(&self.segment.name, at as u64, buf);
-        read.map_err(|source| ReadError::Io {
-            file: self.file(),
-            source,
-        })
+        read.map_err(|source| ReadError::Io { file: self.file(), source })
     }
 
     fn damaged(&self, position: Position) -> ReadError {
-        ReadError::Damaged {
-            file: self.file(),
-            offset: u64::from(position.at),
-            index: position.index,
-        }
+        ReadError::Damaged { file: self.file(), offset: u64::from(position.at), index: position.index }
     }
 
     fn file(&self) -> String {

@@ -29,11 +29,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     /// [`open`](Self::open) with sizes that only tests use.
-    pub(crate) fn open_checked(
-        medium: M,
-        identity: LogIdentity,
-        options: LogOptions,
-    ) -> Result<Self, OpenError> {
+    pub(crate) fn open_checked(medium: M, identity: LogIdentity, options: LogOptions) -> Result<Self, OpenError> {
         options.validate_sizes()?;
         let files = Arc::clone(medium.files());
         let meta = open_meta(&*files, identity)?;
@@ -44,19 +40,10 @@ impl<M: Medium> LogStorage<M> {
         let listing = scan::list(&*files, &meta.log_id)?;
         let mut recovered = replayer.replay(&listing)?;
         if let Some(torn) = &recovered.torn {
-            tracing::warn!(
-                place = files.place(),
-                bytes = torn.bytes,
-                what = torn.what,
-                "torn tail dropped"
-            );
+            tracing::warn!(place = files.place(), bytes = torn.bytes, what = torn.what, "torn tail dropped");
         }
-        let mut recovery = Recovery {
-            files: &*files,
-            options: &options,
-            pool: usable_pool(&listing, options.segment_bytes),
-            meta,
-        };
+        let mut recovery =
+            Recovery { files: &*files, options: &options, pool: usable_pool(&listing, options.segment_bytes), meta };
         let next = &mut recovery.meta.next_segment;
         *next = next.get().max(listing.highest + 1).into();
         recovery.reuse_unused(&listing)?;
@@ -95,9 +82,7 @@ impl<M: Medium> LogStorage<M> {
         }
         let mut contents = recovered.contents;
         contents.terms.compact(start);
-        contents
-            .configurations
-            .retain(|entry| entry.id.index > start.index);
+        contents.configurations.retain(|entry| entry.id.index > start.index);
         let mut log = Self {
             files: Arc::clone(medium.files()),
             medium,
@@ -155,10 +140,7 @@ fn unreadable(error: ReadError) -> OpenError {
 
 /// Reads META and writes it anew, or creates it in a directory without META and segments.
 fn open_meta<F: Files>(files: &F, identity: LogIdentity) -> Result<MetaSlot, OpenError> {
-    let io = |source| OpenError::Io {
-        what: format!("META in {}", files.place()),
-        source,
-    };
+    let io = |source| OpenError::Io { what: format!("META in {}", files.place()), source };
     match meta::read_valid(files) {
         Ok((slot, found)) => {
             check_owner(files, &slot, identity)?;
@@ -179,19 +161,11 @@ fn open_meta<F: Files>(files: &F, identity: LogIdentity) -> Result<MetaSlot, Ope
     Ok(slot)
 }
 
-pub(super) fn check_owner<F: Files>(
-    files: &F,
-    slot: &MetaSlot,
-    identity: LogIdentity,
-) -> Result<(), OpenError> {
+pub(super) fn check_owner<F: Files>(files: &F, slot: &MetaSlot, identity: LogIdentity) -> Result<(), OpenError> {
     if slot.cluster == identity.cluster.0 && slot.node.get() == identity.node {
         return Ok(());
     }
-    Err(OpenError::WrongOwner {
-        directory: files.place(),
-        node: slot.node.get(),
-        cluster: ClusterId(slot.cluster),
-    })
+    Err(OpenError::WrongOwner { directory: files.place(), node: slot.node.get(), cluster: ClusterId(slot.cluster) })
 }
 
 fn usable_pool(listing: &Listing, size: u64) -> Vec<String> {
@@ -228,12 +202,7 @@ impl<F: Files> Recovery<'_, F> {
     }
 
     /// Removes files that are not part of the log, so that a crash loop does not fill the disk.
-    fn sweep(
-        &mut self,
-        listing: &Listing,
-        recovered: &Recovered,
-        tail: &Tail,
-    ) -> Result<(), OpenError> {
+    fn sweep(&mut self, listing: &Listing, recovered: &Recovered, tail: &Tail) -> Result<(), OpenError> {
         let keep = |seq: u64| recovered.chain.iter().any(|live| live.seq == seq) || tail.seq == seq;
         let io = |name: &str| OpenError::io(format!("removing {name} in {}", self.files.place()));
         for live in listing.live.iter().filter(|live| !keep(live.seq)) {
@@ -259,10 +228,7 @@ impl<F: Files> Recovery<'_, F> {
         }
         self.pool = free;
         self.files.sync_dir().map_err(io("old segments"))?;
-        let commit = recovered
-            .contents
-            .commit
-            .min(recovered.contents.last().index);
+        let commit = recovered.contents.commit.min(recovered.contents.last().index);
         let hint = HintRecord::new(self.meta.log_id, tail.end_of_log(), commit, false);
         // Clears the mark of an earlier failure: all that counts was written anew.
         let _ = self.files.write(HINT_FILE, 0, &hint.to_bytes());

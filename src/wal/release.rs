@@ -37,8 +37,7 @@ impl Surplus {
     fn add(&mut self, segment: &mut Segment, end: u32) {
         segment.released = end;
         self.older.push((segment.pinned.clone(), end));
-        self.maps
-            .extend(segment.map.take_if(|_| end == segment.size));
+        self.maps.extend(segment.map.take_if(|_| end == segment.size));
     }
 
     /// Returns whether there was anything to give back.
@@ -99,12 +98,8 @@ impl<M: Medium> LogStorage<M> {
             return;
         }
         self.shrink_pool();
-        let abandoned = self
-            .segments
-            .iter()
-            .filter(|segment| segment.has_abandoned_pages());
-        let abandoned =
-            Vec::from_iter(abandoned.map(|segment| (segment.pinned.clone(), segment.released)));
+        let abandoned = self.segments.iter().filter(|segment| segment.has_abandoned_pages());
+        let abandoned = Vec::from_iter(abandoned.map(|segment| (segment.pinned.clone(), segment.released)));
         let mut surplus = Surplus::default();
         if !self.activity.is_busy() {
             surplus = self.surplus_beyond(KEPT);
@@ -136,14 +131,8 @@ impl<M: Medium> LogStorage<M> {
         let (durable, mut surplus) = (self.durable_upto, Surplus::default());
         let newest_first = self.segments.iter_mut().rev();
         for segment in newest_first.filter(|segment| segment.seq <= durable.segment()) {
-            let in_file = if segment.seq == durable.segment() {
-                durable.offset()
-            } else {
-                segment.size
-            };
-            if in_file <= segment.released
-                || !segment.pinned.upgrade().is_some_and(|map| map.has_file())
-            {
+            let in_file = if segment.seq == durable.segment() { durable.offset() } else { segment.size };
+            if in_file <= segment.released || !segment.pinned.upgrade().is_some_and(|map| map.has_file()) {
                 continue;
             }
             let kept = to_keep.min(u64::from(in_file - segment.released));
@@ -193,10 +182,7 @@ impl<M: Medium> LogStorage<M> {
         if fits && let Some(pages) = segment.take_pages() {
             return self.spare.freed.push(pages);
         }
-        let surplus = Surplus {
-            older: vec![(segment.pinned.clone(), segment.size)],
-            ..Surplus::default()
-        };
+        let surplus = Surplus { older: vec![(segment.pinned.clone(), segment.size)], ..Surplus::default() };
         surplus.give_back(&mut self.medium, Lane::Warm);
     }
 

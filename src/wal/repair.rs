@@ -10,9 +10,7 @@
 //! 4. a new segment behind the kept part, whose header is the commit point, as in recovery.
 
 use super::io::{Files, Medium};
-use super::layout::{
-    BATCH_HEADER, BatchHeader, HINT_FILE, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, pool_name,
-};
+use super::layout::{BATCH_HEADER, BatchHeader, HINT_FILE, MAX_SEGMENT, META_FILE, MIN_UNIT, MetaSlot, pool_name};
 use super::log::LogStorage;
 use super::replay::Recovered;
 use super::rewrite::Recovery;
@@ -148,20 +146,12 @@ impl Damaged {
         // Above the segment in HINT, which would otherwise be evidence against the new one.
         let used = listing.highest.max(replayer.reached().segment());
         meta.next_segment = meta.next_segment.get().max(used + 1).into();
-        Ok(Self {
-            meta,
-            listing,
-            kept,
-            plan,
-        })
+        Ok(Self { meta, listing, kept, plan })
     }
 
     /// All steps from the flag in META on.
     fn rebuild<F: Files>(mut self, files: &F, prefix: &str) -> Result<(), OpenError> {
-        let options = LogOptions {
-            segment_bytes: self.segment_bytes(),
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: self.segment_bytes(), ..LogOptions::default() };
         let free = self.free_file(files, options.segment_bytes)?;
         self.mark(files)?;
         for name in self.plan.set_aside.iter().rev() {
@@ -170,12 +160,7 @@ impl Damaged {
             files.rename(name, &aside).map_err(io_error(files, name))?;
             files.sync_dir().map_err(io_error(files, name))?;
         }
-        let mut recovery = Recovery {
-            files,
-            options: &options,
-            meta: self.meta,
-            pool: vec![free],
-        };
+        let mut recovery = Recovery { files, options: &options, meta: self.meta, pool: vec![free] };
         recovery.rewrite_tail(&mut self.kept)
     }
 
@@ -190,12 +175,8 @@ impl Damaged {
             return Ok(name.clone());
         }
         let name = pool_name(self.meta.take_segment_seq());
-        files
-            .allocate(&name, size)
-            .map_err(io_error(files, "making a segment"))?;
-        files
-            .sync_dir()
-            .map_err(io_error(files, "making a segment"))?;
+        files.allocate(&name, size).map_err(io_error(files, "making a segment"))?;
+        files.sync_dir().map_err(io_error(files, "making a segment"))?;
         Ok(name)
     }
 
@@ -228,12 +209,7 @@ struct Losses {
 }
 
 impl Losses {
-    fn count<F: Files>(
-        files: &F,
-        meta: &MetaSlot,
-        listing: &Listing,
-        kept: &Recovered,
-    ) -> Result<Self, OpenError> {
+    fn count<F: Files>(files: &F, meta: &MetaSlot, listing: &Listing, kept: &Recovered) -> Result<Self, OpenError> {
         let mut losses = Self::default();
         let mut lost: Vec<(u64, String)> = Vec::new();
         let newest = kept.chain.last().map_or(0, |live| live.seq);
@@ -271,10 +247,7 @@ impl Losses {
         seq: u64,
         mut at: u32,
     ) -> Result<(), OpenError> {
-        let size = files
-            .size(name)
-            .map_err(io_error(files, name))?
-            .min(MAX_SEGMENT) as u32;
+        let size = files.size(name).map_err(io_error(files, name))?.min(MAX_SEGMENT) as u32;
         // The file may have been written in any unit.
         let unit = MIN_UNIT;
         let mut reader = Reader::new(files, name, size);
@@ -314,12 +287,7 @@ impl<M: Medium> LogStorage<M> {
     ///
     /// # Errors
     /// If the log failed or is not under repair.
-    pub fn set_repair_floor(
-        &mut self,
-        id: WriteId,
-        now: Micros,
-        floor: LogId,
-    ) -> Result<(), WriteError> {
+    pub fn set_repair_floor(&mut self, id: WriteId, now: Micros, floor: LogId) -> Result<(), WriteError> {
         if floor != LogId::VOTE_LOST || self.poison.is_some() {
             self.under_repair()?;
         }
@@ -338,10 +306,7 @@ impl<M: Medium> LogStorage<M> {
         let covered = floor.index < self.snapshot().index;
         let held = covered || self.term(floor.index) == Some(floor.term);
         if floor.index == 0 || !held || self.durable < floor.index {
-            let why = format!(
-                "it cannot end: the log is durable up to {}, and the floor is {floor}",
-                self.durable
-            );
+            let why = format!("it cannot end: the log is durable up to {}, and the floor is {floor}", self.durable);
             return Err(WriteError::Repair(why));
         }
         self.meta.set_repairing(None);

@@ -7,9 +7,7 @@ use std::collections::VecDeque;
 use super::io::Files;
 use super::layout::{HintRecord, Lsn, MAX_SEGMENT, MIN_UNIT, MetaSlot, segment_name};
 use super::log::Segment;
-use super::scan::{
-    self, Batch, Cursor, Listing, LiveSegment, LogContents, Lookahead, MissingSegment, Reader,
-};
+use super::scan::{self, Batch, Cursor, Listing, LiveSegment, LogContents, Lookahead, MissingSegment, Reader};
 use super::{Damage, OpenError, meta};
 use crate::types::LogId;
 
@@ -112,9 +110,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         }
         if let Some(live) = chain.get(whole) {
             let next = chain.get(whole + 1);
-            let until = next.map_or(live.size, |next| {
-                Lsn(next.header.prev_end_lsn.get()).offset()
-            });
+            let until = next.map_or(live.size, |next| Lsn(next.header.prev_end_lsn.get()).offset());
             recovered.contents.next_segment();
             recovered.enter_last(live);
             self.read_batches(live, until, &mut recovered)?;
@@ -148,17 +144,10 @@ impl<'a, F: Files> Replayer<'a, F> {
 
     fn begin(&self, chain: &[LiveSegment]) -> Recovered {
         let start = self.meta.start();
-        let base = chain
-            .first()
-            .map_or(start, |first| first.header.prev_last());
+        let base = chain.first().map_or(start, |first| first.header.prev_last());
         Recovered {
             contents: LogContents::begin(base),
-            cursor: Cursor {
-                next_seq: 1,
-                last: start,
-                crc: 0,
-                synced_upto: Lsn::default(),
-            },
+            cursor: Cursor { next_seq: 1, last: start, crc: 0, synced_upto: Lsn::default() },
             pending: Vec::new(),
             end: 0,
             skipped: false,
@@ -198,12 +187,7 @@ impl<'a, F: Files> Replayer<'a, F> {
     }
 
     /// Replays a segment that has a successor, whose header says exactly how this one ends.
-    fn read_sealed(
-        &self,
-        live: &LiveSegment,
-        next: &LiveSegment,
-        recovered: &mut Recovered,
-    ) -> Result<(), OpenError> {
+    fn read_sealed(&self, live: &LiveSegment, next: &LiveSegment, recovered: &mut Recovered) -> Result<(), OpenError> {
         let until = Lsn(next.header.prev_end_lsn.get());
         let mut cursor = Cursor::at_start_of(&live.header);
         let mut reader = Reader::new(self.files, &live.name, live.size);
@@ -221,8 +205,7 @@ impl<'a, F: Files> Replayer<'a, F> {
                     None => {
                         let (first, last) = (cursor.last.index + 1, next.header.prev_last_index);
                         let last = Some(last.get());
-                        let damage =
-                            self.damage(live, at, first, last, what.to_string(), evidence());
+                        let damage = self.damage(live, at, first, last, what.to_string(), evidence());
                         return Err(OpenError::Corrupt(Box::new(damage)));
                     }
                 },
@@ -237,10 +220,7 @@ impl<'a, F: Files> Replayer<'a, F> {
             && recovered.contents.last() == next.header.prev_last()
             && cursor.crc == next.header.prev_batch_crc.get();
         if !same {
-            let what = format!(
-                "it ends with {}, unlike its successor says",
-                recovered.contents.last()
-            );
+            let what = format!("it ends with {}, unlike its successor says", recovered.contents.last());
             let (first, last) = (cursor.last.index + 1, next.header.prev_last_index.get());
             let damage = self.damage(live, at, first, Some(last), what, evidence());
             return Err(OpenError::Corrupt(Box::new(damage)));
@@ -267,12 +247,7 @@ impl<'a, F: Files> Replayer<'a, F> {
     }
 
     /// Reads batches up to the first invalid one, or to `until`. Returns why it stopped.
-    fn read_batches(
-        &self,
-        live: &LiveSegment,
-        until: u32,
-        recovered: &mut Recovered,
-    ) -> Result<String, OpenError> {
+    fn read_batches(&self, live: &LiveSegment, until: u32, recovered: &mut Recovered) -> Result<String, OpenError> {
         let mut reader = Reader::new(self.files, &live.name, live.size);
         let (mut at, mut cursor) = (recovered.end, recovered.cursor);
         let mut what = "the segment ends".to_owned();
@@ -315,19 +290,11 @@ impl<'a, F: Files> Replayer<'a, F> {
         let Some(later) = ahead.valid.filter(|batch| first(batch) <= start + 1) else {
             return Ok(None);
         };
-        tracing::warn!(
-            file = live.name,
-            offset = at,
-            "skipped damage that the snapshot covers"
-        );
+        tracing::warn!(file = live.name, offset = at, "skipped damage that the snapshot covers");
         cursor.next_seq = later.header.batch_seq.get();
         let before = first(&later).saturating_sub(1);
         let known = before == start;
-        cursor.last = if known {
-            self.meta.start()
-        } else {
-            LogId::new(0, before)
-        };
+        cursor.last = if known { self.meta.start() } else { LogId::new(0, before) };
         recovered.contents.step_over(cursor.last);
         recovered.pending.clear();
         recovered.skipped = true;
@@ -348,15 +315,11 @@ impl<'a, F: Files> Replayer<'a, F> {
         let ahead = scan::look_ahead(self.files, &live.name, shape, at, secret)?;
         // A start after a crash syncs the batches that it copies before it writes this header.
         let copied = Lsn(live.header.synced_upto.get());
-        let by_header = (copied > lsn).then(|| {
-            format!("the segment's header records that everything up to {copied} was durable")
-        });
+        let by_header =
+            (copied > lsn).then(|| format!("the segment's header records that everything up to {copied} was durable"));
         let Some(evidence) = by_header.or_else(|| self.evidence(lsn, &ahead)) else {
             let torn = ahead.valid.is_some() || ahead.closed_here;
-            return Ok(Ok(torn.then(|| TornTail {
-                bytes: ahead.until.saturating_sub(at),
-                what,
-            })));
+            return Ok(Ok(torn.then(|| TornTail { bytes: ahead.until.saturating_sub(at), what })));
         };
         let first = recovered.cursor.last.index + 1;
         Ok(Err(self.damage(live, at, first, ahead.last, what, evidence)))
@@ -369,15 +332,11 @@ impl<'a, F: Files> Replayer<'a, F> {
     fn evidence(&self, lsn: Lsn, ahead: &Lookahead) -> Option<String> {
         if ahead.synced_upto > lsn {
             let upto = ahead.synced_upto;
-            return Some(format!(
-                "a later batch records that everything up to {upto} was durable"
-            ));
+            return Some(format!("a later batch records that everything up to {upto} was durable"));
         }
         let hint = self.hint.map(|hint| Lsn(hint.durable.get()));
         if let Some(upto) = hint.filter(|&upto| upto > lsn) {
-            return Some(format!(
-                "HINT records that everything up to {upto} was durable"
-            ));
+            return Some(format!("HINT records that everything up to {upto} was durable"));
         }
         let clean = Lsn(self.meta.clean_end.get());
         if clean > lsn {
@@ -416,11 +375,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         let named = self.reached();
         if named.segment() > listing.highest && named.offset() > 0 {
             return Err(OpenError::Corrupt(Box::new(Damage {
-                file: format!(
-                    "{} in {}",
-                    segment_name(named.segment()),
-                    self.files.place()
-                ),
+                file: format!("{} in {}", segment_name(named.segment()), self.files.place()),
                 offset: 0,
                 first: self.meta.start().index + 1,
                 last: None,

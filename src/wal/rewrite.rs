@@ -63,12 +63,7 @@ impl<F: Files> Recovery<'_, F> {
             tracing::warn!(%error, file = live.name, "pages cannot be written");
             return Ok(None);
         }
-        let segment = PreparedSegment {
-            seq: live.seq,
-            map,
-            warm: warm as u32,
-            recycled: false,
-        };
+        let segment = PreparedSegment { seq: live.seq, map, warm: warm as u32, recycled: false };
         let tail = Tail::new(segment, live.header.unit.get(), end, None);
         tail.map(Some).map_err(failed())
     }
@@ -78,10 +73,7 @@ impl<F: Files> Recovery<'_, F> {
         let request = self.next_request(self.options.segment_bytes);
         let failed = || io_error(self.files, "making a segment");
         let prepared = prepare(self.files, &request).map_err(failed())?;
-        let header = SegmentHeader {
-            first_batch_seq: 1.into(),
-            ..self.header(&request).behind(LogId::default())
-        };
+        let header = SegmentHeader { first_batch_seq: 1.into(), ..self.header(&request).behind(LogId::default()) };
         let (unit, data) = (header.unit.get(), header.data_start());
         Tail::new(prepared, unit, data, Some(header.sealed())).map_err(failed())
     }
@@ -137,11 +129,7 @@ impl<F: Files> Recovery<'_, F> {
     /// A segment that is less than half full is copied whole too. Otherwise a node that crashes again and again
     /// would leave an almost empty one behind each time, until its disk is full. That does not apply after a move to a
     /// larger unit, in which the copy could be 16 times as large.
-    fn move_unproven(
-        &mut self,
-        old: &LiveSegment,
-        recovered: &mut Recovered,
-    ) -> Result<(), OpenError> {
+    fn move_unproven(&mut self, old: &LiveSegment, recovered: &mut Recovered) -> Result<(), OpenError> {
         let batches = std::mem::take(&mut recovered.pending);
         let (old_unit, own_unit) = (old.header.unit.get(), self.files.unit());
         let proven = if recovered.poisoned || recovered.end < old.size / 2 && own_unit <= old_unit {
@@ -178,10 +166,7 @@ impl<F: Files> Recovery<'_, F> {
     ) -> Result<(LiveSegment, Vec<Batch>), OpenError> {
         // Segments may have been larger before.
         let request = self.next_request(self.options.segment_bytes.max(size_for(moved, unit)));
-        let header = SegmentHeader {
-            unit: unit.into(),
-            ..self.links(&request, old, (kept, moved), recovered)
-        };
+        let header = SegmentHeader { unit: unit.into(), ..self.links(&request, old, (kept, moved), recovered) };
         let (new, copies, end) = self.copy(&request, header, old, moved)?;
         if kept.is_empty() {
             recovered.chain.pop();
@@ -221,11 +206,7 @@ impl<F: Files> Recovery<'_, F> {
                 ..new.behind(recovered.contents.last())
             };
         }
-        SegmentHeader {
-            segment_seq: new.segment_seq,
-            segment_size: new.segment_size,
-            ..old.header
-        }
+        SegmentHeader { segment_seq: new.segment_seq, segment_size: new.segment_size, ..old.header }
     }
 
     /// Copies batches to a new segment and syncs them, then writes its header. Returns the segment, the copies
@@ -250,9 +231,7 @@ impl<F: Files> Recovery<'_, F> {
             let lsn = Lsn::new(request.seq, at);
             let copy = batch.header.sealed(lsn, &self.meta.secret);
             let bytes = [copy.as_bytes(), body].concat();
-            files
-                .write(&name, u64::from(at), &bytes)
-                .map_err(writing())?;
+            files.write(&name, u64::from(at), &bytes).map_err(writing())?;
             copies.push(Batch { at, header: copy });
             at = (at + bytes.len() as u32).next_multiple_of(header.unit.get());
         }
@@ -263,30 +242,17 @@ impl<F: Files> Recovery<'_, F> {
 
     /// Writes both copies of a segment's header and syncs them: the segment is part of the log then, and durable up to
     /// `end`.
-    fn write_header(
-        &self,
-        name: String,
-        header: SegmentHeader,
-        end: u32,
-    ) -> Result<LiveSegment, OpenError> {
+    fn write_header(&self, name: String, header: SegmentHeader, end: u32) -> Result<LiveSegment, OpenError> {
         let writing = || io_error(self.files, "writing a segment");
         let seq = header.segment_seq.get();
-        let header = SegmentHeader {
-            synced_upto: Lsn::new(seq, end).0.into(),
-            ..header
-        };
+        let header = SegmentHeader { synced_upto: Lsn::new(seq, end).0.into(), ..header };
         let header = header.sealed();
         for offset in [0, u64::from(header.unit.get())] {
             let written = self.files.write(&name, offset, header.as_bytes());
             written.map_err(writing())?;
         }
         self.files.sync(&name).map_err(writing())?;
-        Ok(LiveSegment {
-            seq,
-            name,
-            size: header.segment_size.get() as u32,
-            header,
-        })
+        Ok(LiveSegment { seq, name, size: header.segment_size.get() as u32, header })
     }
 
     /// Begins the log anew behind the snapshot at its start, which does not fit what the log holds.
@@ -311,7 +277,6 @@ impl<F: Files> Recovery<'_, F> {
 /// The size of a segment with room for copies of these batches, one more batch and the seal.
 fn size_for(batches: &[Batch], unit: u32) -> u64 {
     let unit = u64::from(unit);
-    let padded =
-        |batch: &Batch| ((BATCH_HEADER + batch.body().len()) as u64).next_multiple_of(unit);
+    let padded = |batch: &Batch| ((BATCH_HEADER + batch.body().len()) as u64).next_multiple_of(unit);
     batches.iter().map(padded).sum::<u64>() + 6 * unit
 }

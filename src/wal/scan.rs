@@ -8,8 +8,8 @@ use super::error::BatchError;
 use super::index::SegmentIndex;
 use super::io::Files;
 use super::layout::{
-    BATCH_HEADER, BatchHeader, BatchKind, Lsn, MAX_SEGMENT, MAX_UNIT, MIN_UNIT, Record,
-    SegmentHeader, VERSION, looks_closed, parse_name,
+    BATCH_HEADER, BatchHeader, BatchKind, Lsn, MAX_SEGMENT, MAX_UNIT, MIN_UNIT, Record, SegmentHeader, VERSION,
+    looks_closed, parse_name,
 };
 use super::{Damage, OpenError};
 use crate::entry::{entries_in, frame_len, verify_frame};
@@ -59,10 +59,7 @@ pub(crate) fn number(name: &str) -> Option<u64> {
 }
 
 /// The error of an operation on a directory.
-pub(super) fn io_error<F: Files>(
-    files: &F,
-    what: &str,
-) -> impl FnOnce(std::io::Error) -> OpenError + use<F> {
+pub(super) fn io_error<F: Files>(files: &F, what: &str) -> impl FnOnce(std::io::Error) -> OpenError + use<F> {
     OpenError::io(format!("{what} in {}", files.place()))
 }
 
@@ -119,12 +116,7 @@ impl Listing {
         } else if header.segment_size.get() != size || size > MAX_SEGMENT {
             "its size differs from its header's"
         } else {
-            return self.live.push(LiveSegment {
-                seq,
-                name,
-                size: size as u32,
-                header,
-            });
+            return self.live.push(LiveSegment { seq, name, size: size as u32, header });
         };
         let damage = Damage {
             file: format!("{name} in {}", files.place()),
@@ -140,18 +132,12 @@ impl Listing {
 
 /// The valid header of a segment file, from either copy, of any log and number. Among second copies, that of number `seq`
 /// is preferred: a file that was used with a smaller unit before still has the copy from then.
-pub(crate) fn any_header<F: Files>(
-    files: &F,
-    name: &str,
-    seq: u64,
-) -> Result<Option<SegmentHeader>, OpenError> {
+pub(crate) fn any_header<F: Files>(files: &F, name: &str, seq: u64) -> Result<Option<SegmentHeader>, OpenError> {
     let size = files.size(name).map_err(reading(files, name))?;
     let (mut copy, mut other) = (0, None);
     while copy <= MAX_UNIT && u64::from(copy) + 128 <= size {
         let mut bytes = [0; 128];
-        files
-            .read(name, u64::from(copy), &mut bytes)
-            .map_err(reading(files, name))?;
+        files.read(name, u64::from(copy), &mut bytes).map_err(reading(files, name))?;
         match SegmentHeader::parse(&bytes) {
             Record::Valid(header) if copy == 0 || header.unit.get() == copy => {
                 if copy == 0 || header.segment_seq.get() == seq {
@@ -160,11 +146,7 @@ pub(crate) fn any_header<F: Files>(
                 other = other.or(Some(header));
             }
             Record::Newer(found) => {
-                return Err(OpenError::Version {
-                    file: format!("{name} in {}", files.place()),
-                    found,
-                    known: VERSION,
-                });
+                return Err(OpenError::Version { file: format!("{name} in {}", files.place()), found, known: VERSION });
             }
             _ => {}
         }
@@ -184,13 +166,7 @@ pub(crate) struct Reader<'a, F> {
 
 impl<'a, F: Files> Reader<'a, F> {
     pub(crate) fn new(files: &'a F, name: &'a str, size: u32) -> Self {
-        Self {
-            files,
-            name,
-            size: size as usize,
-            window: Vec::new(),
-            at: 0,
-        }
+        Self { files, name, size: size as usize, window: Vec::new(), at: 0 }
     }
 
     /// Bytes of the file; `None` if it ends before. A read error is never taken for a torn tail.
@@ -206,9 +182,7 @@ impl<'a, F: Files> Reader<'a, F> {
                 self.window = vec![0; len];
             }
             self.at = range.start;
-            let read = self
-                .files
-                .read(self.name, range.start as u64, &mut self.window);
+            let read = self.files.read(self.name, range.start as u64, &mut self.window);
             read.map_err(reading(self.files, self.name))?;
         }
         Ok(self.window.get(range.start - self.at..range.end - self.at))
@@ -313,12 +287,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
     if crcs.finalize() != header.body_crc.get() {
         return Err(BatchError::Checksum);
     }
-    *cursor = Cursor {
-        next_seq: cursor.next_seq + 1,
-        last,
-        crc: header.crc.get(),
-        synced_upto: header.synced_upto(),
-    };
+    *cursor = Cursor { next_seq: cursor.next_seq + 1, last, crc: header.crc.get(), synced_upto: header.synced_upto() };
     Ok(())
 }
 
@@ -383,10 +352,7 @@ pub(crate) fn next_header<F: Files>(
     // Ends with the file.
     while let Some(bytes) = reader.bytes(candidate as usize..candidate as usize + BATCH_HEADER)? {
         if let Some(header) = BatchHeader::parse(bytes, Lsn::new(seq, candidate), secret) {
-            return Ok(Some(Batch {
-                at: candidate,
-                header,
-            }));
+            return Ok(Some(Batch { at: candidate, header }));
         }
         candidate += unit;
     }
@@ -407,10 +373,7 @@ pub(crate) struct LogContents {
 impl LogContents {
     /// Empty contents that continue `base`.
     pub(crate) fn begin(base: LogId) -> Self {
-        Self {
-            terms: TermRuns::new(base, base.index, Vec::new()),
-            ..Self::default()
-        }
+        Self { terms: TermRuns::new(base, base.index, Vec::new()), ..Self::default() }
     }
 
     /// Drops everything and continues behind `base`, whose term may be unknown.
@@ -513,11 +476,7 @@ pub(crate) fn chain(listing: &Listing, start: LogId) -> Result<Vec<LiveSegment>,
         let wanted = header.prev_segment_seq.get();
         let older = |live: &&LiveSegment| live.seq == wanted && wanted < header.segment_seq.get();
         let Some(found) = listing.live.iter().find(older) else {
-            return Err(MissingSegment {
-                wanted,
-                last: header.prev_last_index.get(),
-                by: header.segment_seq.get(),
-            });
+            return Err(MissingSegment { wanted, last: header.prev_last_index.get(), by: header.segment_seq.get() });
         };
         chain.push(found.clone());
         header = found.header;

@@ -74,10 +74,7 @@ pub(super) fn survey<F: Files>(
 
 pub(super) fn end_of(meta: &MetaSlot, recovered: &Recovered) -> LogEnd {
     let clean = Lsn(meta.clean_end.get());
-    let end = recovered
-        .chain
-        .last()
-        .map(|live| Lsn::new(live.seq, recovered.end));
+    let end = recovered.chain.last().map(|live| Lsn::new(live.seq, recovered.end));
     if end.is_none_or(|end| end == clean) {
         return LogEnd::Clean;
     }

@@ -56,13 +56,7 @@ impl<M: Medium> LogStorage<M> {
         tail.writer.open_header(at as usize);
         tail.at = at + BATCH_HEADER as u32;
         let start = tail.at;
-        tail.open = Some(OpenBatch {
-            at,
-            first,
-            truncates,
-            count: 0,
-            crcs,
-        });
+        tail.open = Some(OpenBatch { at, first, truncates, count: 0, crcs });
         if let Some(segment) = self.segments.back_mut() {
             segment.index.open_batch(first, start);
         }
@@ -93,11 +87,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// Appends one frame to the open batch. `fill` stores all of it at the offset it is called with.
     #[inline]
-    pub(super) fn put_frame(
-        &mut self,
-        header: &EntryHeader,
-        fill: impl FnOnce(&mut Writer, usize),
-    ) {
+    pub(super) fn put_frame(&mut self, header: &EntryHeader, fill: impl FnOnce(&mut Writer, usize)) {
         let (id, len) = (header.id(), header.frame_len() as u32);
         let tail = self.tail();
         let at = tail.at;
@@ -148,11 +138,8 @@ impl<M: Medium> LogStorage<M> {
 
     /// A batch without a body.
     fn put_bare_batch(&mut self, kind: BatchKind) -> U32 {
-        let header = BatchHeader {
-            first_index: (self.last().index + 1).into(),
-            kind: kind as u8,
-            ..BatchHeader::new_zeroed()
-        };
+        let header =
+            BatchHeader { first_index: (self.last().index + 1).into(), kind: kind as u8, ..BatchHeader::new_zeroed() };
         let tail = self.tail();
         let at = tail.at;
         tail.writer.open_header(at as usize);
@@ -176,8 +163,7 @@ impl<M: Medium> LogStorage<M> {
         let header = header.sealed(Lsn::new(tail.seq, at), &secret);
         let end = tail.at.next_multiple_of(tail.unit);
         let padding = u64::from(end - tail.at);
-        tail.writer
-            .close_header(&zerocopy::transmute!(header), end as usize);
+        tail.writer.close_header(&zerocopy::transmute!(header), end as usize);
         (tail.at, tail.closed, tail.last) = (end, end, last);
         tail.batch_ends.push_back(BatchEnd { at: end, id, last });
         self.counters.batches += 1;
@@ -251,8 +237,7 @@ impl<M: Medium> LogStorage<M> {
         self.segments.push_back(segment);
         let head = header.behind(last).sealed();
         let tail = Tail::new(next, unit, head.data_start(), Some(head));
-        self.tails
-            .push_back(tail.expect("a prepared segment has no writer"));
+        self.tails.push_back(tail.expect("a prepared segment has no writer"));
     }
 
     /// Unmaps segments beyond the newest `hot_bytes`; bytes that readers hold stay. On a lane, since it
@@ -271,8 +256,7 @@ impl<M: Medium> LogStorage<M> {
                 drop(cold);
                 MediumEvent(Event::Unmapped)
             };
-            self.medium
-                .submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+            self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
         }
     }
 }

@@ -13,11 +13,7 @@ use super::{LogFailure, WriteError};
 use crate::types::{LogId, Micros, TermRuns, WriteId};
 
 /// Removes segment files, or keeps them for reuse. Returns the latter.
-fn discard<F: Files>(
-    files: &F,
-    reuse: Vec<FreeSegment>,
-    mut remove: Vec<FreeSegment>,
-) -> io::Result<Vec<FreeSegment>> {
+fn discard<F: Files>(files: &F, reuse: Vec<FreeSegment>, mut remove: Vec<FreeSegment>) -> io::Result<Vec<FreeSegment>> {
     let mut pooled = Vec::new();
     for free in reuse {
         let Some(seq) = parse_name(&free.name, "seg-") else {
@@ -71,14 +67,8 @@ impl<M: Medium> LogStorage<M> {
         self.terms.compact(start);
         // Up to the next segment's base, not this one's last entry: a later truncation may have reached
         // back into this segment.
-        while self
-            .segments
-            .get(1)
-            .is_some_and(|next| next.base.index <= start.index)
-            && self
-                .segments
-                .front()
-                .is_some_and(|first| !self.is_tail(first.seq))
+        while self.segments.get(1).is_some_and(|next| next.base.index <= start.index)
+            && self.segments.front().is_some_and(|first| !self.is_tail(first.seq))
         {
             let Some(segment) = self.segments.pop_front() else {
                 break;
@@ -94,12 +84,7 @@ impl<M: Medium> LogStorage<M> {
     ///
     /// # Errors
     /// [`WriteError::NoRoom`] while the next segment is not ready.
-    pub fn install_snapshot(
-        &mut self,
-        id: WriteId,
-        now: Micros,
-        start: LogId,
-    ) -> Result<(), WriteError> {
+    pub fn install_snapshot(&mut self, id: WriteId, now: Micros, start: LogId) -> Result<(), WriteError> {
         let held = self.term(start.index) == Some(start.term);
         if held || start.index <= self.snapshot().index {
             self.compact(start)?;
@@ -115,10 +100,7 @@ impl<M: Medium> LogStorage<M> {
             return Err(WriteError::Poisoned(why.clone()));
         }
         let Some(next) = self.next.take() else {
-            return Err(WriteError::NoRoom {
-                needed: 0,
-                ready: 0,
-            });
+            return Err(WriteError::NoRoom { needed: 0, ready: 0 });
         };
         // META is written with the seal, the new segment's header by the next job: so the new log never
         // exists without its start in META.
@@ -170,13 +152,7 @@ impl<M: Medium> LogStorage<M> {
         let limit = self.pool_limit();
         for mut segment in std::mem::take(&mut self.trim.waiting) {
             self.keep_or_release_pages(&mut segment);
-            let Segment {
-                name,
-                map,
-                pinned,
-                size,
-                ..
-            } = segment;
+            let Segment { name, map, pinned, size, .. } = segment;
             // A file whose bytes are still read is removed, which leaves those bytes as they are.
             let sole = pinned.upgrade().is_none_or(|map| !map.is_read());
             let room = self.pool.len() + reuse.len() < limit;
@@ -188,14 +164,10 @@ impl<M: Medium> LogStorage<M> {
         }
         let files = Arc::clone(&self.files);
         let task = move || MediumEvent(Event::Trimmed(discard(&*files, reuse, remove)));
-        self.medium
-            .submit(Lane::Prepare, Duration::ZERO, Box::new(task));
+        self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));
     }
 
-    pub(super) fn trimmed(
-        &mut self,
-        result: io::Result<Vec<FreeSegment>>,
-    ) -> Result<(), LogFailure> {
+    pub(super) fn trimmed(&mut self, result: io::Result<Vec<FreeSegment>>) -> Result<(), LogFailure> {
         match result {
             Ok(pooled) => {
                 self.pool.extend(pooled);

@@ -22,9 +22,7 @@ pub fn verify<F: Files>(files: &F, distrust_page_cache: bool) -> Result<Verified
         let trouble = match &result {
             Err(OpenError::Corrupt(damage)) => damage.to_string(),
             // A running node removed the file meanwhile.
-            Err(OpenError::Io { source, what }) if source.kind() == io::ErrorKind::NotFound => {
-                what.clone()
-            }
+            Err(OpenError::Io { source, what }) if source.kind() == io::ErrorKind::NotFound => what.clone(),
             _ => return result,
         };
         if pass == PASSES || seen.as_ref() == Some(&trouble) {

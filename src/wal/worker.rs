@@ -27,30 +27,18 @@ pub(crate) struct Worker<T> {
 
 impl<T: Send + 'static> Worker<T> {
     /// Starts the thread. With `finish`, tasks submitted before [`stop`](Self::stop) still run.
-    pub(crate) fn spawn(
-        name: &str,
-        finish: bool,
-        run: impl Fn(T) + Send + 'static,
-    ) -> io::Result<Self> {
-        let queue = Queue {
-            tasks: VecDeque::new(),
-            stop: false,
-        };
+    pub(crate) fn spawn(name: &str, finish: bool, run: impl Fn(T) + Send + 'static) -> io::Result<Self> {
+        let queue = Queue { tasks: VecDeque::new(), stop: false };
         let shared = Arc::new((Mutex::new(queue), Condvar::new()));
         let theirs = Arc::clone(&shared);
         let span = tracing::Span::current();
-        let thread = thread::Builder::new()
-            .name(name.to_owned())
-            .spawn(move || {
-                let _cluster = span.entered();
-                while let Some(task) = next_task(&theirs, finish) {
-                    run(task);
-                }
-            })?;
-        Ok(Self {
-            shared,
-            thread: Some(thread),
-        })
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _cluster = span.entered();
+            while let Some(task) = next_task(&theirs, finish) {
+                run(task);
+            }
+        })?;
+        Ok(Self { shared, thread: Some(thread) })
     }
 
     pub(crate) fn submit(&self, delay: Duration, task: T) {

@@ -9,8 +9,7 @@ use super::log::LogStorage;
 use super::options::{OWN_ENTRIES, RESERVE};
 use crate::entry::{Chunks, EntryBatch, EntryHeader, FRAME_HEADER, frame_len};
 use crate::types::{
-    EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term,
-    WriteId,
+    EntryKind, HardState, Incarnation, LogId, LogIndex, MAX_CONFIGURATION, MAX_TERM, Micros, Term, WriteId,
 };
 
 /// One write, applied in this order: hard state and genesis, which are durable before any entry is;
@@ -71,10 +70,7 @@ impl Write<'_> {
                 let len = entry.payload.len();
                 // A cluster cannot do without its own entries, and the reserve holds them whatever the limit is.
                 let is_exempt = entry.kind != EntryKind::Command && len <= MAX_CONFIGURATION;
-                (
-                    sum + frame_len(len),
-                    if is_exempt { max } else { max.max(len) },
-                )
+                (sum + frame_len(len), if is_exempt { max } else { max.max(len) })
             }),
             // The payloads were checked against the node's limit when they were received.
             Append::Frames(batch) => (batch.len(), 0),
@@ -84,11 +80,7 @@ impl Write<'_> {
     /// Position of the first entry, if there is any.
     fn first(&self) -> Option<LogId> {
         match self.append {
-            Append::Entries {
-                first,
-                term,
-                entries,
-            } if !entries.is_empty() => Some(LogId::new(term, first)),
+            Append::Entries { first, term, entries } if !entries.is_empty() => Some(LogId::new(term, first)),
             Append::Frames(batch) if !batch.is_empty() => {
                 let term = batch.terms().first().map_or(0, |run| run.term);
                 Some(LogId::new(term, batch.first()))
@@ -162,16 +154,12 @@ impl<M: Medium> LogStorage<M> {
             return 0;
         };
         let end = tail.warm.min(tail.limit());
-        let here = self
-            .options
-            .usable(end.saturating_sub(tail.at) as usize, tail.unit);
+        let here = self.options.usable(end.saturating_sub(tail.at) as usize, tail.unit);
         match &self.next {
             Some(next) if tail.warm >= tail.limit() => {
                 let unit = self.files.unit();
                 let end = next.warm.min((next.map.len() as u32).saturating_sub(unit));
-                let there = self
-                    .options
-                    .usable(end.saturating_sub(2 * unit) as usize, unit);
+                let there = self.options.usable(end.saturating_sub(2 * unit) as usize, unit);
                 // An entry that does not fit here leaves the rest of this segment empty.
                 let waste = frame_len(self.options.max_entry_bytes);
                 (here + there).saturating_sub(waste)
@@ -185,16 +173,11 @@ impl<M: Medium> LogStorage<M> {
         if let Some(why) = &self.poison {
             return Err(WriteError::Poisoned(why.clone()));
         }
-        let cut = write
-            .truncate_from
-            .filter(|&from| from <= self.last().index);
+        let cut = write.truncate_from.filter(|&from| from <= self.last().index);
         let (needed, largest) = write.measure();
         let limit = self.options.max_entry_bytes;
         if largest > limit {
-            return Err(WriteError::TooLarge {
-                len: largest,
-                limit,
-            });
+            return Err(WriteError::TooLarge { len: largest, limit });
         }
         self.check_order(write, cut)?;
         let ready = self.room();
@@ -205,11 +188,8 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn check_order(&self, write: &Write<'_>, cut: Option<LogIndex>) -> Result<(), WriteError> {
-        let out_of_order = |at: LogId, wanted: String| WriteError::OutOfOrder {
-            first: at.index,
-            term: at.term,
-            wanted,
-        };
+        let out_of_order =
+            |at: LogId, wanted: String| WriteError::OutOfOrder { first: at.index, term: at.term, wanted };
         let start = self.snapshot().index;
         if let Some(from) = cut.filter(|&from| from <= start) {
             let wanted = format!("a truncation above the log start at {start}");
@@ -218,11 +198,7 @@ impl<M: Medium> LogStorage<M> {
         let end = cut.map_or(self.last().index, |from| from - 1);
         let end = LogId::new(self.term(end).unwrap_or(0), end);
         match write.first() {
-            Some(first)
-                if first.index != end.index + 1
-                    || first.term < end.term
-                    || first.term > MAX_TERM =>
-            {
+            Some(first) if first.index != end.index + 1 || first.term < end.term || first.term > MAX_TERM => {
                 Err(out_of_order(first, format!("what follows {end}")))
             }
             _ => Ok(()),

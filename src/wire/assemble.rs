@@ -27,11 +27,7 @@ pub(crate) struct Received {
 /// # Errors
 /// Those for which a transport would close the stream.
 #[cfg(any(test, feature = "sim"))]
-pub(crate) fn carry(
-    message: &Message,
-    body: &[Bytes],
-    limits: FrameLimits,
-) -> Result<Received, Malformed> {
+pub(crate) fn carry(message: &Message, body: &[Bytes], limits: FrameLimits) -> Result<Received, Malformed> {
     let mut head = bytes::BytesMut::new();
     encode_into(message, body.iter().map(Bytes::len).sum(), &mut head);
     let mut assembler = Assembler::new(message.class(), message.is_reply(), limits);
@@ -129,13 +125,7 @@ impl<F: Fixed> FrameAssembler<F> {
                 if !self.chunks.copy(&mut bytes) {
                     return Ok(());
                 }
-                *self.head.insert(Head::decode(
-                    &bytes,
-                    self.class,
-                    self.replies,
-                    self.extensions,
-                    &self.limits,
-                )?)
+                *self.head.insert(Head::decode(&bytes, self.class, self.replies, self.extensions, &self.limits)?)
             }
         };
         let mut scratch = [0; MAX_FIXED];
@@ -169,10 +159,6 @@ impl Assembler {
             Message::Found(_) => entries = EntryBatch::verify(chunks, LogId::default(), 1, limit)?,
             _ => chunk = chunks,
         }
-        Ok(Some(Received {
-            message,
-            entries,
-            chunk,
-        }))
+        Ok(Some(Received { message, entries, chunk }))
     }
 }

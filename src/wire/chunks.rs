@@ -97,11 +97,8 @@ impl Chunks {
             let Some(chunk) = self.chunks.front_mut() else {
                 break;
             };
-            let piece = if chunk.len() > left {
-                chunk.split_to(left)
-            } else {
-                self.chunks.pop_front().unwrap_or_default()
-            };
+            let piece =
+                if chunk.len() > left { chunk.split_to(left) } else { self.chunks.pop_front().unwrap_or_default() };
             left -= piece.len();
             self.len -= piece.len();
             taken.push(piece);

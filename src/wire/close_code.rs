@@ -116,9 +116,7 @@ impl CloseCode {
     pub(crate) const fn advice(self) -> &'static str {
         match self {
             Self::Shutdown | Self::Replaced | Self::Rotating => "nothing to do",
-            Self::Stalled | Self::Overloaded | Self::HelloTimeout => {
-                "check the load and the network of both nodes"
-            }
+            Self::Stalled | Self::Overloaded | Self::HelloTimeout => "check the load and the network of both nodes",
             Self::FeatureLevel => {
                 "run versions of conveyor-raft on both nodes that can talk to each other; at feature level 4, \
                  both need the setting `large_commands`; a node whose rise the cluster has not committed can be \
@@ -131,18 +129,12 @@ impl CloseCode {
                 "compare the cluster ids (certs/cluster.toml, or [peers] cluster and cluster_id) and the history of \
                  both data directories; one of them belongs to another cluster"
             }
-            Self::WrongDestination => {
-                "check the peer addresses; if that node lost its data directory, use replace"
-            }
+            Self::WrongDestination => "check the peer addresses; if that node lost its data directory, use replace",
             Self::HelloMismatch => "give the node the certificate that was issued for its id",
             Self::Role => "use the node's peer certificate (node-<id>/peer.pem)",
-            Self::RolledBack => {
-                "the data directory is an old copy: delete it and use replace for this node"
-            }
+            Self::RolledBack => "the data directory is an old copy: delete it and use replace for this node",
             Self::Removed => "this node was removed from the cluster: delete its directory",
-            Self::SecondIncarnation => {
-                "two directories claim one node id: stop one of them, or use replace"
-            }
+            Self::SecondIncarnation => "two directories claim one node id: stop one of them, or use replace",
             Self::Revoked => "issue a new certificate for this node",
             Self::Malformed
             | Self::TooLarge
@@ -150,9 +142,7 @@ impl CloseCode {
             | Self::WrongStream
             | Self::Reserved
             | Self::OutOfOrder => "compare the versions of both nodes and report this as a bug",
-            Self::EntryChecksum => {
-                "the sender's log or memory may be damaged: check its disk and memory"
-            }
+            Self::EntryChecksum => "the sender's log or memory may be damaged: check its disk and memory",
         }
     }
 }

@@ -108,11 +108,7 @@ impl Compressor {
             let most = next_kept.map_or(u64::MAX, |(first, _)| first - index);
             let (entries, plain_len) = next_block(&rest, most)?;
             let plain = rest.take(plain_len);
-            let block = Block {
-                entries,
-                plain_len,
-                encoded: self.encode(&plain),
-            };
+            let block = Block { entries, plain_len, encoded: self.encode(&plain) };
             block.write(&plain, &mut out);
             self.keep(index, block);
             index += entries;
@@ -217,9 +213,7 @@ mod tests {
             let mut random = Random::new(index);
             let payload: Vec<u8> = match index {
                 ..200 => format!("{term} {index:8}").repeat(200).into(),
-                _ => (0..1000)
-                    .flat_map(|_| random.next().to_le_bytes())
-                    .collect(),
+                _ => (0..1000).flat_map(|_| random.next().to_le_bytes()).collect(),
             };
             frame(LogId::new(term, index), EntryKind::Command, 0, &payload)
         };
@@ -263,15 +257,8 @@ mod tests {
     fn a_chunk_is_compressed_once_for_two_transfers() {
         let mut compressor = Compressor::default();
         let [first, next, again] = [0, 1, 0].map(|offset| {
-            let chunk = SnapshotChunk {
-                term: 1,
-                id: 1,
-                offset,
-                crc: 0,
-            };
-            compressor
-                .chunk(&chunk, &[vec![offset as u8; 999].into()])
-                .expect("it shrinks")
+            let chunk = SnapshotChunk { term: 1, id: 1, offset, crc: 0 };
+            compressor.chunk(&chunk, &[vec![offset as u8; 999].into()]).expect("it shrinks")
         });
         assert!(first != next && first.as_ptr() == again.as_ptr());
     }
@@ -287,11 +274,7 @@ mod tests {
     fn kept_blocks_are_bounded_in_number_and_bytes() {
         for (len, kept) in [(8, KEPT_BLOCKS), (MAX_INFLIGHT / 4, 4)] {
             let mut compressor = Compressor::default();
-            let block = Block {
-                entries: 1,
-                plain_len: len,
-                encoded: vec![0; len].into(),
-            };
+            let block = Block { entries: 1, plain_len: len, encoded: vec![0; len].into() };
             (0..9000).for_each(|nth| compressor.keep(nth / 2, block.clone()));
             assert_eq!(compressor.blocks.len(), kept);
         }

@@ -61,11 +61,7 @@ pub(crate) struct ForwardBatch {
 impl ForwardBatch {
     /// Adds a command. Returns the length of the body.
     pub(crate) fn push(&mut self, request: &ForwardRequest, payload: &[u8]) -> usize {
-        let head = self.head.get_or_insert(BatchHead {
-            term: request.term,
-            first_id: request.id,
-            count: 0,
-        });
+        let head = self.head.get_or_insert(BatchHead { term: request.term, first_id: request.id, count: 0 });
         debug_assert_eq!(request.id, head.first_id + u64::from(head.count));
         head.count += 1;
         let (sequence, number) = request.sequenced.map_or((0, 0), |it| (it.number, it.place));
@@ -97,11 +93,7 @@ pub(crate) struct BatchHead {
 impl BatchHead {
     /// Writes header and fixed part; `body_len` bytes follow.
     pub(crate) fn encode(&self, body_len: usize, out: &mut BytesMut) {
-        let part = BatchPart {
-            first_id: U64::new(self.first_id),
-            count: U32::new(self.count),
-            zero: [0; 4],
-        };
+        let part = BatchPart { first_id: U64::new(self.first_id), count: U32::new(self.count), zero: [0; 4] };
         Kind::ForwardBatch.encode_header(self.term, body_len, out);
         out.put_slice(part.as_bytes());
     }
@@ -112,11 +104,7 @@ impl BatchHead {
         if !(1..=MAX_FRAME_ENTRIES).contains(&count) {
             return Err(Malformed::Field("a count of commands out of range"));
         }
-        Ok(Self {
-            term,
-            first_id,
-            count,
-        })
+        Ok(Self { term, first_id, count })
     }
 
     fn split(self, mut body: Bytes) -> Result<Vec<(ForwardRequest, Bytes)>, Malformed> {
@@ -168,47 +156,27 @@ const fn certainty(of: u8) -> u8 {
 
 /// Writes header and fixed part of the reply to request `id`. Returns the body, which follows. A response
 /// over the body limit is left out.
-pub(crate) fn encode_reply(
-    id: u64,
-    outcome: ForwardOutcome,
-    limits: &FrameLimits,
-    out: &mut BytesMut,
-) -> Bytes {
+pub(crate) fn encode_reply(id: u64, outcome: ForwardOutcome, limits: &FrameLimits, out: &mut BytesMut) -> Bytes {
     let mut body = BytesMut::new();
     let (status, index, term) = encode_outcome(&outcome, limits, &mut body);
     let body = match outcome {
         ForwardOutcome::Applied { response, .. } if status == status::APPLIED => response,
         _ => body.freeze(),
     };
-    let part = ReplyPart {
-        id: U64::new(id),
-        index: U64::new(index),
-        status,
-        certainty: certainty(status),
-        zero: [0; 6],
-    };
+    let part =
+        ReplyPart { id: U64::new(id), index: U64::new(index), status, certainty: certainty(status), zero: [0; 6] };
     Kind::ForwardReply.encode_header(term, body.len(), out);
     out.put_slice(part.as_bytes());
     body
 }
 
 /// Returns status, index and term, and writes the body unless it is a response.
-fn encode_outcome(
-    outcome: &ForwardOutcome,
-    limits: &FrameLimits,
-    body: &mut BytesMut,
-) -> (u8, LogIndex, Term) {
+fn encode_outcome(outcome: &ForwardOutcome, limits: &FrameLimits, body: &mut BytesMut) -> (u8, LogIndex, Term) {
     use ForwardOutcome as Of;
     match outcome {
-        Of::Applied { response, .. } if response.len() > limits.response() => {
-            (status::ANSWER_NOT_KEPT, 0, 0)
-        }
+        Of::Applied { response, .. } if response.len() > limits.response() => (status::ANSWER_NOT_KEPT, 0, 0),
         Of::Applied { index, term, .. } => (status::APPLIED, *index, *term),
-        Of::NotLeader {
-            leader,
-            term,
-            endpoint,
-        } => {
+        Of::NotLeader { leader, term, endpoint } => {
             body.put_u64_le(*leader);
             body.put_slice(short(endpoint).as_bytes());
             (status::NOT_LEADER, 0, *term)
@@ -276,14 +244,8 @@ impl Fixed for ForwardHead {
                 let request = request(head.term, part_of(fixed)?)?;
                 (Self::Request(request), limits.entry)
             }
-            Kind::ForwardBatch => (
-                Self::Batch(BatchHead::decode(head.term, part_of(fixed)?)?),
-                limits.entry,
-            ),
-            _ => (
-                Self::Reply(reply(head.term, part_of(fixed)?)?),
-                limits.response(),
-            ),
+            Kind::ForwardBatch => (Self::Batch(BatchHead::decode(head.term, part_of(fixed)?)?), limits.entry),
+            _ => (Self::Reply(reply(head.term, part_of(fixed)?)?), limits.response()),
         };
         head.check_body(limit)?;
         Ok(decoded)
@@ -350,12 +312,7 @@ fn reply(term: Term, raw: ReplyPart) -> Result<ReplyHead, Malformed> {
     if term != 0 && !has_term {
         return Err(Malformed::Field("a term in a refusal"));
     }
-    Ok(ReplyHead {
-        id: raw.id.get(),
-        index,
-        term,
-        status,
-    })
+    Ok(ReplyHead { id: raw.id.get(), index, term, status })
 }
 
 fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
@@ -365,49 +322,27 @@ fn outcome(head: ReplyHead, body: Bytes) -> Result<ForwardOutcome, Malformed> {
     let outcome = match head.status {
         status::APPLIED => {
             let response = body;
-            return Ok(Of::Applied {
-                index,
-                term,
-                response,
-            });
+            return Ok(Of::Applied { index, term, response });
         }
-        status::NOT_LEADER => Of::NotLeader {
-            leader: number(&mut rest)?,
-            term,
-            endpoint: text(&mut rest)?,
-        },
-        status::OVERLOADED => Of::Overloaded {
-            retry_after_ms: number(&mut rest)?,
-        },
+        status::NOT_LEADER => Of::NotLeader { leader: number(&mut rest)?, term, endpoint: text(&mut rest)? },
+        status::OVERLOADED => Of::Overloaded { retry_after_ms: number(&mut rest)? },
         status::INVALID => {
             let (len, tail) = U16::read_from_prefix(rest).map_err(|_| SHORT)?;
             let (mut field, mut why) = tail.split_at_checked(len.get().into()).ok_or(SHORT)?;
             rest = &[];
-            Of::Invalid {
-                field: text(&mut field)?,
-                why: text(&mut why)?,
-            }
+            Of::Invalid { field: text(&mut field)?, why: text(&mut why)? }
         }
         status::UNKNOWN => Of::Unknown { index, term },
         status::DEADLINE => Of::Deadline,
         status::SHUTTING_DOWN => Of::ShuttingDown,
         status::FAILED => Of::Failed(text(&mut rest)?),
         status::SESSION_EXPIRED => Of::SessionExpired,
-        status::SESSION_STALE => Of::SessionStale {
-            floor: number(&mut rest)?,
-        },
-        status::SESSION_FULL => Of::SessionFull {
-            floor: number(&mut rest)?,
-            window: number(&mut rest)?,
-        },
+        status::SESSION_STALE => Of::SessionStale { floor: number(&mut rest)? },
+        status::SESSION_FULL => Of::SessionFull { floor: number(&mut rest)?, window: number(&mut rest)? },
         status::ANSWER_NOT_KEPT => Of::AnswerNotKept,
         _ => Of::Overtaking,
     };
-    if rest.is_empty() {
-        Ok(outcome)
-    } else {
-        Err(Malformed::Field("more in a reply than its status has"))
-    }
+    if rest.is_empty() { Ok(outcome) } else { Err(Malformed::Field("more in a reply than its status has")) }
 }
 
 const SHORT: Malformed = Malformed::Field("a reply is cut short");

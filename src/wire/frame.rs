@@ -8,9 +8,9 @@ use super::header::{COMPRESSED, HeaderPart, index, offset, part, part_of, term, 
 use super::{Extensions, FrameLimits, HEADER, Malformed};
 use crate::config::limits::{MAX_FRAME_ENTRIES, MAX_SNAPSHOT_CHUNK};
 use crate::core::{
-    AppendAck, AppendEntries, AppendStatus, Found, FoundReply, FoundStatus, Heartbeat,
-    HeartbeatReply, Message, ReadIndex, ReadIndexReply, ReplicaState, SnapshotAck, SnapshotChunk,
-    SnapshotOffer, SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteReason, VoteReply, VoteRequest,
+    AppendAck, AppendEntries, AppendStatus, Found, FoundReply, FoundStatus, Heartbeat, HeartbeatReply, Message,
+    ReadIndex, ReadIndexReply, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotOffer, SnapshotStatus, TimeoutNow,
+    TimeoutNowReply, VoteReason, VoteReply, VoteRequest,
 };
 use crate::network::LinkClass;
 use crate::types::{Incarnation, LogId, LogIndex, Term};
@@ -241,10 +241,7 @@ impl Position {
     }
 
     fn of(id: LogId) -> Self {
-        Self {
-            index: U64::new(id.index),
-            term: U64::new(id.term),
-        }
+        Self { index: U64::new(id.index), term: U64::new(id.term) }
     }
 }
 
@@ -267,10 +264,7 @@ impl ReadResult {
     }
 
     fn of(index: Option<LogIndex>) -> Self {
-        Self {
-            index: U64::new(index.unwrap_or_default()),
-            status: index.is_none().into(),
-        }
+        Self { index: U64::new(index.unwrap_or_default()), status: index.is_none().into() }
     }
 }
 
@@ -455,12 +449,7 @@ impl Head {
             }
             _ => return Err(Malformed::Reserved),
         };
-        Ok(Self {
-            kind,
-            body_len: raw.body_len.get() as usize,
-            term: term(raw.term)?,
-            unpacked_limit,
-        })
+        Ok(Self { kind, body_len: raw.body_len.get() as usize, term: term(raw.term)?, unpacked_limit })
     }
 
     pub(super) fn check_body(&self, limit: usize) -> Result<(), Malformed> {

@@ -6,8 +6,8 @@ use super::assemble::FrameAssembler;
 use super::frame::Fixed;
 use super::hello::HELLO_MAX;
 use super::{
-    Assembler, Extensions, ForwardAssembler, ForwardBatch, ForwardFrame, FrameLimits, HELLO_FIXED,
-    Hello, Malformed, encode_into, encode_reply,
+    Assembler, Extensions, ForwardAssembler, ForwardBatch, ForwardFrame, FrameLimits, HELLO_FIXED, Hello, Malformed,
+    encode_into, encode_reply,
 };
 use crate::network::LinkClass;
 
@@ -53,28 +53,17 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
     let Some(([which, cuts], stream)) = bytes.split_first_chunk() else {
         return Ok(());
     };
-    let limits = FrameLimits {
-        body: limit,
-        entry: limit,
-    };
+    let limits = FrameLimits { body: limit, entry: limit };
     let replies = which & 4 != 0;
     let class = LinkClass::ALL.get(usize::from(which & 3)).copied();
     let class = class.unwrap_or(LinkClass::Control);
-    let extensions = Extensions {
-        lz4: which & 8 != 0,
-        ..Extensions::ALL
-    };
+    let extensions = Extensions { lz4: which & 8 != 0, ..Extensions::ALL };
     let read = |pieces: &[Bytes]| match class {
         LinkClass::Forward => {
             let frames = ForwardAssembler::new(class, replies, limits);
             read(frames, extensions, next_forward, pieces)
         }
-        _ => read(
-            Assembler::new(class, replies, limits),
-            extensions,
-            next_message,
-            pieces,
-        ),
+        _ => read(Assembler::new(class, replies, limits), extensions, next_message, pieces),
     };
     let stream = Bytes::copy_from_slice(stream);
     let whole = read(std::slice::from_ref(&stream))?;
@@ -84,19 +73,10 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
         stream.starts_with(&whole.again)
     };
     if !is_same {
-        return Err(format!(
-            "{} frames are written differently: {stream:x?}",
-            whole.frames
-        ));
+        return Err(format!("{} frames are written differently: {stream:x?}", whole.frames));
     }
     let cut = read(&pieces(&stream, *cuts))?;
-    if cut == whole {
-        Ok(())
-    } else {
-        Err(format!(
-            "in pieces it is {cut:?}, at once it is {whole:?}: {stream:x?}"
-        ))
-    }
+    if cut == whole { Ok(()) } else { Err(format!("in pieces it is {cut:?}, at once it is {whole:?}: {stream:x?}")) }
 }
 
 /// Splits a stream into chunks, many of a single byte.
@@ -123,11 +103,7 @@ fn read<F: Fixed>(
     next: Next<F>,
     pieces: &[Bytes],
 ) -> Result<Came, String> {
-    let mut came = Came {
-        again: Vec::new(),
-        frames: 0,
-        end: None,
-    };
+    let mut came = Came { again: Vec::new(), frames: 0, end: None };
     let (mut frames, mut fed) = (frames.with(extensions), 0);
     for piece in pieces {
         fed += piece.len();
@@ -160,11 +136,7 @@ fn next_message(frames: &mut Assembler, again: &mut Vec<u8>) -> Result<bool, Mal
     again.extend_from_slice(&out);
     again.extend_from_slice(&body);
     // The announced length must match.
-    if ready == Some(body.len()) {
-        Ok(true)
-    } else {
-        Err(Malformed::Field("another body than was announced"))
-    }
+    if ready == Some(body.len()) { Ok(true) } else { Err(Malformed::Field("another body than was announced")) }
 }
 
 fn next_forward(frames: &mut ForwardAssembler, again: &mut Vec<u8>) -> Result<bool, Malformed> {

@@ -122,10 +122,8 @@ impl Hello {
         if raw.proto_min.get() > raw.proto_max.get() {
             return Err(HelloError::Versions);
         }
-        let class = LinkClass::ALL
-            .into_iter()
-            .find(|&class| class as u8 == raw.class)
-            .ok_or(HelloError::Class(raw.class))?;
+        let class =
+            LinkClass::ALL.into_iter().find(|&class| class as u8 == raw.class).ok_or(HelloError::Class(raw.class))?;
         if raw.flags & !(FLAG_BLANK | FLAG_REPAIRING) != 0 || raw.zero.get() != 0 {
             return Err(HelloError::Reserved);
         }
@@ -155,23 +153,18 @@ impl Hello {
                 peer_address: take_text(&mut tail)?,
                 client_endpoint: take_text(&mut tail)?,
             },
-            extensions: tail
-                .first()
-                .map_or_else(Extensions::default, |bits| Extensions {
-                    lz4: bits & EXTENSION_LZ4 != 0,
-                    forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
-                }),
+            extensions: tail.first().map_or_else(Extensions::default, |bits| Extensions {
+                lz4: bits & EXTENSION_LZ4 != 0,
+                forward_batches: bits & EXTENSION_FORWARD_BATCHES != 0,
+            }),
         })
     }
 
     /// Encodes it. Leaves out addresses that [`addresses_fit`] would refuse.
     pub(crate) fn encode(&self) -> Bytes {
         let facts = &self.facts;
-        let (peer, client) = if addresses_fit(facts) {
-            (facts.peer_address.as_str(), facts.client_endpoint.as_str())
-        } else {
-            ("", "")
-        };
+        let (peer, client) =
+            if addresses_fit(facts) { (facts.peer_address.as_str(), facts.client_endpoint.as_str()) } else { ("", "") };
         let len = size_of::<Raw>() + 4 + peer.len() + client.len();
         let bits = (u8::from(self.extensions.lz4) * EXTENSION_LZ4)
             | (u8::from(self.extensions.forward_batches) * EXTENSION_FORWARD_BATCHES);
@@ -180,10 +173,7 @@ impl Hello {
         let mut flags = if facts.blank { FLAG_BLANK } else { 0 };
         flags |= if facts.repairing { FLAG_REPAIRING } else { 0 };
         let raw = Raw {
-            start: Start {
-                magic: MAGIC,
-                len: U16::new(len as u16),
-            },
+            start: Start { magic: MAGIC, len: U16::new(len as u16) },
             proto_min: U16::new(self.proto_min),
             proto_max: U16::new(self.proto_max),
             class: self.class as u8,
@@ -230,9 +220,7 @@ pub(crate) fn extensions_fit(facts: &LocalFacts) -> bool {
 
 fn take_text(tail: &mut &[u8]) -> Result<String, HelloError> {
     let (len, rest) = U16::read_from_prefix(tail).map_err(|_| HelloError::Address)?;
-    let (text, rest) = rest
-        .split_at_checked(usize::from(len.get()))
-        .ok_or(HelloError::Address)?;
+    let (text, rest) = rest.split_at_checked(usize::from(len.get())).ok_or(HelloError::Address)?;
     *tail = rest;
     let text = std::str::from_utf8(text).map_err(|_| HelloError::Address)?;
     Ok(text.to_owned())

@@ -31,10 +31,7 @@ impl Decoder {
     /// # Errors
     /// Those for which a transport would close the stream.
     pub fn next_frame(&mut self) -> Result<Option<(Message, usize)>, String> {
-        let frame = self
-            .0
-            .next_frame()
-            .map_err(|error: Malformed| error.to_string())?;
+        let frame = self.0.next_frame().map_err(|error: Malformed| error.to_string())?;
         Ok(frame.map(|frame| {
             let bodies = frame.entries.chunks().iter().chain(&frame.chunk);
             (frame.message, bodies.map(Bytes::len).sum())

@@ -49,8 +49,7 @@ impl Dir {
     }
 
     fn ok(&self, args: &[&str]) -> String {
-        self.run(args)
-            .unwrap_or_else(|why| panic!("{args:?}: {why}"))
+        self.run(args).unwrap_or_else(|why| panic!("{args:?}: {why}"))
     }
 
     /// It ends with an error that has the word, and changes nothing.
@@ -87,10 +86,7 @@ impl Dir {
         }
         self.edge("clients/operator").expect("client");
         let bad: Vec<_> = self.show();
-        let bad: Vec<_> = bad
-            .iter()
-            .filter(|value| value["state"] != "good")
-            .collect();
+        let bad: Vec<_> = bad.iter().filter(|value| value["state"] != "good").collect();
         assert!(bad.is_empty(), "{bad:?}");
     }
 
@@ -134,44 +130,24 @@ fn keys(dir: &Path) -> BTreeSet<Vec<u8>> {
 fn client_certificates_have_a_role_and_a_lifetime() {
     let dir = Dir::new();
     let said = dir.ok(&["client", "shop", "--role", "writer", "--days", "30"]);
-    assert!(
-        said.contains("clients/shop.pem") && said.contains("client-ca.pem"),
-        "{said}"
-    );
+    assert!(said.contains("clients/shop.pem") && said.contains("client-ca.pem"), "{said}");
     let pem = dir.text("clients/shop.pem");
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
     let identity = Identity::of_certificate(&der).expect("named").to_string();
     assert!(identity.ends_with("/client/writer/shop"), "{identity}");
     let shown = dir.one("clients/shop.pem");
     assert_eq!(shown["who"], identity);
-    assert!(
-        (29..=30).contains(&shown["days_left"].as_i64().expect("days")),
-        "{shown}"
-    );
+    assert!((29..=30).contains(&shown["days_left"].as_i64().expect("days")), "{shown}");
     assert_eq!(shown["key_mode"], "0600");
     dir.edge("clients/shop").expect("usable");
     dir.refused(&["client", "shop", "--role", "reader"], "exists");
-    dir.refused(
-        &["client", "x", "--role", "root"],
-        "reader, writer or operator",
-    );
+    dir.refused(&["client", "x", "--role", "root"], "reader, writer or operator");
     dir.refused(&["client", "X/y", "--role", "reader"], "lower-case");
-    dir.refused(
-        &["client", "x", "--role", "reader", "--days", "0"],
-        "1 to 3650",
-    );
-    dir.refused(
-        &["client", "x", "--role", "reader", "--days", "3651"],
-        "1 to 3650",
-    );
+    dir.refused(&["client", "x", "--role", "reader", "--days", "0"], "1 to 3650");
+    dir.refused(&["client", "x", "--role", "reader", "--days", "3651"], "1 to 3650");
     dir.refused(&["add", "--node", "4", "--days", "0"], "1 to 3650");
     dir.ok(&["add", "--node", "4", "--days", "10"]);
-    assert!(
-        dir.one("node-4/peer.pem")["days_left"]
-            .as_i64()
-            .expect("days")
-            <= 10
-    );
+    assert!(dir.one("node-4/peer.pem")["days_left"].as_i64().expect("days") <= 10);
     fs::remove_file(dir.certs.join("client-ca.key")).expect("there");
     dir.refused(&["client", "y", "--role", "reader"], "client-ca.key");
 }
@@ -184,10 +160,7 @@ fn a_renewal_keeps_the_former_keys() {
     let mut serials = vec![dir.one("node-2/peer.pem")["serial"].clone()];
     for round in 1..=2 {
         let said = dir.ok(&["renew", "--node", "2", "--client", "shop"]);
-        assert!(
-            said.contains("node-2/edge.pem") && !said.contains("node-1"),
-            "{said}"
-        );
+        assert!(said.contains("node-2/edge.pem") && !said.contains("node-1"), "{said}");
         dir.all_usable();
         let serial = dir.one("node-2/peer.pem")["serial"].clone();
         assert!(!serials.contains(&serial), "{serials:?}");
@@ -219,20 +192,10 @@ fn show_prints_identity_expiry_and_problems() {
     assert_eq!(peer["serial"].as_str().map(str::len), Some(32));
     let der = CertificateDer::from_pem_slice(dir.text("node-1/peer.pem").as_bytes()).expect("PEM");
     let digest = ring::digest::digest(&ring::digest::SHA256, &der);
-    let hex: String = digest
-        .as_ref()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(peer["sha256"], hex);
     let table = dir.ok(&["show"]);
-    for word in [
-        hex.as_str(),
-        "until 20",
-        "node-3/edge.pem: good",
-        "key 0600",
-        "test client CA",
-    ] {
+    for word in [hex.as_str(), "until 20", "node-3/edge.pem: good", "key 0600", "test client CA"] {
         assert!(table.contains(word), "{word}: {table}");
     }
     let key = dir.certs.join("node-1/peer.key");
@@ -254,14 +217,8 @@ fn a_revocation_is_listed_once_and_stays() {
     dir.ok(&["client", "shop", "--role", "writer"]);
     let before = dir.text("client-ca.crl");
     let said = dir.ok(&["revoke", "--node", "2"]);
-    assert!(
-        said.contains("/peer/2") && said.contains("/edge/2"),
-        "{said}"
-    );
-    assert!(
-        said.contains("peer-ca.crl") && said.contains("client-ca.crl"),
-        "{said}"
-    );
+    assert!(said.contains("/peer/2") && said.contains("/edge/2"), "{said}");
+    assert!(said.contains("peer-ca.crl") && said.contains("client-ca.crl"), "{said}");
     assert_ne!(dir.text("client-ca.crl"), before);
     for (file, state) in [
         ("node-2/peer.pem", "revoked"),
@@ -282,33 +239,18 @@ fn a_revocation_is_listed_once_and_stays() {
     assert_eq!((dir.text("peer-ca.crl"), dir.text("client-ca.crl")), lists);
     // By name, and by number; what was on the list stays there.
     let said = dir.ok(&["revoke", "--client", "shop", "--json"]);
-    assert!(
-        said.contains("client-ca.crl") && !said.contains("peer-ca.crl"),
-        "{said}"
-    );
+    assert!(said.contains("client-ca.crl") && !said.contains("peer-ca.crl"), "{said}");
     assert_eq!(dir.text("peer-ca.crl"), lists.0);
     let serial = dir.one("node-3/peer.pem")["serial"].clone();
-    dir.ok(&[
-        "revoke",
-        "--serial",
-        &serial.as_str().expect("text").to_uppercase(),
-    ]);
-    for file in [
-        "node-2/peer.pem",
-        "node-2/edge.pem",
-        "clients/shop.pem",
-        "node-3/peer.pem",
-    ] {
+    dir.ok(&["revoke", "--serial", &serial.as_str().expect("text").to_uppercase()]);
+    for file in ["node-2/peer.pem", "node-2/edge.pem", "clients/shop.pem", "node-3/peer.pem"] {
         assert_eq!(dir.one(file)["state"], "revoked", "{file}");
     }
     assert_eq!(dir.one("node-3/edge.pem")["state"], "good");
     // One that the directory does not know may be of either CA.
     let said = dir.ok(&["revoke", "--serial", "00:ab:cd"]);
     assert!(said.contains("which is not in this directory"), "{said}");
-    assert!(
-        said.contains("peer-ca.crl") && said.contains("client-ca.crl"),
-        "{said}"
-    );
+    assert!(said.contains("peer-ca.crl") && said.contains("client-ca.crl"), "{said}");
     assert!(dir.ok(&["revoke", "--serial", "abcd"]).contains("already"));
     of(1).expect("still not revoked");
 
@@ -335,10 +277,7 @@ fn invalid_revocations_are_refused() {
         dir.refused(&["revoke", "--serial", bad], "hexadecimal");
     }
     let ca = dir.one("peer-ca.pem")["serial"].clone();
-    dir.refused(
-        &["revoke", "--serial", ca.as_str().expect("text")],
-        "certs rotate",
-    );
+    dir.refused(&["revoke", "--serial", ca.as_str().expect("text")], "certs rotate");
     let path = dir.certs.to_str().expect("UTF-8");
     for args in [&["--node", "1", "--client", "x"][..], &[]] {
         let mut all = vec!["certs", "revoke", "--dir", path];
@@ -359,10 +298,7 @@ fn cas_are_rotated_in_three_steps() {
     dir.refused(&["rotate", "retire"], "certs rotate trust");
 
     let said = dir.ok(&["rotate", "trust"]);
-    assert!(
-        said.contains("state: trusted") && said.contains("every node"),
-        "{said}"
-    );
+    assert!(said.contains("state: trusted") && said.contains("every node"), "{said}");
     let old_leaf = dir.text("node-1/peer.pem");
     dir.all_usable();
     assert_eq!(dir.text("peer-ca.pem").matches("BEGIN").count(), 2);
@@ -377,18 +313,12 @@ fn cas_are_rotated_in_three_steps() {
 
     let edges = dir.text("node-1/edge.pem");
     let said = dir.ok(&["rotate", "issue", "--days", "100"]);
-    assert!(
-        said.contains("state: issued") && said.contains("node-3/edge.pem"),
-        "{said}"
-    );
+    assert!(said.contains("state: issued") && said.contains("node-3/edge.pem"), "{said}");
     dir.all_usable();
     assert_ne!(dir.text("node-1/edge.pem"), edges);
     for value in dir.show().iter().filter(|value| value["is_ca"] == false) {
         let issuer = value["issuer"].as_str().expect("issuer");
-        assert!(
-            issuer.starts_with("test ") && issuer.len() > "test client CA".len(),
-            "{value}"
-        );
+        assert!(issuer.starts_with("test ") && issuer.len() > "test client CA".len(), "{value}");
         assert!(value["days_left"].as_i64().expect("days") <= 100, "{value}");
     }
     dir.ok(&["client", "later", "--role", "reader"]);
@@ -409,18 +339,11 @@ fn cas_are_rotated_in_three_steps() {
     assert_eq!(dir.text("client-ca.crl").matches("BEGIN").count(), 2);
 
     let said = dir.ok(&["rotate", "retire"]);
-    assert!(
-        said.contains("state: rest") && said.contains("every node"),
-        "{said}"
-    );
+    assert!(said.contains("state: rest") && said.contains("every node"), "{said}");
     assert_eq!(dir.text("peer-ca.pem").matches("BEGIN").count(), 1);
     assert_eq!(dir.text("peer-ca.crl").matches("BEGIN").count(), 1);
     assert!(!dir.certs.join("next").exists());
-    assert_eq!(
-        dir.one("clients/late.pem")["state"],
-        "revoked",
-        "it is on the new CA's list"
-    );
+    assert_eq!(dir.one("clients/late.pem")["state"], "revoked", "it is on the new CA's list");
     dir.refused(&["rotate", "retire"], "certs rotate trust");
     let after = keys(&dir.certs);
     assert!(before.is_subset(&after), "a key was lost");
@@ -461,11 +384,7 @@ fn an_interrupted_rotation_is_completed() {
     assert_eq!(dir.state(), "issuing");
     dir.ok(&["rotate", "issue"]);
     assert_eq!(dir.state(), "issued");
-    assert_eq!(
-        dir.text("node-1/peer.pem"),
-        issued,
-        "what was new already stays"
-    );
+    assert_eq!(dir.text("node-1/peer.pem"), issued, "what was new already stays");
     dir.all_usable();
 
     // Cut off after the first bundle.
@@ -496,10 +415,7 @@ fn init_sets_the_lifetime_of_certificates_and_a_longer_one_of_cas() {
     for days in ["0", "3651"] {
         let output = first(days);
         let said = stderr(&output);
-        assert!(
-            !output.status.success() && said.contains("1 to 3650"),
-            "{said}"
-        );
+        assert!(!output.status.success() && said.contains("1 to 3650"), "{said}");
         assert!(!Path::new(certs).exists(), "nothing is written");
     }
     assert!(first("20").status.success());
@@ -509,11 +425,7 @@ fn init_sets_the_lifetime_of_certificates_and_a_longer_one_of_cas() {
     for line in shown.lines() {
         let one: Value = serde_json::from_str(line).expect("JSON");
         let (file, days) = (one["file"].as_str(), one["days_left"].as_i64());
-        let expected = if file.expect("file").contains("-ca") {
-            3649..=3650
-        } else {
-            19..=20
-        };
+        let expected = if file.expect("file").contains("-ca") { 3649..=3650 } else { 19..=20 };
         assert!(expected.contains(&days.expect("days")), "{one}");
     }
 }

@@ -25,16 +25,7 @@ fn certs_init_runs_once_and_makes_keys_readable_by_their_owner_only() {
 
     let before = fs::read(certs.join("peer-ca.key")).expect("read");
     let dir = certs.to_str().expect("UTF-8");
-    let again = run(&[
-        "certs",
-        "init",
-        "--dir",
-        dir,
-        "--cluster",
-        "test",
-        "--node",
-        "1",
-    ]);
+    let again = run(&["certs", "init", "--dir", dir, "--cluster", "test", "--node", "1"]);
     assert_eq!(again.status.code(), Some(1));
     assert!(stderr(&again).contains("exists"), "{}", stderr(&again));
     assert_eq!(fs::read(certs.join("peer-ca.key")).expect("read"), before);
@@ -48,10 +39,7 @@ fn certs_init_runs_once_and_makes_keys_readable_by_their_owner_only() {
     assert!(stderr(&add(dir)).contains("exists"), "nothing twice");
     fs::remove_file(certs.join("client-ca.key")).expect("there");
     let without = stderr(&add(dir));
-    assert!(
-        without.contains("client-ca.key") && without.contains("certs init"),
-        "{without}"
-    );
+    assert!(without.contains("client-ca.key") && without.contains("certs init"), "{without}");
 }
 
 #[test]
@@ -59,32 +47,14 @@ fn certs_init_prints_json_on_request() {
     let dir = tempfile::tempdir().expect("directory");
     let path = dir.path().join("certs");
     let path = path.to_str().expect("UTF-8");
-    let args = [
-        "certs",
-        "init",
-        "--dir",
-        path,
-        "--cluster",
-        "test",
-        "--node",
-        "7",
-        "--json",
-    ];
+    let args = ["certs", "init", "--dir", path, "--cluster", "test", "--node", "7", "--json"];
     let output = run(&args);
     let report: serde_json::Value = serde_json::from_str(&stdout(&output)).expect("JSON");
     assert_eq!(report["cluster_id"].as_str().map(str::len), Some(32));
     let files = report["files"].as_array().expect("files");
-    assert!(
-        files
-            .iter()
-            .all(|file| fs::exists(file.as_str().expect("path")).expect("stat"))
-    );
+    assert!(files.iter().all(|file| fs::exists(file.as_str().expect("path")).expect("stat")));
 
-    for bad in [
-        vec!["--node", "0"],
-        vec!["--node", "1", "--node", "1"],
-        vec![],
-    ] {
+    for bad in [vec!["--node", "0"], vec!["--node", "1", "--node", "1"], vec![]] {
         let other = format!("{path}-bad");
         let mut args = vec!["certs", "init", "--dir", &other, "--cluster", "test"];
         args.extend(bad);
@@ -100,22 +70,8 @@ fn every_command_has_help() {
     for command in ["dev", "certs", "serve", "propose", "state", "status", "wal"] {
         assert!(help.contains(command), "{help}");
         let own = stdout(&run(&[command, "--help"]));
-        assert!(
-            own.contains("Usage:") && own.len() > 300,
-            "{command}: {own}"
-        );
+        assert!(own.contains("Usage:") && own.len() > 300, "{command}: {own}");
     }
-    let output = run(&[
-        "propose",
-        "--endpoint",
-        "http://127.0.0.1:1",
-        "--ca",
-        "x",
-        "\"Noop\"",
-    ]);
-    assert!(
-        stderr(&output).contains("--ca, --cert and --key"),
-        "{}",
-        stderr(&output)
-    );
+    let output = run(&["propose", "--endpoint", "http://127.0.0.1:1", "--ca", "x", "\"Noop\""]);
+    assert!(stderr(&output).contains("--ca, --cert and --key"), "{}", stderr(&output));
 }

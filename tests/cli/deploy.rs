@@ -15,9 +15,7 @@ use crate::common;
 use crate::common::processes::{BINARY, Site, TIMEOUT, stderr};
 
 fn file(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("examples/deploy")
-        .join(name);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("examples/deploy").join(name);
     fs::read_to_string(path).expect("file")
 }
 
@@ -51,9 +49,7 @@ fn script(secret: &Path, run: &Path) -> String {
     let command = &pod()["initContainers"][0]["command"];
     assert_eq!((&command[0], &command[1]), (&json!("sh"), &json!("-c")));
     let script = command[2].as_str().expect("a script");
-    script
-        .replace("/secret/", &format!("{}/", secret.display()))
-        .replace("/run/certs/", &format!("{}/", run.display()))
+    script.replace("/secret/", &format!("{}/", secret.display())).replace("/run/certs/", &format!("{}/", run.display()))
 }
 
 /// The sidecar's script gives a node its own files and no others, and the settings start with them.
@@ -67,12 +63,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     let put = |from: &Path, name: &str| {
         fs::copy(from, secret.join(name)).expect("copied");
     };
-    for name in [
-        "peer-ca.pem",
-        "peer-ca.crl",
-        "client-ca.pem",
-        "client-ca.crl",
-    ] {
+    for name in ["peer-ca.pem", "peer-ca.crl", "client-ca.pem", "client-ca.crl"] {
         put(&certs.join(name), name);
     }
     for end in ["pem", "key"] {
@@ -100,13 +91,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     assert_eq!(sidecar.wait().expect("ended").code(), Some(0));
     let mut names: Vec<_> = fs::read_dir(&run)
         .expect("directory")
-        .map(|entry| {
-            entry
-                .expect("entry")
-                .file_name()
-                .into_string()
-                .expect("UTF-8")
-        })
+        .map(|entry| entry.expect("entry").file_name().into_string().expect("UTF-8"))
         .collect();
     names.sort();
     assert_eq!(names.len(), 9, "{names:?}");
@@ -126,10 +111,7 @@ fn the_stateful_set_gives_each_node_its_own_certificates() {
     assert_eq!(set["metadata"]["name"], values[0].1.as_str());
     assert_eq!(set["spec"]["replicas"].to_string(), values[1].1);
     assert_eq!(set["spec"]["serviceName"], values[2].1.as_str());
-    for (name, field) in [
-        ("POD_NAME", "metadata.name"),
-        ("NAMESPACE", "metadata.namespace"),
-    ] {
+    for (name, field) in [("POD_NAME", "metadata.name"), ("NAMESPACE", "metadata.namespace")] {
         let given = variables.iter().find(|it| it["name"] == name).expect(name);
         assert_eq!(given["valueFrom"]["fieldRef"]["fieldPath"], field);
     }
@@ -176,11 +158,7 @@ fn probes_and_scrapes_use_the_port_and_paths_that_a_node_serves() {
     let metrics = json!({ "name": "metrics", "containerPort": port, "protocol": "TCP" });
     assert!(ports.contains(&metrics), "{ports:?}");
     // With certificates in them, probes would end every pod on the day when those expire.
-    for (probe, path) in [
-        ("startupProbe", "/live"),
-        ("livenessProbe", "/live"),
-        ("readinessProbe", "/ready"),
-    ] {
+    for (probe, path) in [("startupProbe", "/live"), ("livenessProbe", "/live"), ("readinessProbe", "/ready")] {
         let asks = json!({ "path": path, "port": "metrics" });
         assert_eq!(node[probe]["httpGet"], asks, "{probe}");
     }
@@ -202,9 +180,7 @@ fn the_stateful_set_can_bootstrap_and_restart_a_cluster() {
     // The first is not ready before the second is there.
     assert_eq!(set["podManagementPolicy"], "Parallel");
     let all = yaml("kubernetes.yaml");
-    let headless = all
-        .iter()
-        .find(|it| it["metadata"]["name"] == set["serviceName"]);
+    let headless = all.iter().find(|it| it["metadata"]["name"] == set["serviceName"]);
     let headless = &headless.expect("its service")["spec"];
     assert_eq!(headless["publishNotReadyAddresses"], true);
     assert_eq!(headless["clusterIP"], "None");
@@ -223,17 +199,11 @@ fn the_stateful_set_can_bootstrap_and_restart_a_cluster() {
     assert_eq!(pod["terminationGracePeriodSeconds"], 30);
     // Each has a volume of its own for what it promised.
     let claim = &set["volumeClaimTemplates"][0];
-    let mounts = pod["containers"][0]["volumeMounts"]
-        .as_array()
-        .expect("mounts");
-    let data = mounts
-        .iter()
-        .find(|mount| mount["name"] == claim["metadata"]["name"]);
+    let mounts = pod["containers"][0]["volumeMounts"].as_array().expect("mounts");
+    let data = mounts.iter().find(|mount| mount["name"] == claim["metadata"]["name"]);
     let settings: toml::Table = settings().parse().expect("TOML");
     let dir = settings["node"]["data_dir"].as_str().expect("a path");
-    let place = data.expect("mounted")["mountPath"]
-        .as_str()
-        .expect("a path");
+    let place = data.expect("mounted")["mountPath"].as_str().expect("a path");
     assert!(Path::new(dir).starts_with(place), "{dir} in {place}");
 }
 
@@ -243,18 +213,13 @@ fn the_stateful_set_can_bootstrap_and_restart_a_cluster() {
 fn alerts_and_dashboard_are_complete() {
     let alerts = yaml("alerts.yaml").remove(0);
     let groups = alerts["groups"].as_array().expect("groups");
-    let rules = groups
-        .iter()
-        .flat_map(|it| it["rules"].as_array().expect("rules"));
+    let rules = groups.iter().flat_map(|it| it["rules"].as_array().expect("rules"));
     let mut names = Vec::new();
     for rule in rules {
         let name = rule["alert"].as_str().expect("a name");
         assert!(rule["expr"].is_string(), "{name}");
         let severity = rule["labels"]["severity"].as_str();
-        assert!(
-            matches!(severity, Some("page" | "warn")),
-            "{name}: {severity:?}"
-        );
+        assert!(matches!(severity, Some("page" | "warn")), "{name}: {severity:?}");
         assert!(rule["annotations"]["summary"].is_string(), "{name}");
         assert!(!names.contains(&name), "{name} twice");
         names.push(name);
@@ -293,10 +258,7 @@ fn ci_never_skips_the_check_of_deployment_files() {
             .output()
             .expect("bash runs");
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(
-            said.contains("kubernetes.yaml, stage.yaml, alerts.yaml, grafana.json: skipped"),
-            "{said}"
-        );
+        assert!(said.contains("kubernetes.yaml, stage.yaml, alerts.yaml, grafana.json: skipped"), "{said}");
         output.status.code()
     };
     assert_eq!(check(""), Some(0));
@@ -334,10 +296,7 @@ fn a_pod_needs_no_arguments_and_names_missing_variables() {
         let (missing, _) = fewer.remove(at);
         fewer.push(("CONVEYOR_RAFT__PEERS__FROM", "kubernetes"));
         let said = serve(&fewer);
-        assert!(
-            said.contains(&format!("needs the variable {missing};")),
-            "{said}"
-        );
+        assert!(said.contains(&format!("needs the variable {missing};")), "{said}");
     }
 }
 
@@ -359,21 +318,14 @@ fn the_variables_for_conveyors_operator_are_settings() {
 
 #[test]
 fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
-    let mut compose: serde_yaml_ng::Value =
-        serde_yaml_ng::from_str(&file("compose.yaml")).expect("YAML");
+    let mut compose: serde_yaml_ng::Value = serde_yaml_ng::from_str(&file("compose.yaml")).expect("YAML");
     compose.apply_merge().expect("valid merge keys");
     let compose = serde_json::to_value(compose).expect("JSON");
     let secret = Secret::generate().expect("a secret").expose();
     for node in 1..=3 {
-        let (dir, service) = (
-            common::clusters::folder(),
-            &compose["services"][format!("node-{node}")],
-        );
+        let (dir, service) = (common::clusters::folder(), &compose["services"][format!("node-{node}")]);
         let volume = dir.path().to_str().expect("UTF-8");
-        let given = service["environment"]
-            .as_object()
-            .expect("variables")
-            .iter();
+        let given = service["environment"].as_object().expect("variables").iter();
         let given = given.map(|(name, value)| {
             let value = value.as_str().expect("text");
             (name, value.replace("/var/lib/conveyor-raft", volume))
@@ -389,28 +341,17 @@ fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
         let said = String::from_utf8_lossy(&output.stdout);
         let published = service["ports"][0].as_str().expect("a port");
         let published = published.split(':').nth(1).expect("the host's port");
-        for line in [
-            format!("[node] id = {node} "),
-            format!("[edge] advertise = \"https://localhost:{published}\""),
-        ] {
+        for line in [format!("[node] id = {node} "), format!("[edge] advertise = \"https://localhost:{published}\"")] {
             assert!(said.contains(&line), "{line} in {said}");
         }
-        assert_eq!(
-            service["volumes"],
-            json!([format!("node-{node}:/var/lib/conveyor-raft")])
-        );
+        assert_eq!(service["volumes"], json!([format!("node-{node}:/var/lib/conveyor-raft")]));
     }
 }
 
 #[test]
 fn the_files_name_the_image_of_this_release() {
     let current = concat!("image: conveyor-raft:", env!("CARGO_PKG_VERSION"));
-    for name in [
-        "cert-manager.yaml",
-        "compose.yaml",
-        "conveyor-cluster.yaml",
-        "kubernetes.yaml",
-    ] {
+    for name in ["cert-manager.yaml", "compose.yaml", "conveyor-cluster.yaml", "kubernetes.yaml"] {
         let text = file(name);
         let images = text.matches("image: conveyor-raft").count();
         assert!(images > 0, "{name}");
@@ -421,14 +362,10 @@ fn the_files_name_the_image_of_this_release() {
 /// The instructions of the image, with lines that go on put together.
 fn image() -> Vec<(String, String)> {
     let text = file("Dockerfile").replace("\\\n", " ");
-    let lines = text
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let split = lines.map(|line| line.split_once(' ').expect("an instruction"));
     let trim = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    split
-        .map(|(word, rest)| (word.to_owned(), trim(rest)))
-        .collect()
+    split.map(|(word, rest)| (word.to_owned(), trim(rest))).collect()
 }
 
 /// Program, user, directory and ports are those that the manifest, the unit and the program itself have.
@@ -436,11 +373,7 @@ fn image() -> Vec<(String, String)> {
 fn the_image_has_the_program_at_the_path_that_the_others_use() {
     let image = image();
     let of = |word: &str| {
-        let found: Vec<_> = image
-            .iter()
-            .filter(|it| it.0 == word)
-            .map(|it| &*it.1)
-            .collect();
+        let found: Vec<_> = image.iter().filter(|it| it.0 == word).map(|it| &*it.1).collect();
         assert!(!found.is_empty(), "{word}");
         found
     };
@@ -448,23 +381,14 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
     assert_eq!(of("CMD"), ["[\"serve\"]"]);
     assert_eq!(of("ENTRYPOINT"), ["[\"conveyor-raft\"]"]);
     let built = of("RUN")[0];
-    let program = Path::new(BINARY)
-        .file_name()
-        .and_then(|name| name.to_str())
-        .expect("a name");
+    let program = Path::new(BINARY).file_name().and_then(|name| name.to_str()).expect("a name");
     let build = format!("cargo build --release --locked --bin {program}");
     assert!(built.contains(&build), "{built}");
-    assert!(
-        built.ends_with(&format!("&& cp target/release/{program} /{program}")),
-        "{built}"
-    );
+    assert!(built.ends_with(&format!("&& cp target/release/{program} /{program}")), "{built}");
     let place = format!("/usr/local/bin/{program}");
     assert!(of("COPY").contains(&&*format!("--from=build /{program} {place}")));
     let unit = file("conveyor-raft.service");
-    assert!(
-        unit.contains(&format!("ExecStart={place} serve ")),
-        "{unit}"
-    );
+    assert!(unit.contains(&format!("ExecStart={place} serve ")), "{unit}");
 
     let pod = pod();
     let node = &pod["containers"][0];
@@ -478,10 +402,7 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
     assert!(places.any(|place| of("VOLUME") == [place]));
     let ports = node["ports"].as_array().expect("ports").iter();
     let ports = ports.map(|port| {
-        let protocol = port["protocol"]
-            .as_str()
-            .expect("a protocol")
-            .to_lowercase();
+        let protocol = port["protocol"].as_str().expect("a protocol").to_lowercase();
         format!("{}/{protocol}", port["containerPort"])
     });
     assert_eq!(of("EXPOSE"), [ports.collect::<Vec<_>>().join(" ")]);
@@ -490,9 +411,7 @@ fn the_image_has_the_program_at_the_path_that_the_others_use() {
 #[test]
 fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().expect("TOML");
-    let version = manifest["package"]["rust-version"]
-        .as_str()
-        .expect("a version");
+    let version = manifest["package"]["rust-version"].as_str().expect("a version");
     let image = image();
     let first = image.iter().find(|it| it.0 == "FROM").expect("a stage");
     assert_eq!(first.1, format!("rust:{version}-bookworm AS build"));
@@ -501,18 +420,8 @@ fn the_image_is_built_with_the_minimum_compiler_from_committed_files() {
     let at = |name: &str| ignored.lines().position(|line| line == name).expect(name);
     // The last pattern that matches decides.
     let source = at("!src/quic/certs");
-    assert!(
-        ["target", ".git", "**/*certs"]
-            .map(at)
-            .iter()
-            .all(|it| *it < source)
-    );
-    assert!(
-        ["**/*.key", "**/*.secret"]
-            .map(at)
-            .iter()
-            .all(|it| *it > source)
-    );
+    assert!(["target", ".git", "**/*certs"].map(at).iter().all(|it| *it < source));
+    assert!(["**/*.key", "**/*.secret"].map(at).iter().all(|it| *it > source));
 }
 
 /// The first of the ports that three nodes take, each two and ten behind the one before; all are free now.
@@ -520,9 +429,7 @@ fn free_ports() -> u16 {
     let here = Ipv4Addr::LOCALHOST;
     let free = |first: &u16| {
         let mut clients = (0..3).map(|node| first + 10 * node);
-        clients.all(|port| {
-            TcpListener::bind((here, port)).is_ok() && UdpSocket::bind((here, port + 1)).is_ok()
-        })
+        clients.all(|port| TcpListener::bind((here, port)).is_ok() && UdpSocket::bind((here, port + 1)).is_ok())
     };
     // Below the ports that the system assigns by itself.
     let first = 20_000 + (std::process::id() % 300) as u16 * 30;
@@ -545,10 +452,7 @@ fn one_command_starts_three_processes_and_stops_them() {
         .expect("bash runs");
     let ask = |args: &[&str]| {
         let mut command = Command::new(BINARY);
-        command.env(
-            "CONVEYOR_RAFT_CLIENT_CONFIG",
-            dir.path().join("client.toml"),
-        );
+        command.env("CONVEYOR_RAFT_CLIENT_CONFIG", dir.path().join("client.toml"));
         command.args(args).output().expect("runs")
     };
     let begun = Instant::now();
@@ -573,8 +477,6 @@ fn the_unit_can_write_where_the_manual_puts_backups() {
     let (_, section) = manual.split_once("[backup]\n").expect("the section");
     let dir = Path::new(section.split('"').nth(1).expect("a directory"));
     let unit = file("conveyor-raft.service");
-    let mut writable = unit
-        .lines()
-        .filter_map(|it| it.strip_prefix("ReadWritePaths=-"));
+    let mut writable = unit.lines().filter_map(|it| it.strip_prefix("ReadWritePaths=-"));
     assert!(writable.any(|it| dir.starts_with(it)), "{dir:?}");
 }

@@ -39,12 +39,8 @@ fn dev(dir: Option<&Path>, input: &str) -> (Value, String, Option<i32>) {
 
 /// Runs it with this on its standard input.
 fn fed(mut command: Command, input: &str) -> Output {
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("the program runs");
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program runs");
     let mut stdin = child.stdin.take().expect("stdin");
     stdin.write_all(input.as_bytes()).expect("input");
     drop(stdin);
@@ -73,10 +69,7 @@ fn log_lines_show_the_stages_of_a_command() {
 
 fn digests(report: &Value) -> Vec<String> {
     let nodes = report["nodes"].as_array().expect("nodes");
-    nodes
-        .iter()
-        .map(|node| node["digest"].to_string())
-        .collect()
+    nodes.iter().map(|node| node["digest"].to_string()).collect()
 }
 
 #[test]
@@ -84,10 +77,7 @@ fn invalid_input_lines_are_reported_and_the_others_applied() {
     let _guard = ports_guard();
     let (report, said, code) = dev(None, INPUT);
     assert_eq!(code, Some(1), "{said}");
-    assert!(
-        said.contains("line 4: RegisterService: unknown field \"lables\""),
-        "{said}"
-    );
+    assert!(said.contains("line 4: RegisterService: unknown field \"lables\""), "{said}");
     assert!(said.contains("did you mean \"labels\""), "{said}");
     assert!(said.contains("line 6: "), "{said}");
     let count = |name: &str| report[name].as_u64().unwrap_or(u64::MAX);
@@ -105,21 +95,11 @@ fn a_second_run_in_the_same_directory_keeps_its_state() {
     let _guard = ports_guard();
     let dir = tempfile::tempdir().expect("directory");
     let dir = dir.path().join("demo");
-    let register = |id: &str| {
-        format!("{{\"RegisterSidecar\":{{\"sidecar_id\":\"{id}\",\"endpoint\":\"x:1\"}}}}\n")
-    };
+    let register = |id: &str| format!("{{\"RegisterSidecar\":{{\"sidecar_id\":\"{id}\",\"endpoint\":\"x:1\"}}}}\n");
     let (first, said, code) = dev(Some(&dir), &register("a"));
-    assert_eq!(
-        (code, &first["state"]["sidecars"]),
-        (Some(0), &1.into()),
-        "{said}"
-    );
+    assert_eq!((code, &first["state"]["sidecars"]), (Some(0), &1.into()), "{said}");
     let (second, said, code) = dev(Some(&dir), &register("b"));
-    assert_eq!(
-        (code, &second["state"]["sidecars"]),
-        (Some(0), &2.into()),
-        "{said}"
-    );
+    assert_eq!((code, &second["state"]["sidecars"]), (Some(0), &2.into()), "{said}");
     assert!(second["term"].as_u64() > first["term"].as_u64());
     let dir = dir.to_str().expect("UTF-8");
     let other = run(&["dev", "--dir", dir, "--nodes", "5", "--exit"]);
@@ -153,30 +133,17 @@ fn it_prints_how_to_connect_and_cleans_up_on_ctrl_c() {
         }
     }
     let text = seen.join("\n");
-    let status = seen
-        .iter()
-        .find_map(|line| line.trim().strip_prefix("conveyor-raft status "));
+    let status = seen.iter().find_map(|line| line.trim().strip_prefix("conveyor-raft status "));
     let mut args: Vec<_> = status.expect(&text).split(' ').collect();
-    let folder = fs::read_dir(temporary.path())
-        .expect("list")
-        .flatten()
-        .next();
+    let folder = fs::read_dir(temporary.path()).expect("list").flatten().next();
     let certs = folder.expect("its directory").path().join("certs");
     args.extend(["--certs", certs.to_str().expect("UTF-8"), "--timeout", "30"]);
     let output = run(&[&["status"], args.as_slice()].concat());
-    assert!(
-        output.status.success() && stdout(&output).contains("leader"),
-        "{}",
-        stderr(&output)
-    );
+    assert!(output.status.success() && stdout(&output).contains("leader"), "{}", stderr(&output));
     assert_eq!(fs::read_dir(temporary.path()).expect("list").count(), 1);
     interrupt(&child);
     assert!(child.wait().expect("ends").success());
-    assert_eq!(
-        fs::read_dir(temporary.path()).expect("list").count(),
-        0,
-        "nothing is left"
-    );
+    assert_eq!(fs::read_dir(temporary.path()).expect("list").count(), 0, "nothing is left");
 }
 
 #[test]

@@ -26,10 +26,7 @@ fn assert_lists_ten_of_each(text: &str) {
     for wanted in ["line 19: NotFound", "line 20: unknown command"] {
         assert!(text.contains(wanted), "{wanted}: {text}");
     }
-    assert!(
-        !text.contains("line 21") && !text.contains("line 22"),
-        "{text}"
-    );
+    assert!(!text.contains("line 21") && !text.contains("line 22"), "{text}");
     assert_eq!(text.matches("12 (the first 10").count(), 2, "{text}");
 }
 
@@ -71,30 +68,18 @@ fn nothing_of_an_unreadable_file_is_applied() {
     let whole = format!("{:#}", json!([create("a"), create("b")]));
     fs::write(site.path("cut"), &whole[..whole.len() - 9]).expect("written");
     fs::write(site.path("whole"), windows(&whole)).expect("written");
-    let settings = format!(
-        "endpoints = [{:?}]\ncert = 'certs/clients/operator.pem'\n",
-        site.endpoint(1)
-    );
+    let settings = format!("endpoints = [{:?}]\ncert = 'certs/clients/operator.pem'\n", site.endpoint(1));
     let settings = settings + "key = 'certs/clients/operator.key'\nca = 'certs/client-ca.pem'\n";
     let config = site.path("client.toml");
     fs::write(&config, windows(&settings)).expect("written");
-    let state = [
-        "state",
-        "-ojson",
-        "--timeout=60",
-        "-c",
-        config.to_str().expect("UTF-8"),
-    ];
+    let state = ["state", "-ojson", "--timeout=60", "-c", config.to_str().expect("UTF-8")];
     let pipelines = || json(&run(&state))["counts"]["pipelines"].clone();
 
     for name in ["cut", "-"] {
         let mut propose = command(&site, &format!("propose --file {name}"));
         propose.stdin(fs::File::open(site.path("cut")).expect("a file"));
         let said = stderr(&propose.output().expect("runs"));
-        assert!(
-            said.contains("cut off") && said.lines().count() == 1,
-            "{said}"
-        );
+        assert!(said.contains("cut off") && said.lines().count() == 1, "{said}");
     }
     assert_eq!(pipelines(), 0);
     exits(&site, "propose --file whole", 0);
@@ -109,10 +94,7 @@ fn a_command_from_a_pipe_is_answered_before_the_next_arrives() {
     let mut child = propose.spawn().expect("runs");
     let mut input = child.stdin.take().expect("stdin");
     let mut answers = BufReader::new(child.stdout.take().expect("stdout")).lines();
-    for (text, line) in [
-        ("\"Noop\"", "line 1: "),
-        ("{\n  \"Noop\": {}\n}", "line 2: "),
-    ] {
+    for (text, line) in [("\"Noop\"", "line 1: "), ("{\n  \"Noop\": {}\n}", "line 2: ")] {
         writeln!(input, "{text}").expect("written");
         let answer = answers.next().expect("an answer").expect("text");
         assert!(answer.starts_with(line), "{answer}");
@@ -128,19 +110,10 @@ fn a_look_alike_id_costs_its_line_and_its_character_is_named() {
     let path = site.path("day");
     fs::write(&path, json!(lines).to_string()).expect("written");
     let _guard = crate::dev::ports_guard();
-    let dev = run(&[
-        "dev",
-        "--nodes=1",
-        "--exit",
-        "--input",
-        path.to_str().expect("UTF-8"),
-    ]);
+    let dev = run(&["dev", "--nodes=1", "--exit", "--input", path.to_str().expect("UTF-8")]);
     let propose = exits(&site, "propose --file day", 1);
     for said in [stderr(&dev), stderr(&propose)] {
-        assert!(
-            said.contains("line 1, item 2: ") && said.contains("U+00A0"),
-            "{said}"
-        );
+        assert!(said.contains("line 1, item 2: ") && said.contains("U+00A0"), "{said}");
     }
     assert!(stdout(&dev).contains("2 pipelines"), "{dev:?}");
     assert_eq!(stdout(&propose).matches("applied").count(), 2);

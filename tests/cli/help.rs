@@ -32,10 +32,7 @@ fn bash_accepts_its_completions() {
     // The script is longer than an argument may be.
     let file = tempfile::NamedTempFile::new().expect("a file");
     fs::write(&file, script).expect("written");
-    let output = Command::new("bash")
-        .arg(file.path())
-        .output()
-        .expect("runs");
+    let output = Command::new("bash").arg(file.path()).output().expect("runs");
     assert_eq!(stdout(&output).trim(), "cleanup", "{}", stderr(&output));
 }
 
@@ -47,17 +44,9 @@ fn there_is_a_manual_page_for_each_command() {
     let path = dir.path().to_str().expect("UTF-8");
     let output = run(&["man", "--dir", path]);
     assert!(output.status.success(), "{}", stderr(&output));
-    for name in [
-        "conveyor-raft",
-        "conveyor-raft-serve",
-        "conveyor-raft-top",
-        "conveyor-raft-backup-restore",
-    ] {
+    for name in ["conveyor-raft", "conveyor-raft-serve", "conveyor-raft-top", "conveyor-raft-backup-restore"] {
         let page = fs::read_to_string(dir.path().join(format!("{name}.1")));
-        assert!(
-            page.is_ok_and(|page| page.contains(".SH DESCRIPTION")),
-            "{name}"
-        );
+        assert!(page.is_ok_and(|page| page.contains(".SH DESCRIPTION")), "{name}");
     }
     let nowhere = run(&["man", "--dir", "/nowhere/at/all"]);
     assert_eq!(nowhere.status.code(), Some(1));
@@ -67,9 +56,7 @@ fn there_is_a_manual_page_for_each_command() {
 fn the_program_lists_its_commands_in_groups() {
     for flag in ["--help", "-h", "help"] {
         let text = stdout(&run(&[flag]));
-        let (general, router) = text
-            .split_once("Commands for Conveyor's router:")
-            .expect(&text);
+        let (general, router) = text.split_once("Commands for Conveyor's router:").expect(&text);
         assert!(general.contains("\n  members "), "{text}");
         assert!(router.contains("\n  pipelines "), "{text}");
     }
@@ -77,10 +64,9 @@ fn the_program_lists_its_commands_in_groups() {
 
 #[test]
 fn commands_are_listed_with_a_line_each() {
-    for (command, about) in [
-        ("certs", "Show the certificates in a directory: subject,"),
-        ("members", "Remove a member permanently"),
-    ] {
+    for (command, about) in
+        [("certs", "Show the certificates in a directory: subject,"), ("members", "Remove a member permanently")]
+    {
         let text = stdout(&run(&[command, "--help"]));
         let listed = text.split("Commands:").nth(1).expect("commands");
         let listed = listed.split("Options:").next().expect("options");
@@ -116,14 +102,7 @@ fn silent_nodes_delay_a_command_by_its_timeout_only() {
     });
     let ask = |args: &[&str], endpoints: &[String]| {
         let endpoints = endpoints.join(",");
-        let more = [
-            "--endpoint",
-            &endpoints,
-            "--certs",
-            certs,
-            "--timeout",
-            "1s",
-        ];
+        let more = ["--endpoint", &endpoints, "--certs", certs, "--timeout", "1s"];
         let output = run(&[args, &more].concat());
         assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
         stderr(&output)
@@ -143,10 +122,7 @@ fn settings_are_shown_with_their_source() {
     let config = site.config(1);
     let check = |more: &[&str]| {
         let mut command = Command::new(BINARY);
-        command
-            .args(["config", "check", "--config"])
-            .arg(&config)
-            .args(more);
+        command.args(["config", "check", "--config"]).arg(&config).args(more);
         command.env("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "40");
         command.output().expect("runs")
     };
@@ -155,8 +131,7 @@ fn settings_are_shown_with_their_source() {
     let text = stdout(&output);
     let file = config.display();
     for line in [
-        "[raft] heartbeat_interval_ms = 40    # CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS"
-            .to_owned(),
+        "[raft] heartbeat_interval_ms = 40    # CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS".to_owned(),
         "[raft] election_timeout_min_ms = 150    # default".to_owned(),
         "[edge] listen = \"127.0.0.1:7\"    # a flag".to_owned(),
         format!("[node] id = 1    # {file}"),
@@ -174,17 +149,9 @@ fn settings_are_shown_with_their_source() {
         ("[raft]\nheartbeat_interval_ms = 100\n", "three heartbeats"),
     ] {
         fs::write(&config, format!("{kept}{wrong}")).expect("settings");
-        let output = Command::new(BINARY)
-            .args(["config", "check", "--config"])
-            .arg(&config)
-            .output()
-            .expect("runs");
+        let output = Command::new(BINARY).args(["config", "check", "--config"]).arg(&config).output().expect("runs");
         assert_eq!(output.status.code(), Some(1), "{wrong}");
-        assert!(
-            stderr(&output).contains(why),
-            "{wrong}: {}",
-            stderr(&output)
-        );
+        assert!(stderr(&output).contains(why), "{wrong}: {}", stderr(&output));
     }
 }
 
@@ -192,9 +159,7 @@ fn settings_are_shown_with_their_source() {
 fn config_check_refuses_what_serve_refuses_and_accepts_a_running_node() {
     let site = Site::new(1);
     let run = |words: &[&str], settings: &[(&str, &str)]| {
-        let variables = settings
-            .iter()
-            .map(|(key, value)| (format!("CONVEYOR_RAFT__{key}"), value));
+        let variables = settings.iter().map(|(key, value)| (format!("CONVEYOR_RAFT__{key}"), value));
         let mut command = Command::new(BINARY);
         command.args(words).arg("--config").arg(site.config(1));
         command.envs(variables).output().expect("runs")
@@ -217,10 +182,7 @@ fn config_check_refuses_what_serve_refuses_and_accepts_a_running_node() {
         }
     };
     let file = site.config(1).display().to_string();
-    let (below, edge) = (
-        format!("{file}/below"),
-        format!("127.0.0.1:{}", site.ports[0].1),
-    );
+    let (below, edge) = (format!("{file}/below"), format!("127.0.0.1:{}", site.ports[0].1));
     let plain = ("EDGE__PLAINTEXT", "loopback");
     both_refuse(&[("NODE__DATA_DIR", &below)], "ot a directory");
     let warned = run(&["config", "check"], &[("BACKUP__DIR", &below)]);
@@ -230,10 +192,7 @@ fn config_check_refuses_what_serve_refuses_and_accepts_a_running_node() {
     both_refuse(&[("METRICS__LISTEN", &edge)], "cannot listen");
     both_refuse(&[("EDGE__MAX_CONNECTION_AGE_S", "0")], "at least 1");
     both_refuse(&[plain, ("EDGE__LISTEN", "0.0.0.0:0")], "not a loopback");
-    both_refuse(
-        &[plain, ("EDGE__PLAINTEXT_ROLE", "operator")],
-        "highest role",
-    );
+    both_refuse(&[plain, ("EDGE__PLAINTEXT_ROLE", "operator")], "highest role");
     certs_init(&site.path("others"), &[1]);
     site.write_config(1, "others");
     both_refuse(&[], "belongs to node 1 of cluster");
@@ -250,14 +209,7 @@ fn flags_and_variables_of_conveyors_node_are_accepted() {
         command.envs([("DATA_DIR", "/variable"), ("GRPC_PORT", "7000")]);
         command.args(args).output().expect("runs")
     };
-    let flags = [
-        "--node-id",
-        "1",
-        "--raft-addr",
-        "127.0.0.1:9",
-        "--data-dir",
-        "/tmp/flag",
-    ];
+    let flags = ["--node-id", "1", "--raft-addr", "127.0.0.1:9", "--data-dir", "/tmp/flag"];
     let commas = ["--peers", "2:b:1,3:c:1"];
     let repeated = ["--peers", "2:b:1", "--peers", "3:c:1"];
     for peers in [&commas[..], &repeated] {
@@ -278,9 +230,5 @@ fn flags_and_variables_of_conveyors_node_are_accepted() {
     }
     let output = check(&["--peers", "2:b:1,3:c"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("--peers \"3:c\""),
-        "{}",
-        stderr(&output)
-    );
+    assert!(stderr(&output).contains("--peers \"3:c\""), "{}", stderr(&output));
 }

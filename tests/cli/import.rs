@@ -37,11 +37,7 @@ impl Old {
         found && !(self.early && self.calls.is_multiple_of(2))
     }
 
-    fn offsets(
-        &self,
-        source: &str,
-        partitions: impl Iterator<Item = u32>,
-    ) -> BTreeMap<String, PartitionOffsets> {
+    fn offsets(&self, source: &str, partitions: impl Iterator<Item = u32>) -> BTreeMap<String, PartitionOffsets> {
         let offsets = partitions.map(|it| (it, self.offset)).collect();
         [(source.to_owned(), PartitionOffsets { offsets })].into()
     }
@@ -58,11 +54,7 @@ impl Old {
     }
 
     async fn answer(self, call: http::Request<Body>) -> http::Response<Body> {
-        let package = if self.early {
-            "/conveyor."
-        } else {
-            "/conveyor_etl."
-        };
+        let package = if self.early { "/conveyor." } else { "/conveyor_etl." };
         let method = call.uri().path().strip_prefix(package).unwrap_or_default();
         match method.trim_start_matches("checkpoint.CheckpointService/") {
             "registry.ServiceRegistry/ListServices" => unary(call, |()| Some(services())).await,
@@ -98,20 +90,18 @@ impl Old {
 
     fn group(&self, asked: &GetGroupOffsetsRequest) -> Option<GetGroupOffsetsResponse> {
         let source_offsets = self.offsets("orders", 0..2);
-        self.has(asked.group_id == "maskers")
-            .then_some(GetGroupOffsetsResponse { source_offsets })
+        self.has(asked.group_id == "maskers").then_some(GetGroupOffsetsResponse { source_offsets })
     }
 
     fn checkpoint(&self, asked: &GetCheckpointRequest) -> Option<GetCheckpointResponse> {
-        self.has(asked.service_id == "mask-0")
-            .then(|| GetCheckpointResponse {
-                found: true,
-                checkpoint_id: "c".to_owned(),
-                data: self.checkpoint.clone(),
-                // Any one of its partitions.
-                source_offsets: self.offsets("orders", self.calls..=self.calls),
-                created_at: None,
-            })
+        self.has(asked.service_id == "mask-0").then(|| GetCheckpointResponse {
+            found: true,
+            checkpoint_id: "c".to_owned(),
+            data: self.checkpoint.clone(),
+            // Any one of its partitions.
+            source_offsets: self.offsets("orders", self.calls..=self.calls),
+            created_at: None,
+        })
     }
 
     /// Serves it, and returns the start of a command line that imports it.
@@ -126,9 +116,7 @@ impl Old {
         });
         let incoming = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).expect("a port");
         let at = incoming.local_addr().expect("bound");
-        tokio::spawn(
-            Server::builder().serve_with_incoming(service, incoming.with_nodelay(Some(true))),
-        );
+        tokio::spawn(Server::builder().serve_with_incoming(service, incoming.with_nodelay(Some(true))));
         (state, format!("import --from http://{at}"))
     }
 }
@@ -139,10 +127,7 @@ fn services() -> ListServicesResponse {
         group_id: "maskers".to_owned(),
         ..ServiceIdentity::default()
     });
-    let services = vec![RegisteredService {
-        identity,
-        ..RegisteredService::default()
-    }];
+    let services = vec![RegisteredService { identity, ..RegisteredService::default() }];
     ListServicesResponse { services }
 }
 
@@ -151,9 +136,7 @@ async fn unary<Q: Message + Default + 'static, A: Message + Default + 'static>(
     answer: impl Fn(Q) -> Option<A>,
 ) -> http::Response<Body> {
     let service = tower::service_fn(|request: Request<Q>| {
-        std::future::ready(Ok(Response::new(
-            answer(request.into_inner()).unwrap_or_default(),
-        )))
+        std::future::ready(Ok(Response::new(answer(request.into_inner()).unwrap_or_default())))
     });
     let mut grpc = tonic::server::Grpc::new(tonic_prost::ProstCodec::default());
     grpc.unary(service, call).await
@@ -177,20 +160,9 @@ fn counts(report: &Value) -> [u64; 3] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_import_copies_once_lowers_nothing_and_overwrites_on_request() {
     let (site, _node) = single();
-    let old = Old {
-        early: true,
-        offset: 4711,
-        checkpoint: b"first".into(),
-        ..Old::default()
-    };
+    let old = Old { early: true, offset: 4711, checkpoint: b"first".into(), ..Old::default() };
     let (old, args) = old.serve();
-    let import = |more, code| {
-        json(&exits(
-            &site,
-            &format!("{args} ids pipelines -ojson{more}"),
-            code,
-        ))
-    };
+    let import = |more, code| json(&exits(&site, &format!("{args} ids pipelines -ojson{more}"), code));
     let state = || stdout(&exits(&site, "state --full", 0));
     write_files(&site, "lake");
     let report = import("", 0);
@@ -199,24 +171,14 @@ async fn an_import_copies_once_lowers_nothing_and_overwrites_on_request() {
         assert!(report["unknown"].to_string().contains(unknown), "{report}");
     }
     let imported = state();
-    assert_eq!(
-        imported.matches("\"offset\":4711").count(),
-        122,
-        "{imported}"
-    );
-    for wanted in [
-        "\"first\"",
-        "\"shop/flow\"",
-        "\"enabled\":true",
-        "\"stage_id\":\"mask\"",
-    ] {
+    assert_eq!(imported.matches("\"offset\":4711").count(), 122, "{imported}");
+    for wanted in ["\"first\"", "\"shop/flow\"", "\"enabled\":true", "\"stage_id\":\"mask\""] {
         assert!(imported.contains(wanted), "{wanted}: {imported}");
     }
     assert!(!imported.contains("conveyor-raft-import"), "{imported}");
     assert_eq!(counts(&import("", 0)), [0, 124, 0]);
 
-    let further =
-        json!({ "CommitSourceOffset": { "source_id": "orders", "partition": 0, "offset": 9000 } });
+    let further = json!({ "CommitSourceOffset": { "source_id": "orders", "partition": 0, "offset": 9000 } });
     exits(&site, &format!("propose {further}"), 0);
     old.lock().expect("no panic").offset = 5000;
     old.lock().expect("no panic").checkpoint = b"second".into();
@@ -231,10 +193,7 @@ async fn an_import_copies_once_lowers_nothing_and_overwrites_on_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn an_import_names_what_it_could_not_bring_along() {
     let (site, _node) = single();
-    let old = Old {
-        checkpoint: vec![7; 5 << 20],
-        ..Old::default()
-    };
+    let old = Old { checkpoint: vec![7; 5 << 20], ..Old::default() };
     let (old, args) = old.serve();
     fs::write(site.path("wrong"), "{}\n{\"source\":\"orders\"}").expect("written");
     let said = stderr(&exits(&site, &format!("{args} wrong"), 1));

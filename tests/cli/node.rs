@@ -26,9 +26,7 @@ pub(crate) fn single() -> (Site, Running) {
 pub(crate) fn command(site: &Site, args: &str) -> Command {
     let mut command = Command::new(BINARY);
     command.current_dir(site.dir.path()).stdin(Stdio::null());
-    command
-        .args(args.split(' '))
-        .args(["-e", &site.endpoint(1)]);
+    command.args(args.split(' ')).args(["-e", &site.endpoint(1)]);
     command.args(["--certs", "certs", "--timeout", "60"]);
     command
 }

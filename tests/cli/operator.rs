@@ -18,10 +18,7 @@ fn a_default_cluster_of_one_says_what_it_needs_to_grow() {
     let first = site.start(1);
     until(&site, "health", |output| output.status.success());
     let said = stderr(&exits(&site, "members add 2", 1));
-    assert!(
-        said.contains("restart node 1 with [peers] advertise"),
-        "{said}"
-    );
+    assert!(said.contains("restart node 1 with [peers] advertise"), "{said}");
 
     first.kill();
     let reachable = format!("single = true\nlisten = {address:?}\nadvertise = {address:?}");
@@ -39,21 +36,13 @@ fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
     let port = site.ports[0].0;
     let list = format!("list = [{{ id = 1, addr = \"127.0.0.1:{port}\" }}]");
     let advertised = format!("localhost:{port}");
-    site.reset(
-        1,
-        &list,
-        &format!("single = true\nadvertise = {advertised:?}"),
-    );
+    site.reset(1, &list, &format!("single = true\nadvertise = {advertised:?}"));
     let mut nodes = vec![site.start(1)];
     until(&site, "health", |output| output.status.success());
     for node in [2, 3] {
         let args = format!("members add {node} --wait");
         let mut add = command(&site, &args);
-        let mut add = add
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("runs");
+        let mut add = add.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("runs");
         let mut said = BufReader::new(add.stderr.take().expect("stderr")).lines();
         let first = said.next().expect("a line").expect("text");
         assert_eq!(first, format!("waiting for node {node} to connect"));
@@ -64,9 +53,7 @@ fn a_cluster_of_one_grows_to_three_by_members_add_alone() {
     let members = stdout(&exits(&site, "members list", 0));
     assert_eq!(members.matches(" voter ").count(), 3, "{members}");
     assert!(members.contains(&advertised), "{members}");
-    let moved = until(&site, "transfer-leadership 3 -o json", |it| {
-        it.status.success()
-    });
+    let moved = until(&site, "transfer-leadership 3 -o json", |it| it.status.success());
     assert_eq!(json(&moved)["leader_id"], 3);
 
     let warnings = || site.log(1).matches("still has `single`").count();
@@ -88,18 +75,12 @@ fn the_first_examples_of_the_help_need_no_files() {
     let dir = tempfile::tempdir().expect("directory");
     for args in [&["--help"][..], &["dev", "--help"]] {
         let help = stdout(&run(args));
-        let example = help
-            .lines()
-            .find(|line| line.contains("conveyor-raft dev -"));
+        let example = help.lines().find(|line| line.contains("conveyor-raft dev -"));
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &format!("{} --exit --nodes 1", example.expect(&help))]);
         shell.env("PATH", Path::new(BINARY).parent().expect("a directory"));
         let output = shell.current_dir(&dir).output().expect("runs");
-        assert!(
-            stdout(&output).contains("1 pipelines"),
-            "{}",
-            stderr(&output)
-        );
+        assert!(stdout(&output).contains("1 pipelines"), "{}", stderr(&output));
     }
 }
 
@@ -124,15 +105,7 @@ fn a_dump_shows_commands_as_propose_takes_them() {
     exits(&site, &format!("propose {create}"), 0);
     node.kill();
     let dir = site.path("data-1");
-    let dump = |format| {
-        stdout(&run(&[
-            "wal",
-            "dump",
-            dir.to_str().expect("UTF-8"),
-            "-o",
-            format,
-        ]))
-    };
+    let dump = |format| stdout(&run(&["wal", "dump", dir.to_str().expect("UTF-8"), "-o", format]));
     assert!(dump("text").contains(create), "{}", dump("text"));
     assert!(dump("json").contains(r#""command":{"CreatePipeline":"#));
 }

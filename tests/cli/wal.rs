@@ -12,10 +12,7 @@ use conveyor_raft::wal::*;
 use crate::common::processes::{run, stderr, stdout};
 use crate::common::{files_of, log_unit};
 
-const IDENTITY: LogIdentity = LogIdentity {
-    cluster: ClusterId([1; 16]),
-    node: 7,
-};
+const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId([1; 16]), node: 7 };
 
 fn options() -> LogOptions {
     LogOptions {
@@ -30,10 +27,7 @@ fn options() -> LogOptions {
 fn log(dir: &Path, then: impl FnOnce(LogStorage<MappedDir>)) {
     let (sender, events) = channel();
     let sink: EventSink = Arc::new(move |event| _ = sender.send(event));
-    let options = LogOptions {
-        max_entry_bytes: 64 << 10,
-        ..options()
-    };
+    let options = LogOptions { max_entry_bytes: 64 << 10, ..options() };
     let medium = MappedDir::open(dir, sink, &options).expect("a directory");
     let mut log = LogStorage::open(medium, IDENTITY, options).expect("opens");
     for id in 1..=5 {
@@ -49,11 +43,7 @@ fn log(dir: &Path, then: impl FnOnce(LogStorage<MappedDir>)) {
             hard_state: None,
             genesis: None,
             truncate_from: None,
-            append: Append::Entries {
-                first: id * 2 - 1,
-                term: 3,
-                entries: &entries,
-            },
+            append: Append::Entries { first: id * 2 - 1, term: 3, entries: &entries },
         })
         .expect("room");
         let durable = |log: &mut LogStorage<MappedDir>| {
@@ -94,23 +84,11 @@ fn a_dump_shows_all_entries_without_secrets() {
     closed(dir.path());
     let before = files_of(dir.path());
     let shown = stdout(&wal("dump", dir.path(), &["--payloads", "text"]));
-    for wanted in [
-        "META  node 7",
-        "term 3",
-        "HINT",
-        "live",
-        "3.10 command",
-        "entry 10",
-    ] {
+    for wanted in ["META  node 7", "term 3", "HINT", "live", "3.10 command", "entry 10"] {
         assert!(shown.contains(wanted), "{wanted}: {shown}");
     }
     assert!(!shown.contains('\u{1b}'), "a terminal obeys: {shown:?}");
-    let hex = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .map(|it| format!("{it:02x}"))
-            .collect::<String>()
-    };
+    let hex = |bytes: &[u8]| bytes.iter().map(|it| format!("{it:02x}")).collect::<String>();
     let json = stdout(&wal("dump", dir.path(), &["--json", "--payloads", "hex"]));
     let meta = &before["META"];
     for text in [&shown, &json] {
@@ -118,27 +96,14 @@ fn a_dump_shows_all_entries_without_secrets() {
         assert!(!text.contains(&hex(&meta[160..176])), "the secret");
         assert!(!text.contains(&hex(&meta[208..240])), "the node's key");
     }
-    let records: Vec<serde_json::Value> = json
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
-        .collect();
+    let records: Vec<serde_json::Value> = json.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     let entries = records.iter().filter(|it| it["record"] == "entry");
-    let indexes: Vec<u64> = entries
-        .clone()
-        .filter_map(|it| it["index"].as_u64())
-        .collect();
+    let indexes: Vec<u64> = entries.clone().filter_map(|it| it["index"].as_u64()).collect();
     assert_eq!(indexes, (1..=10).collect::<Vec<_>>());
     assert!(entries.clone().all(|it| it["payload"].as_str().is_some()));
 
-    let part = stdout(&wal(
-        "dump",
-        dir.path(),
-        &["--from", "4", "--to", "5", "--json"],
-    ));
-    let part = part
-        .lines()
-        .filter(|line| line.contains("\"entry\""))
-        .count();
+    let part = stdout(&wal("dump", dir.path(), &["--from", "4", "--to", "5", "--json"]));
+    let part = part.lines().filter(|line| line.contains("\"entry\"")).count();
     assert_eq!(part, 2);
     assert_eq!(files_of(dir.path()), before, "nothing was changed");
 }
@@ -153,11 +118,7 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
         let output = wal("verify", dir.path(), &[]);
         assert!(output.status.success(), "{}", stderr(&output));
         assert!(stdout(&output).contains("everything in it is whole"));
-        assert!(
-            stdout(&output).contains("last entry  3.10"),
-            "{}",
-            stdout(&output)
-        );
+        assert!(stdout(&output).contains("last entry  3.10"), "{}", stdout(&output));
         // Only Linux tells which process holds a lock.
         let portable = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
         let named = stderr(&output).contains(&std::process::id().to_string());
@@ -173,26 +134,15 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
     let output = wal("verify", dir.path(), &[]);
     assert_eq!(output.status.code(), Some(1));
     let (said, unit) = (stderr(&output), log_unit(dir.path()));
-    for wanted in [
-        "seg-0000000000000001.wal",
-        &format!("offset {}", 4 * unit),
-        "index 5",
-        "Evidence",
-    ] {
+    for wanted in ["seg-0000000000000001.wal", &format!("offset {}", 4 * unit), "index 5", "Evidence"] {
         assert!(said.contains(wanted), "{wanted}: {said}");
     }
     let json = stdout(&wal("verify", dir.path(), &["--json"]));
     let verdict: serde_json::Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!(verdict["verdict"], "corrupt");
-    assert_eq!(
-        (&verdict["offset"], &verdict["first_index"]),
-        (&(4 * unit).into(), &5.into())
-    );
+    assert_eq!((&verdict["offset"], &verdict["first_index"]), (&(4 * unit).into(), &5.into()));
     let shown = stdout(&wal("dump", dir.path(), &[]));
-    assert!(
-        shown.contains(&format!("intact batches continue at {}", 5 * unit)),
-        "{shown}"
-    );
+    assert!(shown.contains(&format!("intact batches continue at {}", 5 * unit)), "{shown}");
     assert!(shown.contains("3.10 command"), "{shown}");
     assert_eq!(files_of(dir.path()), before, "nothing was changed");
 
@@ -200,11 +150,7 @@ fn verify_tells_clean_in_use_corrupt_and_foreign_directories_apart() {
     for command in ["dump", "verify", "repair"] {
         let output = wal(command, empty.path(), &[]);
         assert_eq!(output.status.code(), Some(1), "{command}");
-        assert!(
-            stderr(&output).contains("holds no log"),
-            "{}",
-            stderr(&output)
-        );
+        assert!(stderr(&output).contains("holds no log"), "{}", stderr(&output));
         let missing = empty.path().join("missing");
         assert_eq!(wal(command, &missing, &[]).status.code(), Some(1));
         assert!(!missing.exists());
@@ -223,27 +169,14 @@ fn repair_names_lost_entries_asks_and_keeps_a_copy() {
     });
     let whole = wal("repair", dir.path(), &["--yes"]);
     assert_eq!(whole.status.code(), Some(1));
-    assert!(
-        stderr(&whole).contains("opens as it is"),
-        "{}",
-        stderr(&whole)
-    );
+    assert!(stderr(&whole).contains("opens as it is"), "{}", stderr(&whole));
 
     damage(dir.path());
     let before = files_of(dir.path());
     let plan = wal("repair", dir.path(), &["--dry-run"]);
     assert!(plan.status.success(), "{}", stderr(&plan));
-    for wanted in [
-        "up to entry 3.4",
-        "entries 5..=10",
-        "terms 3..=3",
-        "copied META",
-    ] {
-        assert!(
-            stdout(&plan).contains(wanted),
-            "{wanted}: {}",
-            stdout(&plan)
-        );
+    for wanted in ["up to entry 3.4", "entries 5..=10", "terms 3..=3", "copied META"] {
+        assert!(stdout(&plan).contains(wanted), "{wanted}: {}", stdout(&plan));
     }
     let plan = crate::node::json(&wal("repair", dir.path(), &["--dry-run", "-o", "json"]));
     assert_eq!(plan["lost"], serde_json::json!([5, 10]));
@@ -263,24 +196,12 @@ fn repair_names_lost_entries_asks_and_keeps_a_copy() {
         after.keys().find(of_it).map(|file| after[file].clone())
     };
     for name in ["META", "seg-0000000000000001.wal"] {
-        assert_eq!(
-            saved(&format!("Z-{name}")).as_ref(),
-            Some(&before[name]),
-            "{name}"
-        );
+        assert_eq!(saved(&format!("Z-{name}")).as_ref(), Some(&before[name]), "{name}");
     }
     let output = wal("verify", dir.path(), &[]);
     assert!(output.status.success(), "{}", stderr(&output));
-    assert!(
-        stdout(&output).contains("last entry  3.4"),
-        "{}",
-        stdout(&output)
-    );
-    assert!(
-        stdout(&output).contains("under repair"),
-        "{}",
-        stdout(&output)
-    );
+    assert!(stdout(&output).contains("last entry  3.4"), "{}", stdout(&output));
+    assert!(stdout(&output).contains("under repair"), "{}", stdout(&output));
 }
 
 #[test]

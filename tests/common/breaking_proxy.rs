@@ -42,12 +42,7 @@ impl Cutting {
                 tokio::spawn(carry(from, to, (left, back), Arc::clone(&count)));
             }
         });
-        Self {
-            at,
-            carried,
-            connections,
-            accepting,
-        }
+        Self { at, carried, connections, accepting }
     }
 
     /// The bytes carried in the direction that is cut.
@@ -66,18 +61,12 @@ impl Drop for Cutting {
     }
 }
 
-async fn carry(
-    from: TcpStream,
-    to: SocketAddr,
-    (mut left, back): (u64, bool),
-    carried: Arc<AtomicU64>,
-) {
+async fn carry(from: TcpStream, to: SocketAddr, (mut left, back): (u64, bool), carried: Arc<AtomicU64>) {
     let Ok(to) = TcpStream::connect(to).await else {
         return;
     };
     let (from, to) = if back { (to, from) } else { (from, to) };
-    let ((mut from_read, mut from_write), (mut to_read, mut to_write)) =
-        (from.into_split(), to.into_split());
+    let ((mut from_read, mut from_write), (mut to_read, mut to_write)) = (from.into_split(), to.into_split());
     let other = tokio::spawn(async move { tokio::io::copy(&mut to_read, &mut from_write).await });
     let mut buffer = vec![0; 16 << 10];
     while left > 0 {

@@ -5,9 +5,8 @@ use std::time::{Duration, SystemTime};
 use conveyor_raft::quic::certs::PemPair;
 use conveyor_raft::types::{ClusterId, NodeId};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    RevokedCertParams, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 
 pub(crate) const DAY: u64 = 24 * 60 * 60;
@@ -53,10 +52,7 @@ impl Leaf {
     }
 
     fn params(&self) -> CertificateParams {
-        let now = SystemTime::now()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .expect("clock")
-            .as_secs() as i64;
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("clock").as_secs() as i64;
         let at = |days: i64| {
             let seconds = now + days * DAY as i64;
             date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds as u64)
@@ -94,10 +90,7 @@ impl Leaf {
     fn sign(params: &CertificateParams, ca: &Ca) -> PemPair {
         let key = KeyPair::generate().expect("key");
         let cert = params.signed_by(&key, ca).expect("signed");
-        PemPair {
-            cert: cert.pem(),
-            key: key.serialize_pem(),
-        }
+        PemPair { cert: cert.pem(), key: key.serialize_pem() }
     }
 
     pub(crate) fn self_signed(&self) -> PemPair {
@@ -105,10 +98,7 @@ impl Leaf {
         let mut params = self.params();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let cert = params.self_signed(&key).expect("signed");
-        PemPair {
-            cert: cert.pem(),
-            key: key.serialize_pem(),
-        }
+        PemPair { cert: cert.pem(), key: key.serialize_pem() }
     }
 }
 

@@ -9,8 +9,7 @@ use conveyor_raft::quic::certs::{GeneratedCerts, generate};
 use conveyor_raft::quic::{RaftTransport, TransportError, TransportOptions};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    Cluster, NodeBuilder, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
-    StartError, StateMachine,
+    Cluster, NodeBuilder, NodeId, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StartError, StateMachine,
 };
 use tempfile::TempDir;
 
@@ -27,29 +26,17 @@ pub(crate) const NETWORK_THREADS: usize = 4;
 /// On the RAM disk where there is one: elections then do not wait for a busy disk.
 pub(crate) fn folder() -> TempDir {
     let ram = Path::new("/dev/shm");
-    let dir = if ram.is_dir() {
-        tempfile::tempdir_in(ram)
-    } else {
-        tempfile::tempdir()
-    };
+    let dir = if ram.is_dir() { tempfile::tempdir_in(ram) } else { tempfile::tempdir() };
     dir.expect("a folder")
 }
 
 pub(crate) fn config(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        node_id,
-        ..RaftConfig::default()
-    }
+    RaftConfig { node_id, ..RaftConfig::default() }
 }
 
 /// With election timeouts that a busy machine keeps, for tests that need one leader all the time.
 pub(crate) fn patient(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        election_timeout_min_ms: 1_500,
-        election_timeout_max_ms: 2_500,
-        heartbeat_interval_ms: 100,
-        node_id,
-    }
+    RaftConfig { election_timeout_min_ms: 1_500, election_timeout_max_ms: 2_500, heartbeat_interval_ms: 100, node_id }
 }
 
 /// The default options, but for [`NETWORK_THREADS`].
@@ -58,26 +45,20 @@ pub(crate) fn threaded(config: RaftConfig) -> NodeBuilder {
 }
 
 /// A transport with [`NETWORK_THREADS`].
-pub(crate) fn bind(
-    options: TransportOptions,
-    sink: EventSink,
-) -> Result<RaftTransport, TransportError> {
+pub(crate) fn bind(options: TransportOptions, sink: EventSink) -> Result<RaftTransport, TransportError> {
     RaftTransport::bind_on_threads(options, Default::default(), NETWORK_THREADS, sink)
 }
 
 /// With small segments in the quick tier, because a node fills two of them with zeros as it starts.
 pub(crate) fn builder(config: RaftConfig) -> NodeBuilder {
     let defaults = LogOptions::default();
-    threaded(config).log(LogOptions {
-        segment_bytes: by_tier(8 << 20, defaults.segment_bytes),
-        ..defaults
-    })
+    threaded(config).log(LogOptions { segment_bytes: by_tier(8 << 20, defaults.segment_bytes), ..defaults })
 }
 
 /// A registration without a lease, so that it outlasts the test on a slow machine.
 pub(crate) fn lasting(mut command: RouterCommand) -> RouterCommand {
-    if let RouterCommand::RegisterSidecar { lease_ms, .. }
-    | RouterCommand::RegisterService { lease_ms, .. } = &mut command
+    if let RouterCommand::RegisterSidecar { lease_ms, .. } | RouterCommand::RegisterService { lease_ms, .. } =
+        &mut command
     {
         *lease_ms = 0;
     }
@@ -128,9 +109,7 @@ impl Places {
         let founders = (1..=self.founders).map(|id| (id, self.address(id).to_string()));
         match self.founders {
             1 => Cluster::single(dir, credentials),
-            founding if id > founding => {
-                Cluster::joining(dir, credentials, self.address(id), founders)
-            }
+            founding if id > founding => Cluster::joining(dir, credentials, self.address(id), founders),
             _ => Cluster::new(dir, credentials, self.address(id), founders),
         }
     }

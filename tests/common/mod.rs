@@ -62,10 +62,7 @@ pub(crate) fn real_time_guard() -> TestGuard {
 
 /// For a test that mostly waits, with timeouts that a busy machine keeps: it runs beside any others.
 pub(crate) fn waiting_guard() -> TestGuard {
-    TestGuard {
-        _watched: rest::Watched::begin(),
-        _lock: None,
-    }
+    TestGuard { _watched: rest::Watched::begin(), _lock: None }
 }
 
 /// The same as [`real_time_guard`] with a lock in `dir`.
@@ -73,10 +70,7 @@ pub(crate) fn guard_at(dir: &Path) -> TestGuard {
     fs::create_dir_all(dir).expect("the target directory can be written");
     let lock = File::create(dir.join("real-time.lock")).expect("the lock file can be made");
     lock.lock().expect("the lock file can be locked");
-    TestGuard {
-        _watched: rest::Watched::begin(),
-        _lock: Some(lock),
-    }
+    TestGuard { _watched: rest::Watched::begin(), _lock: Some(lock) }
 }
 
 /// Whether a test can go on: it prints `skipped: needs ...` and the test should return if not.

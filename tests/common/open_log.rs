@@ -8,14 +8,11 @@ use std::time::{Duration, Instant};
 use conveyor_raft::entry::entries;
 use conveyor_raft::types::{ClusterId, Entry, Term, WriteId};
 use conveyor_raft::wal::{
-    Append, EventSink, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, NewEntry,
-    OpenError, Write, WriteError,
+    Append, EventSink, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, NewEntry, OpenError, Write,
+    WriteError,
 };
 
-pub(crate) const IDENTITY: LogIdentity = LogIdentity {
-    cluster: ClusterId([1; 16]),
-    node: 1,
-};
+pub(crate) const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId([1; 16]), node: 1 };
 
 /// Whether the log's tests and the torture are to use direct writes.
 pub(crate) fn is_direct() -> bool {
@@ -39,11 +36,7 @@ impl Node {
         let sink: EventSink = Arc::new(move |event| _ = sender.send(event));
         let medium = MappedDir::open(dir, sink, &options)?.with_direct_writes(direct);
         let log = LogStorage::open(medium, identity, options)?;
-        Ok(Self {
-            log,
-            events,
-            next: 0,
-        })
+        Ok(Self { log, events, next: 0 })
     }
 
     /// Writes, waiting for room where there is none.
@@ -56,11 +49,7 @@ impl Node {
                 hard_state: None,
                 genesis: None,
                 truncate_from: None,
-                append: Append::Entries {
-                    first: self.log.last().index + 1,
-                    term,
-                    entries: batch,
-                },
+                append: Append::Entries { first: self.log.last().index + 1, term, entries: batch },
             };
             match self.log.write(write) {
                 Ok(()) => {
@@ -79,9 +68,7 @@ impl Node {
     pub(crate) fn step(&mut self) -> Option<WriteId> {
         self.log.pump();
         let event = self.events.recv_timeout(Duration::from_secs(20));
-        self.log
-            .handle(event.expect("an event"))
-            .expect("no failure")
+        self.log.handle(event.expect("an event")).expect("no failure")
     }
 
     pub(crate) fn wait(&mut self, id: WriteId) {

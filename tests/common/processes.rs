@@ -35,11 +35,7 @@ pub(crate) fn run(args: &[&str]) -> Output {
         ["config" | "recover", ..] | ["backup", "verify" | "restore", ..] => host(),
         _ => BINARY.to_owned(),
     };
-    Command::new(program)
-        .args(args)
-        .stdin(Stdio::null())
-        .output()
-        .expect("the program runs")
+    Command::new(program).args(args).stdin(Stdio::null()).output().expect("the program runs")
 }
 
 pub(crate) fn stderr(output: &Output) -> String {
@@ -62,12 +58,7 @@ pub(crate) fn certs_init(dir: &Path, nodes: &[u64]) {
 }
 
 /// The sections `[peers]`, `[edge]` and `[wal]` of a node with these two ports. `members` is part of the first.
-pub(crate) fn shared_settings(
-    node: u64,
-    certs: &str,
-    (peers, clients): (u16, u16),
-    members: &str,
-) -> String {
+pub(crate) fn shared_settings(node: u64, certs: &str, (peers, clients): (u16, u16), members: &str) -> String {
     format!(
         "[peers]\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\
          ca = \"{certs}/peer-ca.pem\"\ncrl = \"{certs}/peer-ca.crl\"\n\
@@ -93,11 +84,7 @@ impl Site {
         let dir = super::clusters::folder();
         let all: Vec<u64> = (1..=nodes).collect();
         certs_init(&dir.path().join("certs"), &all);
-        let site = Self {
-            ports: all.iter().map(|_| (reserve(), reserve())).collect(),
-            fronts: Vec::new(),
-            dir,
-        };
+        let site = Self { ports: all.iter().map(|_| (reserve(), reserve())).collect(), fronts: Vec::new(), dir };
         for node in all {
             site.write_config(node, "certs");
         }
@@ -227,19 +214,12 @@ impl Site {
             let threads = NETWORK_THREADS.to_string();
             command.env("CONVEYOR_RAFT__NODE__NETWORK_THREADS", threads);
         }
-        self.spawn(
-            command.args(["serve", "--config"]).arg(self.config(node)),
-            node,
-        )
+        self.spawn(command.args(["serve", "--config"]).arg(self.config(node)), node)
     }
 
     /// Runs any command as a node.
     pub(crate) fn spawn(&self, command: &mut Command, node: u64) -> Running {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.path(&format!("log-{node}")))
-            .expect("log");
+        let log = File::options().create(true).append(true).open(self.path(&format!("log-{node}"))).expect("log");
         let settings = fs::read_to_string(self.config(node)).unwrap_or_default();
         let patient = self.ports.len() > 1 && !settings.contains("[raft]");
         command.envs(PATIENT_ELECTIONS.into_iter().filter(|_| patient));
@@ -339,11 +319,7 @@ impl Running {
             if let Some(status) = self.exit_status() {
                 return status;
             }
-            assert!(
-                Instant::now() < give_up,
-                "SIGTERM did not end node {}",
-                self.node
-            );
+            assert!(Instant::now() < give_up, "SIGTERM did not end node {}", self.node);
             std::thread::sleep(Duration::from_millis(10));
         }
     }

@@ -55,11 +55,7 @@ impl Drop for Rest {
         let mut resting = Resting::default();
         let begun = Instant::now();
         while !resting.look(but(&self.held, (self.in_use)())) {
-            assert!(
-                begun.elapsed() < TIMEOUT,
-                "not given back: {:?}",
-                resting.held()
-            );
+            assert!(begun.elapsed() < TIMEOUT, "not given back: {:?}", resting.held());
             sleep(LOOK);
         }
     }
@@ -107,11 +103,7 @@ pub(crate) async fn at_rest(node: &RaftNode<RouterStateMachine>, held: &[&'stati
     let (in_use, mut resting) = (node.in_use(), Resting::default());
     let begun = Instant::now();
     while !resting.look(but(held, in_use())) {
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "not given back: {:?}",
-            resting.held()
-        );
+        assert!(begun.elapsed() < TIMEOUT, "not given back: {:?}", resting.held());
         tokio::time::sleep(LOOK).await;
     }
 }

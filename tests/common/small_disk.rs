@@ -32,11 +32,7 @@ impl SmallDisk {
     pub(crate) fn tmpfs() -> Option<Self> {
         let at = folder();
         let args = ["-t", "tmpfs", "-o", "size=16m", "tmpfs"];
-        run("mount", &args, &[at.path()]).then(|| Self {
-            at,
-            ballast: None,
-            image: None,
-        })
+        run("mount", &args, &[at.path()]).then(|| Self { at, ballast: None, image: None })
     }
 
     /// ext4 on a file, with 13 MiB left; `None` as above, or without `mkfs.ext4`.
@@ -49,11 +45,8 @@ impl SmallDisk {
         let at = folder();
         let image = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).expect("a file");
         image.as_file().set_len(128 * MIB).expect("sized");
-        let made = run(
-            "mkfs.ext4",
-            &["-q", "-F", "-m", &percent.to_string()],
-            &[image.path()],
-        ) && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
+        let made = run("mkfs.ext4", &["-q", "-F", "-m", &percent.to_string()], &[image.path()])
+            && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
         if !made {
             return None;
         }
@@ -66,11 +59,7 @@ impl SmallDisk {
             file.sync_all().expect("synced");
             len += MIB;
         }
-        Some(Self {
-            at,
-            ballast: Some(ballast),
-            image: Some(image),
-        })
+        Some(Self { at, ballast: Some(ballast), image: Some(image) })
     }
 
     /// An empty file system of 320 MiB on a file, such as `btrfs`; `None` as above, or without its `mkfs`.
@@ -80,11 +69,7 @@ impl SmallDisk {
         image.as_file().set_len(320 * MIB).expect("sized");
         let made = run(&format!("mkfs.{kind}"), &["-q"], &[image.path()])
             && run("mount", &["-o", "loop"], &[image.path(), at.path()]);
-        made.then(|| Self {
-            ballast: Some(at.path().join("ballast")),
-            at,
-            image: Some(image),
-        })
+        made.then(|| Self { ballast: Some(at.path().join("ballast")), at, image: Some(image) })
     }
 
     /// An overlay with these further options, which writes to this disk.
@@ -95,11 +80,7 @@ impl SmallDisk {
         });
         let (at, options) = (folder(), format!("{lower},{upper},{work}{options}"));
         let args = ["-t", "overlay", "-o", &options, "overlay"];
-        run("mount", &args, &[at.path()]).then(|| Self {
-            at,
-            ballast: None,
-            image: None,
-        })
+        run("mount", &args, &[at.path()]).then(|| Self { at, ballast: None, image: None })
     }
 
     /// Takes all the room of a disk [of a kind](Self::of_kind), until it [grows](Self::grow).

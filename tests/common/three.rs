@@ -27,8 +27,7 @@ pub(crate) fn cluster(places: &Places, id: NodeId) -> Cluster {
 
 fn identity(certs: &GeneratedCerts, pair: &PemPair) -> EdgeIdentity {
     let ca = &certs.ca;
-    EdgeIdentity::from_pem(&ca.client_ca().cert, &pair.cert, &pair.key, ca.client_crl())
-        .expect("identity")
+    EdgeIdentity::from_pem(&ca.client_ca().cert, &pair.cert, &pair.key, ca.client_crl()).expect("identity")
 }
 
 impl Three {
@@ -41,10 +40,7 @@ impl Three {
         let places = Places::new(3);
         let mut nodes = Vec::new();
         for node_id in 1..=3 {
-            let config = RaftConfig {
-                node_id,
-                ..config.clone()
-            };
+            let config = RaftConfig { node_id, ..config.clone() };
             let cluster = cluster(&places, node_id);
             let node = builder(config).start(RouterStateMachine::new(), cluster);
             nodes.push(watched(node.await.expect("starts")));
@@ -86,11 +82,7 @@ impl Three {
 }
 
 /// An edge of `node`, and a caller of it.
-pub(crate) async fn edge_of(
-    certs: &GeneratedCerts,
-    node: &RaftNode,
-    role: ClientRole,
-) -> (Edge, Channel) {
+pub(crate) async fn edge_of(certs: &GeneratedCerts, node: &RaftNode, role: ClientRole) -> (Edge, Channel) {
     let server = identity(certs, &certs.nodes[node.id() as usize - 1].edge);
     let options = EdgeOptions::new(EdgeSecurity::Tls(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");

@@ -14,10 +14,7 @@ fn pause(begun: Instant, timeout: Duration, why: impl Display) -> Duration {
 
 /// Blocks until an attempt succeeds. A failure of the test names the last error. A slow attempt, such as one that starts
 /// a program, is followed by a longer pause, so that waiting leaves the processors to other tests.
-pub(crate) fn retry<T, E: Display>(
-    timeout: Duration,
-    mut attempt: impl FnMut() -> Result<T, E>,
-) -> T {
+pub(crate) fn retry<T, E: Display>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let begun = Instant::now();
     loop {
         let attempted = Instant::now();
@@ -31,11 +28,7 @@ pub(crate) fn retry<T, E: Display>(
 }
 
 /// Waits until a condition holds.
-pub(crate) async fn eventually(
-    timeout: Duration,
-    what: &str,
-    mut holds: impl AsyncFnMut() -> bool,
-) {
+pub(crate) async fn eventually(timeout: Duration, what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let begun = Instant::now();
     while !holds().await {
         tokio::time::sleep(pause(begun, timeout, what)).await;

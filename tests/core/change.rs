@@ -7,10 +7,7 @@ use crate::command::number;
 use crate::world::replica;
 
 fn info(node: NodeId) -> MemberInfo {
-    MemberInfo {
-        replica: replica(node),
-        ..MemberInfo::default()
-    }
+    MemberInfo { replica: replica(node), ..MemberInfo::default() }
 }
 
 /// All changes of one step.

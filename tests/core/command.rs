@@ -73,10 +73,7 @@ impl Interpreter {
                 command(world, &words)?;
             }
         }
-        let said = self
-            .world
-            .as_mut()
-            .map(|world| std::mem::take(&mut world.said));
+        let said = self.world.as_mut().map(|world| std::mem::take(&mut world.said));
         Ok(said.unwrap_or_default())
     }
 
@@ -122,9 +119,7 @@ impl Interpreter {
         let first = image.configurations.first().map(|it| Arc::clone(&it.1));
         let mut first = first.ok_or("blank nodes have no start state")?;
         for option in options {
-            let (key, value) = option
-                .split_once('=')
-                .ok_or_else(|| format!("{option} is no key=value"))?;
+            let (key, value) = option.split_once('=').ok_or_else(|| format!("{option} is no key=value"))?;
             match key {
                 "voters" => {
                     first = configuration(value)?;
@@ -143,15 +138,8 @@ impl Interpreter {
 }
 
 fn founded(voters: &[NodeId]) -> Image {
-    let configuration = Configuration {
-        incoming: members(voters),
-        feature_level: 1,
-        ..Configuration::default()
-    };
-    let mut image = Image {
-        genesis: replica(1).incarnation,
-        ..Image::default()
-    };
+    let configuration = Configuration { incoming: members(voters), feature_level: 1, ..Configuration::default() };
+    let mut image = Image { genesis: replica(1).incarnation, ..Image::default() };
     image.hard.term = 2;
     push_configuration(&mut image, 1, Arc::new(configuration));
     image
@@ -163,10 +151,7 @@ fn push_configuration(image: &mut Image, term: Term, configuration: Arc<Configur
 }
 
 fn members(nodes: &[NodeId]) -> Vec<MemberInfo> {
-    let member = |node: &NodeId| MemberInfo {
-        replica: replica(*node),
-        ..MemberInfo::default()
-    };
+    let member = |node: &NodeId| MemberInfo { replica: replica(*node), ..MemberInfo::default() };
     nodes.iter().map(member).collect()
 }
 
@@ -181,12 +166,7 @@ fn configuration(text: &str) -> Result<Arc<Configuration>, String> {
         Some((old, new)) => (set(old)?, set(new)?),
         None => (Vec::new(), set(text)?),
     };
-    Ok(Arc::new(Configuration {
-        incoming,
-        outgoing,
-        feature_level: 1,
-        ..Configuration::default()
-    }))
+    Ok(Arc::new(Configuration { incoming, outgoing, feature_level: 1, ..Configuration::default() }))
 }
 
 /// Entries by term, `1:x` with a payload; the first is the founding configuration unless it says
@@ -226,9 +206,7 @@ pub(crate) fn links(text: &str) -> Result<Vec<(NodeId, NodeId)>, String> {
         let (a, b) = (number(a)?, number(b)?);
         return Ok(vec![(a, b), (b, a)]);
     }
-    let (from, to) = text
-        .split_once("->")
-        .ok_or_else(|| format!("{text} is no link, such as 1->2"))?;
+    let (from, to) = text.split_once("->").ok_or_else(|| format!("{text} is no link, such as 1->2"))?;
     Ok(vec![(number(from)?, number(to)?)])
 }
 
@@ -289,9 +267,7 @@ fn command(world: &mut World, words: &[&str]) -> Done {
             world.start(node)?;
             world.join(node)
         }
-        ["cut", ref what @ ..] if !what.is_empty() => {
-            what.iter().try_for_each(|what| cut(world, what))
-        }
+        ["cut", ref what @ ..] if !what.is_empty() => what.iter().try_for_each(|what| cut(world, what)),
         ["heal"] => {
             world.heal();
             Ok(())
@@ -369,19 +345,11 @@ fn run(world: &mut World, time: Micros) -> Done {
 }
 
 fn persist(world: &mut World, node: NodeId, id: Option<u64>) -> Done {
-    let pending: Vec<_> = world
-        .node(node)?
-        .disk
-        .pending
-        .iter()
-        .map(|it| it.0)
-        .collect();
+    let pending: Vec<_> = world.node(node)?.disk.pending.iter().map(|it| it.0).collect();
     let id = id.or(pending.last().copied()).unwrap_or_default();
     if !pending.contains(&id) {
         let pending = show::writes(pending.into_iter());
-        return Err(format!(
-            "node {node} has no such write under way, but [{pending}]"
-        ));
+        return Err(format!("node {node} has no such write under way, but [{pending}]"));
     }
     let done = show::writes(pending.into_iter().filter(|write| *write <= id));
     world.say(&format!("{node} has {done} on disk"));
@@ -395,9 +363,7 @@ fn cut(world: &mut World, what: &str) -> Done {
     } else {
         let node = number(what)?;
         let others = world.ids().filter(|other| *other != node);
-        others
-            .flat_map(|other| [(node, other), (other, node)])
-            .collect()
+        others.flat_map(|other| [(node, other), (other, node)]).collect()
     };
     for (from, to) in ways {
         world.node(from)?;
@@ -414,11 +380,7 @@ fn status(world: &mut World, node: NodeId) -> Done {
         world.say(&format!("{node} down, term {}, vote {vote}", hard.term));
         return Ok(());
     };
-    let role = if core.failed() {
-        "failed"
-    } else {
-        show::role(core.role())
-    };
+    let role = if core.failed() { "failed" } else { show::role(core.role()) };
     let (term, last) = (core.term(), core.last());
     let leader = show::node(core.leader().unwrap_or_default());
     let vote = show::node(core.hard_state().voted_for.node);
@@ -427,9 +389,7 @@ fn status(world: &mut World, node: NodeId) -> Done {
         "{node} {role}, term {term}, vote {vote}, leader {leader}, last {last}, commit {commit}, durable {durable}"
     );
     if core.is_leader() {
-        let peers = world
-            .ids()
-            .filter_map(|peer| Some((peer, core.peer(peer)?)));
+        let peers = world.ids().filter_map(|peer| Some((peer, core.peer(peer)?)));
         let peers = peers.filter(|(peer, _)| *peer != node);
         let matches = peers.map(|(peer, it)| format!("{peer}:{}", it.match_index));
         text += &format!(", match {}", matches.collect::<Vec<_>>().join(" "));
@@ -445,17 +405,10 @@ fn show_log(world: &mut World, node: NodeId) -> Done {
     let (done, rest) = live.items.split_at(state.committed as usize);
     let mut text = format!("{node}: {}", listed(done, &live.configurations));
     if !rest.is_empty() {
-        text = format!(
-            "{} | {}",
-            text.trim_end(),
-            listed(rest, &live.configurations)
-        );
+        text = format!("{} | {}", text.trim_end(), listed(rest, &live.configurations));
     }
     if durable.items != live.items {
-        text += &format!(
-            "; on disk: {}",
-            listed(&durable.items, &durable.configurations)
-        );
+        text += &format!("; on disk: {}", listed(&durable.items, &durable.configurations));
     }
     world.say(&text);
     Ok(())

@@ -23,8 +23,7 @@ pub(crate) fn command(world: &mut World, words: &[&str]) -> Done {
     };
     let wanted = |envelope: &Envelope| {
         let way = (envelope.from.node, envelope.to);
-        (ways.is_empty() || ways.contains(&way))
-            && kind.is_none_or(|kind| kind == show::kind(&envelope.message))
+        (ways.is_empty() || ways.contains(&way)) && kind.is_none_or(|kind| kind == show::kind(&envelope.message))
     };
     if ways.len() == 1 {
         let next = world.way.iter().position(wanted);

@@ -33,11 +33,7 @@ impl Block {
 }
 
 fn without_comment(line: &str) -> &str {
-    let end = if line.trim_start().starts_with('#') {
-        0
-    } else {
-        line.find(" #").unwrap_or(line.len())
-    };
+    let end = if line.trim_start().starts_with('#') { 0 } else { line.find(" #").unwrap_or(line.len()) };
     line[..end].trim()
 }
 
@@ -58,9 +54,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Block>, String> {
             break;
         }
         let Some(dashes) = dashes else {
-            return Err(format!(
-                "line {line}: commands without a line of dashes after them"
-            ));
+            return Err(format!("line {line}: commands without a line of dashes after them"));
         };
         let result = std::iter::from_fn(|| lines.next_if(|(_, text)| !text.trim().is_empty()));
         blocks.push(Block {

@@ -27,11 +27,7 @@ impl World {
 
     pub(crate) fn deliver(&mut self, envelope: Envelope) -> Checked {
         self.detail(&show::envelope(&envelope));
-        let input = Input::Message {
-            from: envelope.from,
-            message: envelope.message,
-            entries: envelope.summary(),
-        };
+        let input = Input::Message { from: envelope.from, message: envelope.message, entries: envelope.summary() };
         self.indent += 1;
         let result = self.burst(envelope.to, input, Some(&envelope));
         self.indent -= 1;
@@ -80,16 +76,11 @@ impl World {
     fn commit(&mut self, node: NodeId, to: LogIndex) -> Checked {
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it just spoke");
-        (self.history).commits(core, &state.disk.live, to, |it| {
-            quorum_has(core, &self.nodes, it)
-        })?;
+        (self.history).commits(core, &state.disk.live, to, |it| quorum_has(core, &self.nodes, it))?;
         let state = &mut self.nodes[node as usize - 1];
         let before = std::mem::replace(&mut state.committed, to);
         let log = &state.disk.live;
-        let new = listed(
-            &log.items[before as usize..to as usize],
-            &log.configurations,
-        );
+        let new = listed(&log.items[before as usize..to as usize], &log.configurations);
         self.say(&format!("{node} commits up to {to}: {new}"));
         Ok(())
     }
@@ -99,8 +90,7 @@ impl World {
             Event::BecameLeader { .. } => {
                 let state = &self.nodes[node as usize - 1];
                 let core = state.core.as_ref().expect("it just spoke");
-                (self.history)
-                    .elected(core, &state.disk, |it| quorum_has(core, &self.nodes, it))?;
+                (self.history).elected(core, &state.disk, |it| quorum_has(core, &self.nodes, it))?;
             }
             Event::SteppedDown { term, why } => {
                 self.say(&format!("{node} no longer leads term {term}: {why}"));
@@ -113,19 +103,12 @@ impl World {
             }
             // The write that follows says the same.
             Event::Truncated { .. } => {}
-            Event::Configured {
-                index,
-                configuration,
-            } => {
+            Event::Configured { index, configuration } => {
                 let text = members(&configuration);
-                self.detail(&format!(
-                    "{node} counts by the configuration at {index}: {text}"
-                ));
+                self.detail(&format!("{node} counts by the configuration at {index}: {text}"));
             }
             Event::Diverged { index, .. } => {
-                self.say(&format!(
-                    "{node} has another state than a quorum at {index}"
-                ));
+                self.say(&format!("{node} has another state than a quorum at {index}"));
             }
             Event::StatesDiffer { index, .. } => {
                 self.say(&format!("{node} sees states that differ at {index}"));
@@ -157,10 +140,7 @@ impl World {
                     self.tick(node, at)?;
                     let next = self.core(node)?.deadline();
                     if next <= self.now && self.way.is_empty() {
-                        return Err(format!(
-                            "the timer of {node} fires for ever at {}",
-                            next / MS
-                        ));
+                        return Err(format!("the timer of {node} fires for ever at {}", next / MS));
                     }
                 }
                 _ => break,
@@ -173,11 +153,7 @@ impl World {
 
 fn quorum_has(leader: &RaftCore, nodes: &[Node], property: Property<'_>) -> bool {
     let configuration = leader.configuration().expect("a leader has one");
-    configuration.is_quorum(|who| {
-        nodes
-            .iter()
-            .any(|it| it.id == who && property(&it.disk.durable))
-    })
+    configuration.is_quorum(|who| nodes.iter().any(|it| it.id == who && property(&it.disk.durable)))
 }
 
 impl Harness for World {
@@ -233,17 +209,10 @@ impl Harness for World {
         }
     }
 
-    fn notice(
-        &mut self,
-        node: NodeId,
-        output: Output,
-        _: Option<&Envelope>,
-    ) -> Checked<Option<Input>> {
+    fn notice(&mut self, node: NodeId, output: Output, _: Option<&Envelope>) -> Checked<Option<Input>> {
         match output {
             Output::Commit { index } => self.commit(node, index)?,
-            Output::ReadReady { id, index } => self.say(&format!(
-                "{node} may answer read {id} from entry {index} on"
-            )),
+            Output::ReadReady { id, index } => self.say(&format!("{node} may answer read {id} from entry {index} on")),
             Output::Event(event) => self.event(node, event)?,
             other => return Err(format!("scripts know no snapshots: {other:?}")),
         }

@@ -56,11 +56,7 @@ struct Ran {
 }
 
 fn run(name: &str, text: &str) -> Result<Ran, String> {
-    let mut ran = Ran {
-        rewritten: String::new(),
-        differences: Vec::new(),
-        interpreter: Interpreter::default(),
-    };
+    let mut ran = Ran { rewritten: String::new(), differences: Vec::new(), interpreter: Interpreter::default() };
     for block in file::parse(text).map_err(|error| format!("{name}: {error}"))? {
         let mut got = Vec::new();
         for (line, command) in block.commands() {
@@ -81,9 +77,7 @@ fn run(name: &str, text: &str) -> Result<Ran, String> {
         if got != block.expected {
             let difference = file::difference(&block.expected, &got);
             let line = block.result_line;
-            ran.differences.push(format!(
-                "{name}:{line}: expected (-) and got (+)\n{difference}"
-            ));
+            ran.differences.push(format!("{name}:{line}: expected (-) and got (+)\n{difference}"));
         }
         if !ran.rewritten.is_empty() {
             ran.rewritten.push('\n');
@@ -100,11 +94,7 @@ fn check(path: &Path) -> Result<(), String> {
     if std::env::var_os("CONVEYOR_REWRITE").is_some() {
         return std::fs::write(path, ran.rewritten).map_err(|error| format!("{name}: {error}"));
     }
-    if ran.differences.is_empty() {
-        Ok(())
-    } else {
-        Err(ran.differences.join("\n"))
-    }
+    if ran.differences.is_empty() { Ok(()) } else { Err(ran.differences.join("\n")) }
 }
 
 #[test]
@@ -124,36 +114,18 @@ fn errors_in_a_script_name_their_line() {
     for (commands, expected) in [
         ("status", "1: status: say `cluster N` first"),
         ("cluster 3\nconnect\nsing", "3: sing: unknown command: sing"),
-        (
-            "cluster 3\nconnect\ndeliver 1->2",
-            "no message is on its way 1->2",
-        ),
-        (
-            "cluster 3\nconnect\ncampaign 1\ndeliver 1->2 vote",
-            "no vote is on its way 1->2",
-        ),
-        (
-            "cluster 3\nconnect\ncampaign 4",
-            "3: campaign 4: there is no node 4",
-        ),
+        ("cluster 3\nconnect\ndeliver 1->2", "no message is on its way 1->2"),
+        ("cluster 3\nconnect\ncampaign 1\ndeliver 1->2 vote", "no vote is on its way 1->2"),
+        ("cluster 3\nconnect\ncampaign 4", "3: campaign 4: there is no node 4"),
         ("cluster 3\nconnect\ncrash 2\ncampaign 2", "node 2 is down"),
         ("cluster 3\nconnect\npropose 1 x", "node 1 does not lead"),
-        (
-            "cluster 3\nconnect\nnode 1 term=4",
-            "start states stand between",
-        ),
+        ("cluster 3\nconnect\nnode 1 term=4", "start states stand between"),
         ("cluster 3\nconnect\nchange 1 add", "add: node missing"),
         ("cluster 3\nconnect\nchange 1 sack 2", "unknown change sack"),
-        (
-            "cluster 3\nconnect\nchange 1 replace 2",
-            "replace: new node missing",
-        ),
+        ("cluster 3\nconnect\nchange 1 replace 2", "replace: new node missing"),
         ("cluster 3\nconnect\npersist 1", "no such write under way"),
         ("cluster 3\nnode 1 log=one", "one is no number"),
-        (
-            "cluster 3 blank\nnode 1 log=1",
-            "blank nodes have no start state",
-        ),
+        ("cluster 3 blank\nnode 1 log=1", "blank nodes have no start state"),
     ] {
         let text = format!("{commands}\n----\n(nothing)\n");
         let error = run("a.txt", &text).err().unwrap_or_default();
@@ -167,10 +139,7 @@ fn errors_in_a_script_name_their_line() {
 #[test]
 fn a_difference_names_the_line_and_shows_both() {
     let ran = run("a.txt", "# One.\n\ncluster 1\n----\n(something)\n").expect("it runs");
-    assert_eq!(
-        ran.differences,
-        ["a.txt:5: expected (-) and got (+)\n  - (something)\n  + (nothing)\n"]
-    );
+    assert_eq!(ran.differences, ["a.txt:5: expected (-) and got (+)\n  - (something)\n  + (nothing)\n"]);
     assert_eq!(ran.rewritten, "# One.\n\ncluster 1\n----\n(nothing)\n");
 }
 

@@ -53,24 +53,14 @@ pub(crate) fn envelope(envelope: &Envelope) -> String {
     let entries = || listed(&envelope.items, &envelope.configurations);
     let what = match &envelope.message {
         Message::Append(it) => {
-            let entries = if envelope.items.is_empty() {
-                "nothing".to_owned()
-            } else {
-                entries()
-            };
-            format!(
-                "#{}.{} term {}, after {}: {entries}, commit {}",
-                it.epoch, it.seq, it.term, it.prev, it.commit
-            )
+            let entries = if envelope.items.is_empty() { "nothing".to_owned() } else { entries() };
+            format!("#{}.{} term {}, after {}: {entries}, commit {}", it.epoch, it.seq, it.term, it.prev, it.commit)
         }
         Message::AppendAck(it) => ack(it),
         Message::PreVote(it) | Message::Vote(it) => request(it),
         Message::PreVoteReply(it) | Message::VoteReply(it) => reply(it),
         Message::Heartbeat(it) => {
-            format!(
-                "#{}.{} term {}, commit {}",
-                it.epoch, it.seq, it.term, it.commit
-            )
+            format!("#{}.{} term {}, commit {}", it.epoch, it.seq, it.term, it.commit)
         }
         Message::HeartbeatReply(it) => format!("#{}.{} term {}", it.epoch, it.seq, it.term),
         Message::ReadIndex(it) => format!("read {} term {}", it.id, it.term),

@@ -2,11 +2,7 @@
 
 use crate::{folder, run};
 
-const FILES: [&str; 3] = [
-    "single_server_1.txt",
-    "single_server_2.txt",
-    "single_server_3.txt",
-];
+const FILES: [&str; 3] = ["single_server_1.txt", "single_server_2.txt", "single_server_3.txt"];
 
 /// With joint configurations the scripts lose no entry. The same scripts with single-server changes elect a
 /// leader that lacks a committed entry, which shows that the check works.
@@ -22,10 +18,7 @@ fn single_server_changes_lose_no_entry_in_the_three_known_counterexamples() {
         });
         let committed: Vec<_> = committed.collect();
         let longest = committed.iter().max_by_key(|log| log.len()).expect("nodes");
-        assert!(
-            longest.len() > 2,
-            "{name}: the change is committed in the end"
-        );
+        assert!(longest.len() > 2, "{name}: the change is committed in the end");
         for log in &committed {
             assert!(longest.starts_with(log), "{name}: {log:?} and {longest:?}");
         }

@@ -2,9 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use conveyor_raft::core::{
-    BootstrapMembers, Class, Input, PeerHello, RaftCore, RaftRole, Settings,
-};
+use conveyor_raft::core::{BootstrapMembers, Class, Input, PeerHello, RaftCore, RaftRole, Settings};
 use conveyor_raft::types::{Incarnation, LogIndex, Micros, NodeId, ReplicaId, Term};
 
 use crate::disk::{Disk, Envelope, Image};
@@ -93,9 +91,7 @@ impl World {
     }
 
     pub(crate) fn node(&self, node: NodeId) -> Result<&Node, String> {
-        let at = node
-            .checked_sub(1)
-            .and_then(|at| self.nodes.get(at as usize));
+        let at = node.checked_sub(1).and_then(|at| self.nodes.get(at as usize));
         at.ok_or_else(|| format!("there is no node {node}"))
     }
 
@@ -150,11 +146,7 @@ impl World {
             lease_drift_ppm: None,
             seed: node * 1_000 + state.lives,
         };
-        let list = BootstrapMembers {
-            single: others.is_empty(),
-            others,
-            ..BootstrapMembers::default()
-        };
+        let list = BootstrapMembers { single: others.is_empty(), others, ..BootstrapMembers::default() };
         let recovered = state.disk.live.recovered();
         let core = RaftCore::new(state.id, settings, recovered, list, now);
         state.face = (core.role(), core.term(), core.leader());
@@ -193,12 +185,7 @@ impl World {
         let [low, high] = hellos;
         for (node, other, hello) in [(pair.0, pair.1, high), (pair.1, pair.0, low)] {
             for class in [Class::Control, Class::Data] {
-                let input = Input::PeerUp {
-                    peer: replica(other),
-                    class,
-                    epoch,
-                    hello: hello.clone(),
-                };
+                let input = Input::PeerUp { peer: replica(other), class, epoch, hello: hello.clone() };
                 self.feed(node, input)?;
             }
         }
@@ -207,11 +194,7 @@ impl World {
 
     fn hello(&self, node: NodeId) -> Result<PeerHello, String> {
         let core = self.core(node)?;
-        Ok(PeerHello {
-            blank: core.is_blank(),
-            genesis: core.genesis(),
-            ..PeerHello::default()
-        })
+        Ok(PeerHello { blank: core.is_blank(), genesis: core.genesis(), ..PeerHello::default() })
     }
 
     pub(crate) fn disconnect(&mut self, a: NodeId, b: NodeId) -> Result<(), String> {
@@ -223,11 +206,7 @@ impl World {
         for (node, other) in [pair, (pair.1, pair.0)] {
             for class in [Class::Control, Class::Data] {
                 if self.is_up(node) {
-                    let down = Input::PeerDown {
-                        node: other,
-                        class,
-                        epoch,
-                    };
+                    let down = Input::PeerDown { node: other, class, epoch };
                     self.feed(node, down)?;
                 }
             }
@@ -248,8 +227,7 @@ impl World {
     /// What goes this way from now on is lost, and what is on its way too.
     pub(crate) fn cut(&mut self, from: NodeId, to: NodeId) {
         self.cuts.insert((from, to));
-        self.way
-            .retain(|envelope| (envelope.from.node, envelope.to) != (from, to));
+        self.way.retain(|envelope| (envelope.from.node, envelope.to) != (from, to));
     }
 
     pub(crate) fn heal(&mut self) {

@@ -27,17 +27,12 @@ fn figure(recorder: &PrometheusRecorder, name: &str) -> Option<u64> {
 /// Another edge of the node, which makes a backup an hour in the same directory.
 async fn hourly(one: &One, change: impl FnOnce(&mut BackupOptions)) -> Edge {
     let mut backup = BackupOptions::new(one.dir.path().join("backups"));
-    backup.automatic = Some(Automatic {
-        every: Duration::from_secs(3600),
-        keep: 2,
-    });
+    backup.automatic = Some(Automatic { every: Duration::from_secs(3600), keep: 2 });
     change(&mut backup);
     let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Reader });
     options.backup = Some(backup);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-    serve(one.node.clone(), options, listener)
-        .await
-        .expect("edge")
+    serve(one.node.clone(), options, listener).await.expect("edge")
 }
 
 #[tokio::test]
@@ -54,17 +49,10 @@ async fn the_last_success_is_told_at_once_and_after_a_restart() {
 
     let (made, written) = (one.backups(), now - 600);
     let file = File::open(one.dir.path().join("backups").join(&made[0])).expect("file");
-    file.set_modified(UNIX_EPOCH + Duration::from_secs(written))
-        .expect("set");
-    one.node
-        .propose(RouterCommand::Noop)
-        .await
-        .expect("applied");
+    file.set_modified(UNIX_EPOCH + Duration::from_secs(written)).expect("set");
+    one.node.propose(RouterCommand::Noop).await.expect("applied");
     let edge = hourly(&one, |_| {}).await;
-    until("the next", || {
-        figure(&recorder, DUE) == Some(written + 3600)
-    })
-    .await;
+    until("the next", || figure(&recorder, DUE) == Some(written + 3600)).await;
     assert_eq!(figure(&recorder, LAST_SUCCESS), Some(written));
     assert_eq!(one.backups(), made);
     edge.shutdown().await;
@@ -86,10 +74,7 @@ async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it()
     let path = one.dir.path().join(format!("backups/{name}.snapshot"));
     fs::write(&path, "damaged").expect("written");
     let edge = hourly(&one, |_| {}).await;
-    until("its name is taken", || {
-        figure(&recorder, FAILURES) == Some(2)
-    })
-    .await;
+    until("its name is taken", || figure(&recorder, FAILURES) == Some(2)).await;
     edge.shutdown().await;
     assert_eq!(figure(&recorder, LAST_SUCCESS), None);
 
@@ -106,10 +91,7 @@ async fn a_backup_that_is_not_made_is_a_failure_unless_another_member_makes_it()
 
 #[tokio::test]
 async fn automatic_backups_are_made_and_old_ones_deleted() {
-    let automatic = Automatic {
-        every: Duration::from_millis(300),
-        keep: 2,
-    };
+    let automatic = Automatic { every: Duration::from_millis(300), keep: 2 };
     let one = One::start_with(|options| {
         if let Some(backup) = &mut options.backup {
             backup.automatic = Some(automatic);
@@ -117,21 +99,13 @@ async fn automatic_backups_are_made_and_old_ones_deleted() {
     })
     .await;
     let mut client = client(&one).await;
-    client
-        .create_snapshot(create("named", ""))
-        .await
-        .expect("made");
+    client.create_snapshot(create("named", "")).await.expect("made");
     let mut router = one.router(ClientRole::Writer).await;
     let give_up = Instant::now() + Duration::from_secs(30);
     let mut seen = std::collections::BTreeSet::new();
     for number in 0.. {
-        propose(&mut router, sidecar(&format!("shop/{number}")))
-            .await
-            .expect("applied");
-        let files = one
-            .backups()
-            .into_iter()
-            .filter(|name| name.ends_with(".snapshot"));
+        propose(&mut router, sidecar(&format!("shop/{number}"))).await.expect("applied");
+        let files = one.backups().into_iter().filter(|name| name.ends_with(".snapshot"));
         let files: Vec<_> = files.collect();
         assert!(files.contains(&"named.snapshot".to_owned()), "{files:?}");
         assert!(files.len() <= 4, "{files:?}");
@@ -157,12 +131,7 @@ async fn backups_that_are_dated_in_the_future_keep_their_interval() {
         file.expect("file").set_modified(date).expect("set");
         date.duration_since(UNIX_EPOCH).expect("a clock").as_secs()
     };
-    let change = async || {
-        one.node
-            .propose(RouterCommand::Noop)
-            .await
-            .expect("applied")
-    };
+    let change = async || one.node.propose(RouterCommand::Noop).await.expect("applied");
     let edge = hourly(&one, |_| {}).await;
     until("a backup", || figure(&recorder, DUE) == Some(0)).await;
     edge.shutdown().await;
@@ -170,10 +139,7 @@ async fn backups_that_are_dated_in_the_future_keep_their_interval() {
     let written = date_ahead(120);
     change().await;
     let edge = hourly(&one, |_| {}).await;
-    until("the next", || {
-        figure(&recorder, DUE) == Some(written + 3600)
-    })
-    .await;
+    until("the next", || figure(&recorder, DUE) == Some(written + 3600)).await;
     assert_eq!(one.backups().len(), 1);
     edge.shutdown().await;
 

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 use conveyor_raft::backup::{BackupLimits, verify};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, GetUploadRequest,
-    ListSnapshotsRequest, OpenSessionRequest, RestoreSnapshotRequest, SnapshotChunk,
-    StreamSnapshotRequest,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, GetUploadRequest, ListSnapshotsRequest,
+    OpenSessionRequest, RestoreSnapshotRequest, SnapshotChunk, StreamSnapshotRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{RouterCommand, RouterStateMachine, StateMachine};
@@ -27,21 +26,11 @@ use crate::support::backups::{client, failed, fetch, is};
 use crate::support::{One, propose, sidecar};
 
 fn create(id: &str) -> CreateSnapshotRequest {
-    CreateSnapshotRequest {
-        snapshot_id: id.into(),
-        compression: "none".into(),
-    }
+    CreateSnapshotRequest { snapshot_id: id.into(), compression: "none".into() }
 }
 
-async fn chunks(
-    client: &mut BackupClient<Channel>,
-    request: StreamSnapshotRequest,
-) -> Vec<SnapshotChunk> {
-    let mut stream = client
-        .stream_snapshot(request)
-        .await
-        .expect("stream")
-        .into_inner();
+async fn chunks(client: &mut BackupClient<Channel>, request: StreamSnapshotRequest) -> Vec<SnapshotChunk> {
+    let mut stream = client.stream_snapshot(request).await.expect("stream").into_inner();
     let mut chunks = Vec::new();
     while let Some(chunk) = stream.message().await.expect("chunk") {
         assert!(chunk.data.len() <= 256 << 10);
@@ -58,9 +47,7 @@ fn joined(chunks: &[SnapshotChunk]) -> Vec<u8> {
 /// A state of more than one chunk.
 async fn fill(one: &One) {
     let mut router = one.router(ClientRole::Writer).await;
-    propose(&mut router, sidecar("shop/a"))
-        .await
-        .expect("applied");
+    propose(&mut router, sidecar("shop/a")).await.expect("applied");
     for n in 0..3 {
         let command = RouterCommand::CreatePipeline {
             pipeline_id: format!("p-{n}"),
@@ -80,15 +67,8 @@ async fn a_backup_restores_the_same_state() {
     let now = now.expect("metadata").into_inner();
     assert_eq!((now.sidecar_count, now.group_count), (1, 0));
 
-    let made = client
-        .create_snapshot(create("nightly-1"))
-        .await
-        .expect("made")
-        .into_inner();
-    assert_eq!(
-        (made.commit_index, &made.digest),
-        (now.commit_index, &now.digest)
-    );
+    let made = client.create_snapshot(create("nightly-1")).await.expect("made").into_inner();
+    assert_eq!((made.commit_index, &made.digest), (now.commit_index, &now.digest));
     assert_eq!((made.sidecar_count, &made.cluster_id), (1, &now.cluster_id));
 
     let got = chunks(&mut client, fetch("nightly-1", 0)).await;
@@ -108,15 +88,10 @@ async fn a_backup_restores_the_same_state() {
 
     // From an offset on, as after a broken connection; and from the very end.
     let half = file.len() as u64 / 2;
-    assert_eq!(
-        joined(&chunks(&mut client, fetch("nightly-1", half)).await),
-        file[half as usize..]
-    );
+    assert_eq!(joined(&chunks(&mut client, fetch("nightly-1", half)).await), file[half as usize..]);
     let end = chunks(&mut client, fetch("nightly-1", file.len() as u64)).await;
     assert!(end.len() == 1 && end[0].is_last && end[0].data.is_empty());
-    let beyond = client
-        .stream_snapshot(fetch("nightly-1", file.len() as u64 + 1))
-        .await;
+    let beyond = client.stream_snapshot(fetch("nightly-1", file.len() as u64 + 1)).await;
     assert_eq!(beyond.expect_err("beyond").code(), Code::InvalidArgument);
     one.stop().await;
 }
@@ -137,10 +112,7 @@ async fn a_slow_backup_claims_no_later_command_and_is_sent_at_the_same_rate() {
         one.node.propose(sidecar("shop/b")).await.expect("applied")
     });
     let made = made.expect("made").into_inner();
-    assert!(
-        (before..later.index).contains(&made.commit_index),
-        "{made:?}"
-    );
+    assert!((before..later.index).contains(&made.commit_index), "{made:?}");
     assert!(made.timestamp < one.node.applied().time_us / 1000);
     assert_eq!(made.sidecar_count, 1);
     let begun = Instant::now();
@@ -157,34 +129,16 @@ async fn backups_are_listed_by_name_and_names_are_unique() {
     for id in ["b", "a"] {
         client.create_snapshot(create(id)).await.expect("made");
     }
-    let by_server = client
-        .create_snapshot(create(""))
-        .await
-        .expect("made")
-        .into_inner();
+    let by_server = client.create_snapshot(create("")).await.expect("made").into_inner();
     let taken = client.create_snapshot(create("a")).await;
     assert_eq!(taken.expect_err("taken").code(), Code::AlreadyExists);
 
-    let list = client
-        .list_snapshots(ListSnapshotsRequest {})
-        .await
-        .expect("list")
-        .into_inner();
-    let names: Vec<_> = list
-        .snapshots
-        .iter()
-        .map(|it| it.snapshot_id.as_str())
-        .collect();
+    let list = client.list_snapshots(ListSnapshotsRequest {}).await.expect("list").into_inner();
+    let names: Vec<_> = list.snapshots.iter().map(|it| it.snapshot_id.as_str()).collect();
     assert_eq!(names, ["a", by_server.snapshot_id.as_str(), "b"]);
-    assert!(
-        list.snapshots
-            .iter()
-            .all(|it| it.commit_index > 0 && it.term > 0)
-    );
+    assert!(list.snapshots.iter().all(|it| it.commit_index > 0 && it.term > 0));
 
-    let delete = |id: &str| DeleteSnapshotRequest {
-        snapshot_id: id.into(),
-    };
+    let delete = |id: &str| DeleteSnapshotRequest { snapshot_id: id.into() };
     client.delete_snapshot(delete("a")).await.expect("deleted");
     let again = client.delete_snapshot(delete("a")).await;
     assert_eq!(again.expect_err("gone").code(), Code::NotFound);
@@ -199,51 +153,21 @@ async fn backup_names_that_are_paths_are_refused() {
     let mut client = client(&one).await;
     let outside = one.dir.path().join("outside.snapshot");
     fs::write(&outside, "mine").expect("write");
-    for id in [
-        "../outside",
-        "/etc/passwd",
-        "a/b",
-        "..",
-        "a\0",
-        "A",
-        ".x",
-        "a..b",
-    ] {
+    for id in ["../outside", "/etc/passwd", "a/b", "..", "a\0", "A", ".x", "a..b"] {
         let codes = [
+            client.create_snapshot(create(id)).await.err().map(|status| status.code()),
+            client.stream_snapshot(fetch(id, 0)).await.err().map(|status| status.code()),
             client
-                .create_snapshot(create(id))
+                .delete_snapshot(DeleteSnapshotRequest { snapshot_id: id.into() })
                 .await
                 .err()
                 .map(|status| status.code()),
-            client
-                .stream_snapshot(fetch(id, 0))
-                .await
-                .err()
-                .map(|status| status.code()),
-            client
-                .delete_snapshot(DeleteSnapshotRequest {
-                    snapshot_id: id.into(),
-                })
-                .await
-                .err()
-                .map(|status| status.code()),
-            client
-                .get_upload(GetUploadRequest {
-                    snapshot_id: id.into(),
-                })
-                .await
-                .err()
-                .map(|status| status.code()),
+            client.get_upload(GetUploadRequest { snapshot_id: id.into() }).await.err().map(|status| status.code()),
         ];
         assert_eq!(codes, [Some(Code::InvalidArgument); 4], "{id:?}");
     }
     assert_eq!(fs::read_to_string(&outside).expect("still there"), "mine");
-    assert_eq!(
-        fs::read_dir(one.dir.path().join("backups"))
-            .expect("list")
-            .count(),
-        0
-    );
+    assert_eq!(fs::read_dir(one.dir.path().join("backups")).expect("list").count(), 0);
     one.stop().await;
 }
 
@@ -258,17 +182,10 @@ async fn a_damaged_backup_is_listed_as_damaged_and_not_sent() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, &bytes).expect("write");
-    let refused = client
-        .stream_snapshot(fetch("a", 0))
-        .await
-        .expect_err("damaged");
+    let refused = client.stream_snapshot(fetch("a", 0)).await.expect_err("damaged");
     assert_eq!(refused.code(), Code::DataLoss);
     fs::write(&path, &bytes[..middle]).expect("write");
-    let list = client
-        .list_snapshots(ListSnapshotsRequest {})
-        .await
-        .expect("list")
-        .into_inner();
+    let list = client.list_snapshots(ListSnapshotsRequest {}).await.expect("list").into_inner();
     assert_eq!((list.snapshots.len(), list.damaged.len()), (0, 1));
     one.stop().await;
 }
@@ -304,10 +221,7 @@ async fn state_metadata_is_consistent_under_concurrent_writes() {
     while seen.len() < by_tier(50, 200) {
         let now = told().await;
         let state = (now.sidecar_count, now.digest);
-        assert_eq!(
-            *seen.entry(now.commit_index).or_insert(state.clone()),
-            state
-        );
+        assert_eq!(*seen.entry(now.commit_index).or_insert(state.clone()), state);
     }
     stop.store(true, Ordering::Relaxed);
     let mut registered_at = Vec::new();
@@ -347,25 +261,17 @@ async fn backup_refusals_have_reason_advice_and_certainty() {
         validate_only,
         target_cluster_id: cluster.to_owned(),
     };
-    let unknown = DeleteSnapshotRequest {
-        snapshot_id: "b".to_owned(),
-    };
+    let unknown = DeleteSnapshotRequest { snapshot_id: "b".to_owned() };
     let not_found = is(Code::NotFound, "NotFound", false);
     assert_eq!(failed(caller.delete_snapshot(unknown).await), not_found);
-    assert_eq!(
-        failed(caller.stream_snapshot(fetch("b", 0)).await),
-        not_found
-    );
+    assert_eq!(failed(caller.stream_snapshot(fetch("b", 0)).await), not_found);
     let restored = caller.restore_snapshot(check("b", true, "")).await;
     assert_eq!(failed(restored), not_found);
     let taken = caller.create_snapshot(create("a")).await;
     assert_eq!(failed(taken), is(Code::AlreadyExists, "Exists", false));
     let own = one.certs.ca.cluster().to_string();
     let member = caller.restore_snapshot(check("a", false, &own)).await;
-    assert_eq!(
-        failed(member),
-        is(Code::FailedPrecondition, "Refused", false)
-    );
+    assert_eq!(failed(member), is(Code::FailedPrecondition, "Refused", false));
 
     let path = one.dir.path().join("backups/a.snapshot");
     let mut bytes = fs::read(&path).expect("file");
@@ -377,10 +283,7 @@ async fn backup_refusals_have_reason_advice_and_certainty() {
     assert_eq!(failed(restored), damaged);
     fill(&one).await;
     let large = caller.create_snapshot(create("large")).await;
-    assert_eq!(
-        failed(large),
-        is(Code::ResourceExhausted, "TooLarge", false)
-    );
+    assert_eq!(failed(large), is(Code::ResourceExhausted, "TooLarge", false));
     one.stop().await;
 }
 
@@ -397,14 +300,9 @@ async fn every_call_reports_an_unusable_backup_directory() {
         let unusable = is(Code::Internal, "Directory", true);
         let list = caller.list_snapshots(ListSnapshotsRequest {}).await;
         assert_eq!(failed(list), unusable, "{in_its_place}");
-        let delete = DeleteSnapshotRequest {
-            snapshot_id: "a".to_owned(),
-        };
+        let delete = DeleteSnapshotRequest { snapshot_id: "a".to_owned() };
         assert_eq!(failed(caller.delete_snapshot(delete).await), unusable);
-        assert_eq!(
-            failed(caller.stream_snapshot(fetch("a", 0)).await),
-            unusable
-        );
+        assert_eq!(failed(caller.stream_snapshot(fetch("a", 0)).await), unusable);
         assert_eq!(failed(caller.create_snapshot(create("b")).await), unusable);
         let chunk = SnapshotChunk {
             snapshot_id: "c".to_owned(),
@@ -466,9 +364,6 @@ async fn sessions_do_not_change_the_content_of_a_backup() {
     let now = now.expect("metadata").into_inner();
     let made = client.create_snapshot(create("a")).await;
     let made = made.expect("made").into_inner();
-    assert_eq!(
-        (now.commit_index, now.digest),
-        (made.commit_index, made.digest)
-    );
+    assert_eq!((now.commit_index, now.digest), (made.commit_index, made.digest));
     one.stop().await;
 }

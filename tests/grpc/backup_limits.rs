@@ -7,8 +7,8 @@ use conveyor_raft::grpc::{EdgeOptions, detail};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    DeleteSnapshotRequest, GetStateMetadataRequest, GetUploadRequest, Invalid,
-    ListSnapshotsRequest, StreamSnapshotRequest, TriggerSnapshotRequest,
+    DeleteSnapshotRequest, GetStateMetadataRequest, GetUploadRequest, Invalid, ListSnapshotsRequest,
+    StreamSnapshotRequest, TriggerSnapshotRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use tonic::Code;
@@ -29,24 +29,12 @@ async fn every_backup_call_needs_the_operator_role() {
             code(client.get_state_metadata(GetStateMetadataRequest {}).await),
             code(client.create_snapshot(create("a", "")).await),
             code(client.list_snapshots(ListSnapshotsRequest {}).await),
-            code(
-                client
-                    .stream_snapshot(StreamSnapshotRequest::default())
-                    .await,
-            ),
-            code(
-                client
-                    .delete_snapshot(DeleteSnapshotRequest::default())
-                    .await,
-            ),
+            code(client.stream_snapshot(StreamSnapshotRequest::default()).await),
+            code(client.delete_snapshot(DeleteSnapshotRequest::default()).await),
             code(send(&mut client, chunks("a", b"x")).await),
             code(client.restore_snapshot(restore("a", true, "")).await),
             code(client.get_upload(GetUploadRequest::default()).await),
-            code(
-                ClusterClient::new(channel)
-                    .trigger_snapshot(TriggerSnapshotRequest {})
-                    .await,
-            ),
+            code(ClusterClient::new(channel).trigger_snapshot(TriggerSnapshotRequest {}).await),
         ];
         assert_eq!(codes, [Code::PermissionDenied; 9], "{role:?}");
     }
@@ -68,16 +56,9 @@ async fn a_backup_keeps_to_its_rate_limit() {
     fill(&one).await;
     let mut client = client(&one).await;
     let began = Instant::now();
-    client
-        .create_snapshot(create("a", "none"))
-        .await
-        .expect("made");
+    client.create_snapshot(create("a", "none")).await.expect("made");
     // 600 KiB; the first piece goes at once.
-    assert!(
-        began.elapsed() > Duration::from_millis(250),
-        "{:?}",
-        began.elapsed()
-    );
+    assert!(began.elapsed() > Duration::from_millis(250), "{:?}", began.elapsed());
     one.stop().await;
 }
 
@@ -85,10 +66,7 @@ async fn a_backup_keeps_to_its_rate_limit() {
 async fn the_size_limit_holds_for_uploaded_and_created_backups() {
     let one = One::start_with(limited(|limits| limits.max_bytes = 100_000)).await;
     let mut client = client(&one).await;
-    client
-        .create_snapshot(create("small", "none"))
-        .await
-        .expect("made");
+    client.create_snapshot(create("small", "none")).await.expect("made");
     fill(&one).await;
     for compression in ["none", "zstd"] {
         let refused = client.create_snapshot(create("a", compression)).await;

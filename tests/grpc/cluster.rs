@@ -12,11 +12,10 @@ use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, ChangeMembersRequest, ChangeRefused, DeadlinePassed, HandOverRefused, Member,
-    MemberChange, MembershipRequest, NotLeader, OutcomeUnknown, Overloaded, ProposeBatchRequest,
-    ProposeItem, ProposeOutcome, ProposeRequest, ProposeStreamRequest, Role, StatusOfAllRequest,
-    StatusResponse, TransferLeadershipRequest, TriggerSnapshotRequest, member_change::Change,
-    member_status::Answer,
+    Certainty, ChangeMembersRequest, ChangeRefused, DeadlinePassed, HandOverRefused, Member, MemberChange,
+    MembershipRequest, NotLeader, OutcomeUnknown, Overloaded, ProposeBatchRequest, ProposeItem, ProposeOutcome,
+    ProposeRequest, ProposeStreamRequest, Role, StatusOfAllRequest, StatusResponse, TransferLeadershipRequest,
+    TriggerSnapshotRequest, member_change::Change, member_status::Answer,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::quic::certs::GeneratedCerts;
@@ -25,8 +24,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterState, RouterStateMachine,
-    StateMachine,
+    Cluster, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterState, RouterStateMachine, StateMachine,
 };
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
@@ -40,20 +38,12 @@ use crate::support::answer_at;
 use crate::support::{One, certificates, identity};
 
 fn change(wish: Change) -> ChangeMembersRequest {
-    ChangeMembersRequest {
-        changes: vec![MemberChange { change: Some(wish) }],
-        expected_index: None,
-    }
+    ChangeMembersRequest { changes: vec![MemberChange { change: Some(wish) }], expected_index: None }
 }
 
 /// A node that was never started.
 fn stranger() -> Member {
-    Member {
-        node_id: 9,
-        incarnation: "09".repeat(16),
-        address: "127.0.0.1:9".to_owned(),
-        ..Member::default()
-    }
+    Member { node_id: 9, incarnation: "09".repeat(16), address: "127.0.0.1:9".to_owned(), ..Member::default() }
 }
 
 fn pipeline(nth: usize, bytes: usize) -> RouterCommand {
@@ -61,9 +51,7 @@ fn pipeline(nth: usize, bytes: usize) -> RouterCommand {
         pipeline_id: format!("pipeline-{nth}"),
         name: String::new(),
         // Incompressible, so that each entry takes its full size on disk.
-        config: (0..bytes)
-            .map(|at| (at * 31 + nth * 7) as u8 ^ (at >> 8) as u8)
-            .collect(),
+        config: (0..bytes).map(|at| (at * 31 + nth * 7) as u8 ^ (at >> 8) as u8).collect(),
     }
 }
 
@@ -157,19 +145,12 @@ async fn a_pending_change_or_transfer_blocks_the_next_one() {
         let mut cluster = cluster.clone();
         let mut request = Request::new(change(wish));
         request.set_timeout(timeout);
-        tokio::spawn(async move {
-            answer_at(timeout, cluster.change_members(request))
-                .await
-                .map(drop)
-        })
+        tokio::spawn(async move { answer_at(timeout, cluster.change_members(request)).await.map(drop) })
     };
     let first = begun(Change::AddLearner(stranger()), Duration::from_secs(2));
     let at = Instant::now();
     while leader.membership() == leader.committed_membership() {
-        assert!(
-            at.elapsed() < Duration::from_secs(10),
-            "it is in force at once"
-        );
+        assert!(at.elapsed() < Duration::from_secs(10), "it is in force at once");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
     let status = begun(Change::Demote(other), Duration::from_secs(2)).await;
@@ -204,19 +185,12 @@ async fn settled(cluster: &mut ClusterClient<Channel>) -> (u64, Member) {
 }
 
 async fn single_on(data: &Path, certs: &GeneratedCerts, snapshots: SnapshotOptions) -> RaftNode {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let credentials = certs.credentials(1).expect("node 1");
     let node = RaftNode::builder(clusters::patient(1))
         .log(log)
         .snapshots(snapshots)
-        .start(
-            RouterStateMachine::new(),
-            Cluster::single(data.join("log"), credentials),
-        )
+        .start(RouterStateMachine::new(), Cluster::single(data.join("log"), credentials))
         .await
         .map(common::rest::watched)
         .expect("node");
@@ -248,10 +222,7 @@ async fn a_slow_snapshot_ends_the_call_at_its_deadline() {
     let _guard = common::waiting_guard();
     let (dir, certs) = (tempfile::tempdir().expect("a folder"), certificates());
     // Ten MiB at one MiB a second.
-    let slow = SnapshotOptions {
-        write_bytes_per_second: 1 << 20,
-        ..SnapshotOptions::default()
-    };
+    let slow = SnapshotOptions { write_bytes_per_second: 1 << 20, ..SnapshotOptions::default() };
     let node = single_on(dir.path(), &certs, slow).await;
     for nth in 0..10 {
         let proposed = node.propose(pipeline(nth, 1 << 20)).await;
@@ -286,11 +257,7 @@ async fn fill(node: &RaftNode) {
     };
     let mut full = false;
     for nth in 0..2_000 {
-        if node
-            .propose_with(pipeline(nth, 40_000), options)
-            .await
-            .is_err()
-        {
+        if node.propose_with(pipeline(nth, 40_000), options).await.is_err() {
             full = true;
             break;
         }
@@ -312,10 +279,7 @@ async fn membership_changes_are_refused_while_the_disk_is_full() {
     fill(&node).await;
     // What is kept free for changes is used up by them.
     let mut change_me = async |nth: usize| {
-        let moved = Member {
-            client_endpoint: format!("https://{nth}.{}.example:1", "x".repeat(400)),
-            ..me.clone()
-        };
+        let moved = Member { client_endpoint: format!("https://{nth}.{}.example:1", "x".repeat(400)), ..me.clone() };
         cluster.change_members(change(Change::Update(moved))).await
     };
     let mut refused = None;
@@ -346,21 +310,11 @@ async fn membership_changes_are_refused_while_the_disk_is_full() {
 async fn propose_by_each(channel: &Channel, nth: usize) -> [Result<(), Refusal>; 3] {
     let mut router = RouterClient::new(channel.clone());
     let command = || Some(pipeline(nth, 40_000).into());
-    let alone = ProposeRequest {
-        command: command(),
-        ..ProposeRequest::default()
-    };
+    let alone = ProposeRequest { command: command(), ..ProposeRequest::default() };
     let alone = router.propose(alone).await.map(drop);
-    let batch = ProposeBatchRequest {
-        commands: command().into_iter().collect(),
-        ..ProposeBatchRequest::default()
-    };
+    let batch = ProposeBatchRequest { commands: command().into_iter().collect(), ..ProposeBatchRequest::default() };
     let batch = router.propose_batch(batch).await.expect("an outcome");
-    let item = ProposeItem {
-        command: command(),
-        timeout_ms: 500,
-        ..ProposeItem::default()
-    };
+    let item = ProposeItem { command: command(), timeout_ms: 500, ..ProposeItem::default() };
     let stream = tokio_stream::once(ProposeStreamRequest { items: vec![item] });
     let stream = router.propose_stream(stream).await.expect("a stream");
     let told = stream.into_inner().message().await.expect("it goes on");
@@ -428,11 +382,7 @@ async fn proposals_of_every_kind_are_refused_while_the_disk_is_full() {
     disk.grow();
     let begun = Instant::now();
     for nth in 4_000.. {
-        if propose_by_each(&channel, nth)
-            .await
-            .iter()
-            .all(Result::is_ok)
-        {
+        if propose_by_each(&channel, nth).await.iter().all(Result::is_ok) {
             break;
         }
         assert!(begun.elapsed() < Duration::from_secs(30), "there is room");
@@ -504,16 +454,12 @@ impl Mixed {
         let places = clusters::Places::new(3);
         let start = async |id| {
             let cluster = three::cluster(&places, id);
-            let node =
-                RaftNode::new(clusters::patient(id), RouterStateMachine::new(), cluster).await;
+            let node = RaftNode::new(clusters::patient(id), RouterStateMachine::new(), cluster).await;
             common::rest::watched(node.expect("starts"))
         };
         let nodes = [start(1).await, start(2).await];
         let hangs = Arc::new(AtomicBool::new(false));
-        let machine = Hanging {
-            inner: RouterStateMachine::new(),
-            hangs: Arc::clone(&hangs),
-        };
+        let machine = Hanging { inner: RouterStateMachine::new(), hangs: Arc::clone(&hangs) };
         let third = RaftNode::new(clusters::patient(3), machine, three::cluster(&places, 3)).await;
         let (edge, channel) = edge_of(&places.certs, &nodes[0], ClientRole::Reader).await;
         Self {
@@ -610,10 +556,7 @@ async fn status_of_all_includes_a_hanging_and_a_stopped_node() {
     mixed.nodes[1].shutdown().await;
     let told = mixed.all_with(&[1, 3]).await;
     let why = told[&2].as_ref().expect_err("it is gone");
-    assert!(
-        why.contains("connection") || why.contains("in time"),
-        "{why}"
-    );
+    assert!(why.contains("connection") || why.contains("in time"), "{why}");
     mixed.edge.shutdown().await;
     mixed.nodes[0].shutdown().await;
     mixed.third.shutdown().await;

@@ -6,13 +6,11 @@ use std::path::Path;
 use conveyor_raft::ReadConsistency::AtLeast;
 use conveyor_raft::RouterCommand::Noop;
 use conveyor_raft::client::{Client, ClientError, ClientOptions, Session, WatchNews, Watcher};
-use conveyor_raft::grpc::{
-    Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail,
-};
+use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    CloseSessionRequest, InSession, KeepAliveRequest, NotLeader, OpenSessionRequest,
-    ProposeBatchRequest, ProposeRequest, ProposeStreamRequest, SessionRefused,
+    CloseSessionRequest, InSession, KeepAliveRequest, NotLeader, OpenSessionRequest, ProposeBatchRequest,
+    ProposeRequest, ProposeStreamRequest, SessionRefused,
 };
 use conveyor_raft::quic::certs::generate;
 use conveyor_raft::wal::LogOptions;
@@ -47,9 +45,7 @@ impl Served {
         let empty = || Ok(RouterStateMachine::new());
         let edge = match service {
             Service::Router => builder.serve(node.clone(), socket),
-            Service::Machine => {
-                builder.serve_machine(node.clone(), socket, empty, |_, _| Ok(Vec::new()))
-            }
+            Service::Machine => builder.serve_machine(node.clone(), socket, empty, |_, _| Ok(Vec::new())),
         };
         let edge = edge.expect("it serves");
         Self { node, edge }
@@ -65,31 +61,16 @@ impl Served {
         let channel = connect(&self.edge.address().to_string(), None).await;
         let mut router = RouterClient::new(channel.expect("channel"));
         let (seq, floor, forward) = (1, 1, false);
-        let at = Some(InSession {
-            session,
-            seq,
-            floor,
-        });
-        let one = ProposeRequest {
-            command: Some(Noop.into()),
-            session: at,
-            ..Default::default()
-        };
-        let batch = ProposeBatchRequest {
-            commands: vec![Noop.into()],
-            session: at,
-            forward,
-        };
+        let at = Some(InSession { session, seq, floor });
+        let one = ProposeRequest { command: Some(Noop.into()), session: at, ..Default::default() };
+        let batch = ProposeBatchRequest { commands: vec![Noop.into()], session: at, forward };
         let stream = tokio_stream::empty::<ProposeStreamRequest>();
         let keep = KeepAliveRequest { session, forward };
         let close = CloseSessionRequest { session, forward };
         [
             router.propose(with(founding, one)).await.map(drop),
             router.propose_batch(with(founding, batch)).await.map(drop),
-            router
-                .propose_stream(with(founding, stream))
-                .await
-                .map(drop),
+            router.propose_stream(with(founding, stream)).await.map(drop),
             router.keep_alive(with(founding, keep)).await.map(drop),
             router.close_session(with(founding, close)).await.map(drop),
         ]
@@ -103,19 +84,14 @@ impl Served {
 
 fn with<T>(founding: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request
-        .metadata_mut()
-        .insert(KEY, founding.parse().expect("ASCII"));
+    request.metadata_mut().insert(KEY, founding.parse().expect("ASCII"));
     request
 }
 
 async fn propose(session: &Session, service: Service) -> Result<(), ClientError> {
     match service {
         Service::Router => session.propose(Noop).await.map(drop),
-        Service::Machine => session
-            .propose_to::<RouterStateMachine>(&Noop)
-            .await
-            .map(drop),
+        Service::Machine => session.propose_to::<RouterStateMachine>(&Noop).await.map(drop),
     }
 }
 
@@ -250,10 +226,7 @@ async fn a_call_is_refused_as_expired_only_if_it_names_another_founding() {
 #[tokio::test]
 async fn a_node_that_has_yet_to_join_ends_no_session() {
     let _guard = waiting_guard();
-    let (certs, dir) = (
-        generate("test", &[1, 2], &[]).expect("certificates"),
-        folder(),
-    );
+    let (certs, dir) = (generate("test", &[1, 2], &[]).expect("certificates"), folder());
     let socket = dir.path().join("edge");
     let member = Served::at(&socket, single_node(&certs, &dir).await, Service::Router);
     let absent = UdpSocket::bind("127.0.0.1:0").expect("a port");
@@ -263,11 +236,7 @@ async fn a_node_that_has_yet_to_join_ends_no_session() {
         "127.0.0.1:0".parse().expect("an address"),
         [(1, absent.local_addr().expect("bound").to_string())],
     );
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let blank = RaftNode::builder(patient(2)).log(log);
     let blank = blank.start(RouterStateMachine::new(), cluster).await;
     let other = dir.path().join("other");
@@ -292,10 +261,7 @@ async fn a_node_that_has_yet_to_join_ends_no_session() {
 /// The next event other than progress, in words.
 async fn watched_event(watcher: &mut Watcher) -> String {
     loop {
-        match in_time("an event", watcher.next())
-            .await
-            .expect("it goes on")
-        {
+        match in_time("an event", watcher.next()).await.expect("it goes on") {
             WatchNews::State { records, .. } => return format!("{} records", records.len()),
             WatchNews::Changes(entry) => return entry.changes[0].key.clone(),
             WatchNews::Reset { .. } => return "reset".to_owned(),

@@ -63,13 +63,9 @@ async fn a_node_that_is_cut_off_sends_clients_away_but_answers_for_itself() {
     }
     let endpoint = format!("http://{}", edge.address());
     let channel = async || connect(&endpoint, None).await.expect("a channel");
-    let status = ClusterClient::new(channel().await)
-        .status(StatusRequest::default())
-        .await;
+    let status = ClusterClient::new(channel().await).status(StatusRequest::default()).await;
     assert_eq!(status.expect("a status").get_ref().node_id, lone);
-    let read = RouterClient::new(channel().await)
-        .summary(SummaryRequest::default())
-        .await;
+    let read = RouterClient::new(channel().await).summary(SummaryRequest::default()).await;
     read.expect("a local read");
 }
 
@@ -79,9 +75,7 @@ async fn a_call_in_progress_outlasts_the_maximum_age_of_its_connection() {
     let edge = edge(cluster.node(1), Some(Duration::from_secs(1))).await;
     let (mut client, _connection) = client(&edge).await;
     let request = call("Summary", "application/grpc").body(());
-    let (answer, mut body) = client
-        .send_request(request.expect("valid"), false)
-        .expect("sent");
+    let (answer, mut body) = client.send_request(request.expect("valid"), false).expect("sent");
     until_sent_away(&client).await;
     body.send_data(vec![0; 5].into(), true).expect("sent");
     let message = answer.await.expect("an answer").into_body().data().await;
@@ -104,9 +98,7 @@ async fn other_protocols_and_missed_deadlines_get_the_statuses_that_grpc_prescri
         // The message never comes.
         let request = request.header("grpc-timeout", "1m").body(());
         client = client.ready().await.expect("the connection goes on");
-        let (answer, _body) = client
-            .send_request(request.expect("valid"), false)
-            .expect("sent");
+        let (answer, _body) = client.send_request(request.expect("valid"), false).expect("sent");
         let answer = answer.await.expect("an answer");
         assert_eq!(answer.status(), http);
         assert_eq!(answer.headers()["grpc-status"], grpc);

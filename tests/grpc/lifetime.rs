@@ -26,19 +26,13 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
     let before = tasks();
     for is_dropped in [false, true] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
-        let edge = serve(node.clone(), options.clone(), listener)
-            .await
-            .expect("edge");
+        let edge = serve(node.clone(), options.clone(), listener).await.expect("edge");
         let caller = identity(&certs, &certs.operator);
         let channel = connect(&format!("https://{}", edge.address()), Some(&caller)).await;
         let channel = channel.expect("channel");
-        let watch = RouterClient::new(channel.clone())
-            .watch(WatchRequest::default())
-            .await;
+        let watch = RouterClient::new(channel.clone()).watch(WatchRequest::default()).await;
         let mut watch = watch.expect("a watch").into_inner();
-        let health = HealthClient::new(channel.clone())
-            .watch(HealthCheckRequest::default())
-            .await;
+        let health = HealthClient::new(channel.clone()).watch(HealthCheckRequest::default()).await;
         let mut health = health.expect("a watch").into_inner();
         let mut status = async || {
             let next = timeout(TIMEOUT, health.message()).await.expect("in time");
@@ -49,10 +43,7 @@ async fn an_edge_that_is_shut_down_or_dropped_leaves_no_call_and_no_task() {
         if is_dropped {
             // Only the end of its connection ends this call.
             upload = Some(Call::UploadSnapshot.begin(&channel).await);
-            until("an upload", || {
-                node.in_use()().contains(&("backup jobs", 1))
-            })
-            .await;
+            until("an upload", || node.in_use()().contains(&("backup jobs", 1))).await;
             drop(edge);
         } else {
             edge.shutdown().await;

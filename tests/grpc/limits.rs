@@ -3,14 +3,10 @@
 use std::time::{Duration, Instant};
 
 use conveyor_raft::RouterCommand;
-use conveyor_raft::grpc::{
-    ConnectError, Edge, EdgeLimits, EdgeOptions, EdgeSecurity, Role, connect, serve,
-};
+use conveyor_raft::grpc::{ConnectError, Edge, EdgeLimits, EdgeOptions, EdgeSecurity, Role, connect, serve};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{
-    CreateSnapshotRequest, ProposeRequest, ProposeResponse, SummaryRequest, WatchRequest,
-};
+use conveyor_raft::proto::{CreateSnapshotRequest, ProposeRequest, ProposeResponse, SummaryRequest, WatchRequest};
 use conveyor_raft::quic::ClientRole;
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -53,10 +49,7 @@ async fn connections_over_the_limit_are_refused_until_one_ends() {
         // Connections are refused before the handshake.
         for _ in 0..3 {
             let refused = connect(&one.endpoint(), Some(&caller)).await;
-            assert!(
-                matches!(refused, Err(ConnectError::Unreachable { .. })),
-                "{refused:?}"
-            );
+            assert!(matches!(refused, Err(ConnectError::Unreachable { .. })), "{refused:?}");
         }
         for channel in &both {
             summary(channel).await.expect("it goes on");
@@ -87,10 +80,7 @@ async fn calls_over_the_stream_limit_wait_without_delaying_other_connections() {
         summary(&other).await.expect("it goes on");
         drop(watches.pop());
         let ended = tokio::time::timeout(TIMEOUT, fourth).await;
-        ended
-            .expect("in time")
-            .expect("joined")
-            .expect("there is room again");
+        ended.expect("in time").expect("joined").expect("there is room again");
     }
     drop(watches);
     one.stop().await;
@@ -127,10 +117,7 @@ async fn assert_others_are_served(one: &One) {
 
 /// The gRPC message of a request that registers a sidecar.
 fn registration(sidecar_id: &str) -> Vec<u8> {
-    let request = ProposeRequest {
-        command: Some(sidecar(sidecar_id).into()),
-        ..ProposeRequest::default()
-    };
+    let request = ProposeRequest { command: Some(sidecar(sidecar_id).into()), ..ProposeRequest::default() };
     let mut message = vec![0, 0, 0, 0, request.encoded_len() as u8];
     message.extend(request.encode_to_vec());
     message
@@ -203,12 +190,7 @@ impl Rude {
             let mut body = vec![0; length as usize];
             self.0.read_exact(&mut body).await.ok()?;
             let stream = u32::from_be_bytes(head[5..].try_into().ok()?);
-            Some(Frame {
-                kind: head[3],
-                flags: head[4],
-                stream,
-                body,
-            })
+            Some(Frame { kind: head[3], flags: head[4], stream, body })
         };
         let next = tokio::time::timeout(TIMEOUT, next).await;
         next.expect("a word in time")
@@ -226,11 +208,7 @@ fn headers(method: &str) -> Vec<u8> {
     let path = format!("/conveyor.raft.v1.Router/{method}");
     // `:method: POST` and `:scheme: http` have numbers; names of the others too.
     let mut block = vec![0x83, 0x86];
-    for (name, value) in [
-        (&[0x04][..], path.as_str()),
-        (&[0x01], "localhost"),
-        (&[0x0f, 0x10], "application/grpc"),
-    ] {
+    for (name, value) in [(&[0x04][..], path.as_str()), (&[0x01], "localhost"), (&[0x0f, 0x10], "application/grpc")] {
         block.extend(name);
         block.push(value.len() as u8);
         block.extend(value.as_bytes());
@@ -274,15 +252,7 @@ async fn streams_over_the_offered_limit_are_refused() {
 async fn a_proposal_is_applied_once_however_its_request_is_cut_or_delayed() {
     let one = One::start().await;
     let edge = plain(&one, 8).await;
-    let cuts = [
-        (0, 0),
-        (3, 0),
-        (5, 0),
-        (9, 0),
-        (0, 60),
-        (5, 60),
-        (usize::MAX, 60),
-    ];
+    let cuts = [(0, 0), (3, 0), (5, 0), (9, 0), (0, 60), (5, 60), (usize::MAX, 60)];
     for (nth, (cut, pause_ms)) in cuts.into_iter().enumerate() {
         let message = registration(&format!("s{nth}"));
         let (first, second) = message.split_at(cut.min(message.len()));
@@ -340,21 +310,11 @@ async fn roles_and_sizes_hold_on_both_ways_of_a_proposal() {
         if is_compressed {
             router = router.send_compressed(CompressionEncoding::Gzip);
         }
-        let request = ProposeRequest {
-            command: Some(command.into()),
-            ..ProposeRequest::default()
-        };
-        router
-            .propose(request)
-            .await
-            .err()
-            .map_or(Code::Ok, |it| it.code())
+        let request = ProposeRequest { command: Some(command.into()), ..ProposeRequest::default() };
+        router.propose(request).await.err().map_or(Code::Ok, |it| it.code())
     };
-    let large = RouterCommand::CreatePipeline {
-        pipeline_id: "large".to_owned(),
-        name: String::new(),
-        config: noise(1, 2000),
-    };
+    let large =
+        RouterCommand::CreatePipeline { pipeline_id: "large".to_owned(), name: String::new(), config: noise(1, 2000) };
     for is_compressed in [false, true] {
         for (role, command, expected) in [
             (ClientRole::Writer, sidecar("a"), Code::Ok),
@@ -377,20 +337,10 @@ async fn a_deadline_ends_a_call_on_both_ways_while_the_node_hangs() {
     held.hold().await;
     let mut client = Rude::connect(&edge).await;
     for (stream, way) in [(1, &b""[..]), (3, b"\x00\x0dgrpc-encoding\x04gzip")] {
-        let block = [
-            &headers("Propose"),
-            &b"\x00\x0cgrpc-timeout\x0350m"[..],
-            way,
-        ]
-        .concat();
+        let block = [&headers("Propose"), &b"\x00\x0cgrpc-timeout\x0350m"[..], way].concat();
         let mut call = frame(HEADERS, END_HEADERS, stream, &block);
         // The command `Noop`.
-        call.extend(frame(
-            DATA,
-            END_STREAM,
-            stream,
-            &[0, 0, 0, 0, 4, 0x0a, 2, 0x0a, 0],
-        ));
+        call.extend(frame(DATA, END_STREAM, stream, &[0, 0, 0, 0, 4, 0x0a, 2, 0x0a, 0]));
         let begun = Instant::now();
         client.0.write_all(&call).await.expect("sent");
         let end = loop {
@@ -429,12 +379,7 @@ async fn a_rapid_reset_attack_closes_the_connection() {
     // In one write, so that all are there before the first is taken; it may end in the middle of that.
     let mut all = Vec::new();
     for stream in (1..2000).step_by(2) {
-        all.extend(frame(
-            HEADERS,
-            END_HEADERS,
-            stream,
-            &headers("ProposeStream"),
-        ));
+        all.extend(frame(HEADERS, END_HEADERS, stream, &headers("ProposeStream")));
         all.extend(frame(RST_STREAM, 0, stream, &CANCEL));
     }
     let _ = rude.0.write_all(&all).await;
@@ -445,10 +390,7 @@ async fn a_rapid_reset_attack_closes_the_connection() {
         }
     }
     // An end of the connection without a word would do; with one, it is this.
-    assert!(
-        ended.is_none_or(|code| code == ENHANCE_YOUR_CALM),
-        "{ended:?}"
-    );
+    assert!(ended.is_none_or(|code| code == ENHANCE_YOUR_CALM), "{ended:?}");
     println!("cut off with {ended:?}");
     assert_others_are_served(&one).await;
     stop_plain(one, edge, rude).await;
@@ -476,9 +418,7 @@ async fn too_large_headers_are_refused_and_the_connection_stays() {
 #[tokio::test]
 async fn endless_headers_close_the_connection() {
     let (one, edge, mut rude) = start_plain(8).await;
-    rude.send(HEADERS, 0, 1, &headers("Summary"))
-        .await
-        .expect("sent");
+    rude.send(HEADERS, 0, 1, &headers("Summary")).await.expect("sent");
     // Literal headers of 8 KiB each, 64 MiB of them unless it is cut off.
     let mut piece = b"\x00\x01x\x7f\x81\x3f".to_vec();
     piece.extend([b'x'; 8192]);
@@ -620,9 +560,7 @@ async fn a_client_that_falls_silent_at_any_step_is_disconnected() {
 #[tokio::test]
 async fn a_shutdown_waits_3_s_for_a_call_that_does_not_end() {
     let (one, edge, mut rude) = start_plain(8).await;
-    let sent = rude
-        .send(HEADERS, END_HEADERS, 1, &headers("Summary"))
-        .await;
+    let sent = rude.send(HEADERS, END_HEADERS, 1, &headers("Summary")).await;
     sent.expect("sent");
     rude.ping().await;
     tokio::time::pause();
@@ -642,10 +580,7 @@ async fn connecting_to_a_silent_server_fails_after_5_s() {
     let caller = identity(&certs, &certs.operator);
     let begun = tokio::time::Instant::now();
     let failed = tokio::time::timeout(TIMEOUT, connect(&endpoint, Some(&caller))).await;
-    assert!(
-        matches!(failed, Ok(Err(ConnectError::Unreachable { .. }))),
-        "{failed:?}"
-    );
+    assert!(matches!(failed, Ok(Err(ConnectError::Unreachable { .. }))), "{failed:?}");
     assert_eq!(begun.elapsed().as_secs(), 5);
 }
 
@@ -672,10 +607,7 @@ async fn every_way_to_end_a_call_frees_its_budget() {
         };
         one.node.propose(large).await.expect("applied");
     }
-    let create = CreateSnapshotRequest {
-        snapshot_id: "a".to_owned(),
-        ..CreateSnapshotRequest::default()
-    };
+    let create = CreateSnapshotRequest { snapshot_id: "a".to_owned(), ..CreateSnapshotRequest::default() };
     let mut backup = BackupClient::new(operator.clone());
     backup.create_snapshot(create).await.expect("made");
     for call in Call::ALL {
@@ -687,10 +619,7 @@ async fn every_way_to_end_a_call_frees_its_budget() {
             let held = call.begin(&channel).await;
             let in_use = one.node.in_use();
             let begun = Instant::now();
-            while !in_use()
-                .iter()
-                .any(|(what, used)| *what == call.holds() && *used > 0)
-            {
+            while !in_use().iter().any(|(what, used)| *what == call.holds() && *used > 0) {
                 assert!(begun.elapsed() < TIMEOUT, "{call:?} holds nothing");
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }

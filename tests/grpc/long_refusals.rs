@@ -6,9 +6,7 @@ use std::future::ready;
 use bytes::Bytes;
 use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
-use conveyor_raft::grpc::{
-    Code, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect,
-};
+use conveyor_raft::grpc::{Code, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect};
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine};
 use http_body_util::{BodyExt, Empty};
@@ -49,10 +47,7 @@ impl SerdeStateMachine for Count {
 
 #[track_caller]
 fn assert_cut(text: &str) {
-    assert!(
-        text.contains("no such thing") && text.ends_with("..."),
-        "{text}"
-    );
+    assert!(text.contains("no such thing") && text.ends_with("..."), "{text}");
     assert!(text.len() <= 1024, "{} bytes", text.len());
 }
 

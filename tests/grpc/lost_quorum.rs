@@ -7,10 +7,9 @@ use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, ChangeMembersRequest, CloseSessionRequest, DeadlinePassed, KeepAliveRequest, Member,
-    MemberChange, MembershipRequest, NotAppended, NotLeader, OpenSessionRequest, OutcomeUnknown,
-    Overloaded, ProposeBatchRequest, ProposeItem, ProposeRequest, ProposeStreamRequest,
-    TransferLeadershipRequest, member_change::Change,
+    Certainty, ChangeMembersRequest, CloseSessionRequest, DeadlinePassed, KeepAliveRequest, Member, MemberChange,
+    MembershipRequest, NotAppended, NotLeader, OpenSessionRequest, OutcomeUnknown, Overloaded, ProposeBatchRequest,
+    ProposeItem, ProposeRequest, ProposeStreamRequest, TransferLeadershipRequest, member_change::Change,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{RaftConfig, RaftNode, RouterCommand};
@@ -41,11 +40,7 @@ async fn patient() -> Three {
 }
 
 fn pipeline(id: &str, bytes: usize) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: id.to_owned(),
-        name: String::new(),
-        config: vec![b'x'; bytes],
-    }
+    RouterCommand::CreatePipeline { pipeline_id: id.to_owned(), name: String::new(), config: vec![b'x'; bytes] }
 }
 
 /// A request that the caller waits for during the given time.
@@ -55,15 +50,8 @@ fn within<T>(timeout: Duration, message: T) -> Request<T> {
     request
 }
 
-async fn propose(
-    channel: &Channel,
-    timeout: Duration,
-    command: RouterCommand,
-) -> Result<(), Status> {
-    let message = ProposeRequest {
-        command: Some(command.into()),
-        ..ProposeRequest::default()
-    };
+async fn propose(channel: &Channel, timeout: Duration, command: RouterCommand) -> Result<(), Status> {
+    let message = ProposeRequest { command: Some(command.into()), ..ProposeRequest::default() };
     let mut router = RouterClient::new(channel.clone());
     router.propose(within(timeout, message)).await.map(drop)
 }
@@ -100,19 +88,10 @@ async fn item(channel: &Channel, timeout: Duration, command: RouterCommand) -> O
 }
 
 async fn change_members(channel: &Channel, timeout: Duration) -> Result<(), Status> {
-    let stranger = Member {
-        node_id: 9,
-        incarnation: "09".repeat(16),
-        address: "127.0.0.1:9".to_owned(),
-        ..Member::default()
-    };
-    let wish = MemberChange {
-        change: Some(Change::AddLearner(stranger)),
-    };
-    let message = ChangeMembersRequest {
-        changes: vec![wish],
-        expected_index: None,
-    };
+    let stranger =
+        Member { node_id: 9, incarnation: "09".repeat(16), address: "127.0.0.1:9".to_owned(), ..Member::default() };
+    let wish = MemberChange { change: Some(Change::AddLearner(stranger)) };
+    let message = ChangeMembersRequest { changes: vec![wish], expected_index: None };
     let mut cluster = ClusterClient::new(channel.clone());
     let changed = cluster.change_members(within(timeout, message)).await;
     changed.map(drop)
@@ -190,10 +169,7 @@ async fn commands_appended_before_the_majority_is_lost_have_an_unknown_outcome()
     let refused = refused.expect_err("it leads no more");
     assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
     let told: NotLeader = detail(&refused).expect("detail");
-    assert_eq!(
-        (told.leader_id, told.certainty()),
-        (0, Certainty::NotApplied)
-    );
+    assert_eq!((told.leader_id, told.certainty()), (0, Certainty::NotApplied));
     assert!(refused.message().contains("try again in a moment"));
     edge.shutdown().await;
     leader.shutdown().await;
@@ -213,9 +189,7 @@ async fn proposals_during_a_transfer_end_at_their_deadline_as_not_appended() {
     let transferring = tokio::spawn(async move {
         let begun = Instant::now();
         let to = within(Duration::from_secs(2), TransferLeadershipRequest { to });
-        let ended = answer_at(Duration::from_secs(2), cluster.transfer_leadership(to))
-            .await
-            .map(drop);
+        let ended = answer_at(Duration::from_secs(2), cluster.transfer_leadership(to)).await.map(drop);
         (ended, begun.elapsed())
     });
     // The transfer begins in a moment; commands before it are appended and end with an unknown outcome.
@@ -300,9 +274,7 @@ fn retry_after(status: &Status) -> Duration {
 fn is_overload(outcome: &Outcome) -> bool {
     match outcome {
         Outcome::Overloaded(it) => {
-            it.certainty() == Certainty::NotApplied
-                && it.retry_after_ms > 0
-                && !it.budget.is_empty()
+            it.certainty() == Certainty::NotApplied && it.retry_after_ms > 0 && !it.budget.is_empty()
         }
         _ => false,
     }
@@ -331,10 +303,7 @@ async fn an_overloaded_leader_refuses_every_call_with_a_retry_delay() {
     assert!(is_overload(&outcomes[0]), "{outcomes:?}");
     // It would fit, and is not to overtake; or it came together with the other, and was refused with it.
     let behind = &outcomes[1];
-    assert!(
-        matches!(behind, Outcome::NotAppended(_)) || is_overload(behind),
-        "{outcomes:?}"
-    );
+    assert!(matches!(behind, Outcome::NotAppended(_)) || is_overload(behind), "{outcomes:?}");
     let outcome = item(&channel, LONG, pipeline("d", LARGE)).await;
     assert!(is_overload(&outcome), "{outcome:?}");
     edge.shutdown().await;
@@ -349,15 +318,9 @@ async fn a_follower_answers_proposals_and_session_calls_with_the_leader() {
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel.clone());
     let opened = router.open_session(OpenSessionRequest::default()).await;
-    let kept = router.keep_alive(KeepAliveRequest {
-        session: 1,
-        forward: false,
-    });
+    let kept = router.keep_alive(KeepAliveRequest { session: 1, forward: false });
     let kept = kept.await;
-    let closed = router.close_session(CloseSessionRequest {
-        session: 1,
-        forward: false,
-    });
+    let closed = router.close_session(CloseSessionRequest { session: 1, forward: false });
     let closed = closed.await;
     for (call, ended) in [
         ("Propose", propose(&channel, LONG, pipeline("a", 1)).await),

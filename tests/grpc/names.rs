@@ -22,10 +22,7 @@ fn characters_that_cannot_be_seen_are_named() {
         ("a\u{e0041}", "U+E0041"),
     ] {
         let error = sidecar(id).validate_names().expect_err(id);
-        assert!(
-            error.field == "sidecar_id" && error.why.contains(words),
-            "{error}"
-        );
+        assert!(error.field == "sidecar_id" && error.why.contains(words), "{error}");
     }
     for id in ["shop/mask-0", "my orders", "größe", "注文", "طلبات"] {
         sidecar(id).validate_names().expect(id);
@@ -34,22 +31,11 @@ fn characters_that_cannot_be_seen_are_named() {
 
 #[test]
 fn endpoints_are_addresses() {
-    let checked =
-        |endpoint| RouterCommand::register_service("a", "sink", endpoint).validate_names();
-    for good in [
-        "",
-        "a.svc:1",
-        "[fd00::7]:80",
-        "fd00::7:50053",
-        "a:80/mask",
-        "https://a",
-        "unix:/run/a",
-    ] {
+    let checked = |endpoint| RouterCommand::register_service("a", "sink", endpoint).validate_names();
+    for good in ["", "a.svc:1", "[fd00::7]:80", "fd00::7:50053", "a:80/mask", "https://a", "unix:/run/a"] {
         checked(good).expect(good);
     }
-    for bad in [
-        "nonsense", "a:", ":80", "a:http", "a:65536", "a b:1", "a:1 ", "http://", "unix:",
-    ] {
+    for bad in ["nonsense", "a:", ":80", "a:http", "a:65536", "a b:1", "a:1 ", "http://", "unix:"] {
         assert_eq!(checked(bad).expect_err(bad).field, "endpoint");
     }
 }
@@ -58,17 +44,9 @@ fn endpoints_are_addresses() {
 async fn every_way_to_propose_refuses_them_and_old_records_can_be_removed() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let frequent = RouterCommand::CommitSourceOffset {
-        source_id: "a ".into(),
-        partition: 0,
-        offset: 1,
-        rewind: false,
-    };
+    let frequent = RouterCommand::CommitSourceOffset { source_id: "a ".into(), partition: 0, offset: 1, rewind: false };
     let odd = [sidecar("a "), frequent];
-    for (command, exists) in odd
-        .into_iter()
-        .flat_map(|it| [(it.clone(), false), (it, true)])
-    {
+    for (command, exists) in odd.into_iter().flat_map(|it| [(it.clone(), false), (it, true)]) {
         if exists {
             one.node.propose(command.clone()).await.expect("applied");
         }
@@ -79,16 +57,8 @@ async fn every_way_to_propose_refuses_them_and_old_records_can_be_removed() {
             commands: vec![command.clone().into()],
             ..ProposeBatchRequest::default()
         });
-        let batch = batch
-            .await
-            .expect("answered")
-            .into_inner()
-            .outcomes
-            .remove(0);
-        let items = vec![ProposeItem {
-            command: Some(command.into()),
-            ..ProposeItem::default()
-        }];
+        let batch = batch.await.expect("answered").into_inner().outcomes.remove(0);
+        let items = vec![ProposeItem { command: Some(command.into()), ..ProposeItem::default() }];
         let stream = router.propose_stream(tokio_stream::iter([ProposeStreamRequest { items }]));
         let answer = stream.await.expect("open").into_inner().message().await;
         let streamed = answer.expect("answered").expect("one").outcomes.remove(0);

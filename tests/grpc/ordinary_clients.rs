@@ -21,14 +21,9 @@ async fn compressed_requests_are_served_within_the_limit_on_their_size() {
     let channel = one.channel(ClientRole::Writer).await;
     for encoding in [CompressionEncoding::Gzip, CompressionEncoding::Deflate] {
         let mut router = RouterClient::new(channel.clone()).send_compressed(encoding);
-        let request = |command: RouterCommand| ProposeRequest {
-            command: Some(command.into()),
-            ..ProposeRequest::default()
-        };
-        router
-            .propose(request(sidecar("a")))
-            .await
-            .expect("applied");
+        let request =
+            |command: RouterCommand| ProposeRequest { command: Some(command.into()), ..ProposeRequest::default() };
+        router.propose(request(sidecar("a"))).await.expect("applied");
         let large = RouterCommand::CreatePipeline {
             pipeline_id: "large".to_owned(),
             name: String::new(),
@@ -39,20 +34,11 @@ async fn compressed_requests_are_served_within_the_limit_on_their_size() {
         for named in ["65536", "edge.max_message_bytes"] {
             assert!(refused.message().contains(named), "{refused}");
         }
-        router
-            .watch(WatchRequest::default())
-            .await
-            .expect("a watch");
+        router.watch(WatchRequest::default()).await.expect("a watch");
         let mut cluster = ClusterClient::new(channel.clone()).send_compressed(encoding);
-        cluster
-            .status(StatusRequest::default())
-            .await
-            .expect("a status");
+        cluster.status(StatusRequest::default()).await.expect("a status");
         let mut health = HealthClient::new(channel.clone()).send_compressed(encoding);
-        health
-            .check(HealthCheckRequest::default())
-            .await
-            .expect("an answer");
+        health.check(HealthCheckRequest::default()).await.expect("an answer");
         #[cfg(feature = "conveyor")]
         {
             use conveyor_raft::proto::conveyor_etl::router::GetClusterStatusRequest;
@@ -75,16 +61,10 @@ async fn reflection_answers_under_its_earlier_name() {
     let mut client = ServerReflectionClient::new(one.channel(ClientRole::Reader).await);
     let answers = client.server_reflection_info(tokio_stream::once(request));
     let answer = answers.await.expect("served").into_inner().message().await;
-    let answer = answer
-        .expect("an answer")
-        .and_then(|it| it.message_response);
+    let answer = answer.expect("an answer").and_then(|it| it.message_response);
     let Some(MessageResponse::ListServicesResponse(list)) = answer else {
         panic!("{answer:?}");
     };
-    assert!(
-        list.service
-            .iter()
-            .any(|it| it.name == "conveyor.raft.v1.Router")
-    );
+    assert!(list.service.iter().any(|it| it.name == "conveyor.raft.v1.Router"));
     one.stop().await;
 }

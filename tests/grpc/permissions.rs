@@ -7,9 +7,7 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::Role;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{
-    self, Certainty, ProposeBatchRequest, ProposeItem, ProposeStreamRequest,
-};
+use conveyor_raft::proto::{self, Certainty, ProposeBatchRequest, ProposeItem, ProposeStreamRequest};
 use conveyor_raft::quic::ClientRole;
 use prost_reflect::DescriptorPool;
 use tonic::transport::Channel;
@@ -23,26 +21,10 @@ use crate::support::{One, propose};
 const NEEDED: [(Option<Role>, &str, &[&str]); 8] = [
     // Probes have no certificate.
     (None, "grpc.health.v1.Health", &["Check", "Watch"]),
-    (
-        Some(Role::Reader),
-        "grpc.reflection.v1.ServerReflection",
-        &["ServerReflectionInfo"],
-    ),
-    (
-        Some(Role::Reader),
-        "conveyor.raft.v1.Cluster",
-        &["Status", "StatusOfAll", "Membership"],
-    ),
-    (
-        Some(Role::Operator),
-        "conveyor.raft.v1.Cluster",
-        &["ChangeMembers", "TransferLeadership", "TriggerSnapshot"],
-    ),
-    (
-        Some(Role::Operator),
-        "conveyor.raft.v1.Upgrade",
-        &["Finalize"],
-    ),
+    (Some(Role::Reader), "grpc.reflection.v1.ServerReflection", &["ServerReflectionInfo"]),
+    (Some(Role::Reader), "conveyor.raft.v1.Cluster", &["Status", "StatusOfAll", "Membership"]),
+    (Some(Role::Operator), "conveyor.raft.v1.Cluster", &["ChangeMembers", "TransferLeadership", "TriggerSnapshot"]),
+    (Some(Role::Operator), "conveyor.raft.v1.Upgrade", &["Finalize"]),
     (
         Some(Role::Operator),
         "conveyor.raft.v1.Backup",
@@ -60,14 +42,7 @@ const NEEDED: [(Option<Role>, &str, &[&str]); 8] = [
     (
         Some(Role::Writer),
         "conveyor.raft.v1.Router",
-        &[
-            "Propose",
-            "ProposeBatch",
-            "ProposeStream",
-            "OpenSession",
-            "KeepAlive",
-            "CloseSession",
-        ],
+        &["Propose", "ProposeBatch", "ProposeStream", "OpenSession", "KeepAlive", "CloseSession"],
     ),
     (
         Some(Role::Reader),
@@ -113,10 +88,7 @@ fn needed_by_conveyor() -> Vec<(String, Option<Role>)> {
             "BackupService" => Role::Operator,
             _ => Role::Writer,
         };
-        let method = service
-            .methods()
-            .filter(|it| !it.is_server_streaming())
-            .last();
+        let method = service.methods().filter(|it| !it.is_server_streaming()).last();
         let path = dynamic::path(&method.expect("a method"));
         rows.push((path.replace("conveyor_etl.", "conveyor."), Some(role)));
         rows.push((path, Some(role)));
@@ -176,26 +148,17 @@ fn expected(needed: Option<Role>, has: Option<Role>) -> Got {
 async fn every_method_requires_the_role_in_the_table() {
     let needed = needed();
     let rows: BTreeSet<_> = needed.keys().cloned().collect();
-    assert_eq!(
-        rows,
-        served(),
-        "a method without a row, or a row without one"
-    );
+    assert_eq!(rows, served(), "a method without a row, or a row without one");
     #[cfg(feature = "conveyor")]
     let needed: BTreeMap<_, _> = needed.into_iter().chain(needed_by_conveyor()).collect();
     let one = One::start().await;
     let address = one.edge.local_addr().expect("over TCP");
-    let anonymous = tls_client::channel(&one.certs, None, address)
-        .await
-        .expect("TLS");
+    let anonymous = tls_client::channel(&one.certs, None, address).await.expect("TLS");
     for (has, channel) in [
         (None, anonymous),
         (Some(Role::Reader), one.channel(ClientRole::Reader).await),
         (Some(Role::Writer), one.channel(ClientRole::Writer).await),
-        (
-            Some(Role::Operator),
-            one.channel(ClientRole::Operator).await,
-        ),
+        (Some(Role::Operator), one.channel(ClientRole::Operator).await),
     ] {
         for (path, needed) in &needed {
             let got = attempt(&channel, path).await;
@@ -206,12 +169,8 @@ async fn every_method_requires_the_role_in_the_table() {
 }
 
 fn rewinds() -> [RouterCommand; 2] {
-    let rewind = RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 0,
-        offset: 0,
-        rewind: true,
-    };
+    let rewind =
+        RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset: 0, rewind: true };
     let of_group = RouterCommand::CommitGroupOffset {
         group_id: "shop".into(),
         source_id: "orders".into(),
@@ -225,34 +184,20 @@ fn rewinds() -> [RouterCommand; 2] {
 }
 
 async fn in_a_batch(router: &mut RouterClient<Channel>, rewind: RouterCommand) -> Outcome {
-    let request = ProposeBatchRequest {
-        commands: vec![rewind.into()],
-        ..ProposeBatchRequest::default()
-    };
+    let request = ProposeBatchRequest { commands: vec![rewind.into()], ..ProposeBatchRequest::default() };
     let answer = router.propose_batch(request).await.expect("a batch");
     let [outcome] = <[_; 1]>::try_from(answer.into_inner().outcomes).expect("one");
     outcome.outcome.expect("an outcome")
 }
 
 async fn in_a_stream(router: &mut RouterClient<Channel>, rewind: RouterCommand) -> Outcome {
-    let item = ProposeItem {
-        id: 1,
-        command: Some(rewind.into()),
-        ..ProposeItem::default()
-    };
+    let item = ProposeItem { id: 1, command: Some(rewind.into()), ..ProposeItem::default() };
     let request = ProposeStreamRequest { items: vec![item] };
     let answers = router.propose_stream(tokio_stream::once(request)).await;
     let mut answers = answers.expect("a stream").into_inner();
-    let answer = answers
-        .message()
-        .await
-        .expect("goes on")
-        .expect("an answer");
+    let answer = answers.message().await.expect("goes on").expect("an answer");
     let [outcome] = <[_; 1]>::try_from(answer.outcomes).expect("one");
-    outcome
-        .outcome
-        .and_then(|it| it.outcome)
-        .expect("an outcome")
+    outcome.outcome.and_then(|it| it.outcome).expect("an outcome")
 }
 
 fn of_no_operator(outcome: &Outcome) -> bool {
@@ -276,10 +221,9 @@ async fn rewinding_offsets_requires_an_operator_in_every_call() {
             let alone = propose(&mut router, rewind.clone()).await;
             let denied = |status: Status| status.code() == Code::PermissionDenied;
             assert_eq!(alone.is_err_and(denied), !may, "{role:?}: {rewind:?}");
-            for outcome in [
-                in_a_batch(&mut router, rewind.clone()).await,
-                in_a_stream(&mut router, rewind.clone()).await,
-            ] {
+            for outcome in
+                [in_a_batch(&mut router, rewind.clone()).await, in_a_stream(&mut router, rewind.clone()).await]
+            {
                 assert_eq!(of_no_operator(&outcome), !may, "{role:?}: {outcome:?}");
                 // Through means decided by the state machine.
                 let decided = matches!(outcome, Outcome::Response(_) | Outcome::Rejected(_));

@@ -1,8 +1,7 @@
 //! What the edge does for Conveyor's pods: probes, ordinals, and operators without TLS.
 
 use conveyor_raft::grpc::{
-    BackupOptions, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, HEALTH_REASON, Role,
-    UnixSocket, connect,
+    BackupOptions, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, HEALTH_REASON, Role, UnixSocket, connect,
 };
 use conveyor_raft::proto::conveyor_etl::router::GetClusterStatusRequest;
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
@@ -29,34 +28,21 @@ async fn the_first_pod_passes_its_probe_without_a_quorum() {
     let _guard = waiting_guard();
     let places = Places::new(3);
     let node = places.start(patient(1)).await.expect("starts");
-    for (in_pod, probed, id) in [
-        (false, ServingStatus::NotServing, 1),
-        (true, ServingStatus::Serving, 0),
-    ] {
+    for (in_pod, probed, id) in [(false, ServingStatus::NotServing, 1), (true, ServingStatus::Serving, 0)] {
         let edge = EdgeBuilder::new(plain()).operator_pods(in_pod);
         let edge = edge.serve(node.clone(), loopback().await).expect("edge");
         let channel = connect(&format!("http://{}", edge.address()), None).await;
         let channel = channel.expect("channel");
         let check = async |name: &str| {
-            let request = HealthCheckRequest {
-                service: name.to_owned(),
-            };
+            let request = HealthCheckRequest { service: name.to_owned() };
             let checked = HealthClient::new(channel.clone()).check(request).await;
             checked.expect("answered")
         };
-        assert_eq!(
-            check("grpc.health.v1.Health").await.get_ref().status(),
-            probed
-        );
+        assert_eq!(check("grpc.health.v1.Health").await.get_ref().status(), probed);
         let ready = check("").await;
         assert_eq!(ready.get_ref().status(), ServingStatus::NotServing);
-        assert_eq!(
-            ready.metadata().get(HEALTH_REASON).expect("a reason"),
-            "no leader is known"
-        );
-        let status = RouterAdminClient::new(channel)
-            .get_cluster_status(GetClusterStatusRequest {})
-            .await;
+        assert_eq!(ready.metadata().get(HEALTH_REASON).expect("a reason"), "no leader is known");
+        let status = RouterAdminClient::new(channel).get_cluster_status(GetClusterStatusRequest {}).await;
         assert_eq!(status.expect("answered").get_ref().node_id, id);
         edge.shutdown().await;
     }
@@ -77,14 +63,8 @@ async fn without_tls_operators_have_local_listeners_of_their_own() {
     };
     let backups = || Some(BackupOptions::new(dir.path().join("backups")));
     let everywhere = TcpListener::bind("0.0.0.0:0").await.expect("listener");
-    assert!(matches!(
-        start(backups(), everywhere).await,
-        Err(EdgeError::PlainElsewhere(_))
-    ));
-    assert!(matches!(
-        start(None, loopback().await).await,
-        Err(EdgeError::Listener(_))
-    ));
+    assert!(matches!(start(backups(), everywhere).await, Err(EdgeError::PlainElsewhere(_))));
+    assert!(matches!(start(None, loopback().await).await, Err(EdgeError::Listener(_))));
 
     let listener = loopback().await;
     let for_backups = listener.local_addr().expect("bound");
@@ -96,14 +76,8 @@ async fn without_tls_operators_have_local_listeners_of_their_own() {
         "/conveyor.raft.v1.Cluster/Status",
     ];
     for (endpoint, expected) in [
-        (
-            format!("http://{}", edge.address()),
-            [Denied, Denied, Denied, Served],
-        ),
-        (
-            format!("http://{for_backups}"),
-            [Served, Served, Absent, Absent],
-        ),
+        (format!("http://{}", edge.address()), [Denied, Denied, Denied, Served]),
+        (format!("http://{for_backups}"), [Served, Served, Absent, Absent]),
         (format!("unix:{}", socket.display()), [Served; 4]),
     ] {
         let channel = connect(&endpoint, None).await.expect("channel");

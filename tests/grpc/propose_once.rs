@@ -12,13 +12,11 @@ use conveyor_raft::grpc::{
     Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, typed_queries,
 };
 use conveyor_raft::proto::{
-    self, CloseSessionRequest, MachineProposeResponse, MachineSubmitRequest, OpenSessionResponse,
-    Overloaded, SessionRefused,
+    self, CloseSessionRequest, MachineProposeResponse, MachineSubmitRequest, OpenSessionResponse, Overloaded,
+    SessionRefused,
 };
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{
-    ApplyContext, Certainty, InMemory, ProposeError, RaftNode, RouterCommand, SerdeStateMachine,
-};
+use conveyor_raft::{ApplyContext, Certainty, InMemory, ProposeError, RaftNode, RouterCommand, SerdeStateMachine};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{advance, sleep, timeout};
@@ -125,11 +123,7 @@ async fn workers_at_a_node_get_each_response_while_leaders_are_killed() {
         let node = home.clone();
         workers.spawn(Arc::clone(&load).work(worker, move || {
             let node = node.clone();
-            async move {
-                node.propose_once_within(worker, TIMEOUT)
-                    .await
-                    .expect("a response")
-            }
+            async move { node.propose_once_within(worker, TIMEOUT).await.expect("a response") }
         }));
     }
     for _ in 0..by_tier(2, 10) {
@@ -161,12 +155,7 @@ async fn workers_of_a_client_get_each_response_while_leaders_are_killed() {
         let client = client.clone();
         workers.spawn(Arc::clone(&load).work(worker, move || {
             let client = client.clone();
-            async move {
-                client
-                    .propose_once_to::<Machine>(&worker)
-                    .await
-                    .expect("a response")
-            }
+            async move { client.propose_once_to::<Machine>(&worker).await.expect("a response") }
         }));
     }
     for _ in 0..by_tier(2, 10) {
@@ -292,11 +281,8 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
     open(&mut nodes, 1).await;
     sleep(moment).await;
     let (_, (_unanswered, cancelled)) = join!(timeout(moment, propose()), submitted(&mut nodes));
-    let full = Overloaded {
-        retry_after_ms: 1000,
-        certainty: proto::Certainty::NotApplied.into(),
-        ..Overloaded::default()
-    };
+    let full =
+        Overloaded { retry_after_ms: 1000, certainty: proto::Certainty::NotApplied.into(), ..Overloaded::default() };
     let full = || with_detail(Code::ResourceExhausted, &full);
     let second = async {
         sleep(moment).await;
@@ -325,10 +311,7 @@ async fn a_client_keeps_the_sessions_of_cancelled_calls_and_shares_them_at_the_l
             nodes.call("OpenSession").await.fail(full());
         }
     });
-    assert!(
-        matches!(&refused, Err(ClientError::Deadline { why }) if why == "Overloaded"),
-        "{refused:?}"
-    );
+    assert!(matches!(&refused, Err(ClientError::Deadline { why }) if why == "Overloaded"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -374,16 +357,12 @@ async fn a_dropped_client_closes_nothing_on_a_new_connection_or_without_a_runtim
             let cut = async { nodes.call("Propose").await.cut() };
             join!(client.propose_bytes([1]), cut).0.expect_err("cut");
             let answered = async { nodes.call("Propose").await.send(&()) };
-            join!(client.propose_bytes([1]), answered)
-                .0
-                .expect("applied");
+            join!(client.propose_bytes([1]), answered).0.expect("applied");
         }
         if has_runtime {
             drop(client);
         } else {
-            std::thread::spawn(|| drop(client))
-                .join()
-                .expect("no panic");
+            std::thread::spawn(|| drop(client)).join().expect("no panic");
         }
         if has_runtime && !reconnects {
             let mut call = nodes.call("CloseSession").await;
@@ -402,33 +381,18 @@ async fn typed_queries_need_no_codec_and_a_wrong_type_is_named() {
     let cluster = TestCluster::start(1, |_| Machine::default()).await;
     let edge = serve(cluster.leader().await, dir.path());
     let client = client(dir.path(), 1);
-    let (index, _) = client
-        .propose_indexed_to::<Machine>(&7)
-        .await
-        .expect("applied");
+    let (index, _) = client.propose_indexed_to::<Machine>(&7).await.expect("applied");
     let query = Query::Count { worker: 7 };
-    let (at, count) = client
-        .typed_query::<u64>(&query, Linearizable)
-        .await
-        .expect("answered");
+    let (at, count) = client.typed_query::<u64>(&query, Linearizable).await.expect("answered");
     assert!(at >= index && count == 1);
     let code = |outcome: Result<(u64, u64), ClientError>| match outcome {
         Err(ClientError::Refused(status)) => status.code(),
         other => panic!("{other:?}"),
     };
     let absent = Query::Count { worker: 8 };
-    assert_eq!(
-        code(client.typed_query(&absent, Linearizable).await),
-        Code::NotFound
-    );
-    assert_eq!(
-        code(client.typed_query("7", Linearizable).await),
-        Code::InvalidArgument
-    );
+    assert_eq!(code(client.typed_query(&absent, Linearizable).await), Code::NotFound);
+    assert_eq!(code(client.typed_query("7", Linearizable).await), Code::InvalidArgument);
     let misread = client.typed_query::<String>(&query, Linearizable).await;
-    assert!(
-        matches!(&misread, Err(ClientError::Invalid { field, .. }) if field == "answer"),
-        "{misread:?}"
-    );
+    assert!(matches!(&misread, Err(ClientError::Invalid { field, .. }) if field == "answer"), "{misread:?}");
     edge.shutdown().await;
 }

@@ -90,9 +90,7 @@ async fn reflection_describes_every_service_as_compiled() {
         tonic_health::pb::FILE_DESCRIPTOR_SET,
         tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
     ] {
-        compiled
-            .decode_file_descriptor_set(set)
-            .expect("descriptors");
+        compiled.decode_file_descriptor_set(set).expect("descriptors");
     }
     assert_eq!(compiled.services().count(), listed.len(), "{listed:?}");
     for service in compiled.services() {
@@ -104,10 +102,7 @@ async fn reflection_describes_every_service_as_compiled() {
             let methods = of.methods().map(|it| {
                 let types = (it.input(), it.output());
                 let streams = (it.is_client_streaming(), it.is_server_streaming());
-                let types = (
-                    types.0.full_name().to_owned(),
-                    types.1.full_name().to_owned(),
-                );
+                let types = (types.0.full_name().to_owned(), types.1.full_name().to_owned());
                 (it.name().to_owned(), types, streams)
             });
             methods.collect()

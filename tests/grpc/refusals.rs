@@ -7,9 +7,8 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::{certainty, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    Certainty, ChangeMembersRequest, ChangeRefused, Compacted, Consistency, DeadlinePassed,
-    GetStateRequest, Invalid, Member, MemberChange, MembershipRequest, Overloaded, ReplicaFailed,
-    Unsupported, WatchRequest, member_change,
+    Certainty, ChangeMembersRequest, ChangeRefused, Compacted, Consistency, DeadlinePassed, GetStateRequest, Invalid,
+    Member, MemberChange, MembershipRequest, Overloaded, ReplicaFailed, Unsupported, WatchRequest, member_change,
 };
 use conveyor_raft::quic::ClientRole;
 use tonic::{Code, Request, Status};
@@ -46,10 +45,7 @@ async fn a_watch_with_invalid_prefixes_is_refused() {
         (vec!["/x".to_owned(); 65], "at most 64"),
         (vec![format!("/{}", "x".repeat(4096))], "at most 4096"),
     ] {
-        let request = WatchRequest {
-            prefixes,
-            ..WatchRequest::default()
-        };
+        let request = WatchRequest { prefixes, ..WatchRequest::default() };
         let status = router.watch(request).await.expect_err("refused");
         assert_eq!(field(&status), "prefixes");
         assert!(status.message().contains(why), "{status:?}");
@@ -79,36 +75,21 @@ async fn a_watch_with_invalid_prefixes_is_refused() {
 async fn a_watch_from_a_compacted_index_is_refused_with_the_oldest() {
     let one = One::start().await;
     for n in 0..5 {
-        one.node
-            .propose(sidecar(&format!("s-{n}")))
-            .await
-            .expect("applied");
+        one.node.propose(sidecar(&format!("s-{n}"))).await.expect("applied");
     }
-    let taken = one
-        .node
-        .take_snapshot(Duration::from_secs(20))
-        .await
-        .expect("a snapshot");
+    let taken = one.node.take_snapshot(Duration::from_secs(20)).await.expect("a snapshot");
     // Started anew, a node has the changes since its newest snapshot only.
     let one = restarted(one).await;
     let mut router = one.router(ClientRole::Writer).await;
-    let from = |from| WatchRequest {
-        from: Some(from),
-        ..WatchRequest::default()
-    };
+    let from = |from| WatchRequest { from: Some(from), ..WatchRequest::default() };
     let status = router.watch(from(1)).await.expect_err("too old");
     assert_eq!(status.code(), Code::OutOfRange);
     let told: Compacted = detail(&status).expect("detail");
     assert!(told.oldest >= taken.index, "{told:?}");
     let refused = router.watch(from(told.oldest - 1)).await.map(drop);
     assert_eq!(refused.expect_err("just too old").code(), Code::OutOfRange);
-    router
-        .watch(from(told.oldest))
-        .await
-        .expect("it goes on from there");
-    propose(&mut router, RouterCommand::Noop)
-        .await
-        .expect("nothing else is wrong");
+    router.watch(from(told.oldest)).await.expect("it goes on from there");
+    propose(&mut router, RouterCommand::Noop).await.expect("nothing else is wrong");
     one.stop().await;
 }
 
@@ -116,15 +97,9 @@ async fn a_watch_from_a_compacted_index_is_refused_with_the_oldest() {
 async fn invalid_and_late_state_requests_are_refused() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Reader).await;
-    let request = |consistency: Consistency, at_least_index| GetStateRequest {
-        at_least_index,
-        consistency: consistency as i32,
-    };
-    for other in [
-        Consistency::Local,
-        Consistency::Lease,
-        Consistency::Linearizable,
-    ] {
+    let request =
+        |consistency: Consistency, at_least_index| GetStateRequest { at_least_index, consistency: consistency as i32 };
+    for other in [Consistency::Local, Consistency::Lease, Consistency::Linearizable] {
         let status = router.get_state(request(other, 1)).await.expect_err("both");
         assert_eq!(field(&status), "at_least_index");
     }
@@ -142,9 +117,7 @@ async fn invalid_and_late_state_requests_are_refused() {
     detail::<DeadlinePassed>(&late).expect("detail");
     assert_eq!(certainty(&late), Certainty::NotApplied);
     one.node.shutdown().await;
-    let closed = router
-        .get_state(request(Consistency::Linearizable, 0))
-        .await;
+    let closed = router.get_state(request(Consistency::Linearizable, 0)).await;
     let closed = closed.expect_err("closed");
     assert_eq!(closed.code(), Code::Unavailable);
     detail::<ReplicaFailed>(&closed).expect("detail");
@@ -152,10 +125,7 @@ async fn invalid_and_late_state_requests_are_refused() {
 }
 
 fn change(wish: member_change::Change, expected_index: Option<u64>) -> ChangeMembersRequest {
-    ChangeMembersRequest {
-        changes: vec![MemberChange { change: Some(wish) }],
-        expected_index,
-    }
+    ChangeMembersRequest { changes: vec![MemberChange { change: Some(wish) }], expected_index }
 }
 
 #[tokio::test]
@@ -166,20 +136,13 @@ async fn invalid_membership_changes_are_refused_with_the_reason() {
     let nameless = member_change::Change::AddVoter(Member::default());
     for wrong in [
         ChangeMembersRequest::default(),
-        ChangeMembersRequest {
-            changes: vec![empty],
-            expected_index: None,
-        },
+        ChangeMembersRequest { changes: vec![empty], expected_index: None },
         change(member_change::Change::Promote(9), None),
         change(nameless, None),
     ] {
         let status = cluster.change_members(wrong.clone()).await;
         let status = status.expect_err("refused");
-        assert_eq!(
-            status.code(),
-            Code::InvalidArgument,
-            "{wrong:?}: {status:?}"
-        );
+        assert_eq!(status.code(), Code::InvalidArgument, "{wrong:?}: {status:?}");
         detail::<Invalid>(&status).expect("detail");
     }
     // Which members these are counts once they are committed.
@@ -213,9 +176,7 @@ fn expected(call: &str) -> Became {
         ("conveyor.raft.v1.Cluster", "Status" | "StatusOfAll" | "Membership")
         | ("conveyor.raft.v1.Router", "Watch") => Became::Answered,
         ("conveyor.raft.v1.Router", "ProposeBatch" | "ProposeStream") => Became::ByItem,
-        ("conveyor.raft.v1.Router" | "conveyor.raft.v1.Cluster" | "conveyor.raft.v1.Fleet", _) => {
-            Became::Refused
-        }
+        ("conveyor.raft.v1.Router" | "conveyor.raft.v1.Cluster" | "conveyor.raft.v1.Fleet", _) => Became::Refused,
         _ => Became::Answered,
     }
 }
@@ -343,10 +304,7 @@ async fn malformed_messages_and_unknown_methods_are_refused_with_a_detail() {
     ] {
         assert_eq!(field(&call(path, &[0xff; 7]).await), "message");
     }
-    for path in [
-        "/conveyor.raft.v1.Router/Forget",
-        "/conveyor.raft.v9.Router/Propose",
-    ] {
+    for path in ["/conveyor.raft.v1.Router/Forget", "/conveyor.raft.v9.Router/Propose"] {
         let status = call(path, b"").await;
         assert_eq!(status.code(), Code::Unimplemented, "{path}: {status:?}");
         let told: Unsupported = detail(&status).expect("detail");
@@ -360,9 +318,7 @@ async fn malformed_messages_and_unknown_methods_are_refused_with_a_detail() {
 async fn a_call_that_could_not_connect_is_not_applied() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    propose(&mut router, RouterCommand::Noop)
-        .await
-        .expect("applied");
+    propose(&mut router, RouterCommand::Noop).await.expect("applied");
     one.edge.shutdown().await;
     // The first may still be the one that finds the connection closed.
     let begun = Instant::now();

@@ -7,14 +7,12 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions, WatchFailure};
 use conveyor_raft::grpc::{
-    ConnectError, EdgeFiles, EdgeIdentity, EdgeOptions, EdgeSecurity, EdgeTlsError, certainty,
-    connect, serve,
+    ConnectError, EdgeFiles, EdgeIdentity, EdgeOptions, EdgeSecurity, EdgeTlsError, certainty, connect, serve,
 };
 use conveyor_raft::node::{ReadConsistency, WatchOptions};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, ProposeItem, ProposeStreamRequest, ProposeStreamResponse, WatchRequest,
-    WatchResponse,
+    Certainty, ProposeItem, ProposeStreamRequest, ProposeStreamResponse, WatchRequest, WatchResponse,
 };
 use conveyor_raft::quic::certs::{GeneratedCerts, PemPair, generate};
 use tokio::io::copy_bidirectional;
@@ -61,10 +59,7 @@ fn with(cas: &[&str], crls: &[String], pair: &PemPair) -> EdgeIdentity {
 }
 
 async fn router(one: &One, identity: &EdgeIdentity) -> Option<RouterClient<Channel>> {
-    let endpoint = format!(
-        "https://localhost:{}",
-        one.edge.local_addr().expect("over TCP").port()
-    );
+    let endpoint = format!("https://localhost:{}", one.edge.local_addr().expect("over TCP").port());
     let channel = connect(&endpoint, Some(identity)).await.ok()?;
     let mut router = RouterClient::new(channel);
     propose(&mut router, sidecar("probe")).await.ok()?;
@@ -132,10 +127,7 @@ async fn refused_for_its_certificate(one: &One, identity: EdgeIdentity) {
     };
     for refused in [read, proposed, Err(watched)] {
         let error = refused.expect_err("revoked");
-        assert!(
-            matches!(error, ClientError::Certificate { .. }),
-            "{error:?}"
-        );
+        assert!(matches!(error, ClientError::Certificate { .. }), "{error:?}");
         assert_eq!(error.certainty(), Certainty::NotApplied);
     }
     assert!(begun.elapsed() < Duration::from_secs(20), "at once");
@@ -150,9 +142,7 @@ async fn a_revoked_client_is_disconnected_and_others_stay() {
     assert_eq!((report.kept, report.closed), (1, 1));
     assert!(is_cut(&mut two.bad).await);
     refused_for_its_certificate(&one, client_of(&one, "bad", REVOKED)).await;
-    propose(&mut two.good, sidecar("good"))
-        .await
-        .expect("goes on");
+    propose(&mut two.good, sidecar("good")).await.expect("goes on");
     // It went on over its one connection: no other was begun.
     let again = one.edge.reload(&two.revoking);
     assert_eq!(again.expect("taken up").kept, 1);
@@ -160,15 +150,10 @@ async fn a_revoked_client_is_disconnected_and_others_stay() {
     // The other one in its place, and back: each time the newest list counts and no other.
     let authority = one.certs.ca.client_ca();
     let list = crl(&ca_of(authority), 7);
-    let other = with(
-        &[authority.cert.as_str()],
-        &[list],
-        &one.certs.nodes[0].edge,
-    );
-    for (revoking, out, stays) in [
-        (&other, ("good", 7), ("bad", REVOKED)),
-        (&two.revoking, ("bad", REVOKED), ("good", 7)),
-    ] {
+    let other = with(&[authority.cert.as_str()], &[list], &one.certs.nodes[0].edge);
+    for (revoking, out, stays) in
+        [(&other, ("good", 7), ("bad", REVOKED)), (&two.revoking, ("bad", REVOKED), ("good", 7))]
+    {
         assert_eq!(one.edge.reload(revoking).expect("taken up").closed, 1);
         let refused = router(&one, &client_of(&one, out.0, out.1)).await;
         assert!(refused.is_none(), "{out:?}");
@@ -240,9 +225,7 @@ async fn an_expired_edge_certificate_makes_a_node_unready_until_a_reload() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert!(probed(&one).0, "nothing that a restart would mend");
-    let report = one
-        .edge
-        .reload(&identity(&one.certs, &one.certs.nodes[0].edge));
+    let report = one.edge.reload(&identity(&one.certs, &one.certs.nodes[0].edge));
     report.expect("taken up");
     assert_eq!(probed(&one), (true, true));
     one.stop().await;
@@ -260,21 +243,14 @@ impl Streams {
         let watch = router.watch(WatchRequest::default()).await.expect("let in");
         let (send, receive) = mpsc::channel(1);
         let answers = router.propose_stream(ReceiverStream::new(receive)).await;
-        let mut streams = Self {
-            watch: watch.into_inner(),
-            send,
-            answers: answers.expect("let in").into_inner(),
-        };
+        let mut streams = Self { watch: watch.into_inner(), send, answers: answers.expect("let in").into_inner() };
         streams.both().await.expect("they carry");
         streams
     }
 
     /// A command through the one comes out at the other.
     async fn both(&mut self) -> Result<(), Status> {
-        let item = ProposeItem {
-            command: Some(sidecar("streamed").into()),
-            ..ProposeItem::default()
-        };
+        let item = ProposeItem { command: Some(sidecar("streamed").into()), ..ProposeItem::default() };
         let sent = self.send.send(ProposeStreamRequest { items: vec![item] });
         // Refused only if the stream has ended, which its answers tell better.
         let _ = sent.await;
@@ -324,10 +300,7 @@ async fn the_edge_keeps_its_certificates_when_new_ones_are_invalid() {
     let good = identity(certs, &client(certs, "good", 7, &ca));
     let mut before = router(&one, &good).await.expect("let in");
     let other = generate("other", &[1], &[]).expect("certificates");
-    let mixed = PemPair {
-        cert: edge(certs, 1, &ca).cert,
-        key: edge(certs, 1, &ca).key,
-    };
+    let mixed = PemPair { cert: edge(certs, 1, &ca).cert, key: edge(certs, 1, &ca).key };
     let wrong = [
         ("another node's", edge(certs, 2, &ca)),
         ("a client's", client(certs, "x", 8, &ca)),
@@ -353,10 +326,7 @@ async fn two_client_cas_can_overlap() {
     let cas = [certs, &more[0], &more[1]].map(|certs| certs.ca.client_ca());
     for pair in cas.windows(2) {
         let (old, new) = (ca_of(pair[0]), ca_of(pair[1]));
-        let (both, one_of) = (
-            [pair[0], pair[1]].map(|ca| ca.cert.as_str()),
-            [pair[1].cert.as_str()],
-        );
+        let (both, one_of) = ([pair[0], pair[1]].map(|ca| ca.cert.as_str()), [pair[1].cert.as_str()]);
         let crls = [crl(&old, 1), crl(&new, 1)];
         let reload = |cas: &[&str], crls: &[String], ca: &Ca| {
             let report = one.edge.reload(&with(cas, crls, &edge(certs, 1, ca)));
@@ -401,9 +371,7 @@ async fn a_client_accepts_only_an_edge_of_its_own_cluster() {
         let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &leaf.signed_by(&ca))));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
         let port = listener.local_addr().expect("bound").port();
-        let edge = serve(one.node.clone(), options, listener)
-            .await
-            .expect("edge");
+        let edge = serve(one.node.clone(), options, listener).await.expect("edge");
         match connect(&format!("https://localhost:{port}"), Some(&caller)).await {
             Ok(_) => assert!(is_accepted, "{rest} of {cluster}"),
             Err(ConnectError::Certificate { why, .. }) => assert!(!is_accepted, "{why}"),
@@ -431,10 +399,7 @@ fn a_key_file_that_others_can_read_is_refused() {
         fs::set_permissions(&files.key, fs::Permissions::from_mode(mode)).expect("set");
         EdgeIdentity::load(&files)
     };
-    assert!(matches!(
-        load(0o644),
-        Err(EdgeTlsError::KeyMode { mode: 0o644, .. })
-    ));
+    assert!(matches!(load(0o644), Err(EdgeTlsError::KeyMode { mode: 0o644, .. })));
     load(0o600).expect("only its owner reads it");
 }
 
@@ -447,12 +412,7 @@ async fn each_reload_shows_its_cas_and_revocation_lists_in_the_metrics_at_once()
     let one = One::start().await;
     let mut cas = vec![one.certs.ca.client_ca().clone()];
     for label in ["/client-ca", "/client-ca-2", "/client-ca-3"] {
-        let shows = |name| {
-            counted
-                .series()
-                .iter()
-                .any(|it| it.starts_with(name) && it.ends_with(label))
-        };
+        let shows = |name| counted.series().iter().any(|it| it.starts_with(name) && it.ends_with(label));
         until(label, || shows("cert_not_after") && shows("crl_age")).await;
         cas.push(certificates().ca.client_ca().clone());
         let crls: Vec<_> = cas.iter().map(|ca| crl(&ca_of(ca), 1)).collect();

@@ -7,8 +7,8 @@ use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, GetSidecarRequest, ListSidecarsRequest, MembershipRequest, NotLeader, StatusRequest,
-    SummaryRequest, WatchRequest,
+    Certainty, GetSidecarRequest, ListSidecarsRequest, MembershipRequest, NotLeader, StatusRequest, SummaryRequest,
+    WatchRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::{Change, RaftNode, RouterStateMachine};
@@ -27,10 +27,7 @@ use crate::support::sidecar;
 /// A call of each kind that answers from what the node has applied. The first tells whether the sidecar is there.
 async fn local(channel: &Channel) -> Vec<Result<bool, Status>> {
     let mut router = RouterClient::new(channel.clone());
-    let request = GetSidecarRequest {
-        sidecar_id: "shop/a".to_owned(),
-        ..GetSidecarRequest::default()
-    };
+    let request = GetSidecarRequest { sidecar_id: "shop/a".to_owned(), ..GetSidecarRequest::default() };
     let single = router.get_sidecar(request).await;
     let single = single.map(|answer| answer.into_inner().sidecar.is_some());
     let list = router.list_sidecars(ListSidecarsRequest::default()).await;
@@ -106,9 +103,7 @@ async fn after_a_crash_local_reads_wait_for_a_leader() {
     let members = operator.membership(MembershipRequest {}).await;
     let members = members.expect("members").into_inner().in_force;
     assert_eq!(members.expect("a configuration").members.len(), 3);
-    let live = HealthCheckRequest {
-        service: "conveyor.raft.v1.Live".to_owned(),
-    };
+    let live = HealthCheckRequest { service: "conveyor.raft.v1.Live".to_owned() };
     let health = HealthClient::new(channel.clone()).check(live).await;
     assert_eq!(health.expect("its health").into_inner().status, 1);
 
@@ -157,14 +152,9 @@ async fn a_member_that_lost_its_directory_refuses_local_reads_until_it_has_the_s
             let refused = read.expect_err("it has never had the state");
             assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
         }
-        let resumed = WatchRequest {
-            from: Some(1),
-            ..WatchRequest::default()
-        };
+        let resumed = WatchRequest { from: Some(1), ..WatchRequest::default() };
         let watch = RouterClient::new(channel.clone()).watch(resumed).await;
-        let refused = watch
-            .map(drop)
-            .expect_err("it does not know what has changed");
+        let refused = watch.map(drop).expect_err("it does not know what has changed");
         assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
         (node, edge, channel)
     };

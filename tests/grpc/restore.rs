@@ -15,42 +15,25 @@ use tokio::net::TcpListener;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::support::backups::{
-    chunks, client, code, create, fetched, fill, late, restore, send, why,
-};
+use crate::support::backups::{chunks, client, code, create, fetched, fill, late, restore, send, why};
 use crate::support::{One, certificates, identity};
 
 /// A node that waits with an empty directory, its edge, and a caller of it.
-async fn waiting(
-    certs: &GeneratedCerts,
-    dir: &Path,
-    bytes_per_second: u64,
-) -> (RaftNode, Edge, BackupClient<Channel>) {
+async fn waiting(certs: &GeneratedCerts, dir: &Path, bytes_per_second: u64) -> (RaftNode, Edge, BackupClient<Channel>) {
     let data_dir = dir.join("data");
     let credentials = certs.credentials(1).expect("node 1");
     let listen = "127.0.0.1:0".parse().expect("an address");
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let node = RaftNode::builder(RaftConfig::default())
         .log(log)
-        .start(
-            RouterStateMachine::new(),
-            Cluster::joining(&data_dir, credentials, listen, []),
-        )
+        .start(RouterStateMachine::new(), Cluster::joining(&data_dir, credentials, listen, []))
         .await
         .expect("node");
     let server = identity(certs, &certs.nodes[0].edge);
     let mut options = EdgeOptions::new(EdgeSecurity::Tls(server));
     let mut backup = BackupOptions::new(dir.join("backups"));
     backup.limits.bytes_per_second = bytes_per_second;
-    backup.waiting = Some(Waiting {
-        data_dir,
-        peer_address: "127.0.0.1:1".to_owned(),
-        client_endpoint: String::new(),
-    });
+    backup.waiting = Some(Waiting { data_dir, peer_address: "127.0.0.1:1".to_owned(), client_endpoint: String::new() });
     options.backup = Some(backup);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let edge = serve(node.clone(), options, listener).await.expect("edge");
@@ -101,10 +84,7 @@ async fn a_concurrent_restore_is_refused_without_effect_on_the_first() {
         panic!("{restored:?}");
     };
     assert!(restored.restored);
-    assert_eq!(
-        edge.restored().await.incarnation.to_string(),
-        restored.incarnation
-    );
+    assert_eq!(edge.restored().await.incarnation.to_string(), restored.incarnation);
     let again = there.restore_snapshot(restore("a", false, &own)).await;
     assert_eq!(code(again), Code::Aborted, "its result waits");
     edge.shutdown().await;
@@ -120,10 +100,7 @@ async fn a_concurrent_restore_is_refused_without_effect_on_the_first() {
 async fn a_cancelled_or_late_restore_leaves_the_node_uninitialized() {
     let old = One::start().await;
     fill(&old).await;
-    let made = client(&old)
-        .await
-        .create_snapshot(create("a", "none"))
-        .await;
+    let made = client(&old).await.create_snapshot(create("a", "none")).await;
     made.expect("made");
     let (certs, dir) = (certificates(), tempfile::tempdir().expect("directory"));
     let (node, edge, mut there) = waiting(&certs, dir.path(), 60 << 10).await;
@@ -187,17 +164,10 @@ async fn a_member_refuses_a_restore_and_keeps_its_state() {
         (Code::InvalidArgument, restore("../a", true, "")),
         (Code::InvalidArgument, restore("a", false, "")),
         (Code::InvalidArgument, restore("a", false, &own[..31])),
-        (
-            Code::InvalidArgument,
-            restore("a", false, &certificates().ca.cluster().to_string()),
-        ),
+        (Code::InvalidArgument, restore("a", false, &certificates().ca.cluster().to_string())),
         (Code::FailedPrecondition, restore("a", false, &own)),
     ] {
-        assert_eq!(
-            code(client.restore_snapshot(request.clone()).await),
-            expected,
-            "{request:?}"
-        );
+        assert_eq!(code(client.restore_snapshot(request.clone()).await), expected, "{request:?}");
     }
     let refused = client.restore_snapshot(restore("a", false, &own)).await;
     let why = refused.expect_err("a member").message().to_owned();

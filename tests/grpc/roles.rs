@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::{
-    ConnectError, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
-    detail, serve,
+    ConnectError, EdgeBuilder, EdgeError, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect, detail, serve,
 };
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    ChangeMembersRequest, GetStateMetadataRequest, Invalid, MemberChange, MembershipRequest,
-    MembershipResponse, ProposeRequest, RoleRequired, StatusRequest, SummaryRequest,
-    TransferLeadershipRequest, member_change,
+    ChangeMembersRequest, GetStateMetadataRequest, Invalid, MemberChange, MembershipRequest, MembershipResponse,
+    ProposeRequest, RoleRequired, StatusRequest, SummaryRequest, TransferLeadershipRequest, member_change,
 };
 use conveyor_raft::quic::ClientRole;
 use tokio::net::TcpListener;
@@ -34,26 +32,15 @@ async fn without_certificate(endpoint: &str) -> RouterClient<Channel> {
 }
 
 fn rewind() -> RouterCommand {
-    RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 0,
-        offset: 0,
-        rewind: true,
-    }
+    RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset: 0, rewind: true }
 }
 
 /// One call of each kind: health, read, status, write, rewind, backup.
 async fn calls(channel: &Channel) -> [Code; 6] {
     let mut router = RouterClient::new(channel.clone());
-    let health = HealthClient::new(channel.clone())
-        .check(HealthCheckRequest::default())
-        .await;
-    let status = ClusterClient::new(channel.clone())
-        .status(StatusRequest {})
-        .await;
-    let backup = BackupClient::new(channel.clone())
-        .get_state_metadata(GetStateMetadataRequest {})
-        .await;
+    let health = HealthClient::new(channel.clone()).check(HealthCheckRequest::default()).await;
+    let status = ClusterClient::new(channel.clone()).status(StatusRequest {}).await;
+    let backup = BackupClient::new(channel.clone()).get_state_metadata(GetStateMetadataRequest {}).await;
     [
         code(health),
         code(router.summary(SummaryRequest::default()).await),
@@ -83,14 +70,9 @@ async fn each_role_can_make_its_calls_only() {
         }
     }
     let mut reader = one.router(ClientRole::Reader).await;
-    let status = propose(&mut reader, RouterCommand::Noop)
-        .await
-        .expect_err("refused");
+    let status = propose(&mut reader, RouterCommand::Noop).await.expect_err("refused");
     let needed: RoleRequired = detail(&status).expect("detail");
-    assert_eq!(
-        (needed.needed.as_str(), needed.has.as_str()),
-        ("writer", "reader")
-    );
+    assert_eq!((needed.needed.as_str(), needed.has.as_str()), ("writer", "reader"));
     one.stop().await;
 }
 
@@ -120,13 +102,8 @@ async fn all_roles_can_list_members_and_only_operators_change_them() {
         let shown = settled_membership(&mut cluster).await;
         let members = shown.in_force.expect("members").members;
         assert_eq!((members.len(), members[0].node_id), (1, 1));
-        let remove = MemberChange {
-            change: Some(member_change::Change::Remove(1)),
-        };
-        let request = ChangeMembersRequest {
-            changes: vec![remove],
-            expected_index: None,
-        };
+        let remove = MemberChange { change: Some(member_change::Change::Remove(1)) };
+        let request = ChangeMembersRequest { changes: vec![remove], expected_index: None };
         assert_eq!(code(cluster.change_members(request).await), changes);
         let to = TransferLeadershipRequest { to: 2 };
         let moved = code(cluster.transfer_leadership(to).await);
@@ -159,10 +136,7 @@ async fn certificates_of_nodes_and_foreign_cas_are_refused() {
     // Another cluster's operator: neither trusts the other's CA.
     let stranger = identity(&other, &other.operator);
     let refused = connect(&endpoint, Some(&stranger)).await;
-    assert!(
-        matches!(refused, Err(ConnectError::Certificate { .. })),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(ConnectError::Certificate { .. })), "{refused:?}");
 
     // A node's certificates are no client's.
     for pair in [&one.certs.nodes[0].edge, &one.certs.nodes[0].peer] {
@@ -170,10 +144,7 @@ async fn certificates_of_nodes_and_foreign_cas_are_refused() {
         assert!(connect(&endpoint, Some(&node)).await.is_err());
     }
     // No certificate at all, and none asked for.
-    assert!(matches!(
-        connect(&endpoint, None).await,
-        Err(ConnectError::NoIdentity { .. })
-    ));
+    assert!(matches!(connect(&endpoint, None).await, Err(ConnectError::NoIdentity { .. })));
     let plain = connect(&endpoint.replace("https", "http"), None).await;
     if let Ok(channel) = plain {
         let all = calls(&channel).await;
@@ -201,23 +172,17 @@ async fn a_client_certificate_needs_exactly_one_valid_uri() {
         vec![operator.clone(), uri(cluster, "client/reader/mallory")],
     ] {
         let pair = tls_client::certificate(&one.certs, &uris);
-        let channel = tls_client::channel(&one.certs, Some(&pair), address)
-            .await
-            .expect("TLS");
+        let channel = tls_client::channel(&one.certs, Some(&pair), address).await.expect("TLS");
         let [health, rest @ ..] = calls(&channel).await;
         assert_eq!((health, rest), (Code::Ok, WRONG), "{uris:?}");
     }
     // Nothing shown: good for probes.
-    let channel = tls_client::channel(&one.certs, None, address)
-        .await
-        .expect("TLS");
+    let channel = tls_client::channel(&one.certs, None, address).await.expect("TLS");
     let [health, rest @ ..] = calls(&channel).await;
     assert_eq!((health, rest), (Code::Ok, WRONG));
     // And the right one, by the same way.
     let pair = tls_client::certificate(&one.certs, &[operator]);
-    let channel = tls_client::channel(&one.certs, Some(&pair), address)
-        .await
-        .expect("TLS");
+    let channel = tls_client::channel(&one.certs, Some(&pair), address).await.expect("TLS");
     assert_eq!(calls(&channel).await, [Code::Ok; 6]);
     // Another CA does not get as far as a call.
     let stranger = certificates();
@@ -243,18 +208,10 @@ async fn plain_text_is_limited_to_loopback_and_to_roles_below_operator() {
     assert!(matches!(refused, Err(EdgeError::PlainRole(_))));
 
     let listener = loopback().await.expect("listener");
-    let edge = serve(one.node.clone(), plain(Role::Writer), listener)
-        .await
-        .expect("edge");
+    let edge = serve(one.node.clone(), plain(Role::Writer), listener).await.expect("edge");
     let mut router = without_certificate(&format!("http://{}", edge.address())).await;
-    assert_eq!(
-        code(propose(&mut router, RouterCommand::Noop).await),
-        Code::Ok
-    );
-    assert_eq!(
-        code(propose(&mut router, rewind()).await),
-        Code::PermissionDenied
-    );
+    assert_eq!(code(propose(&mut router, RouterCommand::Noop).await), Code::Ok);
+    assert_eq!(code(propose(&mut router, rewind()).await), Code::PermissionDenied);
     edge.shutdown().await;
     one.stop().await;
 }
@@ -274,13 +231,8 @@ async fn a_unix_socket_grants_its_user_the_configured_role() {
     let refused = serve(one.node.clone(), unix(Role::Reader), listener).await;
     assert!(matches!(refused, Err(EdgeError::NoUnix(_))));
 
-    for (role, noop) in [
-        (Role::Reader, Code::PermissionDenied),
-        (Role::Operator, Code::Ok),
-    ] {
-        let edge = serve(one.node.clone(), unix(role), socket())
-            .await
-            .expect("edge");
+    for (role, noop) in [(Role::Reader, Code::PermissionDenied), (Role::Operator, Code::Ok)] {
+        let edge = serve(one.node.clone(), unix(role), socket()).await.expect("edge");
         assert_eq!(edge.local_addr(), None);
         let mut router = without_certificate(&edge.address().to_string()).await;
         assert_eq!(code(propose(&mut router, RouterCommand::Noop).await), noop);
@@ -303,11 +255,9 @@ struct Warnings(&'static str, std::sync::Arc<std::sync::atomic::AtomicUsize>);
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Warnings {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
         let mut says = false;
-        event.record(
-            &mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
-                says |= format!("{value:?}").contains(self.0);
-            },
-        );
+        event.record(&mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+            says |= format!("{value:?}").contains(self.0);
+        });
         if says && *event.metadata().level() == tracing::Level::WARN {
             self.1.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }
@@ -329,10 +279,7 @@ async fn plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
             .plaintext_anywhere(true)
             .serve(one.node.clone(), listener)
     };
-    assert!(matches!(
-        anywhere(Role::Operator).await,
-        Err(EdgeError::PlainRole(_))
-    ));
+    assert!(matches!(anywhere(Role::Operator).await, Err(EdgeError::PlainRole(_))));
     for earlier in 0..2 {
         assert_eq!(warned(), earlier);
         anywhere(Role::Writer).await.expect("edge").shutdown().await;
@@ -341,10 +288,7 @@ async fn plain_text_beyond_loopback_is_for_writers_at_most_and_warns() {
     assert_eq!(warned(), 3);
     let port = edge.local_addr().expect("over TCP").port();
     let mut router = without_certificate(&format!("http://127.0.0.1:{port}")).await;
-    assert_eq!(
-        code(propose(&mut router, RouterCommand::Noop).await),
-        Code::Ok
-    );
+    assert_eq!(code(propose(&mut router, RouterCommand::Noop).await), Code::Ok);
     edge.shutdown().await;
     one.stop().await;
 }

@@ -8,8 +8,7 @@ use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::state_record::Record;
 use conveyor_raft::proto::{
-    Certainty, GetStateRequest, Invalid, ProposeBatchRequest, Rejected, Role, StatusRequest,
-    SummaryRequest,
+    Certainty, GetStateRequest, Invalid, ProposeBatchRequest, Rejected, Role, StatusRequest, SummaryRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use tonic::{Code, Request};
@@ -26,18 +25,11 @@ use crate::support::{One, propose, sidecar};
 async fn a_proposal_returns_index_term_and_outcome() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let first = propose(&mut router, sidecar("shop/a"))
-        .await
-        .expect("applied");
+    let first = propose(&mut router, sidecar("shop/a")).await.expect("applied");
     let answer = first.answer.expect("answer");
-    assert_eq!(
-        (answer.lease_ms, answer.revision),
-        (Some(30_000), Some(first.index))
-    );
+    assert_eq!((answer.lease_ms, answer.revision), (Some(30_000), Some(first.index)));
     assert!(first.time_ms > 0 && first.term > 0 && !first.unchanged && !first.duplicate);
-    let again = propose(&mut router, sidecar("shop/a"))
-        .await
-        .expect("applied");
+    let again = propose(&mut router, sidecar("shop/a")).await.expect("applied");
     assert!(again.unchanged && again.index > first.index);
     one.stop().await;
 }
@@ -46,9 +38,7 @@ async fn a_proposal_returns_index_term_and_outcome() {
 async fn a_rejection_is_a_status_with_its_reason() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    };
+    let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
     let status = propose(&mut router, renew).await.expect_err("refused");
     assert_eq!(status.code(), Code::NotFound);
     let refusal: Rejected = detail(&status).expect("detail");
@@ -56,23 +46,14 @@ async fn a_rejection_is_a_status_with_its_reason() {
     assert_eq!(refusal.certainty(), Certainty::NoEffect);
     assert!(refusal.index > 0 && refusal.message.contains("nobody"));
 
-    let offset = |offset| RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 3,
-        offset,
-        rewind: false,
-    };
+    let offset =
+        |offset| RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 3, offset, rewind: false };
     propose(&mut router, offset(10)).await.expect("applied");
     let status = propose(&mut router, offset(4)).await.expect_err("behind");
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert_eq!(
-        detail::<Rejected>(&status).and_then(|refusal| refusal.current),
-        Some(10)
-    );
+    assert_eq!(detail::<Rejected>(&status).and_then(|refusal| refusal.current), Some(10));
 
-    let status = propose(&mut router, sidecar(""))
-        .await
-        .expect_err("invalid");
+    let status = propose(&mut router, sidecar("")).await.expect_err("invalid");
     assert_eq!(status.code(), Code::InvalidArgument);
     let invalid: Invalid = detail(&status).expect("detail");
     assert!(invalid.field.contains("sidecar_id"), "{invalid:?}");
@@ -83,31 +64,11 @@ async fn a_rejection_is_a_status_with_its_reason() {
 async fn a_batch_is_applied_in_order_with_one_outcome_per_command() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    };
-    let commands = [
-        sidecar("a"),
-        renew,
-        sidecar("a"),
-        sidecar("b"),
-        sidecar(""),
-        sidecar("c"),
-    ];
-    let request = ProposeBatchRequest {
-        commands: commands.map(Into::into).into(),
-        ..ProposeBatchRequest::default()
-    };
-    let outcomes = router
-        .propose_batch(request)
-        .await
-        .expect("batch")
-        .into_inner()
-        .outcomes;
-    let outcomes: Vec<_> = outcomes
-        .into_iter()
-        .filter_map(|outcome| outcome.outcome)
-        .collect();
+    let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
+    let commands = [sidecar("a"), renew, sidecar("a"), sidecar("b"), sidecar(""), sidecar("c")];
+    let request = ProposeBatchRequest { commands: commands.map(Into::into).into(), ..ProposeBatchRequest::default() };
+    let outcomes = router.propose_batch(request).await.expect("batch").into_inner().outcomes;
+    let outcomes: Vec<_> = outcomes.into_iter().filter_map(|outcome| outcome.outcome).collect();
     let [
         Outcome::Response(a),
         Outcome::Rejected(refused),
@@ -126,12 +87,7 @@ async fn a_batch_is_applied_in_order_with_one_outcome_per_command() {
     assert!(!one.node.state().await.sidecars.contains_key("c"));
 
     let many = vec![RouterCommand::Noop.into(); 4097];
-    let refused = router
-        .propose_batch(ProposeBatchRequest {
-            commands: many,
-            ..ProposeBatchRequest::default()
-        })
-        .await;
+    let refused = router.propose_batch(ProposeBatchRequest { commands: many, ..ProposeBatchRequest::default() }).await;
     assert_eq!(refused.expect_err("too many").code(), Code::InvalidArgument);
     one.stop().await;
 }
@@ -150,45 +106,29 @@ async fn state_and_summary_each_reflect_one_index() {
         };
         last = propose(&mut router, command).await.expect("applied").index;
     }
-    let request = SummaryRequest {
-        at_least_index: last,
-        ..SummaryRequest::default()
-    };
+    let request = SummaryRequest { at_least_index: last, ..SummaryRequest::default() };
     let summary = router.summary(request).await.expect("summary").into_inner();
     assert_eq!((summary.index, summary.counts["pipelines"]), (last, 200));
     assert_eq!(summary.digest.len(), 32);
 
-    let request = GetStateRequest {
-        at_least_index: last,
-        ..GetStateRequest::default()
-    };
+    let request = GetStateRequest { at_least_index: last, ..GetStateRequest::default() };
     let mut parts = router.get_state(request).await.expect("state").into_inner();
     let (mut names, mut count) = (Vec::new(), 0);
     while let Some(part) = parts.message().await.expect("part") {
         assert_eq!(part.index, last);
         count += 1;
-        names.extend(
-            part.records
-                .into_iter()
-                .filter_map(|record| match record.record {
-                    Some(Record::Pipeline(pipeline)) => Some(pipeline.pipeline_id),
-                    _ => None,
-                }),
-        );
+        names.extend(part.records.into_iter().filter_map(|record| match record.record {
+            Some(Record::Pipeline(pipeline)) => Some(pipeline.pipeline_id),
+            _ => None,
+        }));
     }
     assert!(count > 1 && names.len() == 200 && names.is_sorted());
 
     // An index that never comes ends with the caller's deadline.
-    let mut request = Request::new(SummaryRequest {
-        at_least_index: last + 1000,
-        ..SummaryRequest::default()
-    });
+    let mut request = Request::new(SummaryRequest { at_least_index: last + 1000, ..SummaryRequest::default() });
     request.set_timeout(Duration::from_millis(300));
     let late = router.summary(request).await.expect_err("late");
-    assert!(
-        matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled),
-        "{late:?}"
-    );
+    assert!(matches!(late.code(), Code::DeadlineExceeded | Code::Cancelled), "{late:?}");
     one.stop().await;
 }
 
@@ -197,20 +137,10 @@ async fn state_and_summary_each_reflect_one_index() {
 async fn status_reports_the_leader_and_all_indexes() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let index = propose(&mut router, sidecar("a"))
-        .await
-        .expect("applied")
-        .index;
+    let index = propose(&mut router, sidecar("a")).await.expect("applied").index;
     let mut cluster = ClusterClient::new(one.channel(ClientRole::Reader).await);
-    let status = cluster
-        .status(StatusRequest {})
-        .await
-        .expect("status")
-        .into_inner();
-    assert_eq!(
-        (status.node_id, status.leader_id, status.role()),
-        (1, 1, Role::Leader)
-    );
+    let status = cluster.status(StatusRequest {}).await.expect("status").into_inner();
+    assert_eq!((status.node_id, status.leader_id, status.role()), (1, 1, Role::Leader));
     assert!(status.applied_index >= index && status.commit_index >= index);
     assert_eq!(status.cluster_id, one.certs.ca.cluster().to_string());
     assert!(status.digest.len() == 32 && status.failure.is_none() && !status.stopping);
@@ -229,9 +159,7 @@ async fn health_and_reflection_services_answer() {
         "conveyor.raft.v1.Live",
         "grpc.health.v1.Health",
     ] {
-        let request = HealthCheckRequest {
-            service: name.into(),
-        };
+        let request = HealthCheckRequest { service: name.into() };
         let mut answer = health.check(request.clone()).await;
         for _ in 0..100 {
             if matches!(&answer, Ok(answer) if answer.get_ref().status == 1) {
@@ -257,16 +185,9 @@ async fn health_and_reflection_services_answer() {
     let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
         panic!("{answer:?}");
     };
-    let names: Vec<_> = list
-        .service
-        .into_iter()
-        .map(|service| service.name)
-        .collect();
+    let names: Vec<_> = list.service.into_iter().map(|service| service.name).collect();
     for name in ["Router", "Cluster", "Backup"] {
-        assert!(
-            names.contains(&format!("conveyor.raft.v1.{name}")),
-            "{names:?}"
-        );
+        assert!(names.contains(&format!("conveyor.raft.v1.{name}")), "{names:?}");
     }
     one.stop().await;
 }
@@ -276,9 +197,7 @@ async fn a_closed_node_refuses_calls_as_unavailable() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     one.node.shutdown().await;
-    let status = propose(&mut router, sidecar("a"))
-        .await
-        .expect_err("closed");
+    let status = propose(&mut router, sidecar("a")).await.expect_err("closed");
     assert_eq!(status.code(), Code::Unavailable);
     let failed: conveyor_raft::proto::ReplicaFailed = detail(&status).expect("detail");
     assert_eq!(failed.certainty(), Certainty::NotApplied);

@@ -36,10 +36,7 @@ async fn a_session_lives_until_it_is_closed() {
         assert!(!over.contains(&session), "another number each time");
         let kept = router.keep_alive(keep(session)).await.expect("kept");
         assert_eq!(kept.into_inner().idle_ms, limits::SESSION_IDLE_US / 1000);
-        let close = CloseSessionRequest {
-            session,
-            forward: false,
-        };
+        let close = CloseSessionRequest { session, forward: false };
         router.close_session(close).await.expect("closed");
         let again = router.close_session(close).await.map(drop);
         let mut refusals = vec![again];

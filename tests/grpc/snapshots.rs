@@ -17,10 +17,7 @@ async fn an_operator_can_trigger_a_snapshot() {
     let taken = cluster.trigger_snapshot(TriggerSnapshotRequest {}).await;
     let taken = taken.expect("taken").into_inner();
     assert!(taken.index >= before && taken.term > 0);
-    assert_eq!(
-        one.node.status().snapshot.map(|last| last.index),
-        Some(taken.index)
-    );
+    assert_eq!(one.node.status().snapshot.map(|last| last.index), Some(taken.index));
     // Nothing new: the same one.
     let again = cluster.trigger_snapshot(TriggerSnapshotRequest {}).await;
     assert_eq!(again.expect("there").into_inner().index, taken.index);

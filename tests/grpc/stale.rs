@@ -32,12 +32,7 @@ async fn a_watch_outlasts_an_election_and_ends_with_its_resume_point_without_a_l
     first.shutdown().await;
     let rest = [watched.clone(), other.clone()];
     let command = || crate::support::sidecar("after-the-election");
-    while common::clusters::leader(&rest)
-        .await
-        .propose(command())
-        .await
-        .is_err()
-    {}
+    while common::clusters::leader(&rest).await.propose(command()).await.is_err() {}
     let changed = loop {
         match next().await.expect("it goes on") {
             Told::Changes(changes) => break changes.entries[0].index,
@@ -86,10 +81,7 @@ async fn the_streams_of_conveyors_programs_end_without_a_leader() {
     followers[1].shutdown().await;
     leader.shutdown().await;
     let ends = async { [watch.message().await.err(), beats.message().await.err()] };
-    for status in tokio::time::timeout(Duration::from_secs(30), ends)
-        .await
-        .expect("in time")
-    {
+    for status in tokio::time::timeout(Duration::from_secs(30), ends).await.expect("in time") {
         let status = status.expect("an error");
         assert_eq!(status.code(), Code::Unavailable);
         assert!(status.message().contains("no leader"), "{status}");

@@ -8,9 +8,9 @@ use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
-    Certainty, CloseSessionRequest, Consistency, GetStateRequest, InSession, Invalid,
-    KeepAliveRequest, OpenSessionRequest, Overloaded, ProposeBatchRequest, ProposeItem,
-    ProposeRequest, ProposeResponse, ReplicaFailed, SessionRefused, SummaryRequest, WatchRequest,
+    Certainty, CloseSessionRequest, Consistency, GetStateRequest, InSession, Invalid, KeepAliveRequest,
+    OpenSessionRequest, Overloaded, ProposeBatchRequest, ProposeItem, ProposeRequest, ProposeResponse, ReplicaFailed,
+    SessionRefused, SummaryRequest, WatchRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use tonic::transport::Channel;
@@ -20,9 +20,7 @@ use crate::support::streams::{Caller, TIMEOUT, item};
 use crate::support::{One, propose, sidecar};
 
 fn renew() -> RouterCommand {
-    RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    }
+    RouterCommand::RenewLease { service_id: "nobody".into() }
 }
 
 fn pipeline(version: u64) -> RouterCommand {
@@ -34,11 +32,7 @@ fn pipeline(version: u64) -> RouterCommand {
 }
 
 fn create() -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: "p".into(),
-        name: String::new(),
-        config: Vec::new(),
-    }
+    RouterCommand::CreatePipeline { pipeline_id: "p".into(), name: String::new(), config: Vec::new() }
 }
 
 #[tokio::test]
@@ -53,10 +47,7 @@ async fn thousands_of_pending_commands_each_get_their_outcome() {
     };
     for message in 0..20 {
         let items = (1..=500).map(|n| message * 500 + n);
-        let items = items.map(|id| ProposeItem {
-            timeout_ms: 60_000,
-            ..item(id, command(id))
-        });
+        let items = items.map(|id| ProposeItem { timeout_ms: 60_000, ..item(id, command(id)) });
         caller.send(items.collect()).await;
     }
     let (outcomes, end) = caller.finish().await;
@@ -84,38 +75,15 @@ async fn after_a_command_that_was_not_appended_only_unordered_ones_are() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let mut caller = Caller::open(&mut router).await.expect("stream");
-    let unordered = ProposeItem {
-        unordered: true,
-        ..item(4, sidecar("d"))
-    };
-    let harmless = ProposeItem {
-        unordered: true,
-        ..item(2, sidecar(""))
-    };
-    let items = vec![
-        item(1, sidecar("a")),
-        harmless,
-        item(3, sidecar("c")),
-        unordered,
-        item(5, sidecar("")),
-    ];
+    let unordered = ProposeItem { unordered: true, ..item(4, sidecar("d")) };
+    let harmless = ProposeItem { unordered: true, ..item(2, sidecar("")) };
+    let items = vec![item(1, sidecar("a")), harmless, item(3, sidecar("c")), unordered, item(5, sidecar(""))];
     caller.send(items).await;
-    caller
-        .send(vec![
-            item(6, sidecar("f")),
-            ProposeItem {
-                unordered: true,
-                ..item(7, sidecar("g"))
-            },
-        ])
-        .await;
+    caller.send(vec![item(6, sidecar("f")), ProposeItem { unordered: true, ..item(7, sidecar("g")) }]).await;
     let (outcomes, end) = caller.finish().await;
     end.expect("it ends well");
     for id in [1, 3, 4, 7] {
-        assert!(
-            matches!(outcomes[&id], Outcome::Response(_)),
-            "{outcomes:?}"
-        );
+        assert!(matches!(outcomes[&id], Outcome::Response(_)), "{outcomes:?}");
     }
     for id in [2, 5] {
         assert!(matches!(outcomes[&id], Outcome::Invalid(_)), "{outcomes:?}");
@@ -134,29 +102,17 @@ async fn after_a_command_that_was_not_appended_only_unordered_ones_are() {
 async fn every_refusal_stops_the_commands_behind_it() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let rewind = RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 0,
-        offset: 0,
-        rewind: true,
-    };
+    let rewind =
+        RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset: 0, rewind: true };
     let refused = [
         item(1, sidecar("")),
         item(1, rewind),
-        ProposeItem {
-            session: at(0, 1, 1),
-            ..item(1, sidecar("a"))
-        },
-        ProposeItem {
-            id: 1,
-            ..ProposeItem::default()
-        },
+        ProposeItem { session: at(0, 1, 1), ..item(1, sidecar("a")) },
+        ProposeItem { id: 1, ..ProposeItem::default() },
     ];
     for refused in refused {
         let mut caller = Caller::open(&mut router).await.expect("stream");
-        caller
-            .send(vec![refused.clone(), item(2, sidecar("b"))])
-            .await;
+        caller.send(vec![refused.clone(), item(2, sidecar("b"))]).await;
         let (outcomes, end) = caller.finish().await;
         end.expect("it ends well");
         let batch = ProposeBatchRequest {
@@ -175,13 +131,7 @@ async fn every_refusal_stops_the_commands_behind_it() {
         };
         let of_batch: Vec<_> = of_batch.into_iter().filter_map(|it| it.outcome).collect();
         for told in [outcomes.into_values().collect(), of_batch] {
-            assert!(
-                matches!(
-                    told[..],
-                    [Outcome::Invalid(_), Outcome::NotAppended(_)] | []
-                ),
-                "{told:?}"
-            );
+            assert!(matches!(told[..], [Outcome::Invalid(_), Outcome::NotAppended(_)] | []), "{told:?}");
         }
     }
     assert!(one.node.state().await.sidecars.is_empty());
@@ -194,10 +144,7 @@ async fn a_resumed_watch_tells_that_it_has_caught_up() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
     let first = propose(&mut router, sidecar("a")).await.expect("applied");
-    let request = WatchRequest {
-        from: Some(first.index - 1),
-        ..WatchRequest::default()
-    };
+    let request = WatchRequest { from: Some(first.index - 1), ..WatchRequest::default() };
     let watch = router.watch(request).await.expect("a watch");
     let mut watch = watch.into_inner();
     let mut told = Vec::new();
@@ -214,11 +161,7 @@ async fn a_resumed_watch_tells_that_it_has_caught_up() {
         }
     }
     let index = first.index;
-    let expected = [
-        ("changes", index),
-        ("progress", index),
-        ("changes", index + 1),
-    ];
+    let expected = [("changes", index), ("progress", index), ("changes", index + 1)];
     assert_eq!(told, expected);
     one.stop().await;
 }
@@ -254,14 +197,9 @@ async fn the_number_of_streams_and_the_size_of_messages_are_limited() {
     assert_eq!(invalid.field, "items");
 
     let mut caller = next().await;
-    let large = RouterCommand::CreatePipeline {
-        pipeline_id: "p".into(),
-        name: String::new(),
-        config: vec![b'x'; 1 << 20],
-    };
-    caller
-        .send((0..5).map(|id| item(id, large.clone())).collect())
-        .await;
+    let large =
+        RouterCommand::CreatePipeline { pipeline_id: "p".into(), name: String::new(), config: vec![b'x'; 1 << 20] };
+    caller.send((0..5).map(|id| item(id, large.clone())).collect()).await;
     let (_, end) = caller.rest().await;
     let status = end.expect_err("too large");
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -295,22 +233,11 @@ async fn a_closed_node_refuses_each_command_of_a_stream() {
     let mut router = one.router(ClientRole::Writer).await;
     let mut caller = Caller::open(&mut router).await.expect("stream");
     one.node.shutdown().await;
-    caller
-        .send(vec![
-            item(1, RouterCommand::Noop),
-            item(2, RouterCommand::Noop),
-        ])
-        .await;
+    caller.send(vec![item(1, RouterCommand::Noop), item(2, RouterCommand::Noop)]).await;
     let (outcomes, end) = caller.finish().await;
     end.expect("it ends well");
-    assert!(
-        matches!(outcomes[&1], Outcome::ReplicaFailed(_)),
-        "{outcomes:?}"
-    );
-    assert!(
-        matches!(outcomes[&2], Outcome::NotAppended(_)),
-        "{outcomes:?}"
-    );
+    assert!(matches!(outcomes[&1], Outcome::ReplicaFailed(_)), "{outcomes:?}");
+    assert!(matches!(outcomes[&2], Outcome::NotAppended(_)), "{outcomes:?}");
     one.edge.shutdown().await;
 }
 
@@ -320,11 +247,7 @@ async fn open(router: &mut RouterClient<Channel>) -> u64 {
 }
 
 fn at(session: u64, seq: u64, floor: u64) -> Option<InSession> {
-    Some(InSession {
-        session,
-        seq,
-        floor,
-    })
+    Some(InSession { session, seq, floor })
 }
 
 async fn in_session(
@@ -332,11 +255,7 @@ async fn in_session(
     session: Option<InSession>,
     command: RouterCommand,
 ) -> Result<ProposeResponse, Status> {
-    let request = ProposeRequest {
-        command: Some(command.into()),
-        session,
-        forward: false,
-    };
+    let request = ProposeRequest { command: Some(command.into()), session, forward: false };
     Ok(router.propose(request).await?.into_inner())
 }
 
@@ -357,9 +276,7 @@ async fn a_command_repeated_in_a_session_is_applied_once() {
     let first = first.expect("applied");
     assert!(!first.duplicate);
     // Another one between: applied a second time, the first would show.
-    in_session(&mut router, at(session, 2, 1), pipeline(8))
-        .await
-        .expect("applied");
+    in_session(&mut router, at(session, 2, 1), pipeline(8)).await.expect("applied");
     let again = in_session(&mut router, at(session, 1, 1), pipeline(7)).await;
     let again = again.expect("remembered");
     assert_eq!((again.duplicate, again.index), (true, first.index));
@@ -379,10 +296,7 @@ async fn a_command_repeated_in_a_session_is_applied_once() {
     });
     assert_eq!(duplicates.collect::<Vec<_>>(), [true, false]);
     let mut caller = Caller::open(&mut router).await.expect("stream");
-    let numbered = |id, session, command| ProposeItem {
-        session,
-        ..item(id, command)
-    };
+    let numbered = |id, session, command| ProposeItem { session, ..item(id, command) };
     let items = vec![
         numbered(1, at(session, 3, 2), pipeline(9)),
         numbered(2, at(session, 4, 2), pipeline(10)),
@@ -415,9 +329,7 @@ async fn session_refusals_state_their_certainty() {
     let mut router = one.router(ClientRole::Writer).await;
     let session = open(&mut router).await;
     let noop = RouterCommand::Noop;
-    in_session(&mut router, at(session, 5, 5), noop.clone())
-        .await
-        .expect("applied");
+    in_session(&mut router, at(session, 5, 5), noop.clone()).await.expect("applied");
     let status = in_session(&mut router, at(session, 4, 4), noop.clone()).await;
     let stale = refusal(&status.expect_err("below the floor"));
     assert_eq!(stale, ("Stale".to_owned(), Certainty::Unknown));
@@ -425,25 +337,18 @@ async fn session_refusals_state_their_certainty() {
     let ahead = refusal(&status.expect_err("too far"));
     assert_eq!(ahead, ("TooFarAhead".to_owned(), Certainty::NotApplied));
 
-    let request = CloseSessionRequest {
-        session,
-        forward: false,
-    };
+    let request = CloseSessionRequest { session, forward: false };
     router.close_session(request).await.expect("closed");
     for expired in [
         router.close_session(request).await.map(drop),
-        in_session(&mut router, at(session, 6, 6), noop.clone())
-            .await
-            .map(drop),
+        in_session(&mut router, at(session, 6, 6), noop.clone()).await.map(drop),
     ] {
         let expired = refusal(&expired.expect_err("it is gone"));
         assert_eq!(expired, ("Expired".to_owned(), Certainty::Unknown));
     }
-    for (wrong, field) in [
-        (at(0, 1, 1), "session.session"),
-        (at(session, 0, 0), "session.seq"),
-        (at(session, 1, 2), "session.floor"),
-    ] {
+    for (wrong, field) in
+        [(at(0, 1, 1), "session.session"), (at(session, 0, 0), "session.seq"), (at(session, 1, 2), "session.floor")]
+    {
         let status = in_session(&mut router, wrong, noop.clone()).await;
         let invalid: Invalid = detail(&status.expect_err("invalid")).expect("detail");
         assert_eq!(invalid.field, field);
@@ -465,38 +370,22 @@ async fn reads_reflect_the_requested_consistency() {
             (Consistency::Linearizable, 0),
         ] {
             let consistency = consistency as i32;
-            let request = SummaryRequest {
-                at_least_index,
-                consistency,
-            };
+            let request = SummaryRequest { at_least_index, consistency };
             let summary = router.summary(request).await.expect("read").into_inner();
             assert!(summary.index >= index, "{consistency}");
-            let request = GetStateRequest {
-                at_least_index,
-                consistency,
-            };
+            let request = GetStateRequest { at_least_index, consistency };
             let mut state = router.get_state(request).await.expect("read").into_inner();
             let part = state.message().await.expect("part").expect("one");
             assert!(part.index >= index);
         }
     }
-    for consistency in [
-        Consistency::Local,
-        Consistency::Lease,
-        Consistency::Linearizable,
-    ] {
-        let request = SummaryRequest {
-            at_least_index: 1,
-            consistency: consistency as i32,
-        };
+    for consistency in [Consistency::Local, Consistency::Lease, Consistency::Linearizable] {
+        let request = SummaryRequest { at_least_index: 1, consistency: consistency as i32 };
         let status = router.summary(request).await.expect_err("both");
         assert_eq!(status.code(), Code::InvalidArgument);
     }
     one.node.shutdown().await;
-    let mut request = Request::new(SummaryRequest {
-        at_least_index: 0,
-        consistency: Consistency::Linearizable as i32,
-    });
+    let mut request = Request::new(SummaryRequest { at_least_index: 0, consistency: Consistency::Linearizable as i32 });
     request.set_timeout(Duration::from_secs(2));
     let status = router.summary(request).await.expect_err("stopped");
     assert_eq!(status.code(), Code::Unavailable);
@@ -509,19 +398,10 @@ async fn readers_neither_stream_nor_open_sessions() {
     let one = One::start().await;
     let mut router = one.router(ClientRole::Reader).await;
     let stream = Caller::open(&mut router).await.map(drop);
-    let open = router
-        .open_session(OpenSessionRequest::default())
-        .await
-        .map(drop);
-    let close = CloseSessionRequest {
-        session: 1,
-        forward: false,
-    };
+    let open = router.open_session(OpenSessionRequest::default()).await.map(drop);
+    let close = CloseSessionRequest { session: 1, forward: false };
     let close = router.close_session(close).await.map(drop);
-    let keep = KeepAliveRequest {
-        session: 1,
-        forward: false,
-    };
+    let keep = KeepAliveRequest { session: 1, forward: false };
     let keep = router.keep_alive(keep).await.map(drop);
     for refused in [stream, open, keep, close] {
         assert_eq!(refused.expect_err("refused").code(), Code::PermissionDenied);
@@ -529,12 +409,8 @@ async fn readers_neither_stream_nor_open_sessions() {
     // A rewind needs more than a writer, on a stream too.
     let mut router = one.router(ClientRole::Writer).await;
     let mut caller = Caller::open(&mut router).await.expect("stream");
-    let rewind = RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 0,
-        offset: 0,
-        rewind: true,
-    };
+    let rewind =
+        RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset: 0, rewind: true };
     caller.send(vec![item(1, rewind)]).await;
     let (outcomes, _) = caller.finish().await;
     assert!(matches!(&outcomes[&1], Outcome::Invalid(why) if why.field == "rewind"));

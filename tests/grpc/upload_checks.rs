@@ -10,9 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 use crate::support::One;
-use crate::support::backups::{
-    CHUNK, chunks, client, code, create, fetched, fill, restore, send, settles, why,
-};
+use crate::support::backups::{CHUNK, chunks, client, code, create, fetched, fill, restore, send, settles, why};
 
 #[tokio::test]
 async fn another_cluster_accepts_a_backup_with_any_compression() {
@@ -24,9 +22,7 @@ async fn another_cluster_accepts_a_backup_with_any_compression() {
         let made = made.expect("made").into_inner();
         assert_eq!(made.compression, compression);
         let file = fetched(&mut here, compression).await;
-        let taken = send(&mut there, chunks(compression, &file))
-            .await
-            .expect("taken");
+        let taken = send(&mut there, chunks(compression, &file)).await.expect("taken");
         assert_eq!(taken, made);
         assert_eq!(fetched(&mut there, compression).await, file);
 
@@ -51,10 +47,7 @@ async fn an_upload_that_is_no_backup_is_refused_and_deleted() {
     let one = One::start().await;
     fill(&one).await;
     let mut client = client(&one).await;
-    client
-        .create_snapshot(create("made", "zstd"))
-        .await
-        .expect("made");
+    client.create_snapshot(create("made", "zstd")).await.expect("made");
     let file = fetched(&mut client, "made").await;
     let good = || chunks("a", &file);
     assert!(good().len() > 2);
@@ -77,10 +70,7 @@ async fn an_upload_that_is_no_backup_is_refused_and_deleted() {
         (Code::InvalidArgument, chunks("", &file)),
         (Code::InvalidArgument, changed(&|all| all[0].sha256.clear())),
         (Code::InvalidArgument, changed(&|all| all[1].offset += 1)),
-        (
-            Code::InvalidArgument,
-            changed(&|all| all[1].snapshot_id = "b".into()),
-        ),
+        (Code::InvalidArgument, changed(&|all| all[1].snapshot_id = "b".into())),
         (
             Code::InvalidArgument,
             changed(&|all| {
@@ -100,10 +90,7 @@ async fn an_upload_that_is_no_backup_is_refused_and_deleted() {
         (Code::DataLoss, chunks("a", &file[..file.len() - 1])),
         (Code::DataLoss, chunks("a", b"")),
         (Code::ResourceExhausted, chunks("a", &bomb)),
-        (
-            Code::ResourceExhausted,
-            changed(&|all| all[0].total_size = 1 << 50),
-        ),
+        (Code::ResourceExhausted, changed(&|all| all[0].total_size = 1 << 50)),
         (Code::AlreadyExists, chunks("made", &file)),
     ];
     for (number, (expected, chunks)) in tries.into_iter().enumerate() {
@@ -129,10 +116,7 @@ async fn a_disconnected_upload_frees_its_slot_and_can_resume() {
     let one = One::start().await;
     fill(&one).await;
     let mut client = client(&one).await;
-    client
-        .create_snapshot(create("made", "none"))
-        .await
-        .expect("made");
+    client.create_snapshot(create("made", "none")).await.expect("made");
     let file = fetched(&mut client, "made").await;
     // Two that send a little and no more.
     let mut idle = Vec::new();
@@ -140,19 +124,11 @@ async fn a_disconnected_upload_frees_its_slot_and_can_resume() {
         let (send, chunks_of) = mpsc::channel(4);
         send.send(chunks(id, &file)[0].clone()).await.expect("sent");
         let mut client = client.clone();
-        let call = tokio::spawn(async move {
-            client
-                .upload_snapshot(ReceiverStream::new(chunks_of))
-                .await
-                .map(drop)
-        });
+        let call = tokio::spawn(async move { client.upload_snapshot(ReceiverStream::new(chunks_of)).await.map(drop) });
         idle.push((send, call));
     }
     settles(&one, &["a.partial", "b.partial", "made.snapshot"]).await;
-    let refused = client
-        .create_snapshot(create("c", ""))
-        .await
-        .expect_err("no room");
+    let refused = client.create_snapshot(create("c", "")).await.expect_err("no room");
     assert_eq!(refused.code(), Code::ResourceExhausted);
     let budget: Overloaded = detail(&refused).expect("detail");
     assert!(budget.retry_after_ms > 0);
@@ -166,9 +142,7 @@ async fn a_disconnected_upload_frees_its_slot_and_can_resume() {
     }
     // The uploaded part stays for the client to resume, unless the client gives it up.
     for snapshot_id in ["a", "b"].map(str::to_owned) {
-        let known = GetUploadRequest {
-            snapshot_id: snapshot_id.clone(),
-        };
+        let known = GetUploadRequest { snapshot_id: snapshot_id.clone() };
         loop {
             let known = client.get_upload(known.clone()).await;
             if !known.expect("answered").into_inner().under_way {
@@ -198,9 +172,7 @@ async fn a_silent_upload_is_ended_and_can_resume() {
     made.expect("made");
     let file = fetched(&mut client, "made").await;
     let (send, sent) = mpsc::channel(4);
-    send.send(chunks("a", &file)[0].clone())
-        .await
-        .expect("sent");
+    send.send(chunks("a", &file)[0].clone()).await.expect("sent");
     let silent = client.upload_snapshot(ReceiverStream::new(sent)).await;
     let silent = silent.expect_err("silent");
     assert_eq!(silent.code(), Code::DeadlineExceeded);

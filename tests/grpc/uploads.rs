@@ -11,8 +11,8 @@ use conveyor_raft::client::{ClientError, UploadOptions, upload_backup};
 use conveyor_raft::grpc::{connect, detail};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, GetUploadRequest, GetUploadResponse, Invalid,
-    SnapshotChunk, SnapshotMetadata,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetUploadRequest, GetUploadResponse, Invalid, SnapshotChunk,
+    SnapshotMetadata,
 };
 use conveyor_raft::quic::ClientRole;
 use tokio::sync::mpsc;
@@ -38,10 +38,7 @@ async fn backup_of(one: &One) -> (SnapshotMetadata, PathBuf) {
         };
         propose(&mut router, command).await.expect("applied");
     }
-    let create = CreateSnapshotRequest {
-        snapshot_id: "made".into(),
-        compression: "none".into(),
-    };
+    let create = CreateSnapshotRequest { snapshot_id: "made".into(), compression: "none".into() };
     let made = operator(one).await.create_snapshot(create).await;
     let file = one.dir.path().join("backups/made.snapshot");
     (made.expect("made").into_inner(), file)
@@ -84,10 +81,7 @@ async fn an_upload_resumes_over_broken_connections() {
     let taken = upload_backup(channel.clone(), &file, "a", options).await;
     let taken = taken.expect("taken");
     assert_eq!(taken.digest, made.digest);
-    assert_eq!(
-        (taken.size_bytes, taken.commit_index),
-        (made.size_bytes, made.commit_index)
-    );
+    assert_eq!((taken.size_bytes, taken.commit_index), (made.size_bytes, made.commit_index));
     assert_eq!(furthest.load(Ordering::Relaxed), made.size_bytes);
     assert!(way.connections() > breaks, "{}", way.connections());
     // What was sent twice is what was on its way when a connection broke.
@@ -95,10 +89,7 @@ async fn an_upload_resumes_over_broken_connections() {
     assert!(carried < made.size_bytes + 3 * MIB, "{carried}");
     assert_eq!(two.backups(), ["a.snapshot"]);
     let there = two.dir.path().join("backups/a.snapshot");
-    assert_eq!(
-        fs::read(there).expect("file"),
-        fs::read(&file).expect("file")
-    );
+    assert_eq!(fs::read(there).expect("file"), fs::read(&file).expect("file"));
     // The same name once more is taken.
     let again = upload_backup(channel, &file, "a", UploadOptions::default()).await;
     let Err(ClientError::Refused(status)) = again else {
@@ -124,16 +115,10 @@ async fn a_stalled_upload_ends_and_the_next_call_resumes_it() {
     let cuts = [vec![2 * MIB], vec![20_000; 400]].concat();
     let way = Cutting::before(two.edge.local_addr().expect("over TCP"), cuts).await;
     let channel = through(&two, &way).await;
-    let options = UploadOptions {
-        patience: Duration::from_secs(2),
-        ..UploadOptions::default()
-    };
+    let options = UploadOptions { patience: Duration::from_secs(2), ..UploadOptions::default() };
     let begun = Instant::now();
     let ended = upload_backup(channel, &file, "a", options).await;
-    assert!(
-        matches!(ended, Err(ClientError::Deadline { .. })),
-        "{ended:?}"
-    );
+    assert!(matches!(ended, Err(ClientError::Deadline { .. })), "{ended:?}");
     assert!(begun.elapsed() < Duration::from_secs(60));
     let mut backup = operator(&two).await;
     let begun = Instant::now();
@@ -142,10 +127,7 @@ async fn a_stalled_upload_ends_and_the_next_call_resumes_it() {
         if !kept.under_way {
             break kept;
         }
-        assert!(
-            begun.elapsed() < Duration::from_secs(20),
-            "it has seen the end"
-        );
+        assert!(begun.elapsed() < Duration::from_secs(20), "it has seen the end");
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
     assert!(kept.received >= MIB, "{}", kept.received);
@@ -263,11 +245,7 @@ async fn old_partial_uploads_are_deleted_in_the_background() {
     begin(&mut backup, chunk("a", &file, 0, &file)).await;
     let begun = Instant::now();
     while one.backups() != ["made.snapshot"] {
-        assert!(
-            begun.elapsed() < Duration::from_secs(20),
-            "{:?}",
-            one.backups()
-        );
+        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", one.backups());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     one.stop().await;

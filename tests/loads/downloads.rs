@@ -24,10 +24,7 @@ async fn fill_large(one: &One) -> u64 {
         };
         propose(&mut router, command).await.expect("applied");
     }
-    let made = client(one)
-        .await
-        .create_snapshot(create("large", "none"))
-        .await;
+    let made = client(one).await.create_snapshot(create("large", "none")).await;
     made.expect("made").into_inner().size_bytes
 }
 
@@ -104,10 +101,7 @@ async fn an_unread_download_is_ended_with_an_error() {
             }
         };
         match status {
-            None => assert!(
-                last && bytes == size,
-                "it ended as if it were whole: {bytes}"
-            ),
+            None => assert!(last && bytes == size, "it ended as if it were whole: {bytes}"),
             Some(status) => {
                 let why = failed::<()>(Err(status));
                 assert_eq!(why, is(Code::DeadlineExceeded, "Silent", true));

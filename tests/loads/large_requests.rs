@@ -37,12 +37,7 @@ impl SerdeStateMachine for Texts {
         self.0
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        text: String,
-        changes: &mut Changes,
-    ) -> u64 {
+    fn apply_and_tell(&mut self, context: &ApplyContext, text: String, changes: &mut Changes) -> u64 {
         changes.put(Cause::Command, "/text", encode_value(&text));
         self.apply(context, text)
     }
@@ -68,15 +63,8 @@ async fn serve(node: RaftNode<Machine>, max_message: Option<usize>) -> (Edge, St
     let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
     options.limits.max_message_bytes = max_message.unwrap_or(options.limits.max_message_bytes);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let edge = EdgeBuilder::new(options)
-        .serve_watches()
-        .request_budget_bytes(28 << 20);
-    let edge = edge.serve_machine(
-        node,
-        listener,
-        || Ok(Machine::default()),
-        |_, _| Ok(Vec::new()),
-    );
+    let edge = EdgeBuilder::new(options).serve_watches().request_budget_bytes(28 << 20);
+    let edge = edge.serve_machine(node, listener, || Ok(Machine::default()), |_, _| Ok(Vec::new()));
     let edge = edge.expect("it serves");
     let endpoint = format!("http://{}", edge.address());
     (edge, endpoint)
@@ -89,18 +77,9 @@ async fn the_client_carries_the_largest_command_and_its_change() {
     let (_edge, endpoint) = serve(cluster.leader().await, None).await;
     let client = client([endpoint], TIMEOUT);
     let mut watcher = client.watch_machine(WatchOptions::default());
-    while !matches!(
-        watcher.next().await.expect("an event"),
-        MachineNews::State(_)
-    ) {}
+    while !matches!(watcher.next().await.expect("an event"), MachineNews::State(_)) {}
     let largest = text(MAX_LARGE_COMMAND);
-    assert_eq!(
-        client
-            .propose_to::<Machine>(&largest)
-            .await
-            .expect("applied"),
-        1
-    );
+    assert_eq!(client.propose_to::<Machine>(&largest).await.expect("applied"), 1);
     let change = loop {
         if let MachineNews::Changes(mut entry) = watcher.next().await.expect("an event") {
             break entry.changes.remove(0);
@@ -114,13 +93,7 @@ async fn the_client_carries_the_largest_command_and_its_change() {
     for outcome in session.propose_batch_of_bytes(batch).await.expect("sent") {
         outcome.expect("applied");
     }
-    assert_eq!(
-        client
-            .propose_once_to::<Machine>(&largest)
-            .await
-            .expect("applied"),
-        5
-    );
+    assert_eq!(client.propose_once_to::<Machine>(&largest).await.expect("applied"), 5);
 }
 
 #[tokio::test]
@@ -141,30 +114,16 @@ async fn streams_that_exceed_the_budget_together_take_turns() {
     };
     let streams = [plain.clone(), plain, gzip, deflate].map(async |mut service| {
         let messages = tokio_stream::iter([3 << 20, 10, 3 << 20, 5 << 20].map(message));
-        let mut outcomes = service
-            .submit(messages)
-            .await
-            .expect("a stream")
-            .into_inner();
+        let mut outcomes = service.submit(messages).await.expect("a stream").into_inner();
         while let Some(message) = outcomes.message().await.expect("outcomes") {
-            assert!(
-                message
-                    .outcomes
-                    .iter()
-                    .all(|outcome| outcome.failure.is_none()),
-                "{message:?}"
-            );
+            assert!(message.outcomes.iter().all(|outcome| outcome.failure.is_none()), "{message:?}");
         }
     });
-    tokio::time::timeout(TIMEOUT, join_all(streams))
-        .await
-        .expect("no deadlock");
+    tokio::time::timeout(TIMEOUT, join_all(streams)).await.expect("no deadlock");
     assert_eq!(node.state().await.0, 16);
     let mut rest = Rest::of(&node);
     rest.but(&[CONNECTIONS]);
-    tokio::task::spawn_blocking(|| drop(rest))
-        .await
-        .expect("all room is free");
+    tokio::task::spawn_blocking(|| drop(rest)).await.expect("all room is free");
 }
 
 #[cfg(feature = "cli")]
@@ -181,21 +140,9 @@ async fn the_shell_leaves_the_limit_to_the_node_and_goes_on_after_a_refusal() {
         let node = cluster.leader().await;
         let (_edge, endpoint) = serve(node.clone(), None).await;
         let mut program = tokio::process::Command::new(crate::common::processes::BINARY);
-        program.args([
-            "propose",
-            "--serde",
-            "--timeout",
-            "60s",
-            "--endpoint",
-            &endpoint,
-            "--file",
-        ]);
+        program.args(["propose", "--serde", "--timeout", "60s", "--endpoint", &endpoint, "--file"]);
         let output = program.arg(&file).output().await.expect("it runs");
-        assert_eq!(
-            output.status.code(),
-            Some(i32::from(!has_setting)),
-            "{output:?}"
-        );
+        assert_eq!(output.status.code(), Some(i32::from(!has_setting)), "{output:?}");
         assert_eq!(node.state().await.0, applied, "{output:?}");
     }
 }
@@ -203,9 +150,7 @@ async fn the_shell_leaves_the_limit_to_the_node_and_goes_on_after_a_refusal() {
 #[tokio::test]
 async fn only_the_default_size_limit_rises_and_only_with_large_commands() {
     let _guard = real_time_guard();
-    for (has_setting, limit, named) in
-        [(true, Some(5_000_000), "5000000"), (false, None, "4194304")]
-    {
+    for (has_setting, limit, named) in [(true, Some(5_000_000), "5000000"), (false, None, "4194304")] {
         let cluster = cluster(has_setting).await;
         let (_edge, endpoint) = serve(cluster.leader().await, limit).await;
         let client = client([endpoint], TIMEOUT);
@@ -216,10 +161,7 @@ async fn only_the_default_size_limit_rises_and_only_with_large_commands() {
             let Some(ClientError::Invalid { why, .. }) = refused else {
                 panic!("{refused:?}");
             };
-            assert!(
-                why.contains(named) && why.contains("max_message_bytes"),
-                "{why}"
-            );
+            assert!(why.contains(named) && why.contains("max_message_bytes"), "{why}");
         }
     }
 }

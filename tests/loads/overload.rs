@@ -56,22 +56,14 @@ impl Slow {
         });
         let options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
         let builder = EdgeBuilder::new(options).add_service("test.Slow", Role::Reader, service);
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build();
+        let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
         let node = cluster.node(1);
         let edge = runtime.spawn(async {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             builder.serve(node, listener).expect("an edge")
         });
-        Self {
-            edge: edge.await.expect("started"),
-            runtime: Some(runtime),
-            begun,
-            _cluster: cluster,
-        }
+        Self { edge: edge.await.expect("started"), runtime: Some(runtime), begun, _cluster: cluster }
     }
 
     async fn client(&self) -> SendRequest<Bytes> {
@@ -90,10 +82,7 @@ impl Slow {
 
 impl Drop for Slow {
     fn drop(&mut self) {
-        self.runtime
-            .take()
-            .expect("dropped once")
-            .shutdown_background();
+        self.runtime.take().expect("dropped once").shutdown_background();
     }
 }
 
@@ -102,18 +91,14 @@ fn send(client: &SendRequest<Bytes>, method: &str, timeout: &str) -> ResponseFut
     let request = Request::post(format!("http://localhost/test.Slow/{method}"))
         .header("content-type", "application/grpc")
         .header("grpc-timeout", timeout);
-    let sent = client
-        .clone()
-        .send_request(request.body(()).expect("valid"), true);
+    let sent = client.clone().send_request(request.body(()).expect("valid"), true);
     sent.expect("the connection is open").0
 }
 
 async fn code(call: ResponseFuture) -> Code {
     let response = tokio::time::timeout(Duration::from_secs(60), call).await;
     let response = response.expect("an answer in time").expect("no reset");
-    Status::from_header_map(response.headers())
-        .expect("a status")
-        .code()
+    Status::from_header_map(response.headers()).expect("a status").code()
 }
 
 /// Connections that each want more calls in progress than the edge can answer in time.
@@ -140,11 +125,7 @@ impl Crowd {
         }
         let is_low = |client: &SendRequest<Bytes>| client.current_max_send_streams() < CALLERS;
         until("low limits", || clients.iter().all(is_low)).await;
-        Self {
-            clients,
-            callers,
-            ends,
-        }
+        Self { clients, callers, ends }
     }
 
     /// Checks that no call has failed.
@@ -169,10 +150,7 @@ async fn a_quiet_client_passes_a_crowd() {
         passed.extend(since.iter().position(|method| method == "Quiet"));
     }
     // In the order of arrival it would wait for dozens of calls of each connection.
-    assert!(
-        passed.iter().any(|&calls| calls < 6 * CONNECTIONS),
-        "{passed:?}"
-    );
+    assert!(passed.iter().any(|&calls| calls < 6 * CONNECTIONS), "{passed:?}");
     assert_eq!(quiet.current_max_send_streams(), USUAL_LIMIT);
 }
 
@@ -226,18 +204,13 @@ async fn a_backlog_is_served_after_a_heartbeat_except_for_late_and_cancelled_cal
     let crowd = Crowd::flood(&slow).await;
     // These all leave before the client learns of a lower limit.
     let client = slow.client().await;
-    let backlog: Vec<_> = (0..BACKLOG)
-        .map(|_| send(&client, "Backlog", "1H"))
-        .collect();
+    let backlog: Vec<_> = (0..BACKLOG).map(|_| send(&client, "Backlog", "1H")).collect();
     let late = send(&client, "Late", "20m");
     let cancelled = send(&client, "Cancelled", "1H");
     assert_eq!(code(send(&client, "Heartbeat", "1H")).await, Code::Ok);
     drop(cancelled);
     crowd.end().await;
-    assert_eq!(
-        join_all(backlog.into_iter().map(code)).await,
-        [Code::Ok; BACKLOG]
-    );
+    assert_eq!(join_all(backlog.into_iter().map(code)).await, [Code::Ok; BACKLOG]);
     assert_eq!(code(late).await, Code::DeadlineExceeded);
 
     let mut own = slow.begun();
@@ -252,9 +225,7 @@ async fn long_polls_leave_a_connection_its_share() {
     let slow = Slow::start().await;
     let crowd = Crowd::flood(&slow).await;
     let client = &crowd.clients[0];
-    let _polls: Vec<_> = (0..CALLERS / 2)
-        .map(|_| send(client, "Poll", "1H"))
-        .collect();
+    let _polls: Vec<_> = (0..CALLERS / 2).map(|_| send(client, "Poll", "1H")).collect();
     assert_eq!(code(send(client, "Work", "1H")).await, Code::Ok);
     assert!(client.current_max_send_streams() < USUAL_LIMIT);
 }

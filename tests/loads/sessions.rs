@@ -19,10 +19,7 @@ async fn no_session_opens_at_the_limit_until_one_is_closed() {
     let _guard = real_time_guard();
     let one = One::start().await;
     let mut router = one.router(ClientRole::Writer).await;
-    let options = ProposeOptions {
-        deadline: Some(Duration::from_secs(60)),
-        forward: false,
-    };
+    let options = ProposeOptions { deadline: Some(Duration::from_secs(60)), forward: false };
     let first = one.node.open_session(options).await.expect("opened");
     let mut open = 1;
     while open < limits::MAX_SESSIONS {

@@ -9,9 +9,7 @@ use conveyor_raft::client::{Client, ClientOptions, WatchNews, Watcher};
 use conveyor_raft::node::WatchOptions;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::watch_response::Told;
-use conveyor_raft::proto::{
-    GetStateRequest, SummaryRequest, WatchEnd, WatchEndReason, WatchRequest, WatchResponse,
-};
+use conveyor_raft::proto::{GetStateRequest, SummaryRequest, WatchEnd, WatchEndReason, WatchRequest, WatchResponse};
 use conveyor_raft::quic::ClientRole;
 use futures_util::future::join_all;
 use tonic::transport::Channel;
@@ -66,11 +64,8 @@ async fn change_with(one: &One, bytes: usize, told: Option<&AtomicUsize>) -> (us
         let mut config = vec![b'x'; RECORD];
         // Never what it was before, which would be no change.
         config[..8].copy_from_slice(&last.max(one.node.applied_index()).to_be_bytes());
-        let update = RouterCommand::UpdatePipeline {
-            pipeline_id: format!("p-{}", nth % 4),
-            config,
-            expected_version: None,
-        };
+        let update =
+            RouterCommand::UpdatePipeline { pipeline_id: format!("p-{}", nth % 4), config, expected_version: None };
         last = one.node.propose(update).await.expect("applied").index;
     }
     if let Some(told) = told {
@@ -82,10 +77,7 @@ async fn change_with(one: &One, bytes: usize, told: Option<&AtomicUsize>) -> (us
 async fn until_told(told: &AtomicUsize, count: usize) {
     let begun = Instant::now();
     while told.load(Ordering::Relaxed) < count {
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "the watcher that reads gets every change"
-        );
+        assert!(begun.elapsed() < TIMEOUT, "the watcher that reads gets every change");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -93,10 +85,7 @@ async fn until_told(told: &AtomicUsize, count: usize) {
 type Answers = Streaming<WatchResponse>;
 
 async fn watch(channel: &Channel, from: Option<u64>) -> Answers {
-    let request = WatchRequest {
-        from,
-        ..WatchRequest::default()
-    };
+    let request = WatchRequest { from, ..WatchRequest::default() };
     let mut router = RouterClient::new(channel.clone());
     let answers = router.watch(request).await.expect("a watch");
     answers.into_inner()
@@ -182,11 +171,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     let before = allocated();
     let (count, last) = change_with(&one, 40 * MIB, Some(&told)).await;
     let grown = allocated().saturating_sub(before);
-    println!(
-        "{} watchers that do not read cost {} KiB",
-        slow.len(),
-        grown >> 10
-    );
+    println!("{} watchers that do not read cost {} KiB", slow.len(), grown >> 10);
     assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
     let mut router = RouterClient::new(reader.clone());
     let summary = router.summary(SummaryRequest::default()).await;
@@ -211,10 +196,7 @@ async fn watchers_that_do_not_read_use_bounded_memory_and_can_resume() {
     read_state(&mut late).await;
     change_with(&one, HISTORY + 16 * MIB, Some(&told)).await;
     let (_, end) = read_changes(&mut late, u64::MAX).await;
-    let request = WatchRequest {
-        from: end.expect("behind").resume_from,
-        ..WatchRequest::default()
-    };
+    let request = WatchRequest { from: end.expect("behind").resume_from, ..WatchRequest::default() };
     let refused = router.watch(request).await;
     assert_eq!(refused.expect_err("gone").code(), Code::OutOfRange);
     let mut anew = watch(&reader, None).await;
@@ -271,10 +253,7 @@ async fn slow_watchers_of_the_client_use_bounded_memory_and_miss_nothing() {
     println!("{} of the client cost {} KiB", slow.len(), grown >> 10);
     assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
     for (client, mut watcher) in slow {
-        client
-            .summary(conveyor_raft::node::ReadConsistency::Local)
-            .await
-            .expect("it holds up no other call");
+        client.summary(conveyor_raft::node::ReadConsistency::Local).await.expect("it holds up no other call");
         let (mut told, mut before) = (0, 0);
         while before < last {
             let (index, changes) = changed(&mut watcher).await;
@@ -308,11 +287,8 @@ async fn slow_readers_of_a_state_use_bounded_memory_and_see_one_index() {
     let grown = allocated().saturating_sub(before);
     println!("{} readers of a state cost {} KiB", slow.len(), grown >> 10);
     assert!(grown < SLOW_READERS * EACH, "{} KiB", grown >> 10);
-    let create = RouterCommand::CreatePipeline {
-        pipeline_id: "behind".into(),
-        name: String::new(),
-        config: Vec::new(),
-    };
+    let create =
+        RouterCommand::CreatePipeline { pipeline_id: "behind".into(), name: String::new(), config: Vec::new() };
     one.node.propose(create).await.expect("others go on");
     // All read at once, since the node ends a reader that takes nothing of an outdated state for long.
     let reading = slow.into_iter().map(async |(_channel, mut parts)| {

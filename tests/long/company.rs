@@ -68,11 +68,9 @@ impl Cluster {
                 name if name == SHARED => format!("URI:{name}"),
                 name => format!("DNS:{name},IP:127.0.0.1"),
             };
-            self.company
-                .issue(&self.site.path(&format!("tls-{node}")), &names, life);
+            self.company.issue(&self.site.path(&format!("tls-{node}")), &names, life);
         }
-        self.company
-            .issue(&self.site.path("client"), &format!("URI:{CLIENT}"), life);
+        self.company.issue(&self.site.path("client"), &format!("URI:{CLIENT}"), life);
     }
 
     fn configure(&self, node: u64, step: Step) {
@@ -80,16 +78,9 @@ impl Cluster {
         site.write_config(node, "certs");
         let text = fs::read_to_string(site.config(node)).expect("settings");
         let keeps_files = step < Step::Company && !self.has_secret;
-        let lines = text
-            .lines()
-            .filter(|line| keeps_files || !line.contains("\"certs/"));
-        fs::write(
-            site.config(node),
-            lines.collect::<Vec<_>>().join("\n") + "\n",
-        )
-        .expect("written");
-        let add =
-            |section: &str, keys: &str| site.reset(node, section, &format!("{section}\n{keys}"));
+        let lines = text.lines().filter(|line| keeps_files || !line.contains("\"certs/"));
+        fs::write(site.config(node), lines.collect::<Vec<_>>().join("\n") + "\n").expect("written");
+        let add = |section: &str, keys: &str| site.reset(node, section, &format!("{section}\n{keys}"));
         if self.has_secret && step < Step::Company {
             add("[peers]", "secret_file = 'secret'");
         }
@@ -99,18 +90,11 @@ impl Cluster {
         if step >= Step::TrustsBoth {
             let ca = format!("company_ca = 'tls-{node}/ca.crt'");
             add("[node]", "group_readable_keys = true");
-            add(
-                "[peers]",
-                &format!("{ca}\ncertificate_name = '{}'", self.name),
-            );
-            add(
-                "[edge]",
-                &format!("{ca}\ncompany_roles = {{ '{CLIENT}' = 'operator' }}"),
-            );
+            add("[peers]", &format!("{ca}\ncertificate_name = '{}'", self.name));
+            add("[edge]", &format!("{ca}\ncompany_roles = {{ '{CLIENT}' = 'operator' }}"));
         }
         if step >= Step::Switched {
-            let own =
-                format!("company_cert = 'tls-{node}/tls.crt'\ncompany_key = 'tls-{node}/tls.key'");
+            let own = format!("company_cert = 'tls-{node}/tls.crt'\ncompany_key = 'tls-{node}/tls.key'");
             add("[peers]", &own);
             add("[edge]", &own);
         }
@@ -118,9 +102,7 @@ impl Cluster {
 
     fn run(&self, args: &str) -> Output {
         let mut command = Command::new(BINARY);
-        command
-            .args(args.split_whitespace())
-            .current_dir(&self.site.dir);
+        command.args(args.split_whitespace()).current_dir(&self.site.dir);
         command.output().expect("the program runs")
     }
 
@@ -129,11 +111,7 @@ impl Cluster {
         let args = format!("{args} -e {}", self.site.endpoint(node));
         retry(2 * TIMEOUT, || match self.run(&args) {
             output if output.status.success() => Ok(stdout(&output)),
-            output => Err(format!(
-                "{args}: {}{}",
-                stderr(&output),
-                self.site.log(node)
-            )),
+            output => Err(format!("{args}: {}{}", stderr(&output), self.site.log(node))),
         })
     }
 
@@ -164,35 +142,24 @@ impl Cluster {
             assert!(stderr(&output).contains(&cause), "{}", stderr(&output));
             assert_eq!(output.status.code(), Some(4));
         }
-        assert!(
-            self.site
-                .log(1)
-                .contains("expected a name in company_roles")
-        );
+        assert!(self.site.log(1).contains("expected a name in company_roles"));
     }
 }
 
-fn identity(
-    dir: &Path,
-    step: Step,
-    expected: ExpectedServer,
-) -> Result<EdgeIdentity, CompanyError> {
+fn identity(dir: &Path, step: Step, expected: ExpectedServer) -> Result<EdgeIdentity, CompanyError> {
     let own = EdgeIdentity::load(&EdgeFiles {
         ca: dir.join("certs/client-ca.pem"),
         cert: dir.join("certs/clients/operator.pem"),
         key: dir.join("certs/clients/operator.key"),
         crl: None,
     });
-    let [ca, cert, key] =
-        ["ca.crt", "tls.crt", "tls.key"].map(|name| dir.join("client").join(name));
+    let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"].map(|name| dir.join("client").join(name));
     let (own, cas) = (own.expect("an operator"), CaBundle::load(ca, None)?);
     let certificate = CompanyCertificate::load(cert, key, KeyAccess::Group)?;
     let identity = match step {
         Step::Own => return Ok(own),
         Step::TrustsBoth => own.with_company_trust(cas)?,
-        Step::Switched => own
-            .with_company_trust(cas)?
-            .with_company_certificate(certificate),
+        Step::Switched => own.with_company_trust(cas)?.with_company_certificate(certificate),
         Step::Company => EdgeIdentity::from_company(certificate, cas),
     };
     Ok(identity.expecting_server(expected))
@@ -209,16 +176,10 @@ fn update(number: u64, expected_version: Option<u64>) -> RouterCommand {
 /// Runs `work` while four callers share a session, in which no call may fail. Returns the number of calls.
 async fn under_load(client: &Client, work: impl FnOnce()) -> u64 {
     let session = Arc::new(client.open_session().await.expect("a session"));
-    let create = RouterCommand::CreatePipeline {
-        pipeline_id: "counter".into(),
-        name: String::new(),
-        config: Vec::new(),
-    };
+    let create =
+        RouterCommand::CreatePipeline { pipeline_id: "counter".into(), name: String::new(), config: Vec::new() };
     session.propose(create).await.expect("created");
-    let (shared, mut callers) = (
-        Arc::new((AtomicU64::new(0), AtomicBool::new(false))),
-        JoinSet::new(),
-    );
+    let (shared, mut callers) = (Arc::new((AtomicU64::new(0), AtomicBool::new(false))), JoinSet::new());
     for _ in 0..4 {
         let (session, shared) = (Arc::clone(&session), Arc::clone(&shared));
         callers.spawn(async move {
@@ -271,10 +232,7 @@ async fn renew_five_times(name: &'static str, new_key: &'static str, strict_expi
     for node in 1..=3 {
         block_in_place(|| cluster.ask(node, &format!("health {AS_CLIENT} {expected}")));
         let log = cluster.site.log(node);
-        for line in [
-            "reloaded peer credentials",
-            "reloaded client edge certificates",
-        ] {
+        for line in ["reloaded peer credentials", "reloaded client edge certificates"] {
             assert!(log.matches(line).count() >= 5, "{log}");
         }
         for line in ["expires soon", "new connections fail"] {
@@ -290,11 +248,7 @@ async fn certificates_of_a_minute_are_renewed_under_load_for_each_kind_of_name()
     }
     // Each renewal has half a minute before the certificates expire.
     let (_guard, mut clusters) = (common::real_time_guard(), JoinSet::new());
-    clusters.spawn(renew_five_times(
-        "shop-{ordinal}.shop.prod.svc",
-        RSA_PKCS1,
-        false,
-    ));
+    clusters.spawn(renew_five_times("shop-{ordinal}.shop.prod.svc", RSA_PKCS1, false));
     clusters.spawn(renew_five_times("raft-{id}.example.org", EC_SEC1, true));
     clusters.spawn(renew_five_times(SHARED, EC_PKCS8, true));
     clusters.join_all().await;
@@ -315,9 +269,7 @@ async fn move_there_and_back(has_secret: bool) {
         for args in ["certs secret --out secret", client] {
             assert!(cluster.run(args).status.success(), "{args}");
         }
-        conveyor_raft::quic::company::cluster_id("test")
-            .expect("a name")
-            .to_string()
+        conveyor_raft::quic::company::cluster_id("test").expect("a name").to_string()
     } else {
         let about = fs::read_to_string(cluster.site.path("certs/cluster.toml")).expect("read");
         cluster.more = about.lines().next().expect("the id").to_owned();
@@ -336,9 +288,7 @@ async fn move_there_and_back(has_secret: bool) {
         for node in 1..=3 {
             cluster.ask(node, "health --certs certs");
         }
-        for step in [
-            Own, TrustsBoth, Switched, Company, Switched, TrustsBoth, Own,
-        ] {
+        for step in [Own, TrustsBoth, Switched, Company, Switched, TrustsBoth, Own] {
             *step_of_client.lock().expect("a step") = step;
             let reach = match step {
                 Own => "--certs certs".to_owned(),
@@ -363,10 +313,7 @@ async fn move_there_and_back(has_secret: bool) {
     });
     println!("{} calls", calls.await);
     let logs = [1, 2, 3].map(|node| cluster.site.log(node)).concat();
-    assert!(
-        logs.lines()
-            .any(|line| line.contains("audit:") && line.contains(CLIENT))
-    );
+    assert!(logs.lines().any(|line| line.contains("audit:") && line.contains(CLIENT)));
     assert!(!logs.contains("certificate refused"), "{logs}");
 }
 
@@ -388,43 +335,24 @@ fn the_settings_of_the_example_for_cert_manager_fit_its_certificates() {
     }
     let manifest = include_str!("../../examples/deploy/cert-manager.yaml");
     let documents = serde_yaml_ng::Deserializer::from_str(manifest);
-    let all: Vec<_> = (documents.map(serde_json::Value::deserialize))
-        .collect::<Result<_, _>>()
-        .expect("YAML");
+    let all: Vec<_> = (documents.map(serde_json::Value::deserialize)).collect::<Result<_, _>>().expect("YAML");
     let first = |kind: &str| all.iter().find(|one| one["kind"] == kind).expect(kind);
-    let names = first("Certificate")["spec"]["dnsNames"]
-        .as_array()
-        .expect("names");
-    let names: Vec<_> = names
-        .iter()
-        .map(|name| format!("DNS:{}", name.as_str().expect("text")))
-        .collect();
+    let names = first("Certificate")["spec"]["dnsNames"].as_array().expect("names");
+    let names: Vec<_> = names.iter().map(|name| format!("DNS:{}", name.as_str().expect("text"))).collect();
     let cluster = Cluster::new(SHARED, EC_SEC1);
-    cluster
-        .company
-        .issue(&cluster.site.path("tls"), &names.join(","), HOUR);
+    cluster.company.issue(&cluster.site.path("tls"), &names.join(","), HOUR);
     // The CAs must not come from the Secret, which has only one of them at a time.
     let [of_secret, trusted] = ["tls/ca.crt", "trust/ca.crt"].map(|file| cluster.site.path(file));
     fs::create_dir(cluster.site.path("trust")).expect("a directory");
     fs::copy(&of_secret, trusted).expect("copied");
     fs::remove_file(of_secret).expect("removed");
-    let settings = first("ConfigMap")["data"]["node.toml"]
-        .as_str()
-        .expect("settings");
-    let settings = settings
-        .replace("/run/", "")
-        .replace("/var/lib/conveyor-raft/", "");
-    fs::write(
-        cluster.site.config(1),
-        settings + "[wal]\nallow_unsupported_fs = true\n",
-    )
-    .expect("written");
+    let settings = first("ConfigMap")["data"]["node.toml"].as_str().expect("settings");
+    let settings = settings.replace("/run/", "").replace("/var/lib/conveyor-raft/", "");
+    fs::write(cluster.site.config(1), settings + "[wal]\nallow_unsupported_fs = true\n").expect("written");
     // The certificate has no name for a fourth pod.
     for (pod, warns) in [("conveyor-raft-2", false), ("conveyor-raft-3", true)] {
         let mut command = Command::new(BINARY);
-        command
-            .args(["config", "check", "--config"])
-            .arg(cluster.site.config(1));
+        command.args(["config", "check", "--config"]).arg(cluster.site.config(1));
         command.envs([
             ("POD_NAME", pod),
             ("NAMESPACE", "default"),

@@ -43,10 +43,7 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     let imports = ["-c", "import grpc, grpc_reflection, msgpack"];
     let imported = Command::new(&python).args(imports).output();
     let installed = imported.is_ok_and(|output| output.status.success());
-    if !common::needs(
-        "the packages of tests/serve/python/requirements.txt",
-        installed,
-    ) {
+    if !common::needs("the packages of tests/serve/python/requirements.txt", installed) {
         return;
     }
     let program = example("config_store");
@@ -64,13 +61,8 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     );
     let output = File::create(dir.join("output")).expect("a file");
     let mut shell = Command::new("sh");
-    shell
-        .args(["-ec", &script])
-        .current_dir(dir)
-        .env("PATH", path);
-    shell
-        .stdout(output.try_clone().expect("a copy"))
-        .stderr(output);
+    shell.args(["-ec", &script]).current_dir(dir).env("PATH", path);
+    shell.stdout(output.try_clone().expect("a copy")).stderr(output);
     let mut shell = KilledOnDrop(shell.process_group(0).spawn().expect("it starts"));
     let _jobs = Jobs(Pid::from_child(&shell.0));
     let status = until("the shell ends", || shell.0.try_wait().expect("a child"));
@@ -79,24 +71,13 @@ fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {
     let output = read("output");
     assert!(status.success(), "{output}");
     let mut rest = output.as_str();
-    for expected in [
-        "Done",
-        "Conflict",
-        r#""value":"red""#,
-        "ifVersion",
-        "refused",
-        "was red",
-        "Done",
-        "/app/colour is now green",
-    ] {
+    for expected in
+        ["Done", "Conflict", r#""value":"red""#, "ifVersion", "refused", "was red", "Done", "/app/colour is now green"]
+    {
         let found = rest.split_once(expected);
-        rest = found
-            .unwrap_or_else(|| panic!("expected {expected} in order: {output}"))
-            .1;
+        rest = found.unwrap_or_else(|| panic!("expected {expected} in order: {output}")).1;
     }
-    until("the watch shows the last change", || {
-        read("changes").contains("green").then_some(())
-    });
+    until("the watch shows the last change", || read("changes").contains("green").then_some(()));
     assert!(!read("changes").contains("blue"));
 }
 
@@ -138,10 +119,7 @@ async fn keep_current(mirror: Arc<Mutex<Mirror>>, mut watcher: MachineWatcher) {
 fn printed_settings(path: &Path) -> BTreeMap<String, Setting> {
     let mut settings = BTreeMap::new();
     let printed = fs::read_to_string(path).expect("the output");
-    for line in printed
-        .split_inclusive('\n')
-        .filter(|line| line.ends_with('\n'))
-    {
+    for line in printed.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
         let event: Value = serde_json::from_str(line).expect("JSON");
         let key = event["key"].as_str().unwrap_or_default().to_owned();
         match event["event"].as_str().expect("an event") {
@@ -163,16 +141,9 @@ async fn write_round(client: &Client, round: u64) -> BTreeMap<String, Setting> {
     for nth in 0..KEYS {
         let key = format!("/{nth}");
         let command = if nth == round % KEYS {
-            store::Command::Delete {
-                key: key.clone(),
-                if_version: None,
-            }
+            store::Command::Delete { key: key.clone(), if_version: None }
         } else {
-            store::Command::Set {
-                key: key.clone(),
-                value: format!("round {round}"),
-                if_version: None,
-            }
+            store::Command::Set { key: key.clone(), value: format!("round {round}"), if_version: None }
         };
         let mut written = client.propose_once_to::<InMemory<Store>>(&command).await;
         if written.is_err() {
@@ -214,13 +185,10 @@ fn remote_mirrors_equal_the_state_after_kills_a_restore_and_replaced_nodes() {
     let mut write_and_compare = |after: &str| {
         round += 1;
         let state = runtime.block_on(write_round(&client, round));
-        until(
-            &format!("the mirrors equal the state after {after}"),
-            || {
-                let mirror = mirror.lock().expect("no panic");
-                (mirror.settings == state && printed_settings(&printed) == state).then_some(())
-            },
-        );
+        until(&format!("the mirrors equal the state after {after}"), || {
+            let mirror = mirror.lock().expect("no panic");
+            (mirror.settings == state && printed_settings(&printed) == state).then_some(())
+        });
     };
     let resets = || mirror.lock().expect("no panic").resets;
     write_and_compare("the start");
@@ -238,14 +206,7 @@ fn remote_mirrors_equal_the_state_after_kills_a_restore_and_replaced_nodes() {
 
     // The restored cluster must drop this key, which no later round deletes.
     service.operate(r#"propose --serde {"Set":{"key":"/lost","value":""}} -e unix:1.sock"#);
-    until("the mirror has the key", || {
-        mirror
-            .lock()
-            .expect("no panic")
-            .settings
-            .get("/lost")
-            .map(drop)
-    });
+    until("the mirror has the key", || mirror.lock().expect("no panic").settings.get("/lost").map(drop));
     nodes.clear();
     service.operate("certs add --dir copy --cluster copy --node 1 --secret-file secret");
     service.own(&format!(

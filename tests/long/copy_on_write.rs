@@ -47,16 +47,9 @@ async fn a_full_disk_ends_a_node_with_advice_and_loses_nothing() {
         })
         .await;
         let log = site.log(1);
-        assert_eq!(
-            node.exit_status().and_then(|end| end.code()),
-            Some(1),
-            "{log}"
-        );
+        assert_eq!(node.exit_status().and_then(|end| end.code()), Some(1), "{log}");
         let advice = format!("the disk of {} is full, so make room", data.display());
-        assert!(
-            log.lines().last().expect("a line").contains(&advice),
-            "{log}"
-        );
+        assert!(log.lines().last().expect("a line").contains(&advice), "{log}");
         disk.grow();
         let _node = site.start(1);
         // The new term begins with an entry of its own.

@@ -35,17 +35,11 @@ fn disk(kind: &str) -> Option<SmallDisk> {
 /// The file systems that have direct writes on this machine.
 fn disks() -> impl Iterator<Item = SmallDisk> {
     let has_them = rustix::param::page_size() == 4096 && option_env!("CONVEYOR_PORTABLE").is_none();
-    ["ext4", "xfs"]
-        .into_iter()
-        .filter(move |_| has_them)
-        .filter_map(disk)
+    ["ext4", "xfs"].into_iter().filter(move |_| has_them).filter_map(disk)
 }
 
 fn open(dir: &Path, direct: bool) -> Node {
-    let options = LogOptions {
-        segment_bytes: 8 * MIB,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 * MIB, ..LogOptions::default() };
     Node::open(dir, IDENTITY, options, direct).expect("no damage")
 }
 
@@ -56,11 +50,7 @@ fn payload(index: LogIndex) -> Bytes {
 
 fn append(node: &mut Node) -> WriteId {
     let index = node.log.last().index + 1;
-    let entry = NewEntry {
-        kind: EntryKind::Command,
-        time_us: index,
-        payload: payload(index),
-    };
+    let entry = NewEntry { kind: EntryKind::Command, time_us: index, payload: payload(index) };
     node.append(1, &[entry])
 }
 
@@ -72,18 +62,13 @@ fn append_durably(node: &mut Node, count: u64) {
 }
 
 fn assert_whole(node: &Node) {
-    assert!(
-        node.all()
-            .iter()
-            .all(|entry| entry.payload == payload(entry.id.index))
-    );
+    assert!(node.all().iter().all(|entry| entry.payload == payload(entry.id.index)));
 }
 
 /// The value in a line such as `flags: 01` of a file in `/proc`.
 fn field(file: impl AsRef<Path>, name: &str) -> Option<String> {
     let text = fs::read_to_string(file).ok()?;
-    text.lines()
-        .find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+    text.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
 }
 
 fn read_from_disk(thread: &Path) -> u64 {
@@ -92,18 +77,13 @@ fn read_from_disk(thread: &Path) -> u64 {
 }
 
 fn paths_in(dir: &str) -> impl Iterator<Item = PathBuf> + use<> {
-    fs::read_dir(dir)
-        .expect("a directory")
-        .flatten()
-        .map(|entry| entry.path())
+    fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path())
 }
 
 fn direct_descriptors() -> usize {
     let flags = paths_in("/proc/self/fdinfo").filter_map(|file| field(file, "flags:"));
     let flags = flags.map(|flags| u32::from_str_radix(&flags, 8).expect("octal"));
-    flags
-        .filter(|flags| flags & OFlags::DIRECT.bits() != 0)
-        .count()
+    flags.filter(|flags| flags & OFlags::DIRECT.bits() != 0).count()
 }
 
 #[test]
@@ -126,11 +106,7 @@ fn as_many_segments_are_reused_as_without_direct_writes() {
                 while node.log.counters().segments_prepared <= round {
                     node.step();
                 }
-                assert_eq!(
-                    direct_descriptors(),
-                    2 * usize::from(direct),
-                    "this segment and the next"
-                );
+                assert_eq!(direct_descriptors(), 2 * usize::from(direct), "this segment and the next");
                 node.log.compact(node.log.last()).expect("compacted");
                 node.log.pump();
                 handle_until(&mut node, "Trimmed");
@@ -175,13 +151,7 @@ fn a_reader_keeps_its_bytes_when_the_disk_fails_before_or_after_their_release() 
                 node.step();
             }
             // One from before the start, one in a finished segment, and one in the current segment.
-            let read = |index| {
-                node.log
-                    .read(index, index, 1)
-                    .expect("readable")
-                    .runs
-                    .remove(0)
-            };
+            let read = |index| node.log.read(index, index, 1).expect("readable").runs.remove(0);
             let held = [1, 13, 37].map(|index| (index, read(index)));
             if fails_first {
                 disk.fail();
@@ -206,11 +176,7 @@ fn a_truncation_keeps_the_later_log_time_instead_of_reading_the_disk() {
         let mut node = open(disk.path(), true);
         append_durably(&mut node, 44);
         rest(&mut node);
-        let write = Write {
-            id: node.next + 1,
-            truncate_from: Some(4),
-            ..Write::default()
-        };
+        let write = Write { id: node.next + 1, truncate_from: Some(4), ..Write::default() };
         node.log.write(write).expect("truncated");
         assert_eq!((node.log.last().index, node.log.last_time_us()), (3, 44));
         assert_whole(&node);
@@ -225,9 +191,7 @@ fn write_for_ever(dir: &Path) -> ! {
         let durable = node.log.durable();
         println!("\ndurable {durable}");
         if durable.is_multiple_of(16) {
-            node.log
-                .compact(LogId::new(1, durable - 8))
-                .expect("compacted");
+            node.log.compact(LogId::new(1, durable - 8)).expect("compacted");
         }
     }
 }
@@ -246,9 +210,8 @@ fn no_start_finds_damage_after_a_hundred_kills_during_large_writes() {
             writer.env(DIRECTORY, disk.path()).stdout(Stdio::piped());
             let mut writer = writer.spawn().expect("it runs");
             let lines = BufReader::new(writer.stdout.take().expect("a pipe")).lines();
-            let mut durable = lines
-                .map_while(Result::ok)
-                .filter_map(|line| line.strip_prefix("durable ")?.parse::<u64>().ok());
+            let mut durable =
+                lines.map_while(Result::ok).filter_map(|line| line.strip_prefix("durable ")?.parse::<u64>().ok());
             let seen = durable.nth(random.index(12));
             // This spreads the kills over the steps of a write.
             std::thread::sleep(Duration::from_micros(random.below(3000)));
@@ -267,11 +230,7 @@ fn site_on(disk: &SmallDisk, nodes: u64) -> Site {
     let site = Site::new(nodes);
     for node in 1..=nodes {
         site.put_data_in(node, disk.path());
-        site.reset(
-            node,
-            "[wal]\n",
-            "[wal]\nsegment_bytes = '16MiB'\ndirect_writes = true\n",
-        );
+        site.reset(node, "[wal]\n", "[wal]\nsegment_bytes = '16MiB'\ndirect_writes = true\n");
     }
     site
 }
@@ -287,10 +246,7 @@ async fn write_much(site: &Site) -> u64 {
             expected_version: None,
         };
         let outcome = session.propose(command).await;
-        assert!(
-            matches!(outcome, Err(ClientError::Rejected(_))),
-            "{outcome:?}"
-        );
+        assert!(matches!(outcome, Err(ClientError::Rejected(_))), "{outcome:?}");
     }
     commit(site).await
 }
@@ -300,11 +256,7 @@ fn mapped(node: &Running, figure: &str) -> u64 {
     let maps = fs::read_to_string(format!("/proc/{}/smaps", node.pid())).expect("it runs");
     let kib = maps.split(".wal\n").skip(1).map(|about| {
         let mut words = about.split_whitespace().skip_while(|word| *word != figure);
-        words
-            .nth(1)
-            .expect(figure)
-            .parse::<u64>()
-            .expect("a number")
+        words.nth(1).expect(figure).parse::<u64>().expect("a number")
     });
     kib.sum::<u64>() << 10
 }
@@ -322,28 +274,16 @@ async fn a_follower_that_returns_after_a_rest_is_served_by_the_thread_that_fetch
         let index = write_much(&site).await;
         // This includes the pages that the leader's connection to the dead follower held at first.
         let has_rested = |node| mapped(node, "Size:") >= 6 * MIB;
-        retry(TIMEOUT, || {
-            nodes
-                .iter()
-                .all(has_rested)
-                .then_some(())
-                .ok_or("no release")
-        });
+        retry(TIMEOUT, || nodes.iter().all(has_rested).then_some(()).ok_or("no release"));
 
         let _follower = site.start(follower);
         caller.agree(index).await;
-        let threads = nodes
-            .iter()
-            .flat_map(|node| paths_in(&format!("/proc/{}/task", node.pid())));
+        let threads = nodes.iter().flat_map(|node| paths_in(&format!("/proc/{}/task", node.pid())));
         let fetchers = threads.filter(|thread| field(thread.join("comm"), "wal-read").is_some());
         let fetched: u64 = fetchers.map(|thread| read_from_disk(&thread)).sum();
         assert!(fetched > 5 * MIB, "the cache had all but {fetched} bytes");
         for node in &nodes {
-            assert_eq!(
-                mapped(node, "Rss:"),
-                0,
-                "a thread has faulted from the disk"
-            );
+            assert_eq!(mapped(node, "Rss:"), 0, "a thread has faulted from the disk");
             assert!(!site.log(node.node).contains(NOT_USED));
         }
     }

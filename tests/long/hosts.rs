@@ -28,22 +28,13 @@ fn cargo(args: &str) -> Command {
 
 fn succeeded(output: std::io::Result<Output>) -> String {
     let output = output.expect("it starts");
-    assert!(
-        output.status.success(),
-        "{}{}",
-        stdout(&output),
-        stderr(&output)
-    );
+    assert!(output.status.success(), "{}{}", stdout(&output), stderr(&output));
     stdout(&output)
 }
 
 /// Builds an example, and returns its path.
 pub(crate) fn example(name: &str) -> String {
-    let built = succeeded(
-        cargo("build --message-format json --example")
-            .arg(name)
-            .output(),
-    );
+    let built = succeeded(cargo("build --message-format json --example").arg(name).output());
     let path = built.lines().rev().find_map(|line| {
         let message: serde_json::Value = serde_json::from_str(line).ok()?;
         message["executable"].as_str().map(str::to_owned)
@@ -53,13 +44,7 @@ pub(crate) fn example(name: &str) -> String {
 
 #[test]
 fn the_router_example_passes_the_tests_of_pods_reload_shutdown_and_restore() {
-    let modules = [
-        "pods::",
-        "certs::",
-        "shutdown::",
-        "backup::",
-        "lost_quorum::",
-    ];
+    let modules = ["pods::", "certs::", "shutdown::", "backup::", "lost_quorum::"];
     // The other tests of this program run at the same time, and have as many threads as the processors can bear.
     let mut tests = cargo("test --test serve --test procedures -- --test-threads 2");
     tests.args(modules).env(HOST_VARIABLE, example("router"));
@@ -80,10 +65,7 @@ impl Service {
 
     /// The first three nodes found the clusters.
     pub(crate) fn with_nodes(name: &str, nodes: u64) -> Self {
-        Self {
-            program: example(name),
-            site: Site::new(nodes),
-        }
+        Self { program: example(name), site: Site::new(nodes) }
     }
 
     fn command(&self, program: &str, args: &str) -> Command {
@@ -157,9 +139,7 @@ impl Service {
         let words = |node| ["early", "late", "restored"].map(|word| holds(node, word));
         self.operate("certs secret --out secret");
         for name in ["copy", "rescued"] {
-            self.operate(&format!(
-                "certs add --dir {name} --cluster {name} --node 1 --secret-file secret"
-            ));
+            self.operate(&format!("certs add --dir {name} --cluster {name} --node 1 --secret-file secret"));
         }
         let nodes = self.start("shop", false);
         write("early");
@@ -197,8 +177,7 @@ fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
     let _guard = common::real_time_guard();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let _inside = runtime.enter();
-    let client =
-        |node| Client::new(ClientOptions::new([service.endpoint(node)], None)).expect("a client");
+    let client = |node| Client::new(ClientOptions::new([service.endpoint(node)], None)).expect("a client");
     service.survives_disasters(
         |word| {
             let command = (word.to_owned(), "stored".to_owned());
@@ -217,23 +196,10 @@ fn a_serde_service_is_backed_up_restored_and_recovered_by_commands() {
 fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
     let service = Service::new("sqlite");
     let _guard = common::real_time_guard();
-    let sql = |args: &str, sql: &str| {
-        succeeded(service.command(&service.program, args).arg(sql).output())
-    };
+    let sql = |args: &str, sql: &str| succeeded(service.command(&service.program, args).arg(sql).output());
     service.survives_disasters(
-        |word| {
-            drop(sql(
-                "write unix:1.sock",
-                &format!("CREATE TABLE {word} (a)"),
-            ))
-        },
-        |node, word| {
-            sql(
-                &format!("read unix:{node}.sock"),
-                "SELECT name FROM sqlite_schema",
-            )
-            .contains(word)
-        },
+        |word| drop(sql("write unix:1.sock", &format!("CREATE TABLE {word} (a)"))),
+        |node, word| sql(&format!("read unix:{node}.sock"), "SELECT name FROM sqlite_schema").contains(word),
     );
 }
 
@@ -245,14 +211,10 @@ fn the_sqlite_example_holds_upgrades_but_begins_at_its_newest_version() {
     let _nodes = service.start("new", false);
     let mut read = service.command(&service.program, "read unix:1.sock");
     assert_eq!(
-        succeeded(
-            read.arg("SELECT 2 FROM pragma_table_info('raft') WHERE name = 'version_2'")
-                .output()
-        ),
+        succeeded(read.arg("SELECT 2 FROM pragma_table_info('raft') WHERE name = 'version_2'").output()),
         "[Integer(2)]\n"
     );
     let mut status = service.command(BINARY, "upgrade status -o json -e unix:1.sock");
-    let status: serde_json::Value =
-        serde_json::from_str(&succeeded(status.output())).expect("JSON");
+    let status: serde_json::Value = serde_json::from_str(&succeeded(status.output())).expect("JSON");
     assert_eq!(status["members"][0]["holds_upgrades"], true, "{status}");
 }

@@ -13,10 +13,7 @@ const TARGET: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/pages");
 const README: &str = include_str!("../../README.md");
 const EMBEDDING: &str = include_str!("../../docs/embedding.md");
 const OPERATIONS: &str = include_str!("../../docs/embedded-operations.md");
-const CLIENT: &str = concat!(
-    include_str!("../../docs/client.md"),
-    include_str!("../../docs/conveyor/client.md"),
-);
+const CLIENT: &str = concat!(include_str!("../../docs/client.md"), include_str!("../../docs/conveyor/client.md"),);
 /// The pages whose Rust blocks continue the README's state machine.
 const PAGES: [&str; 6] = [
     EMBEDDING,
@@ -52,10 +49,7 @@ fn build(dir: &Path) {
     let dependencies = blocks(EMBEDDING, "toml")[0];
     for line in blocks(README, "toml")[0].lines() {
         // One build serves both pages, so the second may only add to the first.
-        assert!(
-            dependencies.contains(line.trim_end_matches([']', ' ', '}'])),
-            "{line}"
-        );
+        assert!(dependencies.contains(line.trim_end_matches([']', ' ', '}'])), "{line}");
     }
     let package = "[package]\nname = \"shop\"\nedition = \"2024\"\n";
     let manifest = package.to_owned() + &dependencies.replace("../conveyor-raft", ROOT);
@@ -133,9 +127,7 @@ fn type_commands(dir: &Path, text: &str) -> Vec<KilledOnDrop> {
     let text = at_own_address(text).replace("cargo run --", "shop");
     for line in text.replace("\\\n", "").lines() {
         if let Some(node) = line.strip_suffix('&') {
-            let node = shell(dir, &format!("exec {node}"))
-                .stderr(Stdio::null())
-                .spawn();
+            let node = shell(dir, &format!("exec {node}")).stderr(Stdio::null()).spawn();
             nodes.push(KilledOnDrop(node.expect("it starts")));
         } else {
             repeat_until(dir, line, |_| true);
@@ -158,20 +150,13 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     output_of(&mut shell(dir, &at_own_address(embedding[0])));
     let nodes = type_commands(dir, &embedding[1..].concat());
     let five_voters = |members: &str| members.matches(" voter ").count() == 5;
-    repeat_until(
-        dir,
-        "conveyor-raft members list -e unix:1.sock",
-        five_voters,
-    );
+    repeat_until(dir, "conveyor-raft members list -e unix:1.sock", five_voters);
     let called = cargo(dir, &["test", "--bin", "shop", "client_page"]);
     assert!(called.contains("ok. 1 passed"), "{called}");
     type_commands(dir, &operations[..2].concat());
     drop(nodes);
     type_commands(dir, &operations[2..].concat());
 
-    let tested = cargo(
-        dir,
-        &["test", "--bin", "shop", "--", "--skip", "client_page"],
-    );
+    let tested = cargo(dir, &["test", "--bin", "shop", "--", "--skip", "client_page"]);
     assert!(tested.contains("ok. 4 passed"), "{tested}");
 }

@@ -14,9 +14,7 @@ use conveyor_raft::ReadConsistency::Linearizable;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::router_client::RouterClient;
-use conveyor_raft::proto::{
-    Certainty, MachineProposeResponse, ProposeBatchRequest, ProposeRequest, ProposeResponse,
-};
+use conveyor_raft::proto::{Certainty, MachineProposeResponse, ProposeBatchRequest, ProposeRequest, ProposeResponse};
 use conveyor_raft::{InMemory, RouterCommand, Secret};
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -111,36 +109,21 @@ fn insert(number: u64) -> (String, String) {
 
 async fn send_one(client: &Client, machine: Machine, way: Way, number: u64) -> Fate {
     match (machine, way) {
-        (Machine::Router, Way::PooledSession) => {
-            of_router(client.propose_once(create(number)).await)
-        }
+        (Machine::Router, Way::PooledSession) => of_router(client.propose_once(create(number)).await),
         (Machine::Router, Way::UnaryAtLeader) => {
             let called = client.at_leader(async |channel| {
-                let request = ProposeRequest {
-                    command: Some(create(number).into()),
-                    session: None,
-                    forward: true,
-                };
+                let request = ProposeRequest { command: Some(create(number).into()), session: None, forward: true };
                 RouterClient::new(channel).propose(request).await
             });
             of_router(called.await.map(tonic::Response::into_inner))
         }
         (Machine::Router, _) => of_router(client.propose(create(number)).await),
-        (Machine::Own, Way::PooledSession) => of_own(
-            client
-                .propose_once_to::<InMemory<Map>>(&insert(number))
-                .await,
-        ),
+        (Machine::Own, Way::PooledSession) => of_own(client.propose_once_to::<InMemory<Map>>(&insert(number)).await),
         (Machine::Own, _) => of_own(client.propose_to::<InMemory<Map>>(&insert(number)).await),
     }
 }
 
-async fn send_batch(
-    client: &Client,
-    machine: Machine,
-    way: Way,
-    numbers: &[u64],
-) -> Result<Vec<Fate>, ClientError> {
+async fn send_batch(client: &Client, machine: Machine, way: Way, numbers: &[u64]) -> Result<Vec<Fate>, ClientError> {
     let numbers = numbers.iter().copied();
     if way == Way::BatchAtLeader {
         let request = ProposeBatchRequest {
@@ -148,16 +131,9 @@ async fn send_batch(
             session: None,
             forward: true,
         };
-        let call = async |channel| {
-            RouterClient::new(channel)
-                .propose_batch(request.clone())
-                .await
-        };
+        let call = async |channel| RouterClient::new(channel).propose_batch(request.clone()).await;
         let items = client.at_leader(call).await?.into_inner().outcomes;
-        return Ok(items
-            .into_iter()
-            .map(|item| of_item(item.outcome))
-            .collect());
+        return Ok(items.into_iter().map(|item| of_item(item.outcome)).collect());
     }
     let session = client.open_session().await?;
     if machine == Machine::Router {
@@ -200,10 +176,7 @@ impl Load {
             };
             assert_eq!(fates.len(), numbers.len());
             let has_failed = fates.iter().any(|fate| *fate != Fate::Applied);
-            let fates = numbers
-                .iter()
-                .zip(fates)
-                .map(|(number, fate)| (*number, way, fate));
+            let fates = numbers.iter().zip(fates).map(|(number, fate)| (*number, way, fate));
             self.fates.lock().expect("no panic").extend(fates);
             match way {
                 Way::Burst => sleep(Duration::from_secs(1)).await,
@@ -231,32 +204,21 @@ struct Proxy(Child);
 impl Proxy {
     /// `extra` is added to the configuration of nginx.
     fn start(site: &Site, program: &str, port: u16, extra: &str) -> Self {
-        let (_, block) = PAGE
-            .split_once(&format!("```{program}\n"))
-            .expect("a block");
+        let (_, block) = PAGE.split_once(&format!("```{program}\n")).expect("a block");
         let (block, _) = block.split_once("```").expect("its end");
         let ports = site.ports.iter().map(|(_, clients)| *clients);
         let mut config = block.to_owned();
-        for (shown, port) in [50051, 50061, 50071]
-            .into_iter()
-            .zip(ports)
-            .chain([(50050, port)])
-        {
+        for (shown, port) in [50051, 50061, 50071].into_iter().zip(ports).chain([(50050, port)]) {
             config = config.replace(&format!(":{shown}"), &format!(":{port}"));
         }
         let (file, mut command) = (site.path("proxy.conf"), Command::new(program));
         if program == "nginx" {
             let folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-            let folders = folders
-                .map(|name| format!("{name}_temp_path temp;"))
-                .concat();
+            let folders = folders.map(|name| format!("{name}_temp_path temp;")).concat();
             config = format!(
                 "daemon off; pid pid; events {{ worker_connections 4096; }} http {{ access_log off; {folders} {extra} {config} }}"
             );
-            command
-                .args(["-e", "stderr", "-p"])
-                .arg(site.dir.path())
-                .arg("-c");
+            command.args(["-e", "stderr", "-p"]).arg(site.dir.path()).arg("-c");
         } else {
             command.args(["-W", "-db", "-n", "4096", "-f"]);
         }
@@ -267,11 +229,7 @@ impl Proxy {
     }
 
     fn reload(&self, program: &str) {
-        let signal = if program == "nginx" {
-            Signal::HUP
-        } else {
-            Signal::USR2
-        };
+        let signal = if program == "nginx" { Signal::HUP } else { Signal::USR2 };
         kill_process(Pid::from_child(&self.0), signal).expect("it runs");
     }
 }
@@ -284,9 +242,7 @@ impl Drop for Proxy {
 }
 
 fn client_of(ports: impl IntoIterator<Item = u16>, deadline: Duration) -> Client {
-    let endpoints = ports
-        .into_iter()
-        .map(|port| format!("http://127.0.0.1:{port}"));
+    let endpoints = ports.into_iter().map(|port| format!("http://127.0.0.1:{port}"));
     let mut options = ClientOptions::new(endpoints, None);
     (options.forward, options.deadline) = (true, deadline);
     Client::new(options).expect("a client")
@@ -312,14 +268,8 @@ fn write_settings(site: &Site) {
 async fn leader(direct: &Client) -> usize {
     let mut leader = 0;
     eventually(TIMEOUT, "one leader", async || {
-        let all = direct
-            .status_of_all()
-            .await
-            .map(|all| all.nodes)
-            .unwrap_or_default();
-        let named = all
-            .iter()
-            .map(|member| Some(member.status.as_ref().ok()?.leader_id));
+        let all = direct.status_of_all().await.map(|all| all.nodes).unwrap_or_default();
+        let named = all.iter().map(|member| Some(member.status.as_ref().ok()?.leader_id));
         match Vec::from_iter(named)[..] {
             [Some(a), Some(b), Some(c)] if a == b && b == c => leader = a,
             _ => {}
@@ -359,10 +309,7 @@ async fn assert_sound(site: &Site, machine: Machine, fates: &[(u64, Way, Fate)])
     assert!(!has(Fate::AppliedTwice), "applied twice");
     assert!(has(Fate::Unknown), "no fault has met a command");
     for (way, _) in counts.keys() {
-        assert!(
-            counts.contains_key(&(*way, Fate::Applied)),
-            "{way:?} never succeeded"
-        );
+        assert!(counts.contains_key(&(*way, Fate::Applied)), "{way:?} never succeeded");
     }
     let node = client_of([site.ports[0].1], TIMEOUT);
     let stored = stored(&node, machine, fates.len() as u64).await;
@@ -401,12 +348,7 @@ async fn run(program: &str, machine: Machine, extra: &str) {
     if !needs(program, has_program(program)) {
         return;
     }
-    let mut ways = vec![
-        (Way::Plain, 16),
-        (Way::Burst, 1),
-        (Way::PooledSession, 8),
-        (Way::BatchInSession, 1),
-    ];
+    let mut ways = vec![(Way::Plain, 16), (Way::Burst, 1), (Way::PooledSession, 8), (Way::BatchInSession, 1)];
     let host = match machine {
         Machine::Router => {
             ways.extend([(Way::UnaryAtLeader, 1); 4]);
@@ -420,10 +362,7 @@ async fn run(program: &str, machine: Machine, extra: &str) {
     write_settings(&site);
     let start = |nth: usize| site.start_program(&host, nth as u64 + 1);
     let mut nodes: Vec<Running> = (0..3).map(start).collect();
-    let direct = client_of(
-        site.ports.iter().map(|(_, clients)| *clients),
-        Duration::from_secs(2),
-    );
+    let direct = client_of(site.ports.iter().map(|(_, clients)| *clients), Duration::from_secs(2));
     leader(&direct).await;
     let mut proxy = Proxy::start(&site, program, port, extra);
     send_large_commands(&client_of([port], 2 * TIMEOUT), machine).await;
@@ -498,10 +437,5 @@ async fn a_service_behind_nginx() {
 /// nginx then asks another node for the page, and returns its refusal in place of the lost response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_behind_nginx_with_a_page_for_errors() {
-    run(
-        "nginx",
-        Machine::Own,
-        "error_page 500 502 503 504 /50x.html;",
-    )
-    .await;
+    run("nginx", Machine::Own, "error_page 500 502 503 504 /50x.html;").await;
 }

@@ -43,12 +43,7 @@ struct Load {
 impl Load {
     async fn start(site: &Site) -> Self {
         let (applied, last_index, stop) = Default::default();
-        let mut load = Self {
-            applied,
-            last_index,
-            stop,
-            callers: Vec::new(),
-        };
+        let mut load = Self { applied, last_index, stop, callers: Vec::new() };
         for number in 0..CALLERS {
             let mut caller = Caller::new(site);
             let pipeline_id = format!("pipeline-{number}");
@@ -197,10 +192,6 @@ async fn the_disk_use_of_a_node_stays_within_its_sizing() {
     load.end().await;
     let (most, allowed) = (most / MIB, allowed / MIB);
     println!("{all} MiB of commands, at most {most} MiB on the disk, {allowed} allowed");
-    assert!(
-        most <= allowed,
-        "{most} MiB, {allowed} allowed: {}",
-        site.log(1)
-    );
+    assert!(most <= allowed, "{most} MiB, {allowed} allowed: {}", site.log(1));
     assert!(node.terminate().success());
 }

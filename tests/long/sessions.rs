@@ -31,21 +31,13 @@ fn rounds() -> u64 {
 }
 
 fn create(pipeline: &str) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: pipeline.into(),
-        name: String::new(),
-        config: Vec::new(),
-    }
+    RouterCommand::CreatePipeline { pipeline_id: pipeline.into(), name: String::new(), config: Vec::new() }
 }
 
 /// Counts the pipeline's version up by one. No two are equal, so one that came twice would count
 /// twice as soon as another came between.
 fn count(pipeline: &str, unique: String) -> RouterCommand {
-    RouterCommand::UpdatePipeline {
-        pipeline_id: pipeline.into(),
-        config: unique.into(),
-        expected_version: None,
-    }
+    RouterCommand::UpdatePipeline { pipeline_id: pipeline.into(), config: unique.into(), expected_version: None }
 }
 
 fn version(response: &ProposeResponse) -> u64 {
@@ -186,13 +178,7 @@ async fn partitions(site: &Site, wires: &Wires, load: &Load, round: u64) -> u64 
 }
 
 /// What the last leader alone has is lost if it comes back later than another one leads.
-async fn heal(
-    site: &Site,
-    nodes: &mut Vec<Running>,
-    wires: &Wires,
-    load: &Load,
-    dies: Option<u64>,
-) {
+async fn heal(site: &Site, nodes: &mut Vec<Running>, wires: &Wires, load: &Load, dies: Option<u64>) {
     if let Some(dies) = dies {
         kill(nodes, dies);
     }
@@ -317,9 +303,6 @@ async fn commands_of_a_session_are_applied_once_under_faults_and_snapshots() {
     );
     assert!(lost > 0 && passed > lost, "the nodes talk over the wires");
     let installed = (1..=3).map(|node| site.log(node).matches("snapshot installed").count());
-    assert!(
-        installed.sum::<usize>() > 0,
-        "sessions go through snapshots"
-    );
+    assert!(installed.sum::<usize>() > 0, "sessions go through snapshots");
     caller.agree(index).await;
 }

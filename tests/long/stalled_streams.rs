@@ -19,19 +19,13 @@ async fn write(caller: &mut Caller, round: u32) {
     for nth in 0..150 {
         let id = format!("large-{round}-{nth}");
         let mut service = RouterCommand::register_service(&id, "transform", "10.0.1.5:8081");
-        if let RouterCommand::RegisterService {
-            labels, lease_ms, ..
-        } = &mut service
-        {
+        if let RouterCommand::RegisterService { labels, lease_ms, .. } = &mut service {
             labels.extend((0..60).map(|nth| (format!("label-{nth}"), "x".repeat(1024))));
             *lease_ms = 600_000;
         }
         caller.propose(service).await;
-        let pipeline = RouterCommand::CreatePipeline {
-            pipeline_id: id,
-            name: String::new(),
-            config: vec![b'x'; 60 << 10],
-        };
+        let pipeline =
+            RouterCommand::CreatePipeline { pipeline_id: id, name: String::new(), config: vec![b'x'; 60 << 10] };
         caller.propose(pipeline).await;
     }
 }
@@ -56,36 +50,17 @@ async fn every_stream_that_holds_a_state_ends_if_its_client_stops_reading() {
     caller.leader().await;
     write(&mut caller, 1).await;
     let (endpoint, identity) = (site.endpoint(1), operator(&site));
-    let channel = async || {
-        conveyor_raft::grpc::connect(&endpoint, Some(&identity))
-            .await
-            .expect("a channel")
-    };
-    let state = RouterClient::new(channel().await)
-        .get_state(GetStateRequest::default())
-        .await;
-    let pipelines = FleetClient::new(channel().await)
-        .describe_pipelines(DescribeRequest::default())
-        .await;
-    let watch = RouterClient::new(channel().await)
-        .watch(WatchRequest::default())
-        .await;
-    let services = ServiceRegistryClient::new(channel().await)
-        .watch_services(WatchServicesRequest::default())
-        .await;
+    let channel = async || conveyor_raft::grpc::connect(&endpoint, Some(&identity)).await.expect("a channel");
+    let state = RouterClient::new(channel().await).get_state(GetStateRequest::default()).await;
+    let pipelines = FleetClient::new(channel().await).describe_pipelines(DescribeRequest::default()).await;
+    let watch = RouterClient::new(channel().await).watch(WatchRequest::default()).await;
+    let services = ServiceRegistryClient::new(channel().await).watch_services(WatchServicesRequest::default()).await;
     write(&mut caller, 2).await;
 
     // Each stream is checked every ten seconds, and only watches have metrics.
     tokio::time::sleep(std::time::Duration::from_secs(12)).await;
-    let figure = |name| {
-        value(
-            &get(port, "GET /metrics")?.1,
-            &format!("conveyor_raft_{name}{{node=\"1\"}}"),
-        )
-    };
-    until("the watches end", || {
-        figure("watchers").filter(|it| *it == 0.0)
-    });
+    let figure = |name| value(&get(port, "GET /metrics")?.1, &format!("conveyor_raft_{name}{{node=\"1\"}}"));
+    until("the watches end", || figure("watchers").filter(|it| *it == 0.0));
     assert_eq!(figure("watches_behind_total"), Some(2.0));
     let ends = [
         last(state.expect("a stream").into_inner()).await.err(),
@@ -97,8 +72,5 @@ async fn every_stream_that_holds_a_state_ends_if_its_client_stops_reading() {
     let Some(Told::End(end)) = end.expect("no error").and_then(|it| it.told) else {
         panic!("the watch has no end");
     };
-    assert_eq!(
-        (end.reason(), end.resume_from),
-        (WatchEndReason::Behind, None)
-    );
+    assert_eq!((end.reason(), end.resume_from), (WatchEndReason::Behind, None));
 }

@@ -14,11 +14,8 @@ async fn a_node_warns_before_the_state_reaches_a_limit() {
     let site = Site::new(1);
     let port = scraped(&site, 1);
     let _node = site.start(1);
-    let create = |nth| RouterCommand::CreatePipeline {
-        pipeline_id: format!("p{nth}"),
-        name: String::new(),
-        config: Vec::new(),
-    };
+    let create =
+        |nth| RouterCommand::CreatePipeline { pipeline_id: format!("p{nth}"), name: String::new(), config: Vec::new() };
     apply_all(&site, (0..limits::MAX_PIPELINES * 4 / 5).map(create)).await;
     let warning = "pipelines are close to their limit";
     until("a warning", || site.log(1).contains(warning).then_some(()));

@@ -12,12 +12,8 @@ use std::time::Duration;
 
 use conveyor_raft::backup::verify_file;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
-use conveyor_raft::grpc::{
-    BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket,
-};
-use conveyor_raft::{
-    Cluster, Credentials, InMemory, RaftNode, ReadConsistency, Secret, SerdeStateMachine,
-};
+use conveyor_raft::grpc::{BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
+use conveyor_raft::{Cluster, Credentials, InMemory, RaftNode, ReadConsistency, Secret, SerdeStateMachine};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
@@ -54,11 +50,7 @@ impl Rollout<'_> {
             if output.status.success() {
                 Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default())
             } else {
-                Err(format!(
-                    "{args}: {}{}",
-                    stderr(&output),
-                    self.site.log(node)
-                ))
+                Err(format!("{args}: {}{}", stderr(&output), self.site.log(node)))
             }
         })
     }
@@ -90,10 +82,7 @@ impl Rollout<'_> {
         self.backup("held");
         self.roll(false);
         self.roll(true);
-        let versions = [
-            self.ask(1, "upgrade status"),
-            self.ask(1, "upgrade finalize"),
-        ];
+        let versions = [self.ask(1, "upgrade status"), self.ask(1, "upgrade finalize")];
         let index = &self.ask(3, "status")["commit_index"];
         retry::<_, String>(2 * TIMEOUT, || {
             if self.ask(3, "status")["applied_index"].as_u64() > index.as_u64() {
@@ -110,13 +99,8 @@ impl Rollout<'_> {
     fn finish(mut self, too_old: bool) -> String {
         retry::<_, String>(2 * TIMEOUT, || {
             let all = [1, 2, 3].map(|node| self.ask(node, "status"));
-            let agrees = |it: &Value| {
-                it["failure"].is_null() && it["digest"] != "" && it["digest"] == all[0]["digest"]
-            };
-            all.iter()
-                .all(agrees)
-                .then_some(())
-                .ok_or(format!("{all:?}"))
+            let agrees = |it: &Value| it["failure"].is_null() && it["digest"] != "" && it["digest"] == all[0]["digest"];
+            all.iter().all(agrees).then_some(()).ok_or(format!("{all:?}"))
         });
         let release = &self.ask(1, "members list")["versions"]["1"];
         assert_eq!(release, env!("CARGO_PKG_VERSION"));
@@ -124,9 +108,7 @@ impl Rollout<'_> {
         let before = self.site.log(1).len();
         if too_old {
             let mut old = (self.start)(1, false);
-            retry::<_, String>(2 * TIMEOUT, || {
-                old.has_ended().then_some(()).ok_or("it runs".to_owned())
-            });
+            retry::<_, String>(2 * TIMEOUT, || old.has_ended().then_some(()).ok_or("it runs".to_owned()));
         }
         self.site.log(1).split_off(before)
     }
@@ -137,8 +119,7 @@ async fn the_program_goes_back_to_the_previous_release_until_it_is_finalised() {
     let _guard = common::waiting_guard();
     let site = &Site::new(3);
     let before = std::env::var("CONVEYOR_ROLL_FROM").unwrap_or(BINARY.to_owned());
-    (1..=3)
-        .for_each(|node| site.add_settings(node, &format!("[backup]\ndir = \"backups-{node}\"\n")));
+    (1..=3).for_each(|node| site.add_settings(node, &format!("[backup]\ndir = \"backups-{node}\"\n")));
     site.snapshots_every(100);
     let start = &|node, new| {
         let mut command = Command::new(if new { BINARY } else { &before });
@@ -147,12 +128,7 @@ async fn the_program_goes_back_to_the_previous_release_until_it_is_finalised() {
     };
     let reach = &|node| format!("--certs certs -e {}", site.endpoint(node));
     let nodes = (1..=3).map(|node| start(node, false)).collect();
-    let mut rollout = Rollout {
-        site,
-        reach,
-        start,
-        nodes,
-    };
+    let mut rollout = Rollout { site, reach, start, nodes };
     let (mut caller, (stop, stopped)) = (Caller::new(site), watch::channel(false));
     caller.leader().await;
     let writes = tokio::spawn(async move {
@@ -172,11 +148,7 @@ async fn the_program_goes_back_to_the_previous_release_until_it_is_finalised() {
     assert_eq!(held["feature_level"], level);
     assert_eq!(last["feature_level"], last["members"][0]["feature_level"]);
     let rose = last["feature_level"] != level;
-    let reads = |file| {
-        run(site, &before, &format!("backup verify {file}"))
-            .status
-            .success()
-    };
+    let reads = |file| run(site, &before, &format!("backup verify {file}")).status.success();
     assert_eq!((reads("held"), reads("final")), (true, !rose));
     assert_eq!(rollout.finish(rose).contains("is at feature level"), rose);
 }
@@ -187,22 +159,13 @@ async fn serve<T: SerdeStateMachine + Default>(id: u64, peers: &[u64]) {
     let secret = Secret::load("secret").expect("a secret");
     let credentials = Credentials::from_secret(&secret, "jobs", id).expect("credentials");
     let listen = address(&peers[id as usize - 1]).parse().expect("valid");
-    let cluster = Cluster::new(
-        format!("data-{id}"),
-        credentials,
-        listen,
-        (1..).zip(peers.iter().map(address)),
-    );
+    let cluster = Cluster::new(format!("data-{id}"), credentials, listen, (1..).zip(peers.iter().map(address)));
     let socket = std::path::absolute(format!("{id}.sock")).expect("a path");
     let cluster = cluster.client_endpoint(format!("unix:{}", socket.display()));
-    let builder = RaftNode::builder(common::clusters::patient(id))
-        .hold_upgrades(true)
-        .digest_every(16);
+    let builder = RaftNode::builder(common::clusters::patient(id)).hold_upgrades(true).digest_every(16);
     let node = builder.start(InMemory::<T>::default(), cluster).await;
     let node = watched(node.unwrap_or_else(|why| panic!("{why}")));
-    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix {
-        role: Role::Operator,
-    });
+    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Operator });
     options.backup = Some(BackupOptions::new(format!("backups-{id}")));
     let edge = EdgeBuilder::new(options).serve_machine(
         node.clone(),
@@ -226,8 +189,7 @@ async fn push(client: Client, stopped: watch::Receiver<bool>) -> Vec<String> {
             Ok(()) | Err(ClientError::AnswerNotKept) => acknowledged.push(nth.to_string()),
             Err(ClientError::Invalid { .. }) if urgent => {}
             // The same refusal after a lost answer, which leaves the outcome unknown.
-            Err(ClientError::SessionOver { why, .. })
-                if urgent && why.contains("needs version 2") => {}
+            Err(ClientError::SessionOver { why, .. }) if urgent && why.contains("needs version 2") => {}
             Err(error) => panic!("{error}"),
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -245,11 +207,7 @@ async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
         _ => {}
     }
     let (site, test) = (&Site::new(3), std::thread::current());
-    assert!(
-        run(site, BINARY, "certs secret --out secret")
-            .status
-            .success()
-    );
+    assert!(run(site, BINARY, "certs secret --out secret").status.success());
     let peers = [0, 1, 2].map(|nth| site.ports[nth].0.to_string()).join(" ");
     let start = &|node, new: bool| {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
@@ -260,19 +218,11 @@ async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
     let endpoint = |node: u64| format!("unix:{}/{node}.sock", site.dir.path().display());
     let reach = &|node| format!("-e {}", endpoint(node));
     let nodes = (1..=3).map(|node| start(node, false)).collect();
-    let mut rollout = Rollout {
-        site,
-        reach,
-        start,
-        nodes,
-    };
+    let mut rollout = Rollout { site, reach, start, nodes };
     rollout.ask(1, "health");
     let mut options = ClientOptions::new((1..=3).map(endpoint), None);
     (options.forward, options.deadline) = (true, 2 * TIMEOUT);
-    let (client, (stop, stopped)) = (
-        Client::new(options).expect("a client"),
-        watch::channel(false),
-    );
+    let (client, (stop, stopped)) = (Client::new(options).expect("a client"), watch::channel(false));
     let writes = tokio::spawn(push(client.clone(), stopped));
     let [held, last] = block_in_place(|| rollout.there_and_back_and_there());
     stop.send_replace(true);
@@ -286,20 +236,8 @@ async fn a_service_goes_back_to_version_1_until_it_is_finalised() {
     assert!(acknowledged.len() > 20 && acknowledged.iter().all(|job| jobs.contains(job)));
     assert_eq!(acknowledged.len(), state.jobs.len(), "each is applied once");
     let is_urgent = |job: &str| job.ends_with(['1', '3', '5', '7', '9']);
-    assert!(
-        state
-            .jobs
-            .iter()
-            .all(|(place, job)| (*place < 0) == is_urgent(job)),
-        "no field is dropped"
-    );
-    let read = |file| {
-        verify_file(
-            &site.path(file),
-            InMemory::<v1::Queue>::default(),
-            Default::default(),
-        )
-    };
+    assert!(state.jobs.iter().all(|(place, job)| (*place < 0) == is_urgent(job)), "no field is dropped");
+    let read = |file| verify_file(&site.path(file), InMemory::<v1::Queue>::default(), Default::default());
     read("held").expect("version 1 reads it");
     let refused = read("final").err().expect("too new").to_string();
     for text in [refused, rollout.finish(true)] {

@@ -3,9 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use conveyor_raft::{
-    Change, Cluster, MembersError, NodeEvent, NodeId, RaftNode, RouterStateMachine,
-};
+use conveyor_raft::{Change, Cluster, MembersError, NodeEvent, NodeId, RaftNode, RouterStateMachine};
 
 use crate::common::advice::has_no_advice;
 use crate::common::clusters::{Places, builder, patient, until};
@@ -16,9 +14,7 @@ use crate::common::{ports, waiting_guard};
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// What a call was waiting for at its deadline, which grows until the machine is fast enough to find that out.
-pub(crate) async fn late_error(
-    call: impl AsyncFn(Duration) -> Result<(), MembersError>,
-) -> MembersError {
+pub(crate) async fn late_error(call: impl AsyncFn(Duration) -> Result<(), MembersError>) -> MembersError {
     let mut deadline = Duration::from_millis(100);
     loop {
         match call(deadline).await.expect_err("it cannot succeed") {
@@ -29,10 +25,7 @@ pub(crate) async fn late_error(
 }
 
 /// Repeats a call that must not succeed, with a deadline that grows until the call gets as far as this error.
-pub(crate) async fn fails_with(
-    expected: MembersError,
-    call: impl AsyncFn(Duration) -> Result<(), MembersError>,
-) {
+pub(crate) async fn fails_with(expected: MembersError, call: impl AsyncFn(Duration) -> Result<(), MembersError>) {
     let mut deadline = Duration::from_millis(200);
     loop {
         let why = call(deadline).await.expect_err("it cannot succeed");
@@ -55,19 +48,11 @@ fn wildcard(places: &Places, id: NodeId) -> SocketAddr {
 
 fn joining(places: &Places, id: NodeId, list: &[(NodeId, String)]) -> Cluster {
     let credentials = places.certs.credentials(id).expect("credentials");
-    Cluster::joining(
-        places.dir(id),
-        credentials,
-        places.address(id),
-        list.to_vec(),
-    )
+    Cluster::joining(places.dir(id), credentials, places.address(id), list.to_vec())
 }
 
 async fn advises(node: &RaftNode, text: &str) {
-    until(text, || {
-        node.status().advice.unwrap_or_default().contains(text)
-    })
-    .await;
+    until(text, || node.status().advice.unwrap_or_default().contains(text)).await;
 }
 
 #[tokio::test]
@@ -76,18 +61,11 @@ async fn founders_on_all_addresses_take_the_listed_ones_and_name_a_missing_found
     let places = Places::new(2);
     let found = |id| start(id, places.cluster(id).listen(wildcard(&places, id)));
     let first = found(1).await;
-    advises(
-        &first,
-        &format!("does not reach node 2 at {}", places.address(2)),
-    )
-    .await;
+    advises(&first, &format!("does not reach node 2 at {}", places.address(2))).await;
     let second = found(2).await;
     second.set_voters([1, 2], MINUTE).await.expect("founded");
     for member in second.membership().expect("a member").1.members() {
-        assert_eq!(
-            member.peer_address,
-            places.address(member.replica.node).to_string()
-        );
+        assert_eq!(member.peer_address, places.address(member.replica.node).to_string());
     }
     for node in [second, first] {
         until("no advice", || has_no_advice(&node)).await;
@@ -165,16 +143,8 @@ async fn a_node_that_cannot_be_added_and_its_caller_both_say_why() {
     let as_url = joining(&places, 2, &[]).advertise(format!("http://{}", places.address(2)));
     for (cluster, advice, why) in [
         (as_url, ["without a list", "advertises \"http://"], absent),
-        (
-            at_wildcard,
-            ["has node 1 at \"0.0.0.0:", "has to reach a member"],
-            absent,
-        ),
-        (
-            unlisted,
-            ["advertises \"0.0.0.0:", "set `advertise`"],
-            no_address,
-        ),
+        (at_wildcard, ["has node 1 at \"0.0.0.0:", "has to reach a member"], absent),
+        (unlisted, ["advertises \"0.0.0.0:", "set `advertise`"], no_address),
     ] {
         let second = start(2, cluster).await;
         for text in advice {
@@ -198,11 +168,7 @@ async fn two_nodes_with_one_id_are_reported_until_one_stops() {
     let second = start(2, joining(&places, 2, &list)).await;
     until("it waits", || !first.waiting_nodes().is_empty()).await;
     let credentials = places.certs.credentials(2).expect("credentials");
-    let twin = start(
-        2,
-        Cluster::joining(places.dir(3), credentials, places.address(3), list),
-    )
-    .await;
+    let twin = start(2, Cluster::joining(places.dir(3), credentials, places.address(3), list)).await;
     // Node 3 never comes, so an attempt before the twin has dialled changes nothing.
     eventually(MINUTE, "both are noticed", async || {
         let why = late_error(async |deadline| first.set_voters([1, 2, 3], deadline).await);
@@ -244,17 +210,12 @@ async fn a_replacement_is_held_up_by_a_refused_empty_directory_but_not_by_an_old
         let mut links = peers.iter().flat_map(|peer| &peer.transport.links);
         links.any(|link| link.peer == voter.status().id && !link.dialled)
     };
-    until("its connections", || {
-        is_connected(&first) && is_connected(&second)
-    })
-    .await;
+    until("its connections", || is_connected(&first) && is_connected(&second)).await;
 
     let returned = third_at(&places, 3).await;
     until("its refusal", || {
         let refusals = returned.status().refusals;
-        refusals
-            .iter()
-            .any(|(why, _)| why.starts_with("second live"))
+        refusals.iter().any(|(why, _)| why.starts_with("second live"))
     })
     .await;
     first.replace_member(3, MINUTE).await.expect("repeated");

@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use conveyor_raft::state_machine::{
-    ApplyContext, Batch, CommandError, Frozen, RestoreError, StoreError,
-};
+use conveyor_raft::state_machine::{ApplyContext, Batch, CommandError, Frozen, RestoreError, StoreError};
 use conveyor_raft::testing::{Rule, check_state_machine, check_store};
 use conveyor_raft::{DiskStateMachine, RouterCommand, RouterStateMachine, StateMachine};
 use redb::ReadableTable;
@@ -25,9 +23,7 @@ fn the_examples_and_the_router_conform() {
 
     let register = |id| RouterCommand::register_service(id, "sink", "10.0.1.5:8081");
     let commands = ["a", "b", "a"].map(register);
-    let checked = check_state_machine(RouterStateMachine::new, commands, |it| {
-        format!("{:?}", it.services)
-    });
+    let checked = check_state_machine(RouterStateMachine::new, commands, |it| format!("{:?}", it.services));
     checked.expect("it conforms");
 
     let open = |dir: &Path| on_redb::Map::open(&dir.join("map.redb"));
@@ -64,11 +60,7 @@ impl Frozen for FrozenSum {
 
 impl<const MISTAKE: u8> Sum<MISTAKE> {
     fn copy(&self, shared: bool) -> Arc<AtomicU8> {
-        if shared {
-            Arc::clone(&self.0)
-        } else {
-            Arc::new(self.0.load(Ordering::Relaxed).into())
-        }
+        if shared { Arc::clone(&self.0) } else { Arc::new(self.0.load(Ordering::Relaxed).into()) }
     }
 }
 
@@ -254,11 +246,7 @@ fn each_mistake_of_a_store_is_named() {
                 Ok(bytes) => serde_json::from_slice(&bytes)?,
                 Err(_) => (Vec::new(), BTreeMap::new(), mistake.to_owned()),
             };
-            Ok(List {
-                file,
-                mistake,
-                state,
-            })
+            Ok(List { file, mistake, state })
         };
         let checked = check_store(open, [1, 2, 3], |view| view.0.clone());
         assert_eq!(checked.err().map(|it| it.rule), expected, "{mistake}");

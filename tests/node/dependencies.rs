@@ -13,16 +13,9 @@ fn tree(features: &[&str]) -> BTreeSet<String> {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
-    assert!(
-        output.status.success(),
-        "cargo tree failed: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert!(output.status.success(), "cargo tree failed: {}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).expect("package names are text");
-    text.lines()
-        .filter_map(|line| line.split_whitespace().next())
-        .map(str::to_owned)
-        .collect()
+    text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 
 #[test]
@@ -32,10 +25,7 @@ fn without_default_features_clap_and_tonic_are_not_built() {
         assert!(!bare.contains(unwanted), "{unwanted} is in {bare:?}");
     }
     // What cannot be missing: the tree that was looked at is the right one.
-    assert!(
-        bare.contains("quinn") && bare.contains("rustls"),
-        "{bare:?}"
-    );
+    assert!(bare.contains("quinn") && bare.contains("rustls"), "{bare:?}");
 }
 
 #[test]
@@ -44,19 +34,13 @@ fn the_client_feature_builds_no_server() {
     for unwanted in ["clap", "axum", "tonic-health", "tonic-reflection"] {
         assert!(!client.contains(unwanted), "{unwanted} is in {client:?}");
     }
-    assert!(
-        client.contains("tonic") && client.contains("hyper"),
-        "{client:?}"
-    );
+    assert!(client.contains("tonic") && client.contains("hyper"), "{client:?}");
 }
 
 #[test]
 fn the_default_features_build_both() {
     let whole = tree(&[]);
-    assert!(
-        whole.contains("clap") && whole.contains("tonic"),
-        "{whole:?}"
-    );
+    assert!(whole.contains("clap") && whole.contains("tonic"), "{whole:?}");
 }
 
 #[test]

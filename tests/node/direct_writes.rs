@@ -49,11 +49,7 @@ async fn commands_outlast_restarts_that_turn_direct_writes_off_and_on() -> Outco
         }
         assert_eq!(is_open_for_direct_writes(&dir), is_direct && has_them);
         let state = node.state().await;
-        assert!(
-            written
-                .iter()
-                .all(|(key, value)| state.get(key) == Some(value))
-        );
+        assert!(written.iter().all(|(key, value)| state.get(key) == Some(value)));
         node.shutdown().await;
     }
     Ok(())

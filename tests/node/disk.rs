@@ -18,8 +18,8 @@ use conveyor_raft::quic::CredentialFiles;
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{ApplyContext, Batch, CommandError, StoreError};
 use conveyor_raft::{
-    Certainty, Cluster, Credentials, DiskStateMachine, InSession, LogId, OnDisk, ProposeOptions,
-    RaftNode, StartError, StateMachine,
+    Certainty, Cluster, Credentials, DiskStateMachine, InSession, LogId, OnDisk, ProposeOptions, RaftNode, StartError,
+    StateMachine,
 };
 use example::{Map, Put};
 use redb::ReadableTable;
@@ -32,10 +32,7 @@ use crate::common::rest::watched;
 use crate::common::test_tier::by_tier;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const PATIENT: ProposeOptions = ProposeOptions {
-    deadline: Some(TIMEOUT),
-    forward: false,
-};
+const PATIENT: ProposeOptions = ProposeOptions { deadline: Some(TIMEOUT), forward: false };
 
 type Result<T, E = StoreError> = std::result::Result<T, E>;
 type Node = RaftNode<OnDisk<Hooked>>;
@@ -56,9 +53,7 @@ impl DiskStateMachine for Hooked {
 
     fn decode(payload: &[u8]) -> Result<Put, CommandError> {
         // A panic in the proposer's thread would only refuse the command.
-        let applies = std::thread::current()
-            .name()
-            .is_some_and(|name| name.ends_with("-apply"));
+        let applies = std::thread::current().name().is_some_and(|name| name.ends_with("-apply"));
         Map::decode(payload).inspect(|put| assert!(!applies || put.0 != b"poison"))
     }
 
@@ -102,12 +97,7 @@ fn store_of(dir: &Path) -> PathBuf {
     dir.with_extension("redb")
 }
 
-async fn start_hooked(
-    dir: &Path,
-    id: u64,
-    cluster: Cluster,
-    hook: Hook,
-) -> Result<Node, StartError> {
+async fn start_hooked(dir: &Path, id: u64, cluster: Cluster, hook: Hook) -> Result<Node, StartError> {
     let map = Map::open(&store_of(dir)).expect("opens");
     let snapshots = SnapshotOptions {
         keep_tail_entries: 0,
@@ -125,9 +115,7 @@ fn no_hook() -> Hook {
 }
 
 async fn single(places: &Places, hook: Hook) -> Result<Node, StartError> {
-    start_hooked(&places.dir(1), 1, places.cluster(1), hook)
-        .await
-        .map(watched)
+    start_hooked(&places.dir(1), 1, places.cluster(1), hook).await.map(watched)
 }
 
 /// Even a single voter steps down on a busy machine.
@@ -150,17 +138,12 @@ fn pairs(node: &Node) -> Vec<[Vec<u8>; 2]> {
     let applied = node.applied();
     let pairs = applied.view.iter().expect("readable");
     let pairs = pairs.map(|pair| pair.expect("readable"));
-    pairs
-        .map(|(key, value)| [key, value].map(|it| it.value().to_vec()))
-        .collect()
+    pairs.map(|(key, value)| [key, value].map(|it| it.value().to_vec())).collect()
 }
 
 async fn compact(node: &Node) {
     let last = node.take_snapshot(TIMEOUT).await.expect("synced");
-    until("the log is compacted", || {
-        node.status().log_start.index >= last.index
-    })
-    .await;
+    until("the log is compacted", || node.status().log_start.index >= last.index).await;
 }
 
 #[tokio::test]
@@ -173,11 +156,7 @@ async fn a_restart_continues_from_the_store_with_its_sessions() {
         if session.is_none() {
             session = Some(retry(async || node.open_session(PATIENT).await).await);
         }
-        let at = InSession {
-            session: session.expect("opened"),
-            seq: 1,
-            floor: 1,
-        };
+        let at = InSession { session: session.expect("opened"), seq: 1, floor: 1 };
         let command = || Put("key".into(), value.into());
         assert!(retry(async || node.propose_in(at, command(), PATIENT).await).await);
         assert_eq!(pairs(&node), [["key", "first"].map(Vec::from)]);
@@ -199,10 +178,7 @@ async fn a_store_that_does_not_belong_to_the_log_is_refused() {
     let node = single(&places, no_hook()).await.expect("starts");
     put(&node, b"a", b"").await;
     node.shutdown().await;
-    let copied = std::process::Command::new("cp")
-        .arg("-a")
-        .args([&dir, &old])
-        .status();
+    let copied = std::process::Command::new("cp").arg("-a").args([&dir, &old]).status();
     assert!(copied.expect("cp runs").success());
     let node = single(&places, no_hook()).await.expect("starts");
     put(&node, b"b", b"").await;
@@ -224,11 +200,7 @@ async fn an_error_of_the_store_ends_the_replica_and_a_panic_can_be_skipped() {
     let (places, fails) = (Places::new(1), Arc::new(AtomicBool::new(false)));
     let failing = Arc::clone(&fails);
     let hook = move |_: &str| {
-        if failing.load(SeqCst) {
-            Err("no space".into())
-        } else {
-            Ok(())
-        }
+        if failing.load(SeqCst) { Err("no space".into()) } else { Ok(()) }
     };
     let stops = async |node: &Node, key: &str| {
         retry(async || {
@@ -270,19 +242,10 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
     let places = Places::new(1);
     let map = Map::open(&store_of(&places.dir(2))).expect("opens");
     let mut machine = OnDisk::new(map).expect("a view");
-    let context = ApplyContext {
-        index: 1,
-        term: 1,
-        time_us: 0,
-    };
+    let context = ApplyContext { index: 1, term: 1, time_us: 0 };
     machine.apply(&context, Put("key".into(), "old".into()));
-    let saved = SavedState {
-        machine,
-        cluster: Default::default(),
-        last: LogId::new(1, 1),
-        time_us: 0,
-        feature_level: 1,
-    };
+    let saved =
+        SavedState { machine, cluster: Default::default(), last: LogId::new(1, 1), time_us: 0, feature_level: 1 };
     let new = NewCluster::new(places.certs.ca.cluster(), 1);
     saved.found(places.dir(1), &new).expect("founded");
     let node = single(&places, no_hook()).await.expect("starts");
@@ -291,9 +254,7 @@ async fn a_cluster_is_seeded_from_an_exported_state() {
     node.shutdown().await;
     let dir = places.dir(2);
     let unseeded = start_hooked(&dir, 1, places.cluster_in(dir.clone(), 1), no_hook());
-    let refusal = unseeded
-        .await
-        .expect_err("only this node would have the state");
+    let refusal = unseeded.await.expect_err("only this node would have the state");
     assert!(refusal.to_string().contains("belongs to no replica"));
 }
 
@@ -366,18 +327,8 @@ async fn a_store_is_synced_while_it_is_sent() {
 }
 
 /// The files that appear while a snapshot is installed, then the calls of the store.
-const STEPS: [&str; 10] = [
-    "snap-receiving",
-    "snap-0",
-    "records",
-    "apply",
-    "sync",
-    "emptied",
-    "import",
-    "sync",
-    "apply",
-    "sync",
-];
+const STEPS: [&str; 10] =
+    ["snap-receiving", "snap-0", "records", "apply", "sync", "emptied", "import", "sync", "apply", "sync"];
 const FIRST_CALL: usize = 2;
 /// Makes the test's process the member: its step, its address, the leader's, and its directory.
 const MEMBER: &str = "CONVEYOR_TEST_MEMBER";

@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conveyor_raft::core::{Class, Message};
-use conveyor_raft::network::{
-    EventSink, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
-};
+use conveyor_raft::network::{EventSink, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
 use conveyor_raft::quic::RaftTransport;
 use conveyor_raft::types::{NodeId, ReplicaId};
 use conveyor_raft::{Certainty, ProposeError, RaftNode, RouterCommand, RouterStateMachine};
@@ -61,16 +59,12 @@ async fn start(places: &Places, separate: bool) -> (RaftNode, Arc<AtomicBool>) {
     let broken = Arc::new(AtomicBool::new(false));
     let breaks = Arc::clone(&broken);
     let builder = clusters::builder(config(1)).separate_driver(separate);
-    let node = builder.auto_join(true).start_over(
-        RouterStateMachine::new(),
-        places.cluster(1),
-        |options, sink| {
-            let inner = clusters::bind(options, sink)?;
-            let (address, observer) = (inner.local_addr(), inner.observer());
-            let broken = breaks;
-            Ok((Brittle { inner, broken }, address, observer))
-        },
-    );
+    let node = builder.auto_join(true).start_over(RouterStateMachine::new(), places.cluster(1), |options, sink| {
+        let inner = clusters::bind(options, sink)?;
+        let (address, observer) = (inner.local_addr(), inner.observer());
+        let broken = breaks;
+        Ok((Brittle { inner, broken }, address, observer))
+    });
     let node = common::rest::watched(node.await.expect("starts"));
     (leader(&[node]).await, broken)
 }
@@ -82,8 +76,7 @@ fn service(id: &str) -> RouterCommand {
 /// How many threads of this process are for a driver.
 fn driver_threads() -> usize {
     let tasks = std::fs::read_dir("/proc/self/task").expect("Linux");
-    let names =
-        tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok());
+    let names = tasks.filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("comm")).ok());
     names.filter(|name| name.trim() == "raft-1-driver").count()
 }
 
@@ -133,10 +126,7 @@ async fn a_panicking_driver_answers_all_callers_and_frees_its_directory() {
         assert!(!node.is_leader());
         let again = node.propose(service("later")).await.expect_err("gone");
         assert_eq!(again.certainty(), Certainty::NotApplied, "{again}");
-        assert!(
-            node.state().await.services.contains_key("kept"),
-            "reads go on"
-        );
+        assert!(node.state().await.services.contains_key("kept"), "reads go on");
         node.shutdown().await;
         drop(node);
     }
@@ -155,15 +145,7 @@ async fn a_panic_on_a_network_thread_fails_the_node() {
     let other = places.start(config(2)).await.expect("starts");
     let bind = |options, sink: EventSink| {
         let brittle = move |events: &mut Vec<NetworkEvent>| {
-            let is_data = |it: &NetworkEvent| {
-                matches!(
-                    it,
-                    NetworkEvent::Up {
-                        class: Class::Data,
-                        ..
-                    }
-                )
-            };
+            let is_data = |it: &NetworkEvent| matches!(it, NetworkEvent::Up { class: Class::Data, .. });
             assert!(!events.iter().any(is_data), "on purpose");
             sink(events);
         };

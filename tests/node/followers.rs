@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use conveyor_raft::node::ChangeOptions;
 use conveyor_raft::{
-    Change, ChangeError, Cluster, ProposeOptions, RaftNode, ReadConsistency, RouterCommand,
-    RouterStateMachine,
+    Change, ChangeError, Cluster, ProposeOptions, RaftNode, ReadConsistency, RouterCommand, RouterStateMachine,
 };
 
 use crate::common;
@@ -13,17 +12,10 @@ use crate::common::clusters::{Places, patient, until};
 use crate::common::rest::watched;
 
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(30));
-const FORWARD: ProposeOptions = ProposeOptions {
-    deadline: TIMEOUT,
-    forward: true,
-};
+const FORWARD: ProposeOptions = ProposeOptions { deadline: TIMEOUT, forward: true };
 
 fn pipeline(id: &str) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: id.to_owned(),
-        name: String::new(),
-        config: Vec::new(),
-    }
+    RouterCommand::CreatePipeline { pipeline_id: id.to_owned(), name: String::new(), config: Vec::new() }
 }
 
 async fn start(id: u64, cluster: Cluster) -> RaftNode {
@@ -44,10 +36,7 @@ async fn three(places: &Places) -> Vec<RaftNode> {
 }
 
 async fn change(node: &RaftNode, change: Change) -> Result<u64, ChangeError> {
-    let options = ChangeOptions {
-        expected: None,
-        deadline: TIMEOUT,
-    };
+    let options = ChangeOptions { expected: None, deadline: TIMEOUT };
     node.change_members(vec![change], options).await
 }
 
@@ -95,10 +84,7 @@ async fn a_node_joins_by_the_address_of_a_follower_which_changes_the_members() {
     let (index, members) = follower.committed_membership().expect("members");
     assert_eq!((added, members.learners.len()), (Ok(index), 1));
     let refused = change(follower, Change::Promote(9)).await;
-    assert_eq!(
-        refused,
-        Err(ChangeError::Invalid("there is no such learner"))
-    );
+    assert_eq!(refused, Err(ChangeError::Invalid("there is no such learner")));
     until("it has joined", || new.applied_index() >= index).await;
     let by_learner = change(&new, Change::Promote(4)).await;
     assert_eq!(by_learner, Err(ChangeError::NotLeader));

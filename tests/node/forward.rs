@@ -7,40 +7,27 @@ use conveyor_raft::client::{Client, ClientOptions};
 use conveyor_raft::grpc::{EdgeOptions, EdgeSecurity, Role, serve};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    CloseSessionRequest, InSession as InSessionMessage, OpenSessionRequest, ProposeBatchRequest,
-    ProposeItem, ProposeRequest, ProposeStreamRequest, propose_outcome::Outcome as Item,
+    CloseSessionRequest, InSession as InSessionMessage, OpenSessionRequest, ProposeBatchRequest, ProposeItem,
+    ProposeRequest, ProposeStreamRequest, propose_outcome::Outcome as Item,
 };
 use conveyor_raft::quic::ClientRole;
 use conveyor_raft::router::Outcome;
-use conveyor_raft::{
-    Certainty, InSession, ProposeError, ProposeOptions, RouterCommand, SessionRefusal,
-};
+use conveyor_raft::{Certainty, InSession, ProposeError, ProposeOptions, RouterCommand, SessionRefusal};
 use tokio::net::TcpListener;
 use tonic::Code;
 
 use crate::common;
 use crate::common::three::Three;
 
-const PASS_ON: ProposeOptions = ProposeOptions {
-    deadline: None,
-    forward: true,
-};
+const PASS_ON: ProposeOptions = ProposeOptions { deadline: None, forward: true };
 
 fn pipeline(id: &str) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: id.to_owned(),
-        name: String::new(),
-        config: vec![1, 2, 3],
-    }
+    RouterCommand::CreatePipeline { pipeline_id: id.to_owned(), name: String::new(), config: vec![1, 2, 3] }
 }
 
 /// Of the same name, and another.
 fn taken(id: &str) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: id.to_owned(),
-        name: String::new(),
-        config: vec![4],
-    }
+    RouterCommand::CreatePipeline { pipeline_id: id.to_owned(), name: String::new(), config: vec![4] }
 }
 
 #[tokio::test]
@@ -63,10 +50,7 @@ async fn a_follower_forwards_proposals_on_request() {
         let other = node.propose_with(taken(&format!("p-{nth}")), PASS_ON);
         let other = other.await.expect("answered");
         assert!(matches!(other.outcome, Outcome::Rejected(_)));
-        let plain = node
-            .propose(pipeline("no"))
-            .await
-            .expect_err("not asked to");
+        let plain = node.propose(pipeline("no")).await.expect_err("not asked to");
         match plain {
             ProposeError::NotLeader(hint) => assert_eq!(hint.node, Some(leader.id())),
             other => panic!("{other}"),
@@ -105,11 +89,7 @@ async fn a_session_continues_at_any_node() {
     let first = session.propose_with(pipeline("a"), PASS_ON).await;
     let first = first.expect("applied");
     assert!(!first.duplicate);
-    let at = InSession {
-        session: id,
-        seq: 1,
-        floor: 1,
-    };
+    let at = InSession { session: id, seq: 1, floor: 1 };
     for node in &three.nodes {
         let again = node.propose_in(at, pipeline("a"), PASS_ON).await;
         let again = again.expect("answered");
@@ -154,22 +134,16 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
         nth += 1;
         // A state has room for 20,000 pipelines, and a fast machine for more rounds than that.
         tokio::time::sleep(Duration::from_millis(4)).await;
-        let proposals = batch
-            .iter()
-            .zip(three.nodes.iter().cycle())
-            .map(|(id, node)| {
-                let options = ProposeOptions {
-                    deadline: Some(Duration::from_secs(2)),
-                    forward: true,
-                };
-                let submitted = node.submit(pipeline(id), options);
-                async move {
-                    match submitted {
-                        Ok(proposal) => (id, proposal.await),
-                        Err(error) => (id, Err(error)),
-                    }
+        let proposals = batch.iter().zip(three.nodes.iter().cycle()).map(|(id, node)| {
+            let options = ProposeOptions { deadline: Some(Duration::from_secs(2)), forward: true };
+            let submitted = node.submit(pipeline(id), options);
+            async move {
+                match submitted {
+                    Ok(proposal) => (id, proposal.await),
+                    Err(error) => (id, Err(error)),
                 }
-            });
+            }
+        });
         let proposals: Vec<_> = proposals.collect();
         for proposal in proposals {
             let (id, result) = proposal.await;
@@ -190,20 +164,11 @@ async fn forwarded_commands_are_applied_once_across_leader_changes() {
     assert!(last.index <= most as u64 + last.term + 2, "{last:?}");
     let state = living.state().await;
     let applied: BTreeSet<_> = state.pipelines.keys().map(String::from).collect();
-    assert!(
-        sure.is_subset(&applied),
-        "all that was acknowledged is there"
-    );
+    assert!(sure.is_subset(&applied), "all that was acknowledged is there");
     assert!(applied.is_disjoint(&refused), "nothing that was refused is");
     let more = applied.difference(&sure).filter(|id| *id != "last");
     assert!(more.into_iter().all(|id| unknown.contains(id)));
-    assert!(
-        sure.len() > 100,
-        "{} {} {}",
-        sure.len(),
-        unknown.len(),
-        refused.len()
-    );
+    assert!(sure.len() > 100, "{} {} {}", sure.len(), unknown.len(), refused.len());
     three.stop().await;
 }
 
@@ -214,56 +179,33 @@ async fn a_client_call_at_a_follower_is_forwarded_to_the_leader() {
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut router = RouterClient::new(channel);
-    let request = |id: &str, forward| ProposeRequest {
-        command: Some(pipeline(id).into()),
-        session: None,
-        forward,
-    };
+    let request = |id: &str, forward| ProposeRequest { command: Some(pipeline(id).into()), session: None, forward };
     let refused = router.propose(request("a", false)).await;
     assert_eq!(refused.expect_err("it follows").code(), Code::Unavailable);
     let applied = router.propose(request("a", true)).await.expect("applied");
     let applied = applied.into_inner();
     assert!(applied.index > 0 && applied.term > 0 && !applied.duplicate);
-    let other = ProposeRequest {
-        command: Some(taken("a").into()),
-        ..request("a", true)
-    };
+    let other = ProposeRequest { command: Some(taken("a").into()), ..request("a", true) };
     let other = router.propose(other).await;
     assert_eq!(other.expect_err("it exists").code(), Code::AlreadyExists);
     let open = OpenSessionRequest { forward: true };
     let session = router.open_session(open).await.expect("opened");
     let session = session.into_inner().session;
-    let at = InSessionMessage {
-        session,
-        seq: 1,
-        floor: 0,
-    };
-    let in_session = ProposeRequest {
-        session: Some(at),
-        ..request("b", true)
-    };
+    let at = InSessionMessage { session, seq: 1, floor: 0 };
+    let in_session = ProposeRequest { session: Some(at), ..request("b", true) };
     let first = router.propose(in_session.clone()).await.expect("applied");
     let second = router.propose(in_session).await.expect("answered");
     let (first, second) = (first.into_inner(), second.into_inner());
     assert!(!first.duplicate && second.duplicate);
     assert_eq!(first.index, second.index);
-    let close = CloseSessionRequest {
-        session,
-        forward: true,
-    };
+    let close = CloseSessionRequest { session, forward: true };
     router.close_session(close).await.expect("closed");
     edge.shutdown().await;
     three.stop().await;
 }
 
 fn item(id: u64, command: RouterCommand) -> ProposeItem {
-    ProposeItem {
-        id,
-        command: Some(command.into()),
-        forward: true,
-        timeout_ms: 30_000,
-        ..ProposeItem::default()
-    }
+    ProposeItem { id, command: Some(command.into()), forward: true, timeout_ms: 30_000, ..ProposeItem::default() }
 }
 
 #[tokio::test]
@@ -279,28 +221,15 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     let mut answers = answers.await.expect("stream").into_inner();
     // Many more than may be on their way, in few messages; all of one sequence.
     let sender = tokio::spawn(async move {
-        let all: Vec<_> = (0..ITEMS)
-            .map(|id| item(id, pipeline(&format!("p-{id}"))))
-            .collect();
+        let all: Vec<_> = (0..ITEMS).map(|id| item(id, pipeline(&format!("p-{id}")))).collect();
         for items in all.chunks(1000) {
             let items = items.to_vec();
-            send.send(ProposeStreamRequest { items })
-                .await
-                .expect("open");
+            send.send(ProposeStreamRequest { items }).await.expect("open");
         }
         // One that is refused, one behind it, and one that does not mind.
-        let apart = ProposeItem {
-            unordered: true,
-            ..item(ITEMS + 2, pipeline("apart"))
-        };
-        let items = vec![
-            item(ITEMS, pipeline("")),
-            item(ITEMS + 1, pipeline("behind")),
-            apart,
-        ];
-        send.send(ProposeStreamRequest { items })
-            .await
-            .expect("open");
+        let apart = ProposeItem { unordered: true, ..item(ITEMS + 2, pipeline("apart")) };
+        let items = vec![item(ITEMS, pipeline("")), item(ITEMS + 1, pipeline("behind")), apart];
+        send.send(ProposeStreamRequest { items }).await.expect("open");
     });
     let mut indexes = std::collections::BTreeMap::new();
     let mut others = std::collections::BTreeMap::new();
@@ -316,17 +245,11 @@ async fn a_stream_to_a_follower_is_forwarded_in_order_and_once() {
     }
     sender.await.expect("sent");
     assert!(matches!(others.get(&ITEMS), Some(Item::Invalid(_))));
-    assert!(matches!(
-        others.get(&(ITEMS + 1)),
-        Some(Item::NotAppended(_))
-    ));
+    assert!(matches!(others.get(&(ITEMS + 1)), Some(Item::NotAppended(_))));
     assert_eq!(others.len(), 2, "{others:?}");
     assert!(indexes.remove(&(ITEMS + 2)).is_some(), "it does not mind");
     assert_eq!(indexes.len() as u64, ITEMS);
-    assert!(
-        indexes.values().is_sorted_by(|one, next| one < next),
-        "in order"
-    );
+    assert!(indexes.values().is_sorted_by(|one, next| one < next), "in order");
     let state = three.settle().await.state().await;
     assert_eq!(state.pipelines.len() as u64, ITEMS + 1, "each once");
     edge.shutdown().await;
@@ -348,21 +271,13 @@ async fn batches_and_the_client_work_through_a_follower() {
     let refused = router.propose_batch(batch(false)).await.expect("told");
     for told in refused.into_inner().outcomes.into_iter().take(2) {
         let not_here = told.outcome.expect("an outcome");
-        assert!(
-            matches!(not_here, Item::NotLeader(_) | Item::NotAppended(_)),
-            "{not_here:?}"
-        );
+        assert!(matches!(not_here, Item::NotLeader(_) | Item::NotAppended(_)), "{not_here:?}");
     }
     let told = router.propose_batch(batch(true)).await.expect("told");
     let told = told.into_inner().outcomes.into_iter();
     let told: Vec<_> = told.filter_map(|it| it.outcome).collect();
     match told.as_slice() {
-        [
-            Item::Response(a),
-            Item::Response(b),
-            Item::Invalid(_),
-            Item::NotAppended(_),
-        ] => {
+        [Item::Response(a), Item::Response(b), Item::Invalid(_), Item::NotAppended(_)] => {
             assert!(a.index < b.index);
         }
         other => panic!("{other:?}"),
@@ -396,11 +311,7 @@ async fn batches_and_the_client_work_through_a_follower() {
     let refused = run(&[]).await.expect("runs");
     assert!(!refused.status.success(), "{refused:?}");
     let state = three.settle().await.state().await;
-    assert!(
-        ["a", "b", "e", "s-99", "cli"]
-            .iter()
-            .all(|id| state.pipelines.contains_key(*id))
-    );
+    assert!(["a", "b", "e", "s-99", "cli"].iter().all(|id| state.pipelines.contains_key(*id)));
     assert_eq!(state.pipelines.len(), 104);
     edge.shutdown().await;
     three.stop().await;

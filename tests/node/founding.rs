@@ -30,11 +30,7 @@ fn other_member(places: &Places) -> RaftTransport {
     let mut options = TransportOptions::new(places.address(3), credentials, Incarnation([3; 16]));
     (options.facts.blank, options.facts.genesis) = (false, founder);
     let mut member = RaftTransport::bind(options, Arc::new(|_| ())).expect("bound");
-    member.set_peers(&[PeerAddress {
-        node: 1,
-        incarnation: Some(founder),
-        address: places.address(1).to_string(),
-    }]);
+    member.set_peers(&[PeerAddress { node: 1, incarnation: Some(founder), address: places.address(1).to_string() }]);
     member
 }
 
@@ -72,9 +68,7 @@ async fn a_founder_that_learns_of_its_cluster_later_fails_and_keeps_its_data() {
     let written = node.status().applied_index;
     node.shutdown().await;
 
-    let node = start(reachable(&places))
-        .await
-        .expect("it knows of no other");
+    let node = start(reachable(&places)).await.expect("it knows of no other");
     let member = other_member(&places);
     until("a failure", || node.status().failure.is_some()).await;
     assert!(node.status().failure.is_some_and(|why| why.contains(CURE)));
@@ -84,9 +78,7 @@ async fn a_founder_that_learns_of_its_cluster_later_fails_and_keeps_its_data() {
     assert_refused(reachable(&places)).await;
 
     std::fs::remove_file(places.dir(1).join("STRAY")).expect("the mark");
-    let node = start(reachable(&places))
-        .await
-        .expect("the other is given up");
+    let node = start(reachable(&places)).await.expect("the other is given up");
     assert!(node.status().applied_index >= written);
     node.shutdown().await;
 }

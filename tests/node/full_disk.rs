@@ -3,9 +3,7 @@
 use std::time::{Duration, Instant};
 
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{
-    Certainty, NodeEvent, ProposeError, ProposeOptions, RaftNode, RouterCommand, RouterStateMachine,
-};
+use conveyor_raft::{Certainty, NodeEvent, ProposeError, ProposeOptions, RaftNode, RouterCommand, RouterStateMachine};
 
 use crate::common;
 use crate::common::clusters::{Places, leader, patient};
@@ -13,23 +11,14 @@ use crate::common::small_disk::SmallDisk;
 
 /// Node `id` with its log on `disk`.
 async fn start(places: &Places, id: u64, disk: &SmallDisk) -> RaftNode {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let cluster = places.cluster_in(disk.path().join("log"), id);
-    let node = crate::common::clusters::threaded(patient(id))
-        .log(log)
-        .start(RouterStateMachine::new(), cluster);
+    let node = crate::common::clusters::threaded(patient(id)).log(log).start(RouterStateMachine::new(), cluster);
     common::rest::watched(node.await.expect("starts"))
 }
 
 fn pipeline(nth: usize) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: name(nth),
-        name: String::new(),
-        config: vec![nth as u8; 40_000],
-    }
+    RouterCommand::CreatePipeline { pipeline_id: name(nth), name: String::new(), config: vec![nth as u8; 40_000] }
 }
 
 fn name(nth: usize) -> String {
@@ -37,10 +26,7 @@ fn name(nth: usize) -> String {
 }
 
 fn options() -> ProposeOptions {
-    ProposeOptions {
-        deadline: Some(Duration::from_secs(2)),
-        ..ProposeOptions::default()
-    }
+    ProposeOptions { deadline: Some(Duration::from_secs(2)), ..ProposeOptions::default() }
 }
 
 /// Proposes until nothing is taken any more. Which were acknowledged, and how the rest was refused.
@@ -61,10 +47,7 @@ async fn fill(leader: &RaftNode) -> (Vec<usize>, Vec<ProposeError>) {
 async fn assert_has(node: &RaftNode, done: &[usize]) {
     let state = node.state().await;
     for &nth in done {
-        assert!(
-            state.pipelines.contains_key(name(nth).as_str()),
-            "{nth} is lost"
-        );
+        assert!(state.pipelines.contains_key(name(nth).as_str()), "{nth} is lost");
     }
 }
 
@@ -106,11 +89,7 @@ async fn a_cluster_with_full_disks_refuses_writes_and_still_elects_and_reads() {
     disks.iter().for_each(SmallDisk::grow);
     let begun = Instant::now();
     for nth in 3000.. {
-        match leader(&nodes)
-            .await
-            .propose_with(pipeline(nth), options())
-            .await
-        {
+        match leader(&nodes).await.propose_with(pipeline(nth), options()).await {
             Ok(_) => {
                 done.push(nth);
                 break;
@@ -151,16 +130,11 @@ async fn a_snapshot_that_fills_the_disk_after_some_steps_is_written_once_there_i
     }
     let mut events = node.events();
     let _ = node.take_snapshot(Duration::from_millis(50)).await;
-    let failed =
-        async { while !matches!(events.next().await, Ok(NodeEvent::SnapshotFailed { .. })) {} };
+    let failed = async { while !matches!(events.next().await, Ok(NodeEvent::SnapshotFailed { .. })) {} };
     let patience = Duration::from_secs(30);
-    tokio::time::timeout(patience, failed)
-        .await
-        .expect("it fails");
+    tokio::time::timeout(patience, failed).await.expect("it fails");
     assert_eq!(node.status().snapshot, None);
-    node.propose(RouterCommand::Noop)
-        .await
-        .expect("the log goes on");
+    node.propose(RouterCommand::Noop).await.expect("the log goes on");
 
     disk.grow();
     node.take_snapshot(patience).await.expect("taken");

@@ -68,15 +68,11 @@ enum Odd {
 fn odd_values_survive_commands_responses_and_snapshots() {
     let mut values = vec![
         Odd::Unit,
-        Odd::Flat {
-            hosts: [("a".into(), [10, 0, 0, 1].into())].into(),
-        },
+        Odd::Flat { hosts: [("a".into(), [10, 0, 0, 1].into())].into() },
         Odd::Wide(i128::MIN, u128::MAX, '€'),
         Odd::Text("€".repeat(10_000)),
         Odd::Keys([((1, [10, 0, 0, 1].into()), Some(Odd::Unit))].into()),
-        Odd::Json {
-            value: serde_json::json!({ "a": [1, -2, 0.5, null, "b", {}] }),
-        },
+        Odd::Json { value: serde_json::json!({ "a": [1, -2, 0.5, null, "b", {}] }) },
     ];
     // As deep as a command may be, which a snapshot must still hold.
     let deeper = std::iter::successors(Some(Odd::Unit), |it| Some(Odd::Nested(it.clone().into())));
@@ -87,21 +83,10 @@ fn odd_values_survive_commands_responses_and_snapshots() {
 
 #[test]
 fn floats_keep_every_bit() {
-    let signalling = (
-        f32::from_bits(0x7f80_0001),
-        f64::from_bits(0xfff0_0000_0000_0001),
-    );
-    for pair in [
-        signalling,
-        (f32::NAN, f64::NAN),
-        (-0.0, f64::INFINITY),
-        (0.1, 5e-324),
-    ] {
+    let signalling = (f32::from_bits(0x7f80_0001), f64::from_bits(0xfff0_0000_0000_0001));
+    for pair in [signalling, (f32::NAN, f64::NAN), (-0.0, f64::INFINITY), (0.1, 5e-324)] {
         let read = Machine::<(f32, f64)>::decode(&encoded(&pair)).expect("decoded");
-        assert_eq!(
-            (read.0.to_bits(), read.1.to_bits()),
-            (pair.0.to_bits(), pair.1.to_bits())
-        );
+        assert_eq!((read.0.to_bits(), read.1.to_bits()), (pair.0.to_bits(), pair.1.to_bits()));
     }
 }
 
@@ -110,16 +95,8 @@ fn floats_keep_every_bit() {
 fn commands_keep_their_encoding_and_other_bytes_are_refused() {
     let bytes = b"\x81\xa4Json\x81\xa5value\x07";
     assert_eq!(encoded(&Odd::Json { value: 7.into() }), bytes);
-    let (longer, endless) = (
-        [&bytes[..], &[0]].concat(),
-        b"\x81\xa4Text\xdb\xff\xff\xff\xff",
-    );
-    for wrong in [
-        &bytes[..9],
-        &longer,
-        endless,
-        &b"\x81\xa6Nested".repeat(100_000),
-    ] {
+    let (longer, endless) = ([&bytes[..], &[0]].concat(), b"\x81\xa4Text\xdb\xff\xff\xff\xff");
+    for wrong in [&bytes[..9], &longer, endless, &b"\x81\xa6Nested".repeat(100_000)] {
         Machine::<Odd>::decode(wrong).expect_err("refused");
     }
 }
@@ -133,18 +110,10 @@ async fn a_hash_set_in_a_stored_response_does_not_make_digests_differ() {
         let response = node.resume_session(session, 1).propose(set.clone()).await;
         assert_eq!(response.expect("answered"), set);
     }
-    node.take_snapshot(Duration::from_secs(30))
-        .await
-        .expect("taken");
+    node.take_snapshot(Duration::from_secs(30)).await.expect("taken");
     cluster.restart(1).await;
-    assert_eq!(
-        cluster.assert_converged_by(|list| list.0.clone()).await,
-        [set]
-    );
-    assert_eq!(
-        cluster.node(1).digest().await.1,
-        cluster.node(2).digest().await.1
-    );
+    assert_eq!(cluster.assert_converged_by(|list| list.0.clone()).await, [set]);
+    assert_eq!(cluster.node(1).digest().await.1, cluster.node(2).digest().await.1);
 }
 
 static COPIES: AtomicUsize = AtomicUsize::new(0);
@@ -230,29 +199,15 @@ struct Item {
 
 #[tokio::test]
 async fn an_intact_snapshot_that_was_not_read_back_needs_only_a_corrected_type() {
-    let unchecked = |config| {
-        crate::common::clusters::threaded(config)
-            .read_back_snapshots(false)
-            .snapshots(no_tail())
-    };
+    let unchecked = |config| crate::common::clusters::threaded(config).read_back_snapshots(false).snapshots(no_tail());
     let mut cluster = TestCluster::start_with(1, unchecked, |_| empty::<Item>()).await;
-    cluster
-        .propose(Item { tags: vec![1] })
-        .await
-        .expect("applied");
+    cluster.propose(Item { tags: vec![1] }).await.expect("applied");
     let mut lenient = cluster.with_version(|_| empty::<BTreeMap<String, Vec<u8>>>());
     let mut mistaken = cluster.with_version(|_| InMemory::new(List(vec![Item { tags: vec![] }])));
     mistaken.restart(1).await;
     compact(mistaken.leader().await).await;
-    let why = cluster
-        .try_restart(1)
-        .await
-        .expect_err("unreadable")
-        .to_string();
-    assert!(
-        why.contains("`tags`") && why.contains("correct the state's type"),
-        "{why}"
-    );
+    let why = cluster.try_restart(1).await.expect_err("unreadable").to_string();
+    assert!(why.contains("`tags`") && why.contains("correct the state's type"), "{why}");
     assert!(!why.contains("replace"), "{why}");
     lenient.restart(1).await;
     assert_eq!(lenient.assert_converged_by(|list| list.0.len()).await, 2);
@@ -280,10 +235,7 @@ enum Record {
 /// The borrowed string is met at once, or only behind the part of a snapshot that a restore keeps.
 fn records_that_borrow(padding: usize) -> Vec<Record> {
     let text = "a".repeat(padding);
-    vec![
-        Record::Padding { text },
-        Record::Named { name: "ann".into() },
-    ]
+    vec![Record::Padding { text }, Record::Named { name: "ann".into() }]
 }
 
 #[test]
@@ -348,10 +300,7 @@ async fn freed_memory_goes_back_to_the_system_only_if_the_state_is_large() {
 }
 
 fn no_tail() -> SnapshotOptions {
-    SnapshotOptions {
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    }
+    SnapshotOptions { keep_tail_entries: 0, ..SnapshotOptions::default() }
 }
 
 async fn compact<S: StateMachine>(node: RaftNode<S>) {
@@ -378,12 +327,8 @@ impl<const NEWEST: u16, const DIGEST: u128> SerdeStateMachine for Program<NEWEST
 
 #[tokio::test]
 async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
-    let held = |config| {
-        crate::common::clusters::threaded(config)
-            .hold_upgrades(true)
-            .digest_every(1)
-            .snapshots(no_tail())
-    };
+    let held =
+        |config| crate::common::clusters::threaded(config).hold_upgrades(true).digest_every(1).snapshots(no_tail());
     let old = TestCluster::start_with(3, held, |_| InMemory::new(Program::<1, 0>)).await;
     let mut draft = old.with_version(|_| InMemory::new(Program::<2, 1>));
     let mut new = old.with_version(|_| InMemory::new(Program::<2, 2>));
@@ -395,11 +340,7 @@ async fn a_changed_digest_is_advice_until_the_upgrade_is_finalised() {
     for id in [3, 2, 1] {
         new.restart(id).await;
     }
-    new.leader()
-        .await
-        .finalize_upgrade(TIMEOUT)
-        .await
-        .expect("finalised");
+    new.leader().await.finalize_upgrade(TIMEOUT).await.expect("finalised");
     new.assert_converged().await;
     until("no advice", || new.nodes().iter().all(has_no_advice)).await;
     compact(new.node(3)).await;

@@ -117,10 +117,7 @@ async fn a_forwarded_command_gets_its_response_if_the_leader_cannot_send_it() {
     let _guard = common::waiting_guard();
     let places = Places::new(2);
     let nodes = pair(&places, &Echo::default()).await;
-    let options = ProposeOptions {
-        deadline: Some(TIMEOUT),
-        forward: true,
-    };
+    let options = ProposeOptions { deadline: Some(TIMEOUT), forward: true };
     let mut callers = tokio::task::JoinSet::new();
     for nth in 0..100 {
         let (node, command) = (nodes[usize::from(nth % 2)].clone(), nth / 2);

@@ -10,8 +10,8 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{Batch, Cause, Changes, RecordVisitor, StoreError};
 use conveyor_raft::testing::{Rule, TestCluster, check_state_machine, check_store};
 use conveyor_raft::{
-    ApplyContext, CommandError, DiskStateMachine, InMemory, OnDisk, RaftNode, SerdeStateMachine,
-    StateMachine, StateWatch, WatchOptions,
+    ApplyContext, CommandError, DiskStateMachine, InMemory, OnDisk, RaftNode, SerdeStateMachine, StateMachine,
+    StateWatch, WatchOptions,
 };
 use serde::{Deserialize, Serialize};
 
@@ -60,15 +60,11 @@ impl SerdeStateMachine for Leases {
                 let late = self.mistake == "depends on watchers" && changes.records(Cause::Command);
                 let deadline = at.time_us + seconds * 1_000_000 + u64::from(late);
                 let told = &key[usize::from(self.mistake == "no slash")..];
-                changes.put(Cause::Command, told, |out| {
-                    out.extend(deadline.to_le_bytes())
-                });
+                changes.put(Cause::Command, told, |out| out.extend(deadline.to_le_bytes()));
                 self.deadlines.insert(key, deadline);
             }
             Command::Expire(key) => {
-                if self.deadlines.get(&key) <= Some(&at.time_us)
-                    || self.mistake == "no second check"
-                {
+                if self.deadlines.get(&key) <= Some(&at.time_us) || self.mistake == "no second check" {
                     self.deadlines.remove(&key);
                     if self.mistake != "silent expiry" {
                         changes.delete(Cause::Expired, key);
@@ -78,17 +74,11 @@ impl SerdeStateMachine for Leases {
             Command::Mistake(mistake) => self.mistake = mistake,
             Command::BeginTerm => {
                 // A seeded state has seen no entry, so its deadlines stand.
-                let last = if self.time_us == 0 {
-                    at.time_us
-                } else {
-                    self.time_us
-                };
+                let last = if self.time_us == 0 { at.time_us } else { self.time_us };
                 for (key, deadline) in &mut self.deadlines {
                     *deadline += at.time_us - last;
                     if self.mistake != "silent term" {
-                        changes.put(Cause::Renewal, key, |out| {
-                            out.extend(deadline.to_le_bytes())
-                        });
+                        changes.put(Cause::Renewal, key, |out| out.extend(deadline.to_le_bytes()));
                     }
                 }
             }
@@ -115,10 +105,7 @@ impl SerdeStateMachine for Leases {
     }
 
     fn due(&self, time_us: u64) -> Option<Command> {
-        let (key, _) = self
-            .deadlines
-            .iter()
-            .find(|(_, deadline)| **deadline <= time_us)?;
+        let (key, _) = self.deadlines.iter().find(|(_, deadline)| **deadline <= time_us)?;
         match &*self.mistake {
             "timers are not restored" if !self.has_applied => None,
             "invalid timer" => Some(Command::BeginTerm),
@@ -130,11 +117,7 @@ impl SerdeStateMachine for Leases {
 impl Leases {
     fn works(&self, method: &str) -> Result<()> {
         assert_ne!(self.mistake, format!("{method} panics"));
-        if self.mistake == format!("{method} fails") {
-            Err(self.mistake.clone().into())
-        } else {
-            Ok(())
-        }
+        if self.mistake == format!("{method} fails") { Err(self.mistake.clone().into()) } else { Ok(()) }
     }
 }
 
@@ -151,21 +134,13 @@ impl Store {
             Ok(bytes) => serde_json::from_slice(&bytes)?,
             Err(_) => Default::default(),
         };
-        Ok(Self {
-            file,
-            leases,
-            records,
-        })
+        Ok(Self { file, leases, records })
     }
 }
 
 fn stores() -> impl Fn(u64) -> OnDisk<Store> {
     let dir = folder();
-    move |id| {
-        Store::open(dir.path().join(id.to_string()))
-            .and_then(OnDisk::new)
-            .expect("opened")
-    }
+    move |id| Store::open(dir.path().join(id.to_string())).and_then(OnDisk::new).expect("opened")
 }
 
 impl DiskStateMachine for Store {
@@ -227,12 +202,7 @@ impl DiskStateMachine for Store {
         Ok(())
     }
 
-    fn scan(
-        view: &Leases,
-        prefix: &str,
-        after: Option<&str>,
-        visit: &mut RecordVisitor<'_>,
-    ) -> Result<()> {
+    fn scan(view: &Leases, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) -> Result<()> {
         view.works("scan").map(|()| view.scan(prefix, after, visit))
     }
 
@@ -260,22 +230,14 @@ fn the_conformance_test_names_each_mistake_in_watches_and_timers() {
         ("timers are not restored", Some(Rule::Timers)),
         ("invalid timer", Some(Rule::Encoding)),
     ] {
-        let commands = [
-            Command::Mistake(mistake.into()),
-            grant("/a", 60),
-            grant("/b", 600),
-        ];
+        let commands = [Command::Mistake(mistake.into()), grant("/a", 60), grant("/b", 600)];
         let read = |leases: &Leases| leases.deadlines.clone();
         let open = |dir: &Path| Store::open(dir.join("leases"));
         for checked in [
             check_state_machine(InMemory::<Leases>::default, commands.clone(), read),
             check_store(open, commands, read),
         ] {
-            assert_eq!(
-                checked.as_ref().err().map(|it| it.rule),
-                expected,
-                "{mistake}: {checked:?}"
-            );
+            assert_eq!(checked.as_ref().err().map(|it| it.rule), expected, "{mistake}: {checked:?}");
         }
     }
 }
@@ -290,25 +252,15 @@ struct Mirror<S: StateMachine> {
 
 impl<S: StateMachine<View = Leases>> Mirror<S> {
     fn of(node: &RaftNode<S>) -> Self {
-        let watch = node.watch_with(WatchOptions {
-            renewals: true,
-            ..Default::default()
-        });
-        Self {
-            watch: watch.expect("a watch"),
-            copy: BTreeMap::new(),
-            causes: Vec::new(),
-            resets: 0,
-        }
+        let watch = node.watch_with(WatchOptions { renewals: true, ..Default::default() });
+        Self { watch: watch.expect("a watch"), copy: BTreeMap::new(), causes: Vec::new(), resets: 0 }
     }
 
     fn update(&mut self) -> &Self {
         let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("a deadline"));
         while let Some(event) = self.watch.try_next().expect("it goes on") {
             match event {
-                WatchEvent::State(part) => self
-                    .copy
-                    .extend(part.records().map(|(key, it)| (key.into(), number(it)))),
+                WatchEvent::State(part) => self.copy.extend(part.records().map(|(key, it)| (key.into(), number(it)))),
                 WatchEvent::Changes(entry) => {
                     for change in entry.changes() {
                         self.causes.push(change.cause);
@@ -318,9 +270,7 @@ impl<S: StateMachine<View = Leases>> Mirror<S> {
                         };
                     }
                 }
-                WatchEvent::Reset { .. } => {
-                    (self.copy, self.resets) = (BTreeMap::new(), self.resets + 1)
-                }
+                WatchEvent::Reset { .. } => (self.copy, self.resets) = (BTreeMap::new(), self.resets + 1),
                 WatchEvent::Progress { .. } => {}
             }
         }
@@ -333,24 +283,13 @@ async fn leases_work_across_a_snapshot<S>(machine: impl Fn(u64) -> S + Send + Sy
 where
     S: StateMachine<Command = Command, Response = (), View = Leases>,
 {
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 0,
-        keep_for_peers_entries: 0,
-        ..Default::default()
-    };
-    let builder =
-        move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
+    let snapshots = SnapshotOptions { keep_tail_entries: 0, keep_for_peers_entries: 0, ..Default::default() };
+    let builder = move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
     let cluster = TestCluster::start_with(3, builder, machine).await;
     let late = cluster.node(cluster.leader().await.id() % 3 + 1);
     let mut mirror = Mirror::of(&late);
-    cluster
-        .propose(grant("/long", 3_600))
-        .await
-        .expect("applied");
-    until("the change", || {
-        mirror.update().causes.contains(&Cause::Command)
-    })
-    .await;
+    cluster.propose(grant("/long", 3_600)).await.expect("applied");
+    until("the change", || mirror.update().causes.contains(&Cause::Command)).await;
 
     cluster.isolate(late.id());
     // The mistake keeps the present leader from expiring the lease.
@@ -359,10 +298,7 @@ where
     }
     for node in cluster.nodes().iter().filter(|node| node.id() != late.id()) {
         until("the lease", || node.applied().view.deadlines.len() == 2).await;
-        let last = node
-            .take_snapshot(Duration::from_secs(30))
-            .await
-            .expect("taken");
+        let last = node.take_snapshot(Duration::from_secs(30)).await.expect("taken");
         until("compaction", || node.status().log_start == last).await;
     }
     cluster.heal();
@@ -370,34 +306,16 @@ where
     assert_eq!(mirror.resets, 1);
 
     for _ in 0..10 {
-        if cluster
-            .leader()
-            .await
-            .transfer_leadership(Some(late.id()))
-            .await
-            .is_ok()
-        {
+        if cluster.leader().await.transfer_leadership(Some(late.id())).await.is_ok() {
             break;
         }
     }
-    until("the renewal", || {
-        mirror.update().causes.contains(&Cause::Renewal)
-    })
-    .await;
-    cluster
-        .propose(Command::Mistake("none".into()))
-        .await
-        .expect("applied");
-    until("the expiry", || {
-        mirror.update().causes.contains(&Cause::Expired)
-    })
-    .await;
+    until("the renewal", || mirror.update().causes.contains(&Cause::Renewal)).await;
+    cluster.propose(Command::Mistake("none".into())).await.expect("applied");
+    until("the expiry", || mirror.update().causes.contains(&Cause::Expired)).await;
     let deadlines = cluster.assert_converged_by(|it| it.deadlines.clone()).await;
     assert!(deadlines.keys().eq(["/long"]));
-    until("the copy", || {
-        mirror.update().copy == late.applied().view.deadlines
-    })
-    .await;
+    until("the copy", || mirror.update().copy == late.applied().view.deadlines).await;
     drop(mirror);
     drop(Rest::of(&late));
 }
@@ -416,28 +334,14 @@ async fn leases_in_a_store_work_across_an_import() {
 async fn a_store_that_cannot_be_read_ends_the_watch_or_delays_the_timers() {
     let cluster = TestCluster::start(1, stores()).await;
     let node = cluster.node(1);
-    let make = async |mistake: &str| {
-        cluster
-            .propose(Command::Mistake(mistake.into()))
-            .await
-            .expect("applied")
-    };
+    let make = async |mistake: &str| cluster.propose(Command::Mistake(mistake.into())).await.expect("applied");
     for mistake in ["scan fails", "scan panics", "view fails", "view panics"] {
         make(mistake).await;
         let ended = Mirror::of(&node).watch.next().await.err();
-        assert_eq!(
-            ended,
-            Some(WatchEnded::Stopped { resume_from: None }),
-            "{mistake}"
-        );
+        assert_eq!(ended, Some(WatchEnded::Stopped { resume_from: None }), "{mistake}");
     }
     make("due fails").await;
-    until("the advice", || {
-        node.status()
-            .advice
-            .is_some_and(|it| it.contains("due fails"))
-    })
-    .await;
+    until("the advice", || node.status().advice.is_some_and(|it| it.contains("due fails"))).await;
     make("none").await;
     until("its end", || has_no_advice(&node)).await;
 }
@@ -448,15 +352,9 @@ async fn a_failed_commit_is_reported_and_reaches_no_watcher() {
         let cluster = TestCluster::start(1, stores()).await;
         let node = cluster.node(1);
         let mut mirror = Mirror::of(&node);
-        cluster
-            .propose(Command::Mistake(mistake.into()))
-            .await
-            .expect("applied");
+        cluster.propose(Command::Mistake(mistake.into())).await.expect("applied");
         node.propose(grant("/a", 60)).await.expect_err("it fails");
-        until(mistake, || {
-            node.status().failure.is_some_and(|it| it.contains(mistake))
-        })
-        .await;
+        until(mistake, || node.status().failure.is_some_and(|it| it.contains(mistake))).await;
         assert!(mirror.update().copy.is_empty());
     }
 }

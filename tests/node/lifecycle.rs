@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::wal::{DirReader, LogOptions, MappedDir, Medium, plan_repair, repair};
 use conveyor_raft::{
-    Budgets, Certainty, ProposeError, ProposeOptions, RaftConfig, RaftNode, RouterCommand,
-    RouterStateMachine, StartError,
+    Budgets, Certainty, ProposeError, ProposeOptions, RaftConfig, RaftNode, RouterCommand, RouterStateMachine,
+    StartError,
 };
 
 use crate::common;
@@ -133,14 +133,9 @@ async fn proposals_over_the_queue_limit_are_refused_as_overload() {
     let _guard = common::waiting_guard();
     let places = Places::new(1);
     let begin = async |queued: usize| {
-        let budgets = Budgets {
-            queued,
-            ..Budgets::default()
-        };
+        let budgets = Budgets { queued, ..Budgets::default() };
         let builder = RaftNode::builder(config(1)).budgets(budgets);
-        let node = builder
-            .start(RouterStateMachine::new(), places.cluster(1))
-            .await;
+        let node = builder.start(RouterStateMachine::new(), places.cluster(1)).await;
         node.map(common::rest::watched)
     };
     let none = begin(0).await.map(drop).expect_err("refused");
@@ -151,8 +146,7 @@ async fn proposals_over_the_queue_limit_are_refused_as_overload() {
     let refusals: Vec<_> = tries.filter_map(Result::err).collect();
     assert!(!refusals.is_empty());
     for refusal in refusals {
-        let full =
-            matches!(refusal, ProposeError::Overloaded { budget, .. } if budget.contains("queue"));
+        let full = matches!(refusal, ProposeError::Overloaded { budget, .. } if budget.contains("queue"));
         assert!(full, "{refusal}");
     }
     node.shutdown().await;
@@ -165,11 +159,7 @@ async fn a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down
     let places = Places::new(3);
     let mut nodes = Vec::new();
     for id in 1..=3 {
-        let patient = RaftConfig {
-            election_timeout_min_ms: 300_000,
-            election_timeout_max_ms: 400_000,
-            ..config(id)
-        };
+        let patient = RaftConfig { election_timeout_min_ms: 300_000, election_timeout_max_ms: 400_000, ..config(id) };
         nodes.push(places.start(patient).await.expect("starts"));
     }
     let alone = leader(&nodes).await;
@@ -177,10 +167,7 @@ async fn a_leader_without_a_majority_does_not_wait_for_its_commands_to_shut_down
     for node in nodes.iter().filter(|node| node.id() != alone.id()) {
         node.shutdown().await;
     }
-    let options = ProposeOptions {
-        deadline: Some(Duration::from_secs(300)),
-        ..ProposeOptions::default()
-    };
+    let options = ProposeOptions { deadline: Some(Duration::from_secs(300)), ..ProposeOptions::default() };
     let waits = alone.propose_with(service("mask-1"), options);
     let shuts_down = async {
         // The command is in the log by then.

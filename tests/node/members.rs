@@ -7,9 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use conveyor_raft::testing::{TestCluster, example::Map};
-use conveyor_raft::{
-    ApplyContext, InMemory, MembersError, NodeId, RaftNode, ReadConsistency, SerdeStateMachine,
-};
+use conveyor_raft::{ApplyContext, InMemory, MembersError, NodeId, RaftNode, ReadConsistency, SerdeStateMachine};
 
 use crate::addresses::{fails_with, late_error};
 use crate::common::clusters::until;
@@ -83,16 +81,9 @@ async fn interrupt(
         Err(MembersError::Stopped) if follower.is_none() => {}
         carried_on => carried_on?,
     }
-    for id in voting
-        .iter()
-        .map(RaftNode::id)
-        .chain(voters.iter().copied())
-    {
+    for id in voting.iter().map(RaftNode::id).chain(voters.iter().copied()) {
         call(cluster.node(id)).await?;
-        assert_eq!(
-            standing(&cluster.node(id)),
-            (voters.into(), learners.into())
-        );
+        assert_eq!(standing(&cluster.node(id)), (voters.into(), learners.into()));
     }
     Ok(())
 }
@@ -103,9 +94,7 @@ async fn grow_and_shrink(how: (Kill, bool)) -> Outcome {
     for id in 2..=5 {
         cluster.start_blank(id).await;
     }
-    let set = |ids: &'static [NodeId]| {
-        async move |node: RaftNode<Map>| node.set_voters(ids.to_vec(), MINUTE).await
-    };
+    let set = |ids: &'static [NodeId]| async move |node: RaftNode<Map>| node.set_voters(ids.to_vec(), MINUTE).await;
     let (three, five, rest) = (&[1, 2, 3], &[1, 2, 3, 4, 5], &[3, 4, 5]);
     interrupt(cluster, how, (three, &[]), set(three)).await?;
     let add = async |node: RaftNode<Map>| node.add_learner(4, MINUTE).await;
@@ -164,10 +153,7 @@ async fn a_node_can_give_up_its_vote_and_then_changes_nothing() -> Outcome {
     first.set_voters([2], MINUTE).await?;
     assert_eq!(first.set_voters([1, 2], MINUTE).await, refused);
     assert_eq!(first.remove_member(1, MINUTE).await, refused);
-    for impossible in [
-        second.set_voters([], MINUTE).await,
-        second.remove_member(2, MINUTE).await,
-    ] {
+    for impossible in [second.set_voters([], MINUTE).await, second.remove_member(2, MINUTE).await] {
         assert!(matches!(impossible, Err(MembersError::Refused(_))));
     }
     second.set_voters([1, 2], MINUTE).await?;
@@ -241,11 +227,7 @@ async fn until_named<S>(node: &RaftNode<S>, ids: &[NodeId], named: NodeId) {
 
 #[tokio::test]
 async fn votes_move_only_to_a_majority_whose_state_machines_run() -> Outcome {
-    let cluster = with_learners(&[2, 3, 4], |id| Count {
-        is_faulty: id == 4,
-        ..Count::default()
-    })
-    .await;
+    let cluster = with_learners(&[2, 3, 4], |id| Count { is_faulty: id == 4, ..Count::default() }).await;
     let first = cluster.node(1);
     // The caller is the only voter to demote, and then a connected peer is.
     until_named(&first, &[2, 4], 4).await;
@@ -267,10 +249,7 @@ async fn votes_move_only_once_the_new_voters_have_applied_the_log() -> Outcome {
     let gate = Arc::new(RwLock::new(()));
     let shared = Arc::clone(&gate);
     let cluster = with_learners(&[2], move |id| match id {
-        2 => Count {
-            gate: Arc::clone(&shared),
-            ..Count::default()
-        },
+        2 => Count { gate: Arc::clone(&shared), ..Count::default() },
         _ => Count::default(),
     })
     .await;
@@ -287,11 +266,7 @@ async fn votes_move_only_once_the_new_voters_have_applied_the_log() -> Outcome {
 
 #[tokio::test]
 async fn a_lost_voter_is_demoted_whether_or_not_the_others_serve() -> Outcome {
-    let mut cluster = with_learners(&[2, 3], |id| Count {
-        is_faulty: id == 2,
-        ..Count::default()
-    })
-    .await;
+    let mut cluster = with_learners(&[2, 3], |id| Count { is_faulty: id == 2, ..Count::default() }).await;
     let first = cluster.node(1);
     first.set_voters([1, 2, 3], MINUTE).await?;
     cluster.kill(3).await;

@@ -9,8 +9,7 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::ResponseKind;
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    ApplyContext, Certainty, CommandError, Frozen, ProposeError, ProposeOptions, RaftNode,
-    RestoreError, StateMachine,
+    ApplyContext, Certainty, CommandError, Frozen, ProposeError, ProposeOptions, RaftNode, RestoreError, StateMachine,
 };
 
 use crate::common::advice::has_no_advice;
@@ -18,10 +17,7 @@ use crate::common::clusters::until;
 use crate::common::rest::Rest;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const FORWARD: ProposeOptions = ProposeOptions {
-    forward: true,
-    deadline: Some(TIMEOUT),
-};
+const FORWARD: ProposeOptions = ProposeOptions { forward: true, deadline: Some(TIMEOUT) };
 
 /// The command, the response and the state. It names the method that goes wrong with it, as in "decode fails".
 #[derive(Clone, Debug, Default)]
@@ -39,10 +35,7 @@ impl Faulty {
 
     fn works(&self, method: &str) -> Result<Self, CommandError> {
         if self.enter(method).0 == format!("{method} fails") {
-            Err(CommandError {
-                field: "command".into(),
-                why: self.0.clone(),
-            })
+            Err(CommandError { field: "command".into(), why: self.0.clone() })
         } else {
             Ok(self.clone())
         }
@@ -80,9 +73,7 @@ impl StateMachine for Faulty {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        *self = Self(io::read_to_string(reader)?)
-            .works("restore")
-            .map_err(io::Error::other)?;
+        *self = Self(io::read_to_string(reader)?).works("restore").map_err(io::Error::other)?;
         Ok(())
     }
 
@@ -146,23 +137,14 @@ async fn a_command_that_does_not_decode_is_refused_on_every_path() {
     let cluster = after(3, "").await;
     for node in cluster.nodes() {
         let mut session = node.session().await.expect("opened");
-        for text in [
-            "encode fails",
-            "encode panics",
-            "decode fails",
-            "decode panics",
-            "only append",
-        ] {
+        for text in ["encode fails", "encode panics", "decode fails", "decode panics", "only append"] {
             for error in [
                 node.propose_with(faulty(text), FORWARD).await.err(),
                 node.propose_indexed(faulty(text), FORWARD).await.err(),
                 node.submit(faulty(text), FORWARD).err(),
                 pipelined(&node, text).await.err(),
             ] {
-                assert!(
-                    matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(text)),
-                    "{error:?}"
-                );
+                assert!(matches!(&error, Some(ProposeError::Invalid(it)) if it.why.contains(text)), "{error:?}");
             }
             let refused = session.propose(faulty(text)).await.expect_err("refused");
             assert_eq!(refused.certainty, Certainty::NotApplied);
@@ -176,26 +158,15 @@ async fn a_command_that_does_not_decode_is_refused_on_every_path() {
 async fn a_mistake_about_a_response_costs_at_most_that_response() {
     let cluster = after(3, "").await;
     for node in cluster.nodes() {
-        for text in [
-            "response_kind panics",
-            "encode_response panics",
-            "decode_response panics",
-        ] {
+        for text in ["response_kind panics", "encode_response panics", "decode_response panics"] {
             assert_eq!(pipelined(&node, text).await.expect(text).0, text);
         }
     }
-    for text in [
-        "encode_response fails",
-        "decode_response fails",
-        "decode_response panics",
-    ] {
+    for text in ["encode_response fails", "decode_response fails", "decode_response panics"] {
         let node = cluster.leader().await;
         let mut session = node.session().await.expect("opened");
         session.propose(faulty(text)).await.expect("applied");
-        let repeated = node
-            .resume_session(session.id(), 1)
-            .propose(faulty(text))
-            .await;
+        let repeated = node.resume_session(session.id(), 1).propose(faulty(text)).await;
         assert_eq!(repeated.expect_err(text).certainty, Certainty::Applied);
     }
     assert_works(&cluster).await;
@@ -204,29 +175,18 @@ async fn a_mistake_about_a_response_costs_at_most_that_response() {
 #[tokio::test]
 async fn failed_snapshots_and_timers_show_in_the_status_until_they_work() {
     let check = async |command: &str| {
-        let (cluster, text) = (
-            after(1, command).await,
-            command.trim_start_matches("later "),
-        );
+        let (cluster, text) = (after(1, command).await, command.trim_start_matches("later "));
         let node = cluster.node(1);
         let mend = async {
-            until(text, || {
-                node.status().advice.is_some_and(|it| it.contains(text))
-            })
-            .await;
+            until(text, || node.status().advice.is_some_and(|it| it.contains(text))).await;
             assert_works(&cluster).await;
         };
-        tokio::join!(node.take_snapshot(TIMEOUT), mend)
-            .0
-            .expect("taken");
+        tokio::join!(node.take_snapshot(TIMEOUT), mend).0.expect("taken");
         until("no advice", || has_no_advice(&node)).await;
     };
     let counting = async {
         let cluster = after(1, "later expired panics").await;
-        until("the timer", || {
-            *cluster.node(1).applied().view == "expired panics"
-        })
-        .await;
+        until("the timer", || *cluster.node(1).applied().view == "expired panics").await;
         assert_works(&cluster).await;
     };
     tokio::join!(
@@ -240,14 +200,7 @@ async fn failed_snapshots_and_timers_show_in_the_status_until_they_work() {
 
 #[tokio::test]
 async fn a_panic_that_stops_the_state_machine_shows_in_the_status() {
-    for method in [
-        "apply",
-        "encode_response",
-        "view",
-        "digest",
-        "freeze",
-        "begin_term",
-    ] {
+    for method in ["apply", "encode_response", "view", "digest", "freeze", "begin_term"] {
         let (mut cluster, text) = (after(1, "").await, format!("{method} panics"));
         if method == "begin_term" {
             cluster.propose(faulty(&text)).await.expect("applied");
@@ -262,9 +215,7 @@ async fn a_panic_that_stops_the_state_machine_shows_in_the_status() {
             let _ = node.take_snapshot(TIMEOUT).await;
             std::future::pending().await
         };
-        let reported = until(method, || {
-            node.status().failure.is_some_and(|it| it.contains(&text))
-        });
+        let reported = until(method, || node.status().failure.is_some_and(|it| it.contains(&text)));
         tokio::select! {
             () = calls => {}
             () = reported => {}
@@ -284,13 +235,8 @@ async fn a_start_fails_with_the_text_of_a_panic() {
 #[tokio::test]
 async fn a_snapshot_that_a_follower_cannot_restore_shows_in_its_status() {
     for text in ["restore fails", "restore panics"] {
-        let snapshots = SnapshotOptions {
-            keep_tail_entries: 0,
-            keep_for_peers_entries: 0,
-            ..Default::default()
-        };
-        let builder =
-            move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
+        let snapshots = SnapshotOptions { keep_tail_entries: 0, keep_for_peers_entries: 0, ..Default::default() };
+        let builder = move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
         let mut cluster = TestCluster::start_with(3, builder, |_| Faulty::default()).await;
         let late = cluster.leader().await.id() % 3 + 1;
         cluster.kill(late).await;
@@ -303,10 +249,7 @@ async fn a_snapshot_that_a_follower_cannot_restore_shows_in_its_status() {
         cluster.restart(late).await;
         until(text, || {
             let status = cluster.node(late).status();
-            status
-                .failure
-                .or(status.advice)
-                .is_some_and(|it| it.contains(text))
+            status.failure.or(status.advice).is_some_and(|it| it.contains(text))
         })
         .await;
     }

@@ -65,10 +65,7 @@ async fn the_excess_is_refused_and_the_rest_is_applied_in_short_transactions() {
     let builder = |_| RaftNode::builder(patient(1));
     let cluster = TestCluster::start_with(1, builder, |_| OnDisk::new(Slow).expect("a view")).await;
     let node = watched(cluster.leader().await);
-    let options = ProposeOptions {
-        deadline: Some(Duration::from_secs(3)),
-        forward: false,
-    };
+    let options = ProposeOptions { deadline: Some(Duration::from_secs(3)), forward: false };
     let proposals: Vec<_> = (0..1000).map(|_| node.submit((), options)).collect();
     let (mut positions, mut refused) = (Vec::new(), 0);
     for proposal in proposals {
@@ -79,9 +76,6 @@ async fn the_excess_is_refused_and_the_rest_is_applied_in_short_transactions() {
     }
     let applied = positions.len();
     assert!(applied >= 50, "{applied} applied, {refused} refused");
-    assert!(
-        applied + refused >= 900,
-        "{applied} applied, {refused} refused"
-    );
+    assert!(applied + refused >= 900, "{applied} applied, {refused} refused");
     assert!(positions.iter().all(|position| *position <= 50));
 }

@@ -12,10 +12,7 @@ use crate::test_cluster::example::Map;
 
 async fn expect(events: &mut NodeEvents, wanted: NodeEvent) {
     let found = async { while events.next().await.expect("an event") != wanted {} };
-    assert!(
-        tokio::time::timeout(TIMEOUT, found).await.is_ok(),
-        "{wanted:?}"
-    );
+    assert!(tokio::time::timeout(TIMEOUT, found).await.is_ok(), "{wanted:?}");
 }
 
 #[tokio::test]
@@ -26,14 +23,8 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
     let endpoint = format!("unix:{}", path.display());
     let start = async |id| {
         // Node 2 stands for a node on another host, whose socket has the same path.
-        let cluster = places
-            .cluster(id)
-            .client_endpoint(if id == 2 { &*endpoint } else { "" });
-        watched(
-            RaftNode::new(patient(id), Map::default(), cluster)
-                .await
-                .expect("starts"),
-        )
+        let cluster = places.cluster(id).client_endpoint(if id == 2 { &*endpoint } else { "" });
+        watched(RaftNode::new(patient(id), Map::default(), cluster).await.expect("starts"))
     };
     let nodes = [start(1).await, start(2).await, start(3).await];
     leader(&nodes).await;
@@ -41,16 +32,9 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
         let connected = || node.status().peers.iter().all(|peer| peer.connected);
         until("connections", || node.applied_index() > 0 && connected()).await;
     }
-    let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainUnix {
-        role: Role::Reader,
-    }));
+    let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Reader }));
     let socket = UnixSocket::bind(&path).expect("bound");
-    let edge = edge.serve_machine(
-        nodes[0].clone(),
-        socket,
-        || Ok(Map::default()),
-        |_, _| Ok(Vec::new()),
-    );
+    let edge = edge.serve_machine(nodes[0].clone(), socket, || Ok(Map::default()), |_, _| Ok(Vec::new()));
     let edge = edge.expect("serves");
     let status = async || {
         let mut command = tokio::process::Command::new(BINARY);
@@ -73,10 +57,7 @@ async fn events_and_the_status_at_a_unix_socket_show_a_peer_that_goes_and_return
     }
     let some = status().await;
     assert_eq!(some.status.code(), Some(3));
-    assert!(
-        stderr(&some).contains("node 3: there is no connection"),
-        "{some:?}"
-    );
+    assert!(stderr(&some).contains("node 3: there is no connection"), "{some:?}");
     let _back = start(3).await;
     for events in &mut listeners {
         expect(events, NodeEvent::PeerUp { node: 3 }).await;
@@ -91,22 +72,13 @@ async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_w
     let socket = |id| places.dir(id).with_extension("sock");
     let (mut nodes, mut edges) = (Vec::new(), Vec::new());
     for id in [1, 2] {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("a port");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = format!("http://{}", listener.local_addr().expect("bound"));
         let cluster = places.cluster(id).client_endpoint(endpoint);
-        let node = RaftNode::new(
-            patient(id),
-            conveyor_raft::RouterStateMachine::new(),
-            cluster,
-        )
-        .await;
+        let node = RaftNode::new(patient(id), conveyor_raft::RouterStateMachine::new(), cluster).await;
         let node = watched(node.expect("starts"));
-        let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback {
-            role: Role::Writer,
-        }))
-        .operator_socket(Some(UnixSocket::bind(socket(id)).expect("bound")));
+        let edge = EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer }))
+            .operator_socket(Some(UnixSocket::bind(socket(id)).expect("bound")));
         edges.push(edge.serve(node.clone(), listener).expect("serves"));
         nodes.push(node);
     }
@@ -115,10 +87,7 @@ async fn a_transfer_at_the_operator_socket_of_a_follower_names_the_socket_that_w
     transfer.args(["transfer-leadership", "--timeout", "30", "--endpoint"]);
     transfer.arg(format!("unix:{}", socket(3 - leader).display()));
     let said = stderr(&transfer.output().await.expect("runs"));
-    assert!(
-        said.contains(&format!("operator socket of node {leader}")),
-        "{said}"
-    );
+    assert!(said.contains(&format!("operator socket of node {leader}")), "{said}");
     for (edge, node) in edges.into_iter().zip(nodes) {
         edge.shutdown().await;
         node.shutdown().await;

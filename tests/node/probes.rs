@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 use conveyor_raft::grpc::Probe;
 use conveyor_raft::state_machine::{ApplyContext, CommandError, Frozen, RestoreError};
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{
-    ProposeOptions, RaftNode, ReadConsistency, ReadError, ReadOptions, StateMachine,
-};
+use conveyor_raft::{ProposeOptions, RaftNode, ReadConsistency, ReadError, ReadOptions, StateMachine};
 
 use crate::common;
 
@@ -134,10 +132,7 @@ async fn a_hanging_state_machine_blocks_no_other_call() {
     let moment = Duration::from_millis(100);
     tokio::time::sleep(moment).await;
     assert!(node.applied_within(moment).await.is_none());
-    let options = ReadOptions {
-        consistency: ReadConsistency::Local,
-        deadline: Some(moment),
-    };
+    let options = ReadOptions { consistency: ReadConsistency::Local, deadline: Some(moment) };
     let read = node.read_with(options).await;
     assert!(matches!(read, Err(ReadError::Deadline)), "{read:?}");
     let state = tokio::time::timeout(moment, node.state()).await;

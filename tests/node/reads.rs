@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    NodeId, RaftConfig, RaftNode, ReadConsistency, ReadError, ReadOptions, RouterCommand,
-    RouterStateMachine, TransferError,
+    NodeId, RaftConfig, RaftNode, ReadConsistency, ReadError, ReadOptions, RouterCommand, RouterStateMachine,
+    TransferError,
 };
 
 use crate::common;
@@ -18,9 +18,7 @@ const DRIFT_PPM: u32 = 1_000;
 type Cluster = TestCluster<RouterStateMachine>;
 
 async fn start(config: fn(NodeId) -> RaftConfig) -> (Cluster, Vec<RaftNode>) {
-    let builder = move |it: RaftConfig| {
-        crate::common::clusters::threaded(config(it.node_id)).lease_reads(DRIFT_PPM)
-    };
+    let builder = move |it: RaftConfig| crate::common::clusters::threaded(config(it.node_id)).lease_reads(DRIFT_PPM);
     let cluster = Cluster::start_with(3, builder, |_| RouterStateMachine::new()).await;
     let nodes = cluster.nodes().into_iter().map(watched).collect();
     (cluster, nodes)
@@ -37,17 +35,12 @@ async fn reads_on_every_node_reflect_acknowledged_commands() {
     for number in 0..50 {
         let response = cluster.propose(service(number)).await.expect("applied");
         for node in &nodes {
-            for consistency in [
-                ReadConsistency::Linearizable,
-                ReadConsistency::Lease,
-                ReadConsistency::AtLeast(response.index),
-            ] {
+            for consistency in
+                [ReadConsistency::Linearizable, ReadConsistency::Lease, ReadConsistency::AtLeast(response.index)]
+            {
                 let read = node.read(consistency).await.expect("read");
                 let named = format!("mask-{number}");
-                assert!(
-                    read.view.services.contains_key(named.as_str()),
-                    "{consistency:?}"
-                );
+                assert!(read.view.services.contains_key(named.as_str()), "{consistency:?}");
                 assert!(read.id.index >= response.index, "it names what it reflects");
             }
         }
@@ -63,12 +56,7 @@ async fn without_a_quorum_consistent_reads_time_out_and_local_ones_succeed() {
     }
     let alone = &nodes[0];
     let timeout = Duration::from_millis(400);
-    let read = |consistency| {
-        alone.read_with(ReadOptions {
-            consistency,
-            deadline: Some(timeout),
-        })
-    };
+    let read = |consistency| alone.read_with(ReadOptions { consistency, deadline: Some(timeout) });
     // A lease of its own may last for an election timeout.
     tokio::time::sleep(Duration::from_millis(300)).await;
     for consistency in [ReadConsistency::Linearizable, ReadConsistency::Lease] {

@@ -7,9 +7,7 @@ use conveyor_raft::node::{WatchEvent, recover::seed};
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{Cause, Changes, RecordVisitor};
 use conveyor_raft::testing::{TestCluster, example::Map as Shop};
-use conveyor_raft::{
-    ApplyContext, Cluster, InMemory, LeadershipError, RaftNode, SerdeStateMachine, WatchFrom,
-};
+use conveyor_raft::{ApplyContext, Cluster, InMemory, LeadershipError, RaftNode, SerdeStateMachine, WatchFrom};
 
 use crate::common::clusters::{Places, builder, patient, until};
 use crate::common::rest::watched;
@@ -74,11 +72,7 @@ async fn a_seeded_cluster_ends_its_leases_and_leads_above_the_old_terms() -> Out
     let cluster = places.cluster(1).listen(places.address(1));
     seed(InMemory::new(loaded), &cluster)?;
     let options = builder(patient(1)).start_above_term(700);
-    let node = watched(
-        options
-            .start(InMemory::<Leases>::default(), cluster)
-            .await?,
-    );
+    let node = watched(options.start(InMemory::<Leases>::default(), cluster).await?);
     assert!(node.wait_until_leading().await?.term() > 700);
     until("the expiry", || node.applied().view.deadlines.len() == 1).await;
     assert!(node.state().await.deadlines.contains_key("/long"));

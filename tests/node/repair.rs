@@ -34,10 +34,7 @@ fn damage(dir: &Path) {
     let mut bytes = std::fs::read(&segment).expect("the first segment");
     let unit = common::log_unit(dir);
     // The few entries lie at its start, and searching all of it takes seconds.
-    let written = bytes[..100 * unit]
-        .iter()
-        .rposition(|byte| *byte != 0)
-        .expect("not empty");
+    let written = bytes[..100 * unit].iter().rposition(|byte| *byte != 0).expect("not empty");
     // In a header, where nothing is padding.
     let at = written / 2 / unit * unit + 40;
     bytes[at] ^= 1;

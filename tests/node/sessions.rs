@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    Certainty, InSession, ProposeError, ProposeOptions, RouterCommand, RouterStateMachine,
-    SessionRefusal,
+    Certainty, InSession, ProposeError, ProposeOptions, RouterCommand, RouterStateMachine, SessionRefusal,
 };
 
 use crate::common;
@@ -41,26 +40,16 @@ async fn a_session_goes_on_after_a_restart_and_repeats_the_first_answer() {
 
     let mut session = node.resume_session(id, late.seq);
     // The longest deadline there is.
-    let patient = ProposeOptions {
-        deadline: Some(Duration::MAX),
-        ..ProposeOptions::default()
-    };
+    let patient = ProposeOptions { deadline: Some(Duration::MAX), ..ProposeOptions::default() };
     let applied = session.propose_with(service("mask-1"), patient).await;
     applied.expect("applied");
     assert_eq!(node.status_of_all(Duration::MAX).await.len(), 1);
     let options = ProposeOptions::default();
-    let old = InSession {
-        session: id,
-        seq: 1,
-        floor: 1,
-    };
+    let old = InSession { session: id, seq: 1, floor: 1 };
     let stale = node.propose_in(old, service("mask-0"), options).await;
     let stale = stale.expect_err("the client has gone on");
     let floor = 2;
-    assert_eq!(
-        stale,
-        ProposeError::Session(SessionRefusal::Stale { floor })
-    );
+    assert_eq!(stale, ProposeError::Session(SessionRefusal::Stale { floor }));
     node.close_session(id, options).await.expect("it is open");
     let closed = session.propose(service("mask-2")).await;
     let closed = closed.expect_err("it is closed");

@@ -90,11 +90,7 @@ async fn fill(nodes: &[RaftNode], from: u32, count: u32) {
     let leads = leader(nodes).await;
     for number in from..from + count {
         let service = format!("mask-{number}");
-        let command = lasting(RouterCommand::register_service(
-            service,
-            "transform",
-            "10.0.1.5:8081",
-        ));
+        let command = lasting(RouterCommand::register_service(service, "transform", "10.0.1.5:8081"));
         leads.propose(command).await.expect("applied");
     }
     let last = leads.applied_index();
@@ -105,9 +101,7 @@ async fn fill(nodes: &[RaftNode], from: u32, count: u32) {
 fn snapshots_in(dir: &Path) -> usize {
     let names = std::fs::read_dir(dir).expect("a folder");
     let names = names.map(|entry| entry.expect("an entry").file_name());
-    names
-        .filter(|name| name.to_string_lossy().starts_with("snap-"))
-        .count()
+    names.filter(|name| name.to_string_lossy().starts_with("snap-")).count()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,20 +119,14 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
         nodes.push(start(&places, id).await);
     }
     leader(&nodes).await;
-    let away = nodes
-        .iter()
-        .position(|node| !node.is_leader())
-        .expect("a follower");
+    let away = nodes.iter().position(|node| !node.is_leader()).expect("a follower");
     let gone = nodes.remove(away);
     let id = gone.id();
     gone.shutdown().await;
     let services = by_tier(300, 600);
     fill(&nodes, 0, services).await;
     let back = start(&places, id).await;
-    until("a snapshot is installed", || {
-        back.status().snapshots.installed == 1
-    })
-    .await;
+    until("a snapshot is installed", || back.status().snapshots.installed == 1).await;
     // Both sides count it, and nothing went wrong.
     until("the transfer has ended", || count()[0] > before[0]).await;
     assert_eq!(count()[1], before[1] + 1);
@@ -165,17 +153,10 @@ async fn a_lagging_follower_installs_a_snapshot_and_restarts_from_it() {
     }
     fill(&again, services, 10).await;
     agree(&again).await;
-    assert_eq!(
-        again[2].state().await.services.len(),
-        services as usize + 10
-    );
+    assert_eq!(again[2].state().await.services.len(), services as usize + 10);
     for node in &again {
         node.shutdown().await;
-        assert_eq!(
-            snapshots_in(&places.dir(node.id())),
-            1,
-            "older ones are gone"
-        );
+        assert_eq!(snapshots_in(&places.dir(node.id())), 1, "older ones are gone");
     }
 }
 
@@ -225,11 +206,7 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
         tokio::spawn(async move {
             for number in 0..by_tier(100, 300) {
                 let service = format!("late-{number}");
-                let command = lasting(RouterCommand::register_service(
-                    service,
-                    "transform",
-                    "10.0.1.5:1",
-                ));
+                let command = lasting(RouterCommand::register_service(service, "transform", "10.0.1.5:1"));
                 leads.propose(command).await.expect("applied");
             }
         })
@@ -239,9 +216,7 @@ async fn a_new_member_joins_by_a_snapshot_under_load() {
         peer_address: places.address(4).to_string(),
         ..Default::default()
     });
-    let changed = leads
-        .change_members(vec![add], ChangeOptions::default())
-        .await;
+    let changed = leads.change_members(vec![add], ChangeOptions::default()).await;
     changed.expect("added");
     until("the new one votes", || {
         let members = leads.membership().map(|(_, members)| members);
@@ -278,10 +253,7 @@ async fn applied(node: &RaftNode, command: RouterCommand) {
 async fn a_large_state_is_snapshotted_again_only_after_the_log_outgrows_it() {
     let _guard = common::waiting_guard();
     let places = Places::new(1);
-    let often = SnapshotOptions {
-        times_last: 4,
-        ..options()
-    };
+    let often = SnapshotOptions { times_last: 4, ..options() };
     let builder = clusters::builder(patient(1)).snapshots(often);
     let node = builder.start(RouterStateMachine::new(), places.cluster(1));
     let node = common::rest::watched(node.await.expect("starts"));
@@ -289,11 +261,8 @@ async fn a_large_state_is_snapshotted_again_only_after_the_log_outgrows_it() {
     leader(std::slice::from_ref(&node)).await;
     let begun = Instant::now();
     let config = |byte: u8| vec![byte; 1 << 20];
-    let create = RouterCommand::CreatePipeline {
-        pipeline_id: "large".to_owned(),
-        name: String::new(),
-        config: config(0),
-    };
+    let create =
+        RouterCommand::CreatePipeline { pipeline_id: "large".to_owned(), name: String::new(), config: config(0) };
     applied(&node, create).await;
     while taken() == 0 {
         assert!(begun.elapsed() < Duration::from_secs(20), "no snapshot");

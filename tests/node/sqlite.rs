@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::{TestCluster, check_store};
-use conveyor_raft::{
-    ApplyContext, DiskStateMachine, OnDisk, ProposeError, RaftNode, ReadConsistency, StateMachine,
-};
+use conveyor_raft::{ApplyContext, DiskStateMachine, OnDisk, ProposeError, RaftNode, ReadConsistency, StateMachine};
 use store::{Sqlite, outcome, query};
 
 use crate::common::clusters::{folder, until};
@@ -22,12 +20,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 type Cluster = TestCluster<OnDisk<Sqlite>>;
 
 async fn start(nodes: u64, dir: &Path) -> Cluster {
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    };
-    let builder =
-        move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
+    let snapshots = SnapshotOptions { keep_tail_entries: 0, ..SnapshotOptions::default() };
+    let builder = move |config| crate::common::clusters::threaded(config).snapshots(snapshots.clone());
     let dir = dir.to_owned();
     let cluster = TestCluster::start_with(nodes, builder, move |id| {
         let dir = dir.join(id.to_string());
@@ -93,8 +87,7 @@ async fn bad_statements_are_refused_and_stop_no_node() {
 
 #[test]
 fn only_expressions_that_depend_on_the_node_are_refused() {
-    let passes =
-        |value| Sqlite::encode(&format!("UPDATE t SET v = {value}"), &mut Vec::new()).is_ok();
+    let passes = |value| Sqlite::encode(&format!("UPDATE t SET v = {value}"), &mut Vec::new()).is_ok();
     for value in [
         "unixepoch()",
         "Date ( /* today */ )",
@@ -132,9 +125,7 @@ fn only_expressions_that_depend_on_the_node_are_refused() {
 #[test]
 fn a_database_with_a_lagging_text_index_is_imported_without_a_second_copy() {
     let dirs = [folder(), folder()];
-    let [from, mut to] = dirs
-        .each_ref()
-        .map(|dir| Sqlite::open(dir.path()).expect("opens"));
+    let [from, mut to] = dirs.each_ref().map(|dir| Sqlite::open(dir.path()).expect("opens"));
     let fill = "CREATE TABLE t (v); CREATE VIRTUAL TABLE words USING fts4(content=t, v);
         INSERT INTO t VALUES ('unindexed'), (zeroblob(1000000))";
     from.0.execute_batch(fill).expect("filled");
@@ -149,11 +140,7 @@ fn a_database_with_a_lagging_text_index_is_imported_without_a_second_copy() {
 async fn a_statement_that_returns_rows_succeeds_exactly_if_it_takes_effect() {
     let dir = folder();
     let cluster = start(1, dir.path()).await;
-    cluster
-        .node(1)
-        .take_snapshot(TIMEOUT)
-        .await
-        .expect("synced");
+    cluster.node(1).take_snapshot(TIMEOUT).await.expect("synced");
     write(&cluster, "INSERT INTO t (v) VALUES (1), (2) RETURNING k").await;
     write(&cluster, "CREATE TABLE child (k REFERENCES t)").await;
     let orphan = cluster.propose("INSERT INTO child VALUES (9) RETURNING k".into());
@@ -182,11 +169,7 @@ async fn failed_statements_leave_nothing_and_keep_the_rest_of_their_batch() {
 
 /// Applies a statement that is already in the log.
 fn apply_logged(store: &mut OnDisk<Sqlite>, sql: &str) -> Result<(), String> {
-    let context = ApplyContext {
-        index: 1,
-        term: 1,
-        time_us: 0,
-    };
+    let context = ApplyContext { index: 1, term: 1, time_us: 0 };
     let command = Sqlite::decode(sql.as_bytes()).expect("decoded");
     store.apply(&context, command)
 }
@@ -208,9 +191,7 @@ fn the_pragma_of_an_older_client_has_no_effect_after_the_upgrade() {
 #[test]
 fn the_upgrade_survives_the_sync_of_an_older_program_and_an_export() {
     let dirs = [folder(), folder()];
-    let [from, mut to] = dirs
-        .each_ref()
-        .map(|dir| Sqlite::open(dir.path()).expect("opens"));
+    let [from, mut to] = dirs.each_ref().map(|dir| Sqlite::open(dir.path()).expect("opens"));
     let upgrade = Sqlite::upgrade(2).expect("a statement");
     let history = format!("{CREATE}; {upgrade}; PRAGMA user_version = 0");
     from.0.execute_batch(&history).expect("executed");
@@ -219,8 +200,7 @@ fn the_upgrade_survives_the_sync_of_an_older_program_and_an_export() {
     to.import(&mut &bytes[..]).expect("imported");
     for store in [from, to] {
         let mut store = OnDisk::new(store).expect("a view");
-        apply_logged(&mut store, "INSERT OR FAIL INTO t VALUES (1, 1), (1, 1)")
-            .expect_err("a duplicate");
+        apply_logged(&mut store, "INSERT OR FAIL INTO t VALUES (1, 1), (1, 1)").expect_err("a duplicate");
         assert_eq!(query(&store.view(), "SELECT k FROM t").expect("valid"), "");
     }
 }
@@ -246,11 +226,7 @@ fn entries_from_before_the_upgrade_apply_as_they_did() {
         ("WITH n AS (SELECT 1) SELECT * FROM n", false),
     ] {
         assert_eq!(Sqlite::command_version(&sql.into()), 1);
-        assert_eq!(
-            outcome(sql, apply_logged(&mut store, sql)).is_ok(),
-            succeeds,
-            "{sql}"
-        );
+        assert_eq!(outcome(sql, apply_logged(&mut store, sql)).is_ok(), succeeds, "{sql}");
     }
     let children = query(&store.view(), "SELECT k FROM child");
     assert_eq!(children.expect("valid"), "[Integer(1)]\n");
@@ -270,10 +246,7 @@ async fn a_statement_that_finds_the_database_full_is_applied_once_there_is_room(
     write(&cluster, CREATE).await;
     write(&cluster, "CREATE TABLE filler AS SELECT zeroblob(300000)").await;
     let node = cluster.node(1);
-    let insert = node.propose_once_within(
-        "INSERT INTO t (v) VALUES (zeroblob(300000))".into(),
-        TIMEOUT,
-    );
+    let insert = node.propose_once_within("INSERT INTO t (v) VALUES (zeroblob(300000))".into(), TIMEOUT);
     let (response, ()) = tokio::join!(insert, async {
         let advice = || node.status().advice.unwrap_or_default();
         until("the cause", || advice().contains("disk is full")).await;
@@ -321,14 +294,8 @@ fn a_generated_column_that_fails_hides_no_damage() {
         bytes
     });
     for damaged in rows.into_iter().chain([last_page]) {
-        let why = store
-            .import(&mut &damaged[..])
-            .expect_err("refused")
-            .to_string();
-        assert!(
-            why.contains("is damaged") || why.contains("is malformed"),
-            "{why}"
-        );
+        let why = store.import(&mut &damaged[..]).expect_err("refused").to_string();
+        assert!(why.contains("is damaged") || why.contains("is malformed"), "{why}");
     }
 }
 
@@ -357,11 +324,7 @@ async fn rows_survive_kills_and_reach_a_node_that_joins_by_snapshot() {
     let mut cluster = start(3, dir.path()).await;
     for key in 1..=3 {
         let leader = cluster.leader().await.id();
-        write(
-            &cluster,
-            &format!("INSERT INTO t VALUES ({key}, zeroblob(300000))"),
-        )
-        .await;
+        write(&cluster, &format!("INSERT INTO t VALUES ({key}, zeroblob(300000))")).await;
         cluster.kill(leader).await;
         write(&cluster, "UPDATE t SET k = k + 10").await;
         cluster.restart(leader).await;
@@ -376,10 +339,7 @@ async fn rows_survive_kills_and_reach_a_node_that_joins_by_snapshot() {
     cluster.kill(4).await;
     cluster.restart(4).await;
     assert_eq!(rows(&cluster, "SELECT k FROM t").await, keys);
-    assert_eq!(
-        rows(&cluster, "PRAGMA integrity_check").await,
-        "[Text(\"ok\")]\n"
-    );
+    assert_eq!(rows(&cluster, "PRAGMA integrity_check").await, "[Text(\"ok\")]\n");
 }
 
 #[tokio::test]
@@ -404,9 +364,7 @@ async fn the_wal_stays_bounded() {
 async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     use conveyor_raft::backup::verify_file;
     use conveyor_raft::client::{Client, ClientOptions};
-    use conveyor_raft::grpc::{
-        BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket,
-    };
+    use conveyor_raft::grpc::{BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
     use conveyor_raft::node::recover::NewCluster;
     use conveyor_raft::proto::{CreateSnapshotRequest, backup_client::BackupClient};
 
@@ -422,12 +380,7 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
     let parent = backups.clone();
     let empty = move || OnDisk::scratch(&parent, Sqlite::open);
     let edge = EdgeBuilder::new(options);
-    let edge = edge.serve_machine(
-        cluster.node(1),
-        socket,
-        empty.clone(),
-        |_, _| Ok(Vec::new()),
-    );
+    let edge = edge.serve_machine(cluster.node(1), socket, empty.clone(), |_, _| Ok(Vec::new()));
     let edge = edge.expect("serves");
     let mut options = ClientOptions::new([edge.address().to_string()], None);
     options.deadline = TIMEOUT;
@@ -441,11 +394,7 @@ async fn a_backup_is_restored_as_a_new_cluster_and_leaves_no_scratch_store() {
 
     let files = || Vec::from_iter(backups.read_dir().expect("listed").flatten());
     assert_eq!(files().len(), 1, "{:?}", files());
-    let verified = verify_file(
-        &files()[0].path(),
-        empty().expect("made"),
-        Default::default(),
-    );
+    let verified = verify_file(&files()[0].path(), empty().expect("made"), Default::default());
     let new = NewCluster::new(places.certs.ca.cluster(), 1);
     let founded = verified.expect("whole").found(&places.dir(1), &new);
     founded.expect("founded");

@@ -6,8 +6,8 @@ use conveyor_raft::node::recover::seed;
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    Change, ChangeError, ChangeOptions, NodeId, OnDisk, ProposeOptions, RaftConfig, RaftNode,
-    ReadConsistency, ReadError, ReadOptions,
+    Change, ChangeError, ChangeOptions, NodeId, OnDisk, ProposeOptions, RaftConfig, RaftNode, ReadConsistency,
+    ReadError, ReadOptions,
 };
 
 use crate::common;
@@ -16,26 +16,18 @@ use crate::common::rest::{Rest, watched};
 use crate::toy_store::{Disks, Toy};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-const PATIENT: ProposeOptions = ProposeOptions {
-    deadline: Some(TIMEOUT),
-    forward: false,
-};
+const PATIENT: ProposeOptions = ProposeOptions { deadline: Some(TIMEOUT), forward: false };
 
 type Node<const STREAM: bool> = RaftNode<OnDisk<Toy<STREAM>>>;
 type Cluster<const STREAM: bool> = TestCluster<OnDisk<Toy<STREAM>>>;
 
 fn without_tail() -> SnapshotOptions {
-    SnapshotOptions {
-        keep_tail_entries: 0,
-        keep_for_peers_entries: 0,
-        ..SnapshotOptions::default()
-    }
+    SnapshotOptions { keep_tail_entries: 0, keep_for_peers_entries: 0, ..SnapshotOptions::default() }
 }
 
 async fn start<const STREAM: bool>(nodes: u64) -> (Cluster<STREAM>, Disks) {
     let disks = Disks::default();
-    let builder =
-        |config: RaftConfig| clusters::builder(patient(config.node_id)).snapshots(without_tail());
+    let builder = |config: RaftConfig| clusters::builder(patient(config.node_id)).snapshots(without_tail());
     let cluster = TestCluster::start_with(nodes, builder, disks.opener()).await;
     (cluster, disks)
 }
@@ -192,10 +184,7 @@ async fn a_command_that_fails_is_named_and_can_be_skipped() {
     let (mut cluster, disks) = start::<false>(3).await;
     let index = stop_at(&cluster, &disks, &[1, 2, 3]).await;
     let why = cluster.node(1).status().failure.expect("it has failed");
-    assert!(
-        why.contains(&format!("entry {index}: bad is refused")),
-        "{why}"
-    );
+    assert!(why.contains(&format!("entry {index}: bad is refused")), "{why}");
     let begun = Instant::now();
     while !cluster.nodes().iter().all(|node| node.status().to_restart) {
         let refused = cluster.leader().await.skip_entry(index).await;
@@ -218,10 +207,7 @@ async fn a_command_that_a_learner_has_applied_is_not_skipped() {
     let (mut cluster, disks) = start::<false>(1).await;
     let (leader, learner) = (cluster.node(1), cluster.add().await);
     let begun = Instant::now();
-    while leader
-        .membership()
-        .is_some_and(|(_, it)| it.learners.is_empty())
-    {
+    while leader.membership().is_some_and(|(_, it)| it.learners.is_empty()) {
         let demote = vec![Change::Demote(2)];
         let node = cluster.leader().await;
         let refused = node.change_members(demote, ChangeOptions::default()).await;
@@ -255,16 +241,12 @@ async fn an_unmarked_full_disk_gets_the_advice_to_make_room() {
     for failing in ["a", "commit"] {
         let (cluster, disks) = start::<false>(1).await;
         let node = cluster.leader().await;
-        node.propose_with("before".into(), PATIENT)
-            .await
-            .expect("applied");
+        node.propose_with("before".into(), PATIENT).await.expect("applied");
         disks.with(1, |disk| {
             disk.is_full = true;
             disk.failing.push(failing);
         });
-        node.propose_with("a".into(), PATIENT)
-            .await
-            .expect_err("it fails");
+        node.propose_with("a".into(), PATIENT).await.expect_err("it fails");
         until("the failure", || node.status().failure.is_some()).await;
         let why = node.status().failure.expect("it has failed");
         assert!(why.contains("make room") && !why.contains("skip"), "{why}");
@@ -322,8 +304,7 @@ async fn a_store_with_data_is_refused_until_it_has_seeded_a_cluster_that_others_
     seed(disks.opener::<true>()(1), &first).expect("seeded");
     let credentials = places.certs.credentials(2).expect("credentials");
     let members = [(1, places.address(1).to_string())];
-    let second =
-        conveyor_raft::Cluster::joining(places.dir(2), credentials, places.address(2), members);
+    let second = conveyor_raft::Cluster::joining(places.dir(2), credentials, places.address(2), members);
     let nodes = [start(1, first).await, start(2, second).await];
     let [first, second] = nodes.map(|node| watched(node.expect("starts")));
     let joined = second.wait_applied(2, TIMEOUT).await.expect("it joins");
@@ -359,10 +340,9 @@ async fn a_store_can_let_readers_wait_for_its_import_however_that_ends() {
     for end in ["success", "failure", "shutdown"] {
         let (cluster, disks) = importing::<true>().await;
         let node = cluster.node(3);
-        let mut read = std::pin::pin!(node.read_with(ReadOptions {
-            consistency: ReadConsistency::Local,
-            deadline: Some(TIMEOUT),
-        }));
+        let mut read = std::pin::pin!(
+            node.read_with(ReadOptions { consistency: ReadConsistency::Local, deadline: Some(TIMEOUT) })
+        );
         let early = tokio::time::timeout(Duration::from_millis(50), &mut read);
         assert!(early.await.is_err(), "the reader waits");
         assert_eq!(disks.with(3, |disk| disk.open_views()), 0);
@@ -400,10 +380,7 @@ async fn a_shutdown_leaves_a_backlog_of_commands_to_the_next_start() {
         cluster.propose("a".into()).await.expect("applied");
     }
     cluster.heal();
-    let (node, last) = (
-        cluster.node(follower),
-        cluster.leader().await.applied_index(),
-    );
+    let (node, last) = (cluster.node(follower), cluster.leader().await.applied_index());
     until("the backlog", || node.status().commit_index >= last).await;
     let stopped = tokio::time::timeout(SHUTDOWN, node.shutdown()).await;
     stopped.expect("in time");

@@ -33,10 +33,7 @@ async fn a_minority_commits_nothing_and_catches_up_when_it_is_healed() {
     let old = cluster.leader().await;
     let minority = [old.id(), old.id() % 5 + 1];
     cluster.partition(&minority);
-    let options = ProposeOptions {
-        deadline: Some(Duration::from_millis(100)),
-        forward: false,
-    };
+    let options = ProposeOptions { deadline: Some(Duration::from_millis(100)), forward: false };
     let lost = old.propose_with(put("lost"), options).await;
     lost.expect_err("no quorum");
     assert!(!minority.contains(&cluster.leader().await.id()));
@@ -70,10 +67,7 @@ async fn a_killed_leader_transfers_nothing_and_all_restart_from_their_logs() {
 
 #[tokio::test]
 async fn added_nodes_get_a_snapshot_and_vote() {
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    };
+    let snapshots = SnapshotOptions { keep_tail_entries: 0, ..SnapshotOptions::default() };
     let builder = move |config| RaftNode::builder(config).snapshots(snapshots.clone());
     let mut cluster = TestCluster::start_with(1, builder, |_| Map::default()).await;
     let largest = Command::Put("a".into(), "x".repeat((2 << 20) - 100));
@@ -106,12 +100,7 @@ async fn states_with_different_digests_have_not_converged() {
 async fn states_without_digests_are_compared_by_their_snapshots() {
     let disks = Disks::default();
     let cluster = TestCluster::start(2, disks.opener::<false>()).await;
-    disks
-        .of(2)
-        .lock()
-        .expect("no panic")
-        .notes
-        .push("own".into());
+    disks.of(2).lock().expect("no panic").notes.push("own".into());
     cluster.assert_converged().await;
 }
 
@@ -127,13 +116,9 @@ async fn a_cluster_opens_no_socket_and_takes_little_memory() {
         ((pages[1] - pages[2]) * rustix::param::page_size()) >> 20
     };
     let sockets = || {
-        let open = std::fs::read_dir("/proc/self/fd")
-            .expect("listed")
-            .flatten();
+        let open = std::fs::read_dir("/proc/self/fd").expect("listed").flatten();
         let targets = open.flat_map(|file| std::fs::read_link(file.path()));
-        targets
-            .filter(|to| to.to_string_lossy().starts_with("socket"))
-            .count()
+        targets.filter(|to| to.to_string_lossy().starts_with("socket")).count()
     };
     let (memory, open, begun) = (resident_mib(), sockets(), std::time::Instant::now());
     let cluster = TestCluster::start(3, |_| Map::default()).await;

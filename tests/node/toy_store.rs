@@ -41,17 +41,9 @@ impl Disk {
         if !self.failing.contains(&what) {
             return Ok(());
         }
-        let kind = if self.is_full {
-            ErrorKind::StorageFull
-        } else {
-            ErrorKind::Other
-        };
+        let kind = if self.is_full { ErrorKind::StorageFull } else { ErrorKind::Other };
         let error = Error::new(kind, format!("{what} is refused"));
-        Err(if self.marks_errors {
-            TemporaryError::new(error).into()
-        } else {
-            error.into()
-        })
+        Err(if self.marks_errors { TemporaryError::new(error).into() } else { error.into() })
     }
 }
 
@@ -68,9 +60,7 @@ impl Disks {
         work(&mut self.of(id).lock().expect("no panic"))
     }
 
-    pub(crate) fn opener<const STREAM: bool>(
-        &self,
-    ) -> impl Fn(NodeId) -> OnDisk<Toy<STREAM>> + use<STREAM> {
+    pub(crate) fn opener<const STREAM: bool>(&self) -> impl Fn(NodeId) -> OnDisk<Toy<STREAM>> + use<STREAM> {
         let disks = self.clone();
         move |id| OnDisk::new(Toy(disks.of(id))).expect("a view")
     }
@@ -162,10 +152,7 @@ impl<const STREAM: bool, const V: u16> DiskStateMachine for Toy<STREAM, V> {
     fn view(&self) -> Result<View> {
         let disk = self.disk();
         disk.check("view")?;
-        Ok(View {
-            notes: disk.notes.clone(),
-            _open: Arc::clone(&disk.views),
-        })
+        Ok(View { notes: disk.notes.clone(), _open: Arc::clone(&disk.views) })
     }
 
     fn export(view: &View, _: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {

@@ -154,8 +154,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Keep {
 
 /// The stages came one after the other, the sync beside them, and all have ended.
 fn assert_went_all_the_way(stages: &[Span]) {
-    let (syncs, in_turn): (Vec<&Span>, Vec<_>) =
-        stages.iter().partition(|stage| stage.name == "sync");
+    let (syncs, in_turn): (Vec<&Span>, Vec<_>) = stages.iter().partition(|stage| stage.name == "sync");
     let names: Vec<_> = in_turn.iter().map(|stage| stage.name).collect();
     assert_eq!(names, STAGES);
     for pair in in_turn.windows(2) {
@@ -202,15 +201,10 @@ async fn spans_cover_a_command_from_proposal_to_response() {
     drop(pipeline);
     let mut answers = Vec::new();
     while outcomes.receive(&mut answers, 100).await > 0 {}
-    let mut indexes: Vec<_> = answers
-        .into_iter()
-        .map(|(_, answer)| answer.expect("applied").index)
-        .collect();
+    let mut indexes: Vec<_> = answers.into_iter().map(|(_, answer)| answer.expect("applied").index).collect();
     let mut session = leader.session().await.expect("a session");
     indexes.push(session.id());
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".to_owned(),
-    };
+    let renew = RouterCommand::RenewLease { service_id: "nobody".to_owned() };
     let rejected = session.propose(renew).await.expect("answered").index;
     indexes.push(rejected);
     for index in indexes {
@@ -221,10 +215,7 @@ async fn spans_cover_a_command_from_proposal_to_response() {
 
     // What a follower passes on is followed on both.
     let follower = three.followers().await[0];
-    let forward = ProposeOptions {
-        forward: true,
-        ..ProposeOptions::default()
-    };
+    let forward = ProposeOptions { forward: true, ..ProposeOptions::default() };
     let passed = follower.propose_with(sidecar(), forward).await;
     let passed = passed.expect("applied").index;
     let from = |keep: &Keep| keep.commands("index", passed).into_iter().next();

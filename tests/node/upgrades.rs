@@ -13,9 +13,8 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::Changes;
 use conveyor_raft::testing::{TestCluster, check_state_machine};
 use conveyor_raft::{
-    ApplyContext, Change, CommandError, Frozen, InMemory, LogId, NodeBuilder, OnDisk, ProposeError,
-    ProposeOptions, RaftConfig, RaftNode, ReadConsistency, RestoreError, StateMachine,
-    UpgradeError,
+    ApplyContext, Change, CommandError, Frozen, InMemory, LogId, NodeBuilder, OnDisk, ProposeError, ProposeOptions,
+    RaftConfig, RaftNode, ReadConsistency, RestoreError, StateMachine, UpgradeError,
 };
 use example::{v1, v2};
 
@@ -24,10 +23,7 @@ use crate::common::{self, rest::watched};
 use crate::toy_store::{Disks, Toy};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const FORWARD: ProposeOptions = ProposeOptions {
-    forward: true,
-    deadline: Some(TIMEOUT),
-};
+const FORWARD: ProposeOptions = ProposeOptions { forward: true, deadline: Some(TIMEOUT) };
 
 /// Records each command, which is the version that it needs, and ten times each version that it rises to. The
 /// program of version 8 can apply no command, and that of version 9 no upgrade.
@@ -103,24 +99,15 @@ fn notes<const OLDEST: u16, const NEWEST: u16>(_: u64) -> Notes<OLDEST, NEWEST> 
 }
 
 fn held(config: RaftConfig) -> NodeBuilder {
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    };
-    crate::common::clusters::threaded(config)
-        .hold_upgrades(true)
-        .snapshots(snapshots)
-        .digest_every(1)
+    let snapshots = SnapshotOptions { keep_tail_entries: 0, ..SnapshotOptions::default() };
+    crate::common::clusters::threaded(config).hold_upgrades(true).snapshots(snapshots).digest_every(1)
 }
 
 #[track_caller]
 fn says(text: impl ToString, words: &str) {
     let text = text.to_string();
     assert!(text.contains(words), "{text}");
-    assert!(
-        !text.contains("skip") && !text.contains("replace the"),
-        "{text}"
-    );
+    assert!(!text.contains("skip") && !text.contains("replace the"), "{text}");
 }
 
 async fn compact<S: StateMachine>(node: &RaftNode<S>) {
@@ -133,10 +120,7 @@ fn the_example_runs_and_is_that_of_its_page() {
     example::main().expect("it runs");
     let code = include_str!("../../examples/upgrade/v2.rs");
     let page = include_str!("../../docs/upgrading.md");
-    let blocks: Vec<_> = page
-        .split("```")
-        .filter_map(|it| it.strip_prefix("rust\n"))
-        .collect();
+    let blocks: Vec<_> = page.split("```").filter_map(|it| it.strip_prefix("rust\n")).collect();
     assert_eq!(blocks.len(), 1);
     for block in blocks {
         assert!(code.contains(block), "{block}");
@@ -156,26 +140,17 @@ async fn a_new_command_is_refused_on_every_path_until_all_members_support_it() {
         }
         let refused = new.propose(2).await.expect_err("refused");
         assert!(matches!(refused, ProposeError::Invalid(_)));
-        says(
-            refused,
-            "needs version 2, and the cluster is at 1: nodes 1, 3 run an older program",
-        );
+        says(refused, "needs version 2, and the cluster is at 1: nodes 1, 3 run an older program");
         let node = new.node(2);
         let submitted = node.submit(2, FORWARD).expect("queued");
         submitted.await.expect_err("refused");
         node.propose_indexed(2, FORWARD).await.expect_err("refused");
         let mut session = node.session().await.expect("open");
-        says(
-            session.propose(2).await.expect_err("refused"),
-            "older program",
-        );
+        says(session.propose(2).await.expect_err("refused"), "older program");
         session.propose(1).await.expect("applied");
     }
     says(new.propose(4).await.expect_err("unknown"), "`VERSIONS`");
-    says(
-        new.propose(0).await.expect_err("panics"),
-        "`command_version` failed",
-    );
+    says(new.propose(0).await.expect_err("panics"), "`command_version` failed");
     new.assert_converged().await;
     new.restart(1).await;
     new.restart(3).await;
@@ -198,26 +173,15 @@ async fn the_hold_of_one_follower_lasts_until_all_are_ready_and_it_is_finalised(
     new.restart(2).await;
     let leader = new.leader().await;
     let refused = leader.finalize_upgrade(TIMEOUT).await;
-    assert_eq!(
-        refused,
-        Err(UpgradeError::NotReady(
-            "node 3 runs an older program".into()
-        ))
-    );
+    assert_eq!(refused, Err(UpgradeError::NotReady("node 3 runs an older program".into())));
     new.kill(3).await;
-    until("the loss", || {
-        leader.upgrade_status().members[2].feature_level == 0
-    })
-    .await;
+    until("the loss", || leader.upgrade_status().members[2].feature_level == 0).await;
     let refused = leader.finalize_upgrade(Duration::ZERO).await;
     says(refused.expect_err("absent"), "node 3 is not connected");
     new.restart(3).await;
     new.propose(1).await.expect("applied");
     new.assert_converged().await;
-    says(
-        new.propose(2).await.expect_err("held"),
-        "node 3 holds the upgrade",
-    );
+    says(new.propose(2).await.expect_err("held"), "node 3 holds the upgrade");
     for _ in 0..2 {
         let status = new.node(3).finalize_upgrade(TIMEOUT).await.expect("done");
         assert_eq!((status.machine_version, status.pending), (2, None));
@@ -229,10 +193,7 @@ async fn the_hold_of_one_follower_lasts_until_all_are_ready_and_it_is_finalised(
 #[tokio::test]
 async fn timers_wait_for_their_version_and_a_start_needs_that_of_the_data() {
     let mut old = TestCluster::start_with(1, held, notes::<1, 1>).await;
-    let mut new = old.with_version(|_| Notes::<1, 2> {
-        notes: Vec::new(),
-        due: Some(2),
-    });
+    let mut new = old.with_version(|_| Notes::<1, 2> { notes: Vec::new(), due: Some(2) });
     let mut newest = old.with_version(notes::<2, 3>);
     new.restart(1).await;
     let node = new.leader().await;
@@ -240,28 +201,14 @@ async fn timers_wait_for_their_version_and_a_start_needs_that_of_the_data() {
     node.finalize_upgrade(TIMEOUT).await.expect("done");
     let at = node.membership().expect("a member").0;
     node.wait_applied(at + 1, TIMEOUT).await.expect("the timer");
-    says(
-        old.try_restart(1).await.expect_err("the log"),
-        "supports version 2",
-    );
-    says(
-        newest.try_restart(1).await.expect_err("the log"),
-        "versions from 2 on",
-    );
+    says(old.try_restart(1).await.expect_err("the log"), "supports version 2");
+    says(newest.try_restart(1).await.expect_err("the log"), "versions from 2 on");
     new.restart(1).await;
     new.assert_converged().await;
     compact(&new.node(1)).await;
-    says(
-        old.try_restart(1).await.expect_err("the snapshot"),
-        "supports version 2",
-    );
+    says(old.try_restart(1).await.expect_err("the snapshot"), "supports version 2");
     newest.restart(1).await;
-    newest
-        .add()
-        .await
-        .finalize_upgrade(TIMEOUT)
-        .await
-        .expect("done");
+    newest.add().await.finalize_upgrade(TIMEOUT).await.expect("done");
     assert_eq!(newest.assert_converged_by(Vec::clone).await, [20, 2, 30]);
 }
 
@@ -273,24 +220,15 @@ async fn a_store_is_upgraded_once_across_restarts_imports_and_a_recovery() {
     let open = move |id| OnDisk::new(Toy::<false, 2>(disks.of(id))).expect("a view");
     let mut new = old.with_version(open.clone());
     new.restart(1).await;
-    says(
-        new.propose("newest".into()).await.expect_err("held"),
-        "needs version 2",
-    );
+    says(new.propose("newest".into()).await.expect_err("held"), "needs version 2");
     new.node(1).finalize_upgrade(TIMEOUT).await.expect("done");
     new.propose("newest".into()).await.expect("applied");
     compact(&new.node(1)).await;
-    says(
-        old.try_restart(1).await.expect_err("too old"),
-        "supports version 2",
-    );
+    says(old.try_restart(1).await.expect_err("too old"), "supports version 2");
     new.restart(1).await;
     new.add().await;
     let expected = ["version 2", "newest"];
-    assert_eq!(
-        new.assert_converged_by(|it| it.notes.clone()).await,
-        expected
-    );
+    assert_eq!(new.assert_converged_by(|it| it.notes.clone()).await, expected);
 
     let (status, places) = (new.node(1).status(), Places::new(1));
     drop((old, new));
@@ -302,15 +240,8 @@ async fn a_store_is_upgraded_once_across_restarts_imports_and_a_recovery() {
         feature_level: status.feature_level,
     };
     let cluster = places.certs.credentials(1).expect("credentials").cluster();
-    saved
-        .found(places.dir(1), &NewCluster::new(cluster, 1))
-        .expect("founded");
-    let node = watched(
-        held(config(1))
-            .start(open(9), places.cluster(1))
-            .await
-            .expect("starts"),
-    );
+    saved.found(places.dir(1), &NewCluster::new(cluster, 1)).expect("founded");
+    let node = watched(held(config(1)).start(open(9), places.cluster(1)).await.expect("starts"));
     node.wait_until_leading().await.expect("it leads");
     assert_eq!(node.upgrade_status().machine_version, 2);
     assert_eq!(node.state().await.notes, expected);
@@ -327,20 +258,10 @@ async fn a_new_cluster_has_the_newest_version_and_an_older_node_says_why_it_does
     };
     let first = start(1).await;
     let early = first.propose(2).await;
-    assert!(
-        matches!(early, Err(ProposeError::NotLeader(_))),
-        "{early:?}"
-    );
+    assert!(matches!(early, Err(ProposeError::NotLeader(_))), "{early:?}");
     let second = start(2).await;
     until("the first entry", || first.applied_index() > 0).await;
-    assert_eq!(
-        *first
-            .read(ReadConsistency::AtLeast(1))
-            .await
-            .expect("read")
-            .view,
-        [20]
-    );
+    assert_eq!(*first.read(ReadConsistency::AtLeast(1)).await.expect("read").view, [20]);
     let old = RaftNode::new(config(3), notes::<1, 1>(3), places.cluster(3)).await;
     let old = watched(old.expect("it is blank"));
     let advice = || old.status().advice.unwrap_or_default();
@@ -351,20 +272,14 @@ async fn a_new_cluster_has_the_newest_version_and_an_older_node_says_why_it_does
 #[tokio::test]
 async fn a_panic_in_an_upgrade_is_cured_by_the_right_program_and_not_by_a_skip() {
     let old = TestCluster::start(2, notes::<1, 2>).await;
-    let (mut faulty, mut mended) = (
-        old.with_version(notes::<1, 9>),
-        old.with_version(notes::<1, 3>),
-    );
+    let (mut faulty, mut mended) = (old.with_version(notes::<1, 9>), old.with_version(notes::<1, 3>));
     old.assert_converged().await;
     old.node(2).take_snapshot(TIMEOUT).await.expect("taken");
     faulty.restart(2).await;
     mended.restart(1).await;
     let node = faulty.node(2);
     until("the stop", || node.status().stopped_at.is_some()).await;
-    says(
-        node.status().failure.expect("a reason"),
-        "a program that can apply",
-    );
+    says(node.status().failure.expect("a reason"), "a program that can apply");
     mended.restart(2).await;
     assert_eq!(mended.assert_converged_by(Vec::clone).await, [20, 30]);
 }
@@ -375,9 +290,7 @@ async fn the_adapter_compares_digests_only_between_equal_programs() {
     let mut new = old.with_version(|_| InMemory::new(v2::Queue::default()));
     old.node(1).take_snapshot(TIMEOUT).await.expect("taken");
     new.restart(1).await;
-    old.propose(v1::Command::Push { job: "a".into() })
-        .await
-        .expect("applied");
+    old.propose(v1::Command::Push { job: "a".into() }).await.expect("applied");
     // Digests travel with heartbeats.
     tokio::time::sleep(Duration::from_millis(300)).await;
     new.assert_converged().await;
@@ -387,17 +300,11 @@ async fn the_adapter_compares_digests_only_between_equal_programs() {
 #[tokio::test]
 async fn a_state_that_differs_is_found_once_writes_pause() {
     let mut cluster = TestCluster::start(3, notes::<1, 1>).await;
-    let mut odd = cluster.with_version(|_| Notes::<1, 2> {
-        notes: vec![7],
-        due: None,
-    });
+    let mut odd = cluster.with_version(|_| Notes::<1, 2> { notes: vec![7], due: None });
     odd.restart(3).await;
     let node = odd.node(3);
     until("the comparison", || node.status().failure.is_some()).await;
-    says(
-        node.status().failure.expect("a reason"),
-        "restart it with theirs",
-    );
+    says(node.status().failure.expect("a reason"), "restart it with theirs");
     cluster.restart(3).await;
     cluster.assert_converged().await;
 }
@@ -452,10 +359,7 @@ async fn a_stopped_state_machine_keeps_the_way_back_open_and_every_member_names_
     for id in [1, 2] {
         let named = async {
             loop {
-                let refused = new
-                    .node(id)
-                    .finalize_upgrade(Duration::from_millis(200))
-                    .await;
+                let refused = new.node(id).finalize_upgrade(Duration::from_millis(200)).await;
                 if refused.expect_err("stopped") == UpgradeError::NotReady(reason.into()) {
                     break;
                 }
@@ -463,10 +367,7 @@ async fn a_stopped_state_machine_keeps_the_way_back_open_and_every_member_names_
         };
         tokio::time::timeout(TIMEOUT, named).await.expect(reason);
     }
-    says(
-        new.node(3).upgrade_status().pending.expect("pending"),
-        reason,
-    );
+    says(new.node(3).upgrade_status().pending.expect("pending"), reason);
     old.restart(3).await;
     assert_eq!(old.assert_converged_by(Vec::clone).await, [1]);
 }
@@ -474,24 +375,16 @@ async fn a_stopped_state_machine_keeps_the_way_back_open_and_every_member_names_
 #[tokio::test]
 async fn one_snapshot_lets_a_quiet_cluster_drop_its_old_version() {
     let old = TestCluster::start(1, notes::<1, 1>).await;
-    let (mut new, mut newest) = (
-        old.with_version(notes::<1, 2>),
-        old.with_version(notes::<2, 2>),
-    );
+    let (mut new, mut newest) = (old.with_version(notes::<1, 2>), old.with_version(notes::<2, 2>));
     old.propose(1).await.expect("applied");
     new.restart(1).await;
     let node = new.node(1);
     node.wait_until_leading().await.expect("it leads");
-    node.propose(2)
-        .await
-        .expect("a sole member has risen by now");
+    node.propose(2).await.expect("a sole member has risen by now");
     let upgrade = node.membership().expect("a member").0;
     node.take_snapshot(TIMEOUT).await.expect("taken");
     newest.restart(1).await;
-    until("compaction", || {
-        newest.node(1).status().log_start.index == upgrade
-    })
-    .await;
+    until("compaction", || newest.node(1).status().log_start.index == upgrade).await;
     newest.add().await;
     assert_eq!(newest.assert_converged_by(Vec::clone).await, [1, 20, 2]);
 }

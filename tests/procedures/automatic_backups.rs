@@ -39,13 +39,7 @@ impl Node {
         let running = site.start(1);
         let caller = Caller::new(&site);
         caller.leader().await;
-        Self {
-            _running: running,
-            site,
-            caller,
-            port,
-            dir,
-        }
+        Self { _running: running, site, caller, port, dir }
     }
 
     /// Applies a command: the node goes on, and there is something new to keep. Returns its index.
@@ -94,10 +88,7 @@ impl Node {
             Some(self.site.log(1)).filter(|log| log.matches(ADVICE).count() >= said + 2)
         });
         assert!(log.contains(why), "{why}: {log}");
-        assert!(
-            log.contains(&format!("dir={}", self.dir.display())),
-            "{log}"
-        );
+        assert!(log.contains(&format!("dir={}", self.dir.display())), "{log}");
         self.goes_on().await;
         // It was due a while ago, and tries do not put that off.
         let due = self.figure(DUE).expect("told");
@@ -112,12 +103,7 @@ impl Node {
     fn refuses_calls(&self, why: &str) {
         let (endpoint, certs) = (self.site.endpoint(1), self.site.path("certs"));
         let client = ["-e", &endpoint, "--certs", certs.to_str().expect("UTF-8")];
-        for call in [
-            "create a",
-            "list",
-            "delete a",
-            "restore-node a --validate-only",
-        ] {
+        for call in ["create a", "list", "delete a", "restore-node a --validate-only"] {
             let words = ["backup"].into_iter().chain(call.split(' ')).chain(client);
             let refused = processes::run(&Vec::from_iter(words));
             assert_eq!(refused.status.code(), Some(3), "{refused:?}");
@@ -133,9 +119,7 @@ impl Node {
         let index = self.goes_on().await;
         self.keeps(index);
         assert_eq!(self.failures(), failures, "{}", self.site.log(1));
-        until("nothing is due", || {
-            (self.figure(DUE) == Some(0.0)).then_some(())
-        });
+        until("nothing is due", || (self.figure(DUE) == Some(0.0)).then_some(()));
         let files = self.files();
         let whole = |name: &String| name.ends_with(".snapshot");
         assert!(files.iter().all(whole), "left behind: {files:?}");
@@ -171,8 +155,7 @@ async fn automatic_backups_recover_from_a_full_or_read_only_disk() {
     let mut file = fs::File::create(&ballast).expect("room");
     // Until nothing more goes in; what is left of the last piece does not either.
     while file.write_all(&[1; 4096]).is_ok() {}
-    node.fails("is full; free some space or delete backups")
-        .await;
+    node.fails("is full; free some space or delete backups").await;
     fs::remove_file(&ballast).expect("removed");
     drop(file);
     node.is_well().await;

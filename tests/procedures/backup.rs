@@ -42,10 +42,7 @@ fn refused(output: &Output) -> String {
     let said = (output.status.code(), stderr(output));
     let last = said.1.lines().last().unwrap_or_default();
     // A rejection by the state machine, or a missing permission.
-    assert!(
-        matches!(said.0, Some(1 | 4)) && last.starts_with("error: "),
-        "{said:?}"
-    );
+    assert!(matches!(said.0, Some(1 | 4)) && last.starts_with("error: "), "{said:?}");
     said.1
 }
 
@@ -73,15 +70,12 @@ async fn wait_for(site: &Site, node: u64, wanted: impl Fn(&Value) -> bool) -> Va
 }
 
 fn knows_a_leader(status: &Value) -> bool {
-    status["leader_id"]
-        .as_u64()
-        .is_some_and(|leader| leader > 0)
+    status["leader_id"].as_u64().is_some_and(|leader| leader > 0)
 }
 
 /// With a lease that outlasts the test.
 fn service(number: u64) -> RouterCommand {
-    let mut command =
-        RouterCommand::register_service(format!("mask-{number}"), "transform", "10.0.1.5:8081");
+    let mut command = RouterCommand::register_service(format!("mask-{number}"), "transform", "10.0.1.5:8081");
     if let RouterCommand::RegisterService { lease_ms, .. } = &mut command {
         *lease_ms = 600_000;
     }
@@ -119,23 +113,14 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     with_backups(&old);
     let _nodes: Vec<_> = (1..=3).map(|node| old.start(node)).collect();
     let leads = wait_for(&old, 1, knows_a_leader).await["leader_id"].as_u64();
-    let follower = (1..=3)
-        .find(|node| Some(*node) != leads)
-        .expect("a follower");
+    let follower = (1..=3).find(|node| Some(*node) != leads).expect("a follower");
     let (stop, stopped) = watch::channel(false);
     let loading = tokio::spawn(load(Caller::new(&old), stopped));
-    wait_for(&old, follower, |status| {
-        status["applied_index"].as_u64() > Some(by_tier(20, 200))
-    })
-    .await;
+    wait_for(&old, follower, |status| status["applied_index"].as_u64() > Some(by_tier(20, 200))).await;
 
     let made = runs(&old, follower, &["backup", "create", "nightly"]);
     let file = old.path("nightly.snapshot");
-    runs_plainly(
-        &old,
-        follower,
-        &["backup", "fetch", "nightly", "--out", text(&file)],
-    );
+    runs_plainly(&old, follower, &["backup", "fetch", "nightly", "--out", text(&file)]);
     let verified = run(&["backup", "verify", text(&file), "--json"]);
     let verified: Value = serde_json::from_str(&stdout(&verified)).expect("JSON");
     assert_eq!(verified["digest"], made["digest"]);
@@ -175,10 +160,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     // The old one went on all the time, and the new one grows.
     let _second = new.start(2);
     let give_up = Instant::now() + TIMEOUT;
-    while !program(&new, 1, &["members", "add", "2", "--wait"])
-        .status
-        .success()
-    {
+    while !program(&new, 1, &["members", "add", "2", "--wait"]).status.success() {
         assert!(Instant::now() < give_up, "{}", new.log(2));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -188,10 +170,7 @@ async fn a_backup_of_a_follower_restores_as_a_second_cluster() {
     wait_for(&old, 1, went_on).await;
     let give_up = Instant::now() + TIMEOUT;
     loop {
-        let (one, two) = (
-            wait_for(&new, 1, |_| true).await,
-            wait_for(&new, 2, |_| true).await,
-        );
+        let (one, two) = (wait_for(&new, 1, |_| true).await, wait_for(&new, 2, |_| true).await);
         if one["applied_index"] == two["applied_index"] {
             assert_eq!(one["digest"], two["digest"]);
             break;
@@ -262,30 +241,15 @@ async fn a_waiting_node_restores_a_backup_and_restarts_as_first_member() {
     assert_eq!(sent["digest"], made["digest"]);
     let cluster = before["cluster_id"].as_str().expect("an id").to_owned();
     let of_the_old = made["cluster_id"].as_str().expect("an id");
-    let wrong = program(
-        &new,
-        1,
-        &["backup", "restore-node", "a", "--cluster", of_the_old],
-    );
+    let wrong = program(&new, 1, &["backup", "restore-node", "a", "--cluster", of_the_old]);
     assert!(refused(&wrong).contains("target_cluster_id"));
-    let done = runs(
-        &new,
-        1,
-        &["backup", "restore-node", "a", "--cluster", &cluster],
-    );
-    assert_eq!(
-        (&done["restored"], &done["service_count"]),
-        (&true.into(), &20.into())
-    );
+    let done = runs(&new, 1, &["backup", "restore-node", "a", "--cluster", &cluster]);
+    assert_eq!((&done["restored"], &done["service_count"]), (&true.into(), &20.into()));
     let after = wait_for(&new, 1, |status| status["leader_id"] == 1).await;
     assert!(!first.has_ended(), "{}", new.log(1));
     assert_eq!(after["incarnation"], done["incarnation"]);
     assert_ne!(after["incarnation"], before["incarnation"]);
-    let again = program(
-        &new,
-        1,
-        &["backup", "restore-node", "a", "--cluster", &cluster],
-    );
+    let again = program(&new, 1, &["backup", "restore-node", "a", "--cluster", &cluster]);
     assert!(refused(&again).contains("belongs to a cluster"));
     // A restart finds the same.
     assert!(first.terminate().success());
@@ -311,11 +275,7 @@ async fn an_interrupted_download_resumes_and_overwrites_no_file() {
     for number in 0..50 {
         apply(&mut caller, service(number)).await;
     }
-    let made = runs(
-        &site,
-        1,
-        &["backup", "create", "b", "--compression", "none"],
-    );
+    let made = runs(&site, 1, &["backup", "create", "b", "--compression", "none"]);
     runs(&site, 1, &["backup", "create", "a"]);
     let (whole, other) = (site.path("whole"), site.path("other"));
     let fetch = |out: &Path| program(&site, 1, &["backup", "fetch", "b", "--out", text(out)]);
@@ -447,11 +407,7 @@ async fn an_upload_resumes_over_broken_connections_and_in_another_run() {
     let mut killed = upload(&way, "c").spawn().expect("runs");
     let begun = Instant::now();
     while way.connections() < 3 {
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "{} connections",
-            way.connections()
-        );
+        assert!(begun.elapsed() < TIMEOUT, "{} connections", way.connections());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     killed.kill().expect("killed");
@@ -460,11 +416,7 @@ async fn an_upload_resumes_over_broken_connections_and_in_another_run() {
     let mut command = upload(&way, "c");
     let done = tokio::task::block_in_place(|| command.output().expect("runs"));
     assert!(done.status.success(), "{}", stderr(&done));
-    assert!(
-        way.carried() < size - (2 << 20) + (1 << 19),
-        "{}",
-        way.carried()
-    );
+    assert!(way.carried() < size - (2 << 20) + (1 << 19), "{}", way.carried());
     let listed = program(&site, 1, &["backup", "list"]);
     assert_eq!(stdout(&listed).matches("snapshot_id").count(), 3);
 }

@@ -45,15 +45,7 @@ fn call(site: &Site, nodes: &[u64], args: &str, timeout: &str) -> Output {
     let certs = site.path("certs").display().to_string();
     let mut all = vec!["backup"];
     all.extend(args.split(' '));
-    all.extend([
-        "--json",
-        "-e",
-        &endpoints,
-        "--certs",
-        &certs,
-        "--timeout",
-        timeout,
-    ]);
+    all.extend(["--json", "-e", &endpoints, "--certs", &certs, "--timeout", timeout]);
     tokio::task::block_in_place(|| processes::run(&all))
 }
 
@@ -68,9 +60,7 @@ fn acts_on(site: &Site, nodes: &[u64], args: &str) -> String {
 
 /// Runs `create` at node 1 alone, which waits out its timeout for a quorum. A busy machine may need several attempts.
 fn create_alone(site: &Site, args: &str) -> Output {
-    until(args, || {
-        Some(call(site, &[1], args, "1")).filter(|it| it.status.code() != Some(3))
-    })
+    until(args, || Some(call(site, &[1], args, "1")).filter(|it| it.status.code() != Some(3)))
 }
 
 fn names(site: &Site, node: u64) -> Vec<String> {
@@ -87,10 +77,7 @@ async fn channel(site: &Site) -> Channel {
 }
 
 fn named(name: &str) -> CreateSnapshotRequest {
-    CreateSnapshotRequest {
-        snapshot_id: name.to_owned(),
-        ..CreateSnapshotRequest::default()
-    }
+    CreateSnapshotRequest { snapshot_id: name.to_owned(), ..CreateSnapshotRequest::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,25 +95,16 @@ async fn without_a_quorum_a_node_makes_only_backups_whose_names_say_so() {
     let conveyors = async {
         let request = conveyor::CreateSnapshotRequest::default();
         let mut backup = BackupServiceClient::new(channel.clone());
-        let refused = backup
-            .create_snapshot(request)
-            .await
-            .expect_err("no quorum");
+        let refused = backup.create_snapshot(request).await.expect_err("no quorum");
         assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     };
     tokio::join!(own(""), own("nightly"), own("unconfirmed"), conveyors);
     assert_eq!(names(&site, 1), [""; 0]);
 
     let made = create_alone(&site, "create");
-    assert!(
-        stderr(&made).contains("no quorum has confirmed"),
-        "{made:?}"
-    );
+    assert!(stderr(&made).contains("no quorum has confirmed"), "{made:?}");
     let names = names(&site, 1);
-    assert!(
-        matches!(&names[..], [name] if name.starts_with("unconfirmed-at-")),
-        "{names:?}"
-    );
+    assert!(matches!(&names[..], [name] if name.starts_with("unconfirmed-at-")), "{names:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,10 +121,7 @@ async fn without_a_quorum_a_name_means_the_backup_that_was_made_last() {
     for night in [1, 2] {
         assert!(create_alone(&site, "create copy").status.success());
         let out = site.path(&format!("night-{night}"));
-        for args in [
-            &format!("fetch copy --out {}", out.display()),
-            "delete copy",
-        ] {
+        for args in [&format!("fetch copy --out {}", out.display()), "delete copy"] {
             assert_eq!(acts_on(&site, &[1], args), "unconfirmed-copy");
         }
     }
@@ -246,16 +221,12 @@ async fn commands_pass_over_an_endpoint_whose_directory_fails() {
     }
     // A restore stays at the first node, or its repetition could found a second cluster.
     let file = site.path("backups-2/unconfirmed-b.snapshot");
-    for args in [
-        format!("upload {} --id e", file.display()),
-        format!("restore-node unconfirmed-b --cluster {:032x}", 1),
-    ] {
+    for args in
+        [format!("upload {} --id e", file.display()), format!("restore-node unconfirmed-b --cluster {:032x}", 1)]
+    {
         let output = call(&site, &[1, 2], &args, "2");
         let why = stderr(&output);
-        assert!(
-            !output.status.success() && !why.contains("warning"),
-            "{why}"
-        );
+        assert!(!output.status.success() && !why.contains("warning"), "{why}");
     }
     assert_eq!(names(&site, 2), ["unconfirmed-b"]);
 }

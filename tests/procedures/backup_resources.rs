@@ -66,14 +66,7 @@ fn leave_foreign_backups(dir: &Path) {
 /// The backups of this cluster, oldest first. Those of the other cluster must all be there.
 fn own(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).expect("a directory").flatten();
-    let names = entries.filter_map(|it| {
-        Some(
-            it.file_name()
-                .to_str()?
-                .strip_suffix(".snapshot")?
-                .to_owned(),
-        )
-    });
+    let names = entries.filter_map(|it| Some(it.file_name().to_str()?.strip_suffix(".snapshot")?.to_owned()));
     let mut names = Vec::from_iter(names);
     names.sort();
     assert_eq!(names.split_off(names.len() - FOREIGN.len()), FOREIGN);
@@ -89,9 +82,7 @@ async fn back_up(caller: &mut Caller, dir: &Path, times: usize) -> Vec<String> {
             (newest >= index).then_some(())
         });
     }
-    until("three backups", || {
-        Some(own(dir)).filter(|it| it.len() == 3)
-    })
+    until("three backups", || Some(own(dir)).filter(|it| it.len() == 3))
 }
 
 /// Fills a disk until only `free` bytes are left, and returns the file that does so.
@@ -104,12 +95,7 @@ fn fill(disk: &Path, free: u64) -> PathBuf {
 }
 
 fn logged(site: &Site, text: &str) -> String {
-    until(text, || {
-        site.log(1)
-            .lines()
-            .find(|it| it.contains(text))
-            .map(str::to_owned)
-    })
+    until(text, || site.log(1).lines().find(|it| it.contains(text)).map(str::to_owned))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,10 +109,7 @@ async fn backups_give_way_to_the_log_only_if_that_wins_it_a_segment() {
     let (site, dir) = (Site::new(1), disk.path().join("backups"));
     leave_foreign_backups(&dir);
     site.reset(1, "\"data-", &format!("\"{}/", disk.path().display()));
-    site.add_settings(
-        1,
-        &format!("[backup]\ndir = {dir:?}\nevery_s = 1\nkeep = 3\n"),
-    );
+    site.add_settings(1, &format!("[backup]\ndir = {dir:?}\nevery_s = 1\nkeep = 3\n"));
     let _node = site.start(1);
     let mut caller = Caller::new(&site);
     let small = back_up(&mut caller, &dir, 4).await;
@@ -148,9 +131,7 @@ async fn backups_give_way_to_the_log_only_if_that_wins_it_a_segment() {
     grow(&mut caller, 5).await;
     let large = back_up(&mut caller, &dir, 3).await;
     fill(disk.path(), 30 * MIB);
-    until("room for the log", || {
-        (own(&dir) == large[2..]).then_some(())
-    });
+    until("room for the log", || (own(&dir) == large[2..]).then_some(()));
     apply(&mut caller, RouterCommand::Noop).await;
     logged(&site, "bytes and the log ");
     assert_eq!(own(&dir), large[2..]);
@@ -171,17 +152,11 @@ async fn a_backup_that_lacks_memory_fails_and_the_node_goes_on() {
     };
     assert!(backup(&["create", "a"]).status.success());
     let limit = |current| {
-        let limit = Rlimit {
-            current,
-            ..getrlimit(Resource::Data)
-        };
+        let limit = Rlimit { current, ..getrlimit(Resource::Data) };
         prlimit(Some(node.pid()), Resource::Data, limit).expect("set");
     };
     limit(Some(node.memory("VmData") + 24 * MIB));
-    for args in [
-        &["create", "b"][..],
-        &["restore-node", "a", "--validate-only"],
-    ] {
+    for args in [&["create", "b"][..], &["restore-node", "a", "--validate-only"]] {
         let refused = backup(args);
         assert_eq!(refused.status.code(), Some(3), "{refused:?}");
         assert!(stderr(&refused).contains("bytes of memory"), "{refused:?}");

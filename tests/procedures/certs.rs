@@ -52,12 +52,7 @@ fn copy(from: &Path, to: &Path, names: &[&str]) {
     }
 }
 
-const BUNDLES: [&str; 4] = [
-    "peer-ca.pem",
-    "peer-ca.crl",
-    "client-ca.pem",
-    "client-ca.crl",
-];
+const BUNDLES: [&str; 4] = ["peer-ca.pem", "peer-ca.crl", "client-ca.pem", "client-ca.crl"];
 
 fn copy_bundles(site: &Site, node: u64) {
     let to = site.path(&format!("certs-{node}"));
@@ -68,11 +63,7 @@ fn copy_leaves(site: &Site, node: u64) {
     let to = site.path(&format!("certs-{node}"));
     let names = ["peer.pem", "peer.key", "edge.pem", "edge.key"];
     let names = names.map(|name| format!("node-{node}/{name}"));
-    copy(
-        &site.path("certs"),
-        &to,
-        &names.each_ref().map(String::as_str),
-    );
+    copy(&site.path("certs"), &to, &names.each_ref().map(String::as_str));
 }
 
 /// Node 1 is told, the others find out by themselves.
@@ -105,10 +96,7 @@ async fn a_ca_is_rotated_across_three_processes_under_load() {
     history.send_many(&mut caller, 20).await;
     let leader = caller.leader().await;
     let before = caller.agree(history.last_index()).await;
-    let (stop, renew) = (
-        Arc::new(AtomicBool::new(false)),
-        Arc::new(AtomicBool::new(false)),
-    );
+    let (stop, renew) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let load = {
         let (site, stop, renew) = (Arc::clone(&site), Arc::clone(&stop), Arc::clone(&renew));
         tokio::spawn(async move {
@@ -185,11 +173,7 @@ async fn invalid_files_are_ignored_and_a_revoked_client_is_refused() {
     // By itself it says once what is wrong, and goes on.
     fs::copy(site.path("certs").join("node-1/edge.key"), &key).expect("copied");
     wait_for(&site, 1, REFUSED, 1).await;
-    assert!(
-        site.log(1).contains("does not belong to the certificate"),
-        "{}",
-        site.log(1)
-    );
+    assert!(site.log(1).contains("does not belong to the certificate"), "{}", site.log(1));
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(count(&site, 1, REFUSED), 1, "{}", site.log(1));
     assert!(status("guest"));
@@ -232,13 +216,7 @@ async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
         let file = path(&format!("{name}.secret"));
         certs(&site, &["secret", "--out", &file]);
         let client = ["certs", "client", "operator", "--role=operator", "-ojson"];
-        let from = [
-            "--cluster=shop",
-            "--secret-file",
-            &file,
-            "--dir",
-            &path(name),
-        ];
+        let from = ["--cluster=shop", "--secret-file", &file, "--dir", &path(name)];
         let output = run(&[client, from].concat());
         assert!(stdout(&output).starts_with('{'), "{}", stderr(&output));
         fs::read_to_string(file).expect("a secret")
@@ -250,9 +228,7 @@ async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
     };
     let nodes = [1, 2].map(|node| {
         let settings = fs::read_to_string(site.config(node)).expect("settings");
-        let kept = settings
-            .split_inclusive('\n')
-            .filter(|line| !line.contains("certs/"));
+        let kept = settings.split_inclusive('\n').filter(|line| !line.contains("certs/"));
         fs::write(site.config(node), kept.collect::<String>()).expect("settings");
         let keys = format!("[peers]\ncluster = \"shop\"\nsecret_file = \"secret-{node}\"");
         site.reset(node, "[peers]", &keys);
@@ -262,18 +238,12 @@ async fn a_secret_is_rotated_without_a_restart_and_the_old_one_is_refused() {
     let until_exit = |node, client: &str, command: &[&str], code| {
         let at = ["--endpoint", &site.endpoint(node), "--certs", &path(client)];
         let exit = || run(&[command, &at].concat()).status.code();
-        until(
-            &format!("{command:?} by {client} at {node}: {code}"),
-            || exit().filter(|exit| *exit == code),
-        );
+        until(&format!("{command:?} by {client} at {node}: {code}"), || exit().filter(|exit| *exit == code));
     };
     let propose = ["propose", r#"{"Noop":{}}"#];
     until_exit(1, "old", &propose, 0);
     until_exit(1, "new", &["status"], 4);
-    for (secrets, step) in [format!("{old}{new}"), format!("{new}{old}"), new]
-        .iter()
-        .zip(1..)
-    {
+    for (secrets, step) in [format!("{old}{new}"), format!("{new}{old}"), new].iter().zip(1..) {
         for node in &nodes {
             give(node.node, secrets);
             // The last change is noticed without a signal.

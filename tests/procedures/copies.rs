@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use conveyor_raft::backup::Automatic;
-use conveyor_raft::grpc::{
-    BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
-};
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect};
 use conveyor_raft::node::MemberInfo;
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{CreateSnapshotRequest, RestoreSnapshotRequest, SnapshotChunk};
@@ -101,8 +99,7 @@ impl<const GROWS: bool> DiskStateMachine for Zeros<GROWS> {
             if nth * MIB == SIZE / 2 {
                 wait_while(&controls.holds_export);
             }
-            out.write_all(&vec![0; MIB as usize])
-                .map_err(|_| "the cause is hidden")?;
+            out.write_all(&vec![0; MIB as usize]).map_err(|_| "the cause is hidden")?;
             controls.exported_bytes.fetch_add(MIB, SeqCst);
         }
         Ok(())
@@ -131,19 +128,9 @@ fn leave(disk: &SmallDisk, mebibytes: u64) {
     assert!(disk.remount(&format!("size={}m", 16 + mebibytes)));
 }
 
-async fn start<const GROWS: bool>(
-    id: u64,
-    cluster: Cluster,
-    controls: &Arc<Controls>,
-) -> Node<GROWS> {
-    let log = LogOptions {
-        segment_bytes: 8 * MIB,
-        ..LogOptions::default()
-    };
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 0,
-        ..SnapshotOptions::default()
-    };
+async fn start<const GROWS: bool>(id: u64, cluster: Cluster, controls: &Arc<Controls>) -> Node<GROWS> {
+    let log = LogOptions { segment_bytes: 8 * MIB, ..LogOptions::default() };
+    let snapshots = SnapshotOptions { keep_tail_entries: 0, ..SnapshotOptions::default() };
     let builder = clusters::builder(patient(id)).log(log).snapshots(snapshots);
     let node = builder.auto_join(true).start(store(controls), cluster);
     watched(node.await.expect("starts"))
@@ -159,11 +146,7 @@ async fn start_compacted(places: &Places, dir: PathBuf, controls: &Arc<Controls>
     leader
 }
 
-async fn join<const GROWS: bool>(
-    places: &Places,
-    dir: PathBuf,
-    controls: &Arc<Controls>,
-) -> Node<GROWS> {
+async fn join<const GROWS: bool>(places: &Places, dir: PathBuf, controls: &Arc<Controls>) -> Node<GROWS> {
     let credentials = places.certs.credentials(2).expect("credentials");
     let members = [(1, places.address(1).to_string())];
     let cluster = Cluster::joining(dir, credentials, places.address(2), members);
@@ -182,10 +165,7 @@ async fn says<const GROWS: bool>(node: &Node<GROWS>, text: &str) -> String {
 
 /// The node shows this progress, and so do the commands that ask it.
 async fn shows(node: &Node, text: &str) {
-    until(text, || {
-        node.copy_progress().is_some_and(|it| it.contains(text))
-    })
-    .await;
+    until(text, || node.copy_progress().is_some_and(|it| it.contains(text))).await;
     #[cfg(feature = "cli")]
     {
         let dir = clusters::folder();
@@ -235,24 +215,14 @@ async fn an_export_spares_both_disks_and_goes_on_once_they_have_room() {
     let full = format!("{} is too full", second_dir.display());
     assert!(says(&leader, &full).await.contains("node 2 has no room"));
     says(&learner, &full).await;
-    until("no export", || {
-        !has_file(&first_dir, "snap-") && !has_file(&second_dir, "snap-")
-    })
-    .await;
+    until("no export", || !has_file(&first_dir, "snap-") && !has_file(&second_dir, "snap-")).await;
     controls.holds_import.store(true, SeqCst);
     receiving.grow();
-    shows(
-        &learner,
-        "importing an export: it has read 3.0 MiB of 6.0 MiB (50 %)",
-    )
-    .await;
+    shows(&learner, "importing an export: it has read 3.0 MiB of 6.0 MiB (50 %)").await;
     let advice = learner.status().advice.unwrap_or_default();
     assert!(!advice.contains("importing"), "{advice}");
     controls.holds_import.store(false, SeqCst);
-    learner
-        .wait_applied(last.index, TIMEOUT)
-        .await
-        .expect("it joins");
+    learner.wait_applied(last.index, TIMEOUT).await.expect("it joins");
     let nodes = [learner, leader];
     until("no advice", || nodes.iter().all(has_no_advice)).await;
     for node in nodes {
@@ -296,32 +266,19 @@ async fn a_receiver_takes_the_reserve_unless_its_import_needs_room() {
 
 async fn serve(node: &Node, backup: BackupOptions) -> ((Edge, TempDir), BackupClient<Channel>) {
     let dir = backup.dir.clone();
-    let empty = move || {
-        OnDisk::scratch(&dir, |dir| {
-            Ok(Zeros::<false>(Arc::default(), dir.join("data")))
-        })
-    };
-    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix {
-        role: Role::Operator,
-    });
+    let empty = move || OnDisk::scratch(&dir, |dir| Ok(Zeros::<false>(Arc::default(), dir.join("data"))));
+    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Operator });
     options.backup = Some(backup);
     let sockets = clusters::folder();
     let listener = UnixSocket::bind(sockets.path().join("edge")).expect("bound");
-    let edge = EdgeBuilder::new(options)
-        .serve_machine(node.clone(), listener, empty, |_, _| Ok(Vec::new()));
+    let edge = EdgeBuilder::new(options).serve_machine(node.clone(), listener, empty, |_, _| Ok(Vec::new()));
     let edge = edge.expect("it serves");
     let channel = connect(&edge.address().to_string(), None).await;
-    (
-        (edge, sockets),
-        BackupClient::new(channel.expect("a channel")),
-    )
+    ((edge, sockets), BackupClient::new(channel.expect("a channel")))
 }
 
 async fn create(client: &mut BackupClient<Channel>, name: &str) -> Result<(), Status> {
-    let request = CreateSnapshotRequest {
-        snapshot_id: name.into(),
-        compression: "zstd".into(),
-    };
+    let request = CreateSnapshotRequest { snapshot_id: name.into(), compression: "zstd".into() };
     client.create_snapshot(request).await.map(drop)
 }
 
@@ -330,18 +287,13 @@ async fn upload(client: &mut BackupClient<Channel>, file: &Path) -> Result<(), S
     let chunk = SnapshotChunk {
         snapshot_id: "uploaded".into(),
         total_size: data.len() as u64,
-        sha256: ring::digest::digest(&ring::digest::SHA256, &data)
-            .as_ref()
-            .into(),
+        sha256: ring::digest::digest(&ring::digest::SHA256, &data).as_ref().into(),
         crc32: crc32fast::hash(&data),
         is_last: true,
         offset: 0,
         data,
     };
-    client
-        .upload_snapshot(tokio_stream::once(chunk))
-        .await
-        .map(drop)
+    client.upload_snapshot(tokio_stream::once(chunk)).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -371,11 +323,8 @@ async fn backups_checks_and_uploads_spare_only_the_disk_of_the_log() {
     assert_stopped(create(&mut client, "b").await);
     leave(&disk, 8);
     assert_stopped(upload(&mut client, &dir.join("a.snapshot")).await);
-    let check = RestoreSnapshotRequest {
-        snapshot_id: "a".into(),
-        validate_only: true,
-        target_cluster_id: String::new(),
-    };
+    let check =
+        RestoreSnapshotRequest { snapshot_id: "a".into(), validate_only: true, target_cluster_id: String::new() };
     assert_stopped(client.restore_snapshot(check).await.map(drop));
     drop(client);
 
@@ -403,9 +352,7 @@ async fn a_backup_names_a_failed_export_and_a_stopped_state_machine() {
 
     node.propose(0).await.expect_err("it stops");
     until("the stop", || node.status().failure.is_some()).await;
-    let failed = create(&mut client, "unconfirmed-a")
-        .await
-        .expect_err("no state");
+    let failed = create(&mut client, "unconfirmed-a").await.expect_err("no state");
     assert!(failed.message().contains("a bad command"), "{failed}");
 }
 
@@ -449,32 +396,20 @@ async fn keeps_log_until(change: impl FnOnce(&SmallDisk)) {
     let _guard = common::waiting_guard();
     leave(&disk, 1024);
     let places = Places::growing(1, 2);
-    let log = LogOptions {
-        segment_bytes: 8 * MIB,
-        ..LogOptions::default()
-    };
-    let cluster = places
-        .cluster_in(disk.path().join("data"), 1)
-        .listen(places.address(1));
-    let node = clusters::builder(patient(1))
-        .log(log)
-        .start(store::<false>(&Arc::default()), cluster);
+    let log = LogOptions { segment_bytes: 8 * MIB, ..LogOptions::default() };
+    let cluster = places.cluster_in(disk.path().join("data"), 1).listen(places.address(1));
+    let node = clusters::builder(patient(1)).log(log).start(store::<false>(&Arc::default()), cluster);
     let node = watched(node.await.expect("starts"));
     node.wait_applied(2, TIMEOUT).await.expect("it leads");
-    let mut absent = MemberInfo {
-        replica: node.status().id,
-        peer_address: places.address(2).to_string(),
-        ..MemberInfo::default()
-    };
+    let mut absent =
+        MemberInfo { replica: node.status().id, peer_address: places.address(2).to_string(), ..MemberInfo::default() };
     absent.replica.node = 2;
     absent.replica.incarnation.0[0] ^= 1;
     let added = node.change_members(vec![Change::AddLearner(absent)], Default::default());
     added.await.expect("added");
     for _ in 0..12 {
         let commands = (0..1_000).map(|_| node.propose(220));
-        futures_util::future::try_join_all(commands)
-            .await
-            .expect("applied");
+        futures_util::future::try_join_all(commands).await.expect("applied");
     }
     node.take_snapshot(TIMEOUT).await.expect("synced");
     assert_eq!(node.status().log_start.index, 0);
@@ -532,10 +467,7 @@ async fn a_backup_by_root_uses_the_space_that_is_reserved_for_root() {
         return;
     }
     let disk = SmallDisk::ext4_reserving(50);
-    common::needs(
-        "root and mkfs.ext4, to mount a small file system",
-        disk.is_some(),
-    );
+    common::needs("root and mkfs.ext4, to mount a small file system", disk.is_some());
     let Some(disk) = disk else { return };
     let _guard = common::waiting_guard();
     // The log takes all that other users may have.

@@ -7,8 +7,7 @@ use tonic::{Code, Status};
 use crate::scripted::{Call, Scripted, error_page, not_leader, with_detail};
 
 const APPLY: &str = "pipelines apply -f orders.yaml";
-const PROPOSE: &str =
-    r#"propose {"DeletePipeline":{"pipeline_id":"a"}} {"DeletePipeline":{"pipeline_id":"b"}}"#;
+const PROPOSE: &str = r#"propose {"DeletePipeline":{"pipeline_id":"a"}} {"DeletePipeline":{"pipeline_id":"b"}}"#;
 const RESET: &str = "offsets reset --source orders --to-offset 5";
 
 /// Runs the program with these nodes, whose calls `play` answers.
@@ -37,20 +36,11 @@ async fn assert_exit(code: i32, words: &str, nodes: usize, mut play: impl AsyncF
 /// Answers with the least that lets a command go on to its change.
 fn serve(mut call: Call) {
     match call.method() {
-        "Status" => call.send(&proto::StatusResponse {
-            upgrade: Some(Default::default()),
-            ..Default::default()
-        }),
+        "Status" => call.send(&proto::StatusResponse { upgrade: Some(Default::default()), ..Default::default() }),
         "GetSourceOffsets" => {
-            let offset = |partition| proto::OffsetRecord {
-                source_id: "orders".to_owned(),
-                partition,
-                ..Default::default()
-            };
-            call.send(&proto::GetSourceOffsetsResponse {
-                offsets: vec![offset(0), offset(1)],
-                ..Default::default()
-            });
+            let offset =
+                |partition| proto::OffsetRecord { source_id: "orders".to_owned(), partition, ..Default::default() };
+            call.send(&proto::GetSourceOffsetsResponse { offsets: vec![offset(0), offset(1)], ..Default::default() });
         }
         _ => call.send(&()),
     }
@@ -58,10 +48,7 @@ fn serve(mut call: Call) {
 
 /// What tonic makes of a proxy's empty page.
 fn empty_page(code: Code) -> Status {
-    Status::new(
-        code,
-        "grpc-status header missing, mapped from HTTP status code",
-    )
+    Status::new(code, "grpc-status header missing, mapped from HTTP status code")
 }
 
 #[tokio::test]
@@ -80,10 +67,7 @@ async fn a_change_exits_as_refused_only_if_a_node_has_refused_it() {
         ("backup delete a", "DeleteSnapshot"),
         ("backup restore-node a --cluster 07", "RestoreSnapshot"),
     ] {
-        for (status, code) in [
-            (empty_page(Code::PermissionDenied), 5),
-            (Status::permission_denied("no"), 4),
-        ] {
+        for (status, code) in [(empty_page(Code::PermissionDenied), 5), (Status::permission_denied("no"), 4)] {
             let play = async |call: Call| match call.method() == method {
                 true => call.fail(status.clone()),
                 false => serve(call),
@@ -95,21 +79,12 @@ async fn a_change_exits_as_refused_only_if_a_node_has_refused_it() {
 
 #[tokio::test]
 async fn the_certainty_counts_whatever_the_grpc_code() {
-    let timed_out = proto::HandOverRefused {
-        certainty: Certainty::Unknown as i32,
-        ..Default::default()
-    };
-    let applied = proto::SessionRefused {
-        certainty: Certainty::Applied as i32,
-        ..Default::default()
-    };
+    let timed_out = proto::HandOverRefused { certainty: Certainty::Unknown as i32, ..Default::default() };
+    let applied = proto::SessionRefused { certainty: Certainty::Applied as i32, ..Default::default() };
     for (words, status) in [
         (APPLY, error_page()),
         (APPLY, with_detail(Code::DeadlineExceeded, &applied)),
-        (
-            "transfer-leadership",
-            with_detail(Code::Aborted, &timed_out),
-        ),
+        ("transfer-leadership", with_detail(Code::Aborted, &timed_out)),
         ("backup delete a", empty_page(Code::Unimplemented)),
     ] {
         let mut status = Some(status);
@@ -152,10 +127,7 @@ async fn a_later_refusal_does_not_hide_a_lost_answer() {
 
 #[tokio::test]
 async fn a_rejection_does_not_hide_a_lost_answer_in_its_batch() {
-    let mut outcomes = Some([
-        Outcome::Rejected(Default::default()),
-        Outcome::Unknown(Default::default()),
-    ]);
+    let mut outcomes = Some([Outcome::Rejected(Default::default()), Outcome::Unknown(Default::default())]);
     let play = async |mut call: Call| {
         if call.method() != "ProposeBatch" {
             return serve(call);
@@ -163,10 +135,7 @@ async fn a_rejection_does_not_hide_a_lost_answer_in_its_batch() {
         let Some(outcomes) = outcomes.take() else {
             return call.fail(Status::permission_denied("no"));
         };
-        let outcomes = outcomes
-            .map(Some)
-            .map(|outcome| proto::ProposeOutcome { outcome })
-            .into();
+        let outcomes = outcomes.map(Some).map(|outcome| proto::ProposeOutcome { outcome }).into();
         call.send(&proto::ProposeBatchResponse { outcomes });
     };
     assert_exit(5, RESET, 1, play).await;
@@ -194,11 +163,7 @@ async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_ans
             }
         };
         assert_exit(0, APPLY, 2, play).await;
-        let expected = [
-            (1, "ListPipelines"),
-            (2, "Membership"),
-            (2, "CreatePipeline"),
-        ];
+        let expected = [(1, "ListPipelines"), (2, "Membership"), (2, "CreatePipeline")];
         let expected = expected.map(|(connections, method)| (1, connections, method.to_owned()));
         assert_eq!(calls, expected);
     }
@@ -231,12 +196,8 @@ async fn a_run_that_loses_the_leader_halfway_does_not_ask_to_be_repeated() {
             }
             let commands = call.read::<proto::ProposeBatchRequest>().await.commands;
             let refused = || Some(Outcome::NotLeader(Default::default()));
-            let outcomes = commands
-                .iter()
-                .map(|_| proto::ProposeOutcome {
-                    outcome: applied.take().or_else(refused),
-                })
-                .collect();
+            let outcomes =
+                commands.iter().map(|_| proto::ProposeOutcome { outcome: applied.take().or_else(refused) }).collect();
             call.send(&proto::ProposeBatchResponse { outcomes });
         };
         assert_exit(5, &format!("{words} --timeout 6"), 1, play).await;

@@ -18,8 +18,8 @@ use conveyor_raft::server::ServerBuilder;
 use conveyor_raft::state_machine::{Cause, Changes};
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{
-    ApplyContext, Certainty, Change, InMemory, NodeBuilder, ProposeError, ProposeOptions, RaftNode,
-    ReadConsistency, SerdeStateMachine, WatchFrom,
+    ApplyContext, Certainty, Change, InMemory, NodeBuilder, ProposeError, ProposeOptions, RaftNode, ReadConsistency,
+    SerdeStateMachine, WatchFrom,
 };
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -35,10 +35,7 @@ const SETTINGS: &str = "CONVEYOR_TEST_LARGE_SETTINGS";
 /// Makes it a host's command line with these arguments.
 const ARGUMENTS: &str = "CONVEYOR_TEST_LARGE_ARGUMENTS";
 const MIB: usize = 1 << 20;
-const FORWARD: ProposeOptions = ProposeOptions {
-    deadline: Some(TIMEOUT),
-    forward: true,
-};
+const FORWARD: ProposeOptions = ProposeOptions { deadline: Some(TIMEOUT), forward: true };
 
 /// How often each command was applied, by its number. It has two versions, so that it reads each rise.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -57,15 +54,8 @@ impl SerdeStateMachine for Counts {
         *self.0.entry(number).or_default() += 1;
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: Self::Command,
-        changes: &mut Changes,
-    ) {
-        changes.put(Cause::Command, "/last", |out| {
-            out.extend_from_slice(command.1.as_bytes())
-        });
+    fn apply_and_tell(&mut self, context: &ApplyContext, command: Self::Command, changes: &mut Changes) {
+        changes.put(Cause::Command, "/last", |out| out.extend_from_slice(command.1.as_bytes()));
         self.apply(context, command);
     }
 
@@ -86,11 +76,7 @@ fn builder(node: u64) -> NodeBuilder {
 /// A process that runs only the calling test.
 fn this_test() -> Command {
     let mut program = Command::new(std::env::current_exe().expect("this program"));
-    program.args([
-        "--exact",
-        std::thread::current().name().expect("a name"),
-        "--nocapture",
-    ]);
+    program.args(["--exact", std::thread::current().name().expect("a name"), "--nocapture"]);
     program
 }
 
@@ -123,21 +109,11 @@ impl Service {
     }
 
     fn run(&self, node: u64, args: &str) -> Result<Value, String> {
-        let args = format!(
-            "{args} -o json --certs certs -e {}",
-            self.site.endpoint(node)
-        );
-        let output = Command::new(BINARY)
-            .args(args.split(' '))
-            .current_dir(&self.site.dir)
-            .output();
+        let args = format!("{args} -o json --certs certs -e {}", self.site.endpoint(node));
+        let output = Command::new(BINARY).args(args.split(' ')).current_dir(&self.site.dir).output();
         let output = output.expect("the program runs");
         if !output.status.success() {
-            return Err(format!(
-                "{args}: {}{}",
-                stderr(&output),
-                self.site.log(node)
-            ));
+            return Err(format!("{args}: {}{}", stderr(&output), self.site.log(node)));
         }
         Ok(serde_json::from_str(&stdout(&output)).unwrap_or_default())
     }
@@ -155,8 +131,7 @@ impl Service {
 
     /// A client that calls only this node, whether it leads or not.
     fn client(&self, node: u64) -> Client {
-        let mut options =
-            ClientOptions::new([self.site.endpoint(node)], Some(operator(&self.site)));
+        let mut options = ClientOptions::new([self.site.endpoint(node)], Some(operator(&self.site)));
         (options.forward, options.deadline) = (true, 4 * TIMEOUT);
         Client::new(options).expect("a client")
     }
@@ -168,17 +143,9 @@ impl Service {
         let lacking = "node 3 lacks the setting `large_commands`";
         self.await_status(1, |status| status.to_string().contains(lacking));
         let client = self.client(1);
-        client
-            .propose_once_to::<Machine>(&command(0, 100))
-            .await
-            .expect("applied");
-        let refused = client
-            .propose_once_to::<Machine>(&command(0, 2 * MIB))
-            .await;
-        assert!(
-            matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains(lacking)),
-            "{refused:?}"
-        );
+        client.propose_once_to::<Machine>(&command(0, 100)).await.expect("applied");
+        let refused = client.propose_once_to::<Machine>(&command(0, 2 * MIB)).await;
+        assert!(matches!(&refused, Err(ClientError::Invalid { why, .. }) if why.contains(lacking)), "{refused:?}");
 
         self.start(3, true);
         for node in 1..=3 {
@@ -201,9 +168,7 @@ impl Service {
             for (number, len) in (first..).zip([2 * MIB, 8 * MIB, 16 * MIB, 100, 100, 100]) {
                 let client = self.client(u64::from(number) % 3 + 1);
                 calls.spawn(async move {
-                    let applied = client
-                        .propose_once_to::<Machine>(&command(number, len))
-                        .await;
+                    let applied = client.propose_once_to::<Machine>(&command(number, len)).await;
                     applied.map(|()| len).expect("applied")
                 });
             }
@@ -215,27 +180,12 @@ impl Service {
 
     fn add_and_replace(&mut self) {
         self.start(4, false);
-        let blank = self.await_status(4, |status| {
-            status["advice"].to_string().contains("`large_commands`")
-        });
+        let blank = self.await_status(4, |status| status["advice"].to_string().contains("`large_commands`"));
         let unseen = self.run(1, "members add 4").expect_err("it cannot connect");
-        assert!(
-            unseen.contains("see the advice in its `status`"),
-            "{unseen}"
-        );
-        let (life, port) = (
-            blank["incarnation"].as_str().expect("a text"),
-            self.site.ports[3].0,
-        );
-        let refused = self.run(
-            1,
-            &format!("members add 4 --incarnation {life} --address 127.0.0.1:{port}"),
-        );
-        assert!(
-            refused
-                .expect_err("it lacks the setting")
-                .contains("has not connected with the setting")
-        );
+        assert!(unseen.contains("see the advice in its `status`"), "{unseen}");
+        let (life, port) = (blank["incarnation"].as_str().expect("a text"), self.site.ports[3].0);
+        let refused = self.run(1, &format!("members add 4 --incarnation {life} --address 127.0.0.1:{port}"));
+        assert!(refused.expect_err("it lacks the setting").contains("has not connected with the setting"));
         self.start(4, true);
         self.ask(1, "members add 4 --wait");
 
@@ -251,14 +201,8 @@ async fn assert_level_is_kept(places: &Places) {
     let start = |builder: NodeBuilder| builder.start(Machine::default(), places.cluster(1));
     let refused = start(builder(1).large_commands(false)).await;
     assert!(refused.is_err_and(|why| why.to_string().contains("`large_commands`")));
-    let node = watched(
-        start(builder(1).hold_upgrades(true))
-            .await
-            .expect("it starts"),
-    );
-    node.propose_once_within(command(0, 3 * MIB), TIMEOUT)
-        .await
-        .expect("applied");
+    let node = watched(start(builder(1).hold_upgrades(true)).await.expect("it starts"));
+    node.propose_once_within(command(0, 3 * MIB), TIMEOUT).await.expect("applied");
     assert_eq!(node.state().await.0.len(), 13);
     node.shutdown().await;
 }
@@ -287,29 +231,17 @@ async fn processes_apply_each_large_command_once_while_leaders_are_killed() {
 
     service.ask(1, "backup create last");
     service.ask(1, "backup fetch last --out last");
-    std::mem::take(&mut service.nodes)
-        .into_values()
-        .for_each(Running::kill);
+    std::mem::take(&mut service.nodes).into_values().for_each(Running::kill);
     for is_restored in [true, false] {
         let (places, site) = (Places::new(1), &service.site);
         let mut new = NewCluster::new(places.certs.ca.cluster(), 1);
         new.peer_address = Some(places.address(1).to_string());
         if is_restored {
-            let backup = conveyor_raft::backup::verify_file(
-                &site.path("last"),
-                Machine::default(),
-                Default::default(),
-            );
-            backup
-                .expect("read")
-                .found(&places.dir(1), &new)
-                .expect("restored");
+            let backup = conveyor_raft::backup::verify_file(&site.path("last"), Machine::default(), Default::default());
+            backup.expect("read").found(&places.dir(1), &new).expect("restored");
         } else {
             let survivor = Survivor::read(site.path("data-2"), Machine::default());
-            survivor
-                .expect("read")
-                .found(places.dir(1), &new)
-                .expect("recovered");
+            survivor.expect("read").found(places.dir(1), &new).expect("recovered");
         }
         assert_level_is_kept(&places).await;
     }
@@ -337,9 +269,7 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
         old.ask(1, &format!("backup create at-{level}"));
         old.ask(1, &format!("backup fetch at-{level} --out at-{level}"));
         old.nodes.remove(&1).expect("it runs").kill();
-        let target = format!(
-            "--certs {certs} --node 1 --address 127.0.0.1:1 --client-endpoint https://127.0.0.1:2"
-        );
+        let target = format!("--certs {certs} --node 1 --address 127.0.0.1:1 --client-endpoint https://127.0.0.1:2");
         for command in [
             format!("backup restore at-{level} --data-dir restored-{level} {target}"),
             format!("recover data-1 --into ./recovered-{level} --yes {target}"),
@@ -362,10 +292,7 @@ async fn restores_and_recovery_name_the_setting_that_the_new_cluster_needs() {
     new.ask(1, &format!("backup upload {} --id large", file.display()));
     new.ask(1, "backup restore-node large --validate-only");
     let refusal = new.run(1, &restore).expect_err("it lacks the setting");
-    assert!(
-        refusal.contains("restart this node with the setting `large_commands`"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("restart this node with the setting `large_commands`"), "{refusal}");
     new.start(1, true);
     assert_eq!(new.ask(1, "status")["incarnation"], waiting["incarnation"]);
     new.run(1, &restore).expect("restored");
@@ -377,62 +304,30 @@ async fn a_sole_member_rises_over_small_segments_and_its_watcher_keeps_up() {
     let _guard = common::waiting_guard();
     let places = Places::new(1);
     let start = |builder: NodeBuilder| builder.start(Machine::default(), places.cluster(1));
-    let small_log = builder(1).log(conveyor_raft::wal::LogOptions {
-        segment_bytes: 8 << 20,
-        ..Default::default()
-    });
-    let small_budget = builder(1).budgets(Budgets {
-        uncommitted_bytes: 32 * MIB,
-        ..Default::default()
-    });
-    for (builder, key) in [
-        (small_log.clone(), "segment_bytes"),
-        (small_budget, "uncommitted_bytes"),
-    ] {
-        assert!(
-            start(builder)
-                .await
-                .is_err_and(|why| why.to_string().contains(key))
-        );
+    let small_log = builder(1).log(conveyor_raft::wal::LogOptions { segment_bytes: 8 << 20, ..Default::default() });
+    let small_budget = builder(1).budgets(Budgets { uncommitted_bytes: 32 * MIB, ..Default::default() });
+    for (builder, key) in [(small_log.clone(), "segment_bytes"), (small_budget, "uncommitted_bytes")] {
+        assert!(start(builder).await.is_err_and(|why| why.to_string().contains(key)));
     }
     let assert_limit = async |node: &RaftNode<Machine>, limit| {
         assert_eq!(node.max_command_bytes(), limit);
         node.wait_until_leading().await.expect("it leads");
-        node.propose_with(command(1, limit), FORWARD)
-            .await
-            .expect("applied");
+        node.propose_with(command(1, limit), FORWARD).await.expect("applied");
         let refused = node.propose(command(1, limit + 1)).await;
-        assert!(
-            matches!(refused, Err(ProposeError::Invalid(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(ProposeError::Invalid(_))), "{refused:?}");
     };
-    let node = start(small_log.large_commands(false))
-        .await
-        .expect("it starts");
+    let node = start(small_log.large_commands(false)).await.expect("it starts");
     assert_limit(&watched(node.clone()), MAX_COMMAND - 2).await;
     node.shutdown().await;
 
-    let short_history = Budgets {
-        watch_history_bytes: 4 * MIB,
-        ..Default::default()
-    };
-    let node = watched(
-        start(builder(1).budgets(short_history))
-            .await
-            .expect("it starts"),
-    );
+    let short_history = Budgets { watch_history_bytes: 4 * MIB, ..Default::default() };
+    let node = watched(start(builder(1).budgets(short_history)).await.expect("it starts"));
     let mut watch = node.watch(["/"], WatchFrom::State).expect("a watch");
     watch.next().await.expect("the state");
     assert_limit(&node, MAX_LARGE_COMMAND).await;
-    node.propose_with(command(2, 3 * MIB), FORWARD)
-        .await
-        .expect("applied");
+    node.propose_with(command(2, 3 * MIB), FORWARD).await.expect("applied");
     for _ in 0..2 {
-        while !matches!(
-            watch.next().await.expect("it is not behind"),
-            WatchEvent::Changes(_)
-        ) {}
+        while !matches!(watch.next().await.expect("it is not behind"), WatchEvent::Changes(_)) {}
     }
     node.shutdown().await;
 }
@@ -452,16 +347,13 @@ async fn a_test_cluster_of_stores_takes_them_in_sessions_and_pipelines() {
     }
     let (pipeline, mut outcomes) = follower.pipeline();
     for len in [1, 5 * MIB, 2, 3 * MIB] {
-        pipeline
-            .submit_when_room(PipelineTicket::default(), &"x".repeat(len), FORWARD)
-            .await;
+        pipeline.submit_when_room(PipelineTicket::default(), &"x".repeat(len), FORWARD).await;
     }
     drop(pipeline);
     while outcomes.receive(&mut Vec::new(), 4).await > 0 {}
     cluster.restart(away).await;
     cluster.add().await;
-    let lengths =
-        cluster.assert_converged_by(|view| Vec::from_iter(view.notes.iter().map(String::len)));
+    let lengths = cluster.assert_converged_by(|view| Vec::from_iter(view.notes.iter().map(String::len)));
     assert_eq!(lengths.await, [16 * MIB, 1, 5 * MIB, 2, 3 * MIB]);
 }
 
@@ -475,20 +367,14 @@ async fn members_are_added_and_replaced_by_their_ids() {
     };
     let mut nodes = [start(1).await, start(2).await, start(3).await];
     let follower = nodes[clusters::leader(&nodes).await.id() as usize % 2].clone();
-    follower
-        .propose_once_within(command(1, 3 * MIB), TIMEOUT)
-        .await
-        .expect("applied");
+    follower.propose_once_within(command(1, 3 * MIB), TIMEOUT).await.expect("applied");
     follower.add_learner(3, TIMEOUT).await.expect("added");
     follower.set_voters(1..=3, TIMEOUT).await.expect("promoted");
     nodes[2].shutdown().await;
     std::fs::remove_dir_all(places.dir(3)).expect("removed");
     nodes[2] = start(3).await;
     follower.replace_member(3, TIMEOUT).await.expect("replaced");
-    nodes[2]
-        .propose_once_within(command(2, 3 * MIB), TIMEOUT)
-        .await
-        .expect("applied");
+    nodes[2].propose_once_within(command(2, 3 * MIB), TIMEOUT).await.expect("applied");
     assert_eq!(nodes[2].state().await.0.len(), 2);
     for node in nodes {
         node.shutdown().await;
@@ -500,40 +386,18 @@ async fn a_follower_replaces_a_member_in_code_and_compressed_commands_reach_it()
     let _guard = common::waiting_guard();
     let (places, mut nodes) = (Places::growing(2, 3), Vec::new());
     for node in 1..=3 {
-        let cluster = places
-            .cluster(node)
-            .compression(conveyor_raft::PeerCompression::Lz4);
-        nodes.push(watched(
-            builder(node)
-                .start(Machine::default(), cluster)
-                .await
-                .expect("it starts"),
-        ));
+        let cluster = places.cluster(node).compression(conveyor_raft::PeerCompression::Lz4);
+        nodes.push(watched(builder(node).start(Machine::default(), cluster).await.expect("it starts")));
     }
     let old = clusters::leader(&nodes).await.id();
     let follower = &nodes[old as usize % 2];
-    follower
-        .propose_once_within(command(1, 16 * MIB), TIMEOUT)
-        .await
-        .expect("applied");
+    follower.propose_once_within(command(1, 16 * MIB), TIMEOUT).await.expect("applied");
     let replica = nodes[2].status().id;
-    let new = MemberInfo {
-        replica,
-        peer_address: places.address(3).to_string(),
-        ..Default::default()
-    };
+    let new = MemberInfo { replica, peer_address: places.address(3).to_string(), ..Default::default() };
     let replaced = follower.change_members(vec![Change::Replace { old, new }], Default::default());
     replaced.await.expect("it has the setting");
-    until("it votes", || {
-        nodes[2]
-            .committed_membership()
-            .is_some_and(|(_, members)| members.is_voter(replica))
-    })
-    .await;
-    nodes[2]
-        .propose_once_within(command(2, 100), TIMEOUT)
-        .await
-        .expect("applied");
+    until("it votes", || nodes[2].committed_membership().is_some_and(|(_, members)| members.is_voter(replica))).await;
+    nodes[2].propose_once_within(command(2, 100), TIMEOUT).await.expect("applied");
     assert_eq!(nodes[2].state().await.0.len(), 2);
     for node in nodes {
         node.shutdown().await;

@@ -20,11 +20,7 @@ async fn long_lists_and_long_searches_are_complete() {
     let _node = site.start(1);
     let id = |nth| format!("service-{nth:04}");
     let register = |nth| {
-        let kind = if nth == SERVICES - 1 {
-            "sink"
-        } else {
-            "source"
-        };
+        let kind = if nth == SERVICES - 1 { "sink" } else { "source" };
         let mut command = lasting(RouterCommand::register_service(id(nth), kind, "host:1"));
         if let RouterCommand::RegisterService { labels, .. } = &mut command {
             labels.insert("team".into(), "orders".into());
@@ -82,8 +78,5 @@ async fn snapshot_outlasts_the_default_timeout_and_keeps_one_that_is_given() {
     let hurried = run(&[&args[..], &["--timeout", "1"]].concat());
     assert!(matches!(hurried.status.code(), Some(3 | 5)), "{hurried:?}");
     let patient = run(&args);
-    assert!(
-        stdout(&patient).contains("snapshot of entry"),
-        "{patient:?}"
-    );
+    assert!(stdout(&patient).contains("snapshot of entry"), "{patient:?}");
 }

@@ -38,10 +38,7 @@ fn members(site: &Site, args: &[&str]) -> String {
     // An election may interrupt a step, which can be repeated.
     until(&format!("{args:?}"), || {
         let output = run(&[&["members"], args, &of_all].concat());
-        assert!(
-            matches!(output.status.code(), Some(0 | 3 | 5)),
-            "{output:?}"
-        );
+        assert!(matches!(output.status.code(), Some(0 | 3 | 5)), "{output:?}");
         output.status.success().then(|| stdout(&output))
     })
 }
@@ -96,12 +93,7 @@ fn recover(site: &Site) {
     let [old_dir, new_dir, certs] = [&old, &new, &certs].map(|path| path.to_str().expect("UTF-8"));
     let before = files_of(&old);
     let plan = runs(&["recover", old_dir, "--dry-run"]);
-    for wanted in [
-        "node        3",
-        "node 1  127.0.0.1:",
-        "lost   EVERY",
-        "Nothing was changed",
-    ] {
+    for wanted in ["node        3", "node 1  127.0.0.1:", "lost   EVERY", "Nothing was changed"] {
         assert!(plan.contains(wanted), "{wanted}: {plan}");
     }
     let told = runs(&["recover", old_dir, "--dry-run", "-o", "json"]);
@@ -120,10 +112,7 @@ fn recover(site: &Site) {
     let old_certs = old_certs.to_str().expect("UTF-8");
     let same = [&args[..5], &[old_certs, "--yes"]].concat();
     let said = refused(&same);
-    assert!(
-        said.contains("certs init") && said.contains("certs add --cluster"),
-        "{said}"
-    );
+    assert!(said.contains("certs init") && said.contains("certs add --cluster"), "{said}");
     assert!(!new.exists(), "nothing was made");
     let made = runs(&[&args[..], &["--yes", "--json"]].concat());
     let made: serde_json::Value = serde_json::from_str(&made).expect("JSON");
@@ -154,10 +143,7 @@ async fn a_lost_quorum_is_recovered_as_a_new_cluster() {
 
     // Others join it.
     place(&site, 3, "list = []", true);
-    let at = format!(
-        "list = [{{ id = 3, addr = \"127.0.0.1:{}\" }}]",
-        site.ports[2].0
-    );
+    let at = format!("list = [{{ id = 3, addr = \"127.0.0.1:{}\" }}]", site.ports[2].0);
     place(&site, 1, &at, true);
     let _third = site.start(3);
     let _first = site.start(1);

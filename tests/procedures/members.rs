@@ -28,11 +28,7 @@ impl Operator<'_> {
     }
 
     fn program_within(&self, args: &[&str], seconds: &str) -> std::process::Output {
-        let endpoints: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|id| self.site.endpoint(*id))
-            .collect();
+        let endpoints: Vec<_> = self.nodes.iter().map(|id| self.site.endpoint(*id)).collect();
         let certs = self.site.path("certs");
         let mut all = args.to_vec();
         let endpoints = endpoints.join(",");
@@ -43,9 +39,7 @@ impl Operator<'_> {
 
     /// Repeats a step that an election interrupted, as the manual allows.
     fn settled(&self, args: &[&str]) -> std::process::Output {
-        until(&format!("{args:?}"), || {
-            Some(self.program(args)).filter(|it| !matches!(it.status.code(), Some(3 | 5)))
-        })
+        until(&format!("{args:?}"), || Some(self.program(args)).filter(|it| !matches!(it.status.code(), Some(3 | 5))))
     }
 
     fn runs(&self, args: &[&str]) -> String {
@@ -58,10 +52,7 @@ impl Operator<'_> {
     fn remove(&self, node: u64) {
         let output = self.settled(&["members", "remove", &node.to_string()]);
         let said = stderr(&output);
-        assert!(
-            output.status.success() || said.contains("no such member"),
-            "{said}"
-        );
+        assert!(output.status.success() || said.contains("no such member"), "{said}");
     }
 
     /// A transfer is given up after an election timeout.
@@ -74,12 +65,7 @@ impl Operator<'_> {
 
     fn refused(&self, args: &[&str]) -> String {
         let output = self.settled(args);
-        assert_eq!(
-            output.status.code(),
-            Some(1),
-            "{args:?}: {}",
-            stdout(&output)
-        );
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {}", stdout(&output));
         stderr(&output)
     }
 
@@ -96,9 +82,7 @@ impl Operator<'_> {
             let members = view["committed"]["members"].as_array();
             let votes = |member: &&Value| member["standing"] == "voter";
             let voters = members.into_iter().flatten().filter(votes);
-            let voters: Vec<_> = voters
-                .filter_map(|member| member["node_id"].as_u64())
-                .collect();
+            let voters: Vec<_> = voters.filter_map(|member| member["node_id"].as_u64()).collect();
             if voters == expected {
                 return;
             }
@@ -178,30 +162,15 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     let (told, stopped) = watch::channel(false);
     // A task of its own: the operator's programs block theirs.
     let commands = tokio::spawn(load(Caller::new(&site), stopped));
-    let mut operator = Operator {
-        site: &site,
-        nodes: vec![1, 2, 3],
-    };
+    let mut operator = Operator { site: &site, nodes: vec![1, 2, 3] };
     operator.wait_for_voters(&[1, 2, 3]);
     for (wrong, told) in [
-        (
-            &["add", "9"][..],
-            "node 9 does not wait at any of the endpoints",
-        ),
+        (&["add", "9"][..], "node 9 does not wait at any of the endpoints"),
         (&["remove", "9"], "node 9: there is no such member"),
-        (
-            &["update", "9", "--address", "a:1"],
-            "node 9 is not a member",
-        ),
+        (&["update", "9", "--address", "a:1"], "node 9 is not a member"),
         (&["promote", "9"], "node 9 is not a member"),
-        (
-            &["skip", "1"],
-            "error: the leader's state machine has not stopped at that entry",
-        ),
-        (
-            &["demote", "3", "--expected", "77"],
-            "node 3: the members have changed meanwhile, at index 1",
-        ),
+        (&["skip", "1"], "error: the leader's state machine has not stopped at that entry"),
+        (&["demote", "3", "--expected", "77"], "node 3: the members have changed meanwhile, at index 1"),
     ] {
         let said = operator.refused(&[&["members"], wrong].concat());
         assert!(said.contains(told), "{wrong:?}: {said}");
@@ -253,10 +222,7 @@ async fn three_processes_grow_to_five_and_shrink_to_three_others_under_load() {
     operator.wait_for_voters(&[4, 5, 6]);
     told.send(true).expect("it still proposes");
     let (history, longest) = commands.await.expect("every command has its fate");
-    println!(
-        "{} commands answered, {longest:?} without an answer at most",
-        history.acknowledged.len()
-    );
+    println!("{} commands answered, {longest:?} without an answer at most", history.acknowledged.len());
     let mut caller = Caller::new(&site);
     caller.only(&site, &[4, 5, 6]);
     history.check_all(&site, &caller, 4..=6).await;
@@ -269,24 +235,15 @@ async fn joining_nodes_bootstrap_no_cluster() {
     let site = Site::waiting(2);
     let nodes: Vec<_> = (1..=2).map(|node| site.start(node)).collect();
     Caller::new(&site).reachable().await;
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1],
-    };
+    let operator = Operator { site: &site, nodes: vec![1] };
     operator.wait_for(2);
     // They know of each other, and either would found a cluster at once if it were to.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let view = operator.members();
-    assert_eq!(
-        (&view["in_force"], &view["committed"]),
-        (&Value::Null, &Value::Null)
-    );
+    assert_eq!((&view["in_force"], &view["committed"]), (&Value::Null, &Value::Null));
     let said = operator.runs(&["members", "show"]);
     assert!(said.contains("node 1 has no members yet"), "{said}");
-    assert!(
-        said.contains("waits to be added\n  node 2    waiting"),
-        "{said}"
-    );
+    assert!(said.contains("waits to be added\n  node 2    waiting"), "{said}");
     drop(nodes);
 }
 
@@ -299,10 +256,7 @@ fn stays_outside(site: &Site, lost: u64) {
     site.reset(lost, list.expect("a list"), &alone);
     site.reset(lost, "join = false", "join = true");
     let successor = site.start(lost);
-    let asked = Operator {
-        site,
-        nodes: vec![lost],
-    };
+    let asked = Operator { site, nodes: vec![lost] };
     asked.members();
     let (endpoint, certs) = (site.endpoint(lost % 3 + 1), site.path("certs"));
     let (node, certs) = (lost.to_string(), certs.to_str().expect("UTF-8"));
@@ -328,9 +282,7 @@ fn is_refused_beside_its_predecessor(operator: &Operator<'_>, voter: u64) {
     let successor = site.start(voter);
     until("the refusal", || {
         let status = stdout(&operator.program(&["status"]));
-        status
-            .contains("refuses an empty data directory")
-            .then_some(())
+        status.contains("refuses an empty data directory").then_some(())
     });
     let said = operator.refused(&["members", "replace", &voter.to_string()]);
     assert!(said.contains("does not wait"), "{said}");
@@ -347,10 +299,7 @@ async fn a_node_that_lost_its_directory_is_replaced_and_votes_again() {
     let mut history = History::begin(&mut caller).await;
     history.send_many(&mut caller, 20).await;
     let lost = caller.leader().await;
-    let operator = Operator {
-        site: &site,
-        nodes: (1..=3).filter(|node| *node != lost).collect(),
-    };
+    let operator = Operator { site: &site, nodes: (1..=3).filter(|node| *node != lost).collect() };
     operator.runs(&["members", "update", &lost.to_string(), "--priority", "1"]);
     // And once more, in its second life.
     for was_replaced in [false, true] {
@@ -405,10 +354,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     let caller = Caller::new(&site);
     caller.reachable().await;
     caller.leader().await;
-    let operator = Operator {
-        site: &site,
-        nodes: founders.to_vec(),
-    };
+    let operator = Operator { site: &site, nodes: founders.to_vec() };
     operator.wait_for(4);
     tokio::time::sleep(NOTHING_HAPPENS).await;
     assert_eq!(operator.learner(4), None, "joining is not enabled");
@@ -422,12 +368,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     let joined = loop {
         // While the nodes start there may be none to ask.
         let shown = operator.program(&["members", "show"]);
-        if let Some(joined) = shown
-            .status
-            .success()
-            .then(|| operator.learner(4))
-            .flatten()
-        {
+        if let Some(joined) = shown.status.success().then(|| operator.learner(4)).flatten() {
             break joined;
         }
         assert!(Instant::now() < give_up, "{}", site.log(4));
@@ -435,8 +376,7 @@ async fn a_fourth_node_joins_automatically_where_allowed() {
     };
     until("the leader of that time logs it", || {
         let said = founders.map(|node| site.log(node)).concat();
-        said.contains("a node that waited is added as a learner")
-            .then_some(())
+        said.contains("a node that waited is added as a learner").then_some(())
     });
 
     // It loses its directory: a member in another life is for the operator to take in.
@@ -476,19 +416,11 @@ async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
         });
         assert_eq!(unready.0, 503);
         assert_eq!(answer(port, "/live"), Some((200, "live\n".into())));
-        until("it is counted as failed", || {
-            failed(port).filter(|failed| *failed == 1.0)
-        });
+        until("it is counted as failed", || failed(port).filter(|failed| *failed == 1.0));
     }
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2, 3],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2, 3] };
     let shown = operator.runs(&["status"]);
-    for wanted in [
-        format!("stopped at  {index}:"),
-        "a program that can apply".to_owned(),
-    ] {
+    for wanted in [format!("stopped at  {index}:"), "a program that can apply".to_owned()] {
         assert!(shown.matches(&wanted).count() >= 3, "{wanted}: {shown}");
     }
     assert!(!shown.contains("skip"), "{shown}");
@@ -500,12 +432,8 @@ async fn an_entry_that_no_node_can_apply_is_skipped_on_request() {
     });
     // The processes restart their nodes by themselves.
     for (port, node) in ports.iter().zip(&mut nodes) {
-        until("ready", || {
-            answer(port, "/ready").filter(|(code, _)| *code == 200)
-        });
-        until("nothing is wrong", || {
-            failed(port).filter(|failed| *failed == 0.0)
-        });
+        until("ready", || answer(port, "/ready").filter(|(code, _)| *code == 200));
+        until("nothing is wrong", || failed(port).filter(|failed| *failed == 0.0));
         assert!(!node.has_ended(), "{}", site.log(node.node));
     }
     let mut caller = Caller::new(&site);
@@ -523,10 +451,7 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
     let site = Site::new(3);
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2, 3],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2, 3] };
     operator.wait_for_voters(&[1, 2, 3]);
     // So that node 2 does not lead for its priority.
     operator.runs(&["members", "update", "1", "--priority", "1000"]);
@@ -538,17 +463,13 @@ async fn concurrent_member_updates_do_not_undo_each_other() {
             let second = update("--client-endpoint", &url);
             (first.join().expect("no panic"), second)
         });
-        let members = until("the leader's view", || {
-            Some(operator.members()).filter(|view| view["leader_id"] == view["node_id"])
-        });
+        let members =
+            until("the leader's view", || Some(operator.members()).filter(|view| view["leader_id"] == view["node_id"]));
         let all = members["in_force"]["members"].as_array().expect("members");
         let two = all.iter().find(|it| it["node_id"] == 2).expect("node 2");
         // An update that succeeded is in force.
         assert!(!first.status.success() || two["priority"] == round, "{two}");
-        assert!(
-            !second.status.success() || two["client_endpoint"] == url,
-            "{two}"
-        );
+        assert!(!second.status.success() || two["client_endpoint"] == url, "{two}");
     }
     drop(nodes);
 }
@@ -567,10 +488,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
     (1..=3).for_each(|node| site.write_config(node, "certs"));
     let nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     Caller::new(&site).leader().await;
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2, 3],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2, 3] };
     let moved = |nodes: &[u64]| {
         let view = operator.members();
         let members = view["committed"]["members"].as_array().cloned();
@@ -579,11 +497,7 @@ async fn the_configuration_follows_nodes_that_have_moved() {
             let (address, endpoint) = (format!("127.0.0.1:{peers}"), site.endpoint(*node));
             let is_there = |one: &Value| {
                 (&one["node_id"], &one["address"], &one["client_endpoint"])
-                    == (
-                        &(*node).into(),
-                        &address.clone().into(),
-                        &endpoint.clone().into(),
-                    )
+                    == (&(*node).into(), &address.clone().into(), &endpoint.clone().into())
             };
             members.iter().flatten().any(is_there)
         })
@@ -596,14 +510,10 @@ async fn the_configuration_follows_nodes_that_have_moved() {
     // The leader cannot reach itself from outside. It is left, unless another was elected meanwhile.
     for leader in left {
         let todo = format!("members update {leader} --address 127.0.0.1:");
-        until("its advice", || {
-            (operator.runs(&["status"]).contains(&todo) || moved(&[leader])).then_some(())
-        });
+        until("its advice", || (operator.runs(&["status"]).contains(&todo) || moved(&[leader])).then_some(()));
         operator.transfer(leader % 3 + 1);
     }
-    until("the next one updates it", || {
-        moved(&[1, 2, 3]).then_some(())
-    });
+    until("the next one updates it", || moved(&[1, 2, 3]).then_some(()));
     drop(nodes);
 }
 
@@ -617,18 +527,13 @@ async fn a_node_gets_a_vote_only_at_an_address_at_which_it_answers() {
     let wrong = format!("advertise = \"{dead}\"\njoin = true");
     site.reset(3, "join = true", &wrong);
     let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2] };
     operator.wait_for_voters(&[1, 2]);
     operator.wait_for(3);
     operator.runs(&["members", "add", "3", "--learner"]);
     let real = site.ports[2].0;
     let both = format!("node 3 is listed at {dead}, but this node reaches it at 127.0.0.1:{real}");
-    until("both addresses", || {
-        (operator.runs(&["status"]).matches(&both).count() == 2).then_some(())
-    });
+    until("both addresses", || (operator.runs(&["status"]).matches(&both).count() == 2).then_some(()));
 
     let cause = format!("cannot reach it at {dead}");
     until("the cause", || {
@@ -652,10 +557,7 @@ async fn an_address_that_is_corrected_before_the_node_has_joined_enters_the_conf
     let wrong = format!("advertise = \"{dead}\"\njoin = true");
     site.reset(3, "join = true", &wrong);
     let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2] };
     operator.wait_for_voters(&[1, 2]);
     operator.wait_for(3);
     operator.runs(&["members", "add", "3"]);
@@ -676,10 +578,7 @@ async fn nodes_at_dead_addresses_found_no_cluster() {
     let dead = (silent.iter()).map(|it| it.local_addr().expect("an address").port());
     site.found_at([site.ports[0].0].into_iter().chain(dead).collect());
     let _nodes = [1, 2, 3].map(|node| site.start(node));
-    let founder = Operator {
-        site: &site,
-        nodes: vec![1],
-    };
+    let founder = Operator { site: &site, nodes: vec![1] };
     [2, 3].into_iter().for_each(|node| founder.wait_for(node));
     // The source of a peer's connection would be dialled after a tenth of this time.
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -692,10 +591,7 @@ async fn the_leader_of_an_idle_cluster_logs_a_dead_member_once() {
     let _guard = common::waiting_guard();
     let site = Site::new(3);
     let [_one, _two, three] = [1, 2, 3].map(|node| site.start(node));
-    let operator = Operator {
-        site: &site,
-        nodes: vec![1, 2, 3],
-    };
+    let operator = Operator { site: &site, nodes: vec![1, 2, 3] };
     operator.wait_for_voters(&[1, 2, 3]);
     operator.transfer(1);
     until("all have every entry", || {
@@ -719,10 +615,7 @@ async fn a_removed_node_says_so_and_its_series_go() {
     let site = Site::new(2);
     let port = scraped(&site, 1);
     let _nodes = [1, 2].map(|node| site.start(node));
-    let at = |node| Operator {
-        site: &site,
-        nodes: vec![node],
-    };
+    let at = |node| Operator { site: &site, nodes: vec![node] };
     let has_series = |wanted: bool| {
         let (_, figures) = get(port, "GET /metrics")?;
         assert!(figures.contains("conveyor_raft_term{"), "{figures}");
@@ -738,7 +631,6 @@ async fn a_removed_node_says_so_and_its_series_go() {
     until("no series of node 2", || has_series(false));
     until("the reason of node 2", || {
         let said = stderr(&at(2).program(&["health"]));
-        said.contains("not ready: this node was removed")
-            .then_some(())
+        said.contains("not ready: this node was removed").then_some(())
     });
 }

@@ -102,10 +102,7 @@ async fn status_of_all_fails_for_closed_client_ports_if_any_member_answers_at_it
     let (site, _nodes) = start(&[2, 3]);
     let output = call(&site, &site.endpoint(1), "status --all --timeout 30");
     assert_eq!(output.status.code(), Some(3), "{output:?}");
-    assert!(
-        stderr(&output).contains("no status from node 2, 3"),
-        "{output:?}"
-    );
+    assert!(stderr(&output).contains("no status from node 2, 3"), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

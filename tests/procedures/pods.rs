@@ -17,8 +17,7 @@ use crate::common;
 use crate::common::processes::{TIMEOUT, host, run, stderr, stdout};
 
 const PROBE: &str = "grpc.health.v1.Health";
-const CONFIG_MAP: &str =
-    "\nelection_timeout_ms: 1000\nheartbeat_interval_ms: 100\nsnapshot_interval: 10000\n";
+const CONFIG_MAP: &str = "\nelection_timeout_ms: 1000\nheartbeat_interval_ms: 100\nsnapshot_interval: 10000\n";
 /// Runs the program `$0` with the working directory as its root. The mounts end with the process.
 const CONTAINER: &str = r#"
 for dir in /usr /lib /lib64 /proc; do
@@ -56,12 +55,8 @@ fn channel(pod: usize, port: u16) -> Channel {
 }
 
 async fn health(pod: usize, service: &str) -> Option<ServingStatus> {
-    let request = HealthCheckRequest {
-        service: service.to_owned(),
-    };
-    let answer = HealthClient::new(channel(pod, CLIENTS))
-        .check(request)
-        .await;
+    let request = HealthCheckRequest { service: service.to_owned() };
+    let answer = HealthClient::new(channel(pod, CLIENTS)).check(request).await;
     Some(answer.ok()?.get_ref().status())
 }
 
@@ -127,10 +122,7 @@ impl StatefulSet {
 
     /// Runs a pod at the address with this number.
     fn spawn(&self, pod: usize, replicas: usize, address: usize) -> Child {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.dir.path().join("log"));
+        let log = File::options().create(true).append(true).open(self.dir.path().join("log"));
         let at = |port| format!("{}:{port}", ip(address));
         // Unlike real pods, these share a network and a disk.
         self.container(pod, replicas)
@@ -148,29 +140,21 @@ impl StatefulSet {
 
     async fn until_health(&self, pod: usize, service: &str, status: ServingStatus) {
         let what = format!("{service:?} of pod {pod} is {status:?}");
-        self.until(&what, async || health(pod, service).await == Some(status))
-            .await;
+        self.until(&what, async || health(pod, service).await == Some(status)).await;
     }
 
     async fn until(&self, what: &str, holds: impl AsyncFn() -> bool) {
         let begun = Instant::now();
         while !holds().await {
             let log = || fs::read_to_string(self.dir.path().join("log")).expect("log");
-            assert!(
-                begun.elapsed() < 2 * TIMEOUT,
-                "not in time: {what}\n{}",
-                log()
-            );
+            assert!(begun.elapsed() < 2 * TIMEOUT, "not in time: {what}\n{}", log());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     async fn can_run(&self) -> bool {
         let output = self.container(0, 3).arg("--help").output().await;
-        common::needs(
-            "a mount namespace",
-            output.is_ok_and(|it| it.status.success()),
-        )
+        common::needs("a mount namespace", output.is_ok_and(|it| it.status.success()))
     }
 }
 
@@ -188,11 +172,9 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
     for pod in 0..3 {
         pods.push(set.start(pod, 3).await);
     }
-    set.until("three voters", async || members("voter") == 3)
-        .await;
+    set.until("three voters", async || members("voter") == 3).await;
     pods.push(set.start(3, 4).await);
-    set.until("a learner", async || members("learner") == 1)
-        .await;
+    set.until("a learner", async || members("learner") == 1).await;
     set.until("the leader's socket promotes it", async || {
         for pod in 0..3 {
             let socket = format!("unix:{}/{pod}/data/operator.sock", set.dir.path().display());
@@ -203,19 +185,12 @@ async fn pods_that_wait_for_each_other_form_a_cluster_and_stay_live_without_a_qu
     .await;
 
     let backup = async |port| {
-        let request = CreateSnapshotRequest {
-            snapshot_id: "first".to_owned(),
-        };
+        let request = CreateSnapshotRequest { snapshot_id: "first".to_owned() };
         let mut client = BackupServiceClient::new(channel(0, port));
-        client
-            .create_snapshot(request)
-            .await
-            .map(drop)
-            .map_err(|status| status.code())
+        client.create_snapshot(request).await.map(drop).map_err(|status| status.code())
     };
     assert_eq!(backup(CLIENTS).await, Err(Code::PermissionDenied));
-    set.until("a backup", async || backup(BACKUPS).await.is_ok())
-        .await;
+    set.until("a backup", async || backup(BACKUPS).await.is_ok()).await;
 
     for pod in &mut pods[1..] {
         pod.kill().await.expect("killed");
@@ -239,8 +214,7 @@ async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
     for pod in 0..3 {
         pods.push(set.start(pod, 3).await);
     }
-    set.until("three voters", async || members("voter") == 3)
-        .await;
+    set.until("three voters", async || members("voter") == 3).await;
 
     // The name of the last pod keeps its old address.
     pods[2].kill().await.expect("killed");
@@ -256,8 +230,7 @@ async fn pods_that_restart_at_new_addresses_are_found_before_dns_has_them() {
     set.write("etc/hosts", "");
     for (pod, child) in pods.iter_mut().enumerate() {
         *child = set.spawn(pod, 3, 20 + pod);
-        set.until_health(20 + pod, PROBE, ServingStatus::Serving)
-            .await;
+        set.until_health(20 + pod, PROBE, ServingStatus::Serving).await;
         set.publish(pod, 20 + pod);
     }
     for address in 20..23 {
@@ -276,9 +249,7 @@ async fn the_operators_variables_volume_and_config_map_give_all_settings() {
     }
     let check = async |variables: &[(&str, &str)]| {
         let mut command = set.container(1, 3);
-        command
-            .args(["config", "check"])
-            .envs(variables.iter().copied());
+        command.args(["config", "check"]).envs(variables.iter().copied());
         let output = command.output().await.expect("runs");
         (output.status.success(), stdout(&output) + &stderr(&output))
     };
@@ -295,27 +266,12 @@ async fn the_operators_variables_volume_and_config_map_give_all_settings() {
         assert!(shown.contains(line), "{line} in {shown}");
     }
     for (variable, expected, words) in [
-        (
-            ("CONVEYOR_RAFT__EDGE__PLAINTEXT", "off"),
-            true,
-            "anywhere = false",
-        ),
-        (
-            ("CONVEYOR_RAFT__PEERS__FROM", "kubernetes"),
-            true,
-            "plaintext = \"off\"",
-        ),
+        (("CONVEYOR_RAFT__EDGE__PLAINTEXT", "off"), true, "anywhere = false"),
+        (("CONVEYOR_RAFT__PEERS__FROM", "kubernetes"), true, "plaintext = \"off\""),
         (("CONVEYOR_RAFT_SECRET", ""), false, "certs secret"),
-        (
-            ("CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN", "0.0.0.0:1"),
-            false,
-            "not a loopback",
-        ),
+        (("CONVEYOR_RAFT__BACKUP__PLAINTEXT_LISTEN", "0.0.0.0:1"), false, "not a loopback"),
     ] {
         let (accepted, shown) = check(&[variable]).await;
-        assert!(
-            accepted == expected && shown.contains(words),
-            "{variable:?}: {shown}"
-        );
+        assert!(accepted == expected && shown.contains(words), "{variable:?}: {shown}");
     }
 }

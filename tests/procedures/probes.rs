@@ -75,9 +75,7 @@ impl Hanging {
     async fn hold_applier(&self, node: &Running) -> Option<Held> {
         for _ in 0..5 {
             let held = self.hold(node, "raft-1-apply", hold_at_work).await?;
-            let (_, why) = until("unready", || {
-                get(self.port, "GET /ready").filter(|(code, _)| *code == 503)
-            });
+            let (_, why) = until("unready", || get(self.port, "GET /ready").filter(|(code, _)| *code == 503));
             if why.contains("commands wait") {
                 assert_eq!(self.codes(), (200, 503));
                 assert_eq!(Caller::new(&self.site).agree(0).await.failure, None);
@@ -104,9 +102,7 @@ async fn the_probes_report_a_hanging_disk_state_machine_or_driver() {
     let [slow, stuck, busy] = [Hanging::new(), Hanging::new(), Hanging::new()];
     let place = format!("data_dir = {:?}", disk.path().join("data"));
     slow.site.reset(1, "data_dir = \"data-1\"", &place);
-    stuck
-        .site
-        .reset(1, "[node]", "[node]\nseparate_driver = true");
+    stuck.site.reset(1, "[node]", "[node]\nseparate_driver = true");
     let nodes = [&slow, &stuck, &busy].map(|one| one.site.start(1));
     let loads = [slow.load().await, busy.load().await];
     stuck.load().await.abort();
@@ -114,10 +110,7 @@ async fn the_probes_report_a_hanging_disk_state_machine_or_driver() {
     let frozen = disk.freeze();
     let driver = stuck.hold(&nodes[1], "raft-1-driver", hold).await;
     let machine = busy.hold_applier(&nodes[2]).await;
-    if !common::needs(
-        "root and perl, to hold a thread",
-        driver.is_some() && machine.is_some(),
-    ) {
+    if !common::needs("root and perl, to hold a thread", driver.is_some() && machine.is_some()) {
         return;
     }
     stuck.wait_for((503, 503), "driver");

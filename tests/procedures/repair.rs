@@ -50,10 +50,7 @@ async fn a_node_with_a_damaged_log_is_repaired_and_catches_up() {
     assert!(!found.status.success(), "{}", stdout(&found));
     let plan = wal("repair", &dir, &["--dry-run"]);
     assert!(plan.status.success(), "{}", stderr(&plan));
-    assert!(
-        !wal("verify", &dir, &[]).status.success(),
-        "nothing was changed"
-    );
+    assert!(!wal("verify", &dir, &[]).status.success(), "nothing was changed");
 
     // The others go on meanwhile.
     history.send_many(&mut caller, 50).await;
@@ -86,10 +83,7 @@ async fn verify_refuses_a_directory_whose_snapshot_is_damaged_or_missing() {
     site.snapshots_every(10);
     let (node, dir) = (site.start(1), site.path("data-1"));
     let mut caller = Caller::new(&site);
-    History::begin(&mut caller)
-        .await
-        .send_many(&mut caller, 12)
-        .await;
+    History::begin(&mut caller).await.send_many(&mut caller, 12).await;
     crate::support::metrics::until("a compacted log", || {
         let said = stdout(&wal("verify", &dir, &[]));
         (said.contains("  snapshot ") && !said.contains("log start   0.0")).then_some(())
@@ -97,23 +91,17 @@ async fn verify_refuses_a_directory_whose_snapshot_is_damaged_or_missing() {
     assert!(node.terminate().success());
     assert!(wal("verify", &dir, &[]).status.success());
 
-    let (name, whole) = common::files_of(&dir)
-        .into_iter()
-        .rfind(|(name, _)| name.starts_with("snap-0"))
-        .expect("a snapshot");
+    let (name, whole) =
+        common::files_of(&dir).into_iter().rfind(|(name, _)| name.starts_with("snap-0")).expect("a snapshot");
     let flipped = |at: usize| {
         let mut bytes = whole.clone();
         bytes[at] ^= 1;
         bytes
     };
     let end = whole.len();
-    for bytes in [
-        flipped(20),
-        flipped(end - 20),
-        flipped(end - 1),
-        whole[..end - 8].to_vec(),
-        [&whole[..], &[0]].concat(),
-    ] {
+    for bytes in
+        [flipped(20), flipped(end - 20), flipped(end - 1), whole[..end - 8].to_vec(), [&whole[..], &[0]].concat()]
+    {
         std::fs::write(dir.join(&name), bytes).expect("written");
         let found = wal("verify", &dir, &["--json"]);
         assert_eq!(found.status.code(), Some(1));

@@ -23,23 +23,14 @@ async fn load(mut caller: Caller, stop: watch::Receiver<bool>) -> History {
 async fn until(site: &Site, node: u64, args: &[&str]) {
     let (endpoint, certs) = (site.endpoint(node), site.path("certs"));
     let mut all = args.to_vec();
-    all.extend([
-        "--endpoint",
-        &endpoint,
-        "--certs",
-        certs.to_str().expect("UTF-8"),
-    ]);
+    all.extend(["--endpoint", &endpoint, "--certs", certs.to_str().expect("UTF-8")]);
     let give_up = Instant::now() + TIMEOUT;
     loop {
         let output = tokio::task::block_in_place(|| run(&all));
         if output.status.success() {
             return;
         }
-        assert!(
-            Instant::now() < give_up,
-            "{args:?} at {node}: {}",
-            stderr(&output)
-        );
+        assert!(Instant::now() < give_up, "{args:?} at {node}: {}", stderr(&output));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -65,18 +56,9 @@ async fn a_rolling_restart_loses_and_repeats_no_command() {
         }
         let slot = &mut nodes[node as usize - 1];
         let old = slot.take().expect("runs");
-        assert!(
-            tokio::task::block_in_place(|| old.terminate()).success(),
-            "{}",
-            site.log(node)
-        );
+        assert!(tokio::task::block_in_place(|| old.terminate()).success(), "{}", site.log(node));
         let config = site.config(node);
-        let check = run(&[
-            "config",
-            "check",
-            "--config",
-            config.to_str().expect("UTF-8"),
-        ]);
+        let check = run(&["config", "check", "--config", config.to_str().expect("UTF-8")]);
         assert!(check.status.success(), "{}", stderr(&check));
         *slot = Some(site.start_program(program, node));
         until(&site, node, &["health"]).await;

@@ -51,21 +51,14 @@ fn commands_name_the_split_until_all_nodes_but_one_have_joined_anew() {
         wait_until_ready(&new, node);
         running
     });
-    let commands = [
-        "members add 2 --wait",
-        "members list",
-        "status --all",
-        "top --once",
-    ];
+    let commands = ["members add 2 --wait", "members list", "status --all", "top --once"];
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let both = format!("{},{}", new.endpoint(1), new.endpoint(2));
     for endpoints in [both, runtime.block_on(balancer(&new))] {
         for args in commands {
             // On a busy machine, a node may answer too late for the check.
             let names_split = |output: &Output| stderr(output).contains("the cluster is split");
-            let output = until(args, || {
-                Some(call_at(&new, &endpoints, args)).filter(names_split)
-            });
+            let output = until(args, || Some(call_at(&new, &endpoints, args)).filter(names_split));
             assert_eq!(output.status.code(), Some(1), "{args}: {output:?}");
         }
     }

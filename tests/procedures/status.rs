@@ -70,15 +70,7 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
     };
     let shown = until(&site, "both classes of both sides", both_up);
     let data = link(&shown, 2, "data", true).expect("a row");
-    for figure in [
-        "rtt_us",
-        "cwnd_bytes",
-        "mtu_bytes",
-        "bytes_sent",
-        "bytes_received",
-        "epoch",
-        "connects",
-    ] {
+    for figure in ["rtt_us", "cwnd_bytes", "mtu_bytes", "bytes_sent", "bytes_received", "epoch", "connects"] {
         assert!(data[figure].as_u64() > Some(0), "{figure}: {data}");
     }
     let heartbeats = |status: &Value| status["peers"].to_string().contains("\"heartbeat\"");
@@ -87,9 +79,7 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
     // The third node is gone: its address is dialled again and again, which the status shows.
     three.kill();
     let ended = |status: &Value| link(status, 3, "data", true).map(|link| link["downs"].clone());
-    let tried = |status: &Value| {
-        !is_up(status, 3, "data", true) && ended(status).is_some_and(|downs| downs.is_array())
-    };
+    let tried = |status: &Value| !is_up(status, 3, "data", true) && ended(status).is_some_and(|downs| downs.is_array());
     let shown = until(&site, "attempts that came to nothing", tried);
     assert!(!is_up(&shown, 3, "data", true), "{shown}");
     assert!(!shown["refusals"].to_string().contains("certificate"));
@@ -102,14 +92,7 @@ fn status_shows_the_state_of_each_connection_between_nodes() {
     until(&site, "refusals", refused);
 
     let words = status(&site, 1, &["--links"]).expect("an answer");
-    for wanted in [
-        "CLASS",
-        "control  us",
-        "data     them",
-        "data ended: ",
-        "frames sent/received: ",
-        "refused  ",
-    ] {
+    for wanted in ["CLASS", "control  us", "data     them", "data ended: ", "frames sent/received: ", "refused  "] {
         assert!(words.contains(wanted), "{wanted:?} in {words}");
     }
     let short = status(&site, 1, &[]).expect("an answer");
@@ -165,38 +148,22 @@ async fn one_response_has_the_status_of_every_member() {
         let all = client.status_of_all().await.expect("an answer");
         let answers = all.nodes.iter().flat_map(|node| &node.status);
         let leading = answers.clone().filter(|it| it.role() == Role::Leader);
-        answers.map(|it| it.node_id).eq([1, 2, 3])
-            && leading.map(|it| it.node_id).eq([all.membership.leader_id])
+        answers.map(|it| it.node_id).eq([1, 2, 3]) && leading.map(|it| it.node_id).eq([all.membership.leader_id])
     };
     eventually(2 * TIMEOUT, "three members, of which one leads", complete).await;
 
     let (one, certs) = (site.endpoint(1), site.path("certs"));
     let certs = certs.to_str().expect("UTF-8");
-    let args = [
-        "status",
-        "--all",
-        "--timeout=30",
-        "--json",
-        "--endpoint",
-        &one,
-        "--certs",
-        certs,
-    ];
+    let args = ["status", "--all", "--timeout=30", "--json", "--endpoint", &one, "--certs", certs];
     let output = run(&args);
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(stdout(&output).lines().count(), 3);
 
     // Nor does one that stands still hold the node up that asks in the client's place, again and again.
     for _ in 0..2 {
-        eventually(2 * TIMEOUT, "all answer", async || {
-            silent_to(&site, 1).await.is_empty()
-        })
-        .await;
+        eventually(2 * TIMEOUT, "all answer", async || silent_to(&site, 1).await.is_empty()).await;
         nodes[gone as usize - 1].freeze();
-        eventually(2 * TIMEOUT, "one is silent", async || {
-            silent_to(&site, 1).await == [gone]
-        })
-        .await;
+        eventually(2 * TIMEOUT, "one is silent", async || silent_to(&site, 1).await == [gone]).await;
         nodes[gone as usize - 1].thaw();
     }
     nodes[gone as usize - 1].freeze();
@@ -251,10 +218,7 @@ async fn the_timeouts_for_zones_keep_a_leader_over_long_round_trips() {
         }
         // Longer than the longest timeout, without another candidate.
         let took = begun.elapsed();
-        assert!(
-            took >= Duration::from_millis(2400),
-            "a round trip each: {took:?}"
-        );
+        assert!(took >= Duration::from_millis(2400), "a round trip each: {took:?}");
         (caller.leader().await, figure(leads, "term")) == (leads, before)
     };
     eventually(2 * TIMEOUT, "six commands under one leader", steady).await;

@@ -73,10 +73,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     send(&session, &mut load, 100).await;
 
     // One for each part, and one for everything, at whichever node; and one for everything at each.
-    let parts: Vec<_> = PARTS
-        .iter()
-        .map(|part| Watching::begin(&all, &[part]))
-        .collect();
+    let parts: Vec<_> = PARTS.iter().map(|part| Watching::begin(&all, &[part])).collect();
     let everything = Watching::begin(&all, &[]);
     let mut pinned = Vec::new();
     for node in 1..=3 {
@@ -95,9 +92,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     let leader = caller.leader().await;
     let channel = connect(&site.endpoint(leader), Some(&operator(&site))).await;
     let mut cluster = ClusterClient::new(channel.expect("reachable"));
-    let moved = cluster
-        .transfer_leadership(TransferLeadershipRequest::default())
-        .await;
+    let moved = cluster.transfer_leadership(TransferLeadershipRequest::default()).await;
     assert!(moved.is_ok(), "{moved:?}");
     send(&session, &mut load, 100).await;
 
@@ -106,18 +101,13 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     let away = (1..=3).find(|node| *node != leader).expect("another");
     // It may be the node that was killed before, whose watcher may have had a reset then.
     let its_watcher = &pinned[away as usize - 1];
-    eventually(TIMEOUT, "its watcher has caught up", async || {
-        its_watcher.seen(|seen| seen.index >= load.last)
-    })
-    .await;
+    eventually(TIMEOUT, "its watcher has caught up", async || its_watcher.seen(|seen| seen.index >= load.last)).await;
     let earlier = its_watcher.seen(|seen| seen.resets);
     take(&mut nodes, away).kill();
     send(&session, &mut load, 1000).await;
     nodes.push(site.start(away));
-    eventually(TIMEOUT, "a reset where the snapshot came", async || {
-        its_watcher.seen(|seen| seen.resets > earlier)
-    })
-    .await;
+    eventually(TIMEOUT, "a reset where the snapshot came", async || its_watcher.seen(|seen| seen.resets > earlier))
+        .await;
     send(&session, &mut load, 100).await;
     caller.agree(load.last).await;
 
@@ -135,21 +125,14 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
     let fresh = Watching::begin(&all, &[]);
     let watching = parts.iter().chain(&pinned).chain([&everything, &fresh]);
     for watching in watching {
-        eventually(TIMEOUT, "everything is told", async || {
-            watching.seen(|seen| seen.index >= last)
-        })
-        .await;
+        eventually(TIMEOUT, "everything is told", async || watching.seen(|seen| seen.index >= last)).await;
     }
     let state = fresh.end().mirror;
     assert!(state.len() > 20, "{}", state.len());
     let everything = everything.end();
     let resets = |seen: &Seen| seen.resets;
     assert_eq!(everything.mirror, state);
-    assert!(
-        everything.entries.len() > 1000,
-        "{}",
-        everything.entries.len()
-    );
+    assert!(everything.entries.len() > 1000, "{}", everything.entries.len());
     for (part, watching) in PARTS.iter().zip(parts) {
         let seen = watching.end();
         let mut expected = state.clone();
@@ -163,11 +146,7 @@ async fn watchers_see_every_change_once_across_elections_snapshots_and_restarts(
         assert_eq!(seen.mirror, state, "node {node}");
         assert!(node != away || resets(&seen) > earlier, "node {node}");
         seen.agrees_with(&everything, "/");
-        println!(
-            "node {node}: {} entries, {} resets",
-            seen.entries.len(),
-            resets(&seen)
-        );
+        println!("node {node}: {} entries, {} resets", seen.entries.len(), resets(&seen));
     }
     drop(nodes);
 }
@@ -198,9 +177,7 @@ async fn the_watch_command_continues_at_another_node() {
     let mut program = start(&args, &printed);
     let lines = || {
         let text = std::fs::read_to_string(&printed).expect("output");
-        let lines = text
-            .lines()
-            .map(|line| serde_json::from_str(line).expect("JSON"));
+        let lines = text.lines().map(|line| serde_json::from_str(line).expect("JSON"));
         lines.collect::<Vec<serde_json::Value>>()
     };
     eventually(TIMEOUT, "it watches", async || !lines().is_empty()).await;
@@ -219,10 +196,7 @@ async fn the_watch_command_continues_at_another_node() {
         let puts = puts.map(|line| line["value"]["offset"].as_u64().expect("an offset"));
         puts.collect::<Vec<_>>()
     };
-    eventually(TIMEOUT, "the last is shown", async || {
-        offsets().last() == Some(&wanted)
-    })
-    .await;
+    eventually(TIMEOUT, "the last is shown", async || offsets().last() == Some(&wanted)).await;
     assert_eq!(offsets(), (before + 1..=wanted).collect::<Vec<_>>());
     program.kill().expect("kill");
     program.wait().expect("ended");
@@ -235,10 +209,7 @@ async fn the_watch_command_continues_at_another_node() {
     });
     assert!(ended.await.expect("joined").expect("ended").success());
     let text = std::fs::read_to_string(&printed).expect("output");
-    assert!(
-        text.contains(" state ") && text.contains("/pipelines/p "),
-        "{text}"
-    );
+    assert!(text.contains(" state ") && text.contains("/pipelines/p "), "{text}");
 
     // Long gone: a node that starts anew knows of what its snapshot does not hold.
     nodes.drain(..).for_each(Running::kill);
@@ -260,11 +231,7 @@ async fn the_watch_command_continues_at_another_node() {
 }
 
 fn create_pipeline(id: &str) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: id.into(),
-        name: String::new(),
-        config: Vec::new(),
-    }
+    RouterCommand::CreatePipeline { pipeline_id: id.into(), name: String::new(), config: Vec::new() }
 }
 
 /// The watchers take turns at the nodes, and a follower applies a command later than the leader answers it.
@@ -283,11 +250,7 @@ async fn the_first_state_of_a_watch_has_its_clients_commands_at_every_node() {
         let applied = if nth % 2 == 0 {
             client.propose_once(create).await
         } else {
-            session
-                .propose_batch(vec![create])
-                .await
-                .expect("room")
-                .remove(0)
+            session.propose_batch(vec![create]).await.expect("room").remove(0)
         };
         let written = applied.expect("applied").index;
         let news = client.watch(WatchOptions::default()).next().await;
@@ -316,29 +279,18 @@ async fn the_watch_command_ends_with_its_reader_and_obeys_a_timeout_with_once() 
     let output = output.expect("it runs");
     assert_eq!(output.status.code(), Some(3));
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        said.contains(&site.endpoint(1)) && said.contains("refused"),
-        "{said}"
-    );
+    assert!(said.contains(&site.endpoint(1)) && said.contains("refused"), "{said}");
 
     let _node = site.start(1);
     let created = client(&site, [1]).propose_once(create_pipeline("p")).await;
     created.expect("applied");
     let pipe = std::io::pipe().expect("a pipe");
     let sockets = UnixStream::pair().expect("sockets");
-    let outputs: [(OwnedFd, OwnedFd); 2] = [
-        (pipe.0.into(), pipe.1.into()),
-        (sockets.0.into(), sockets.1.into()),
-    ];
+    let outputs: [(OwnedFd, OwnedFd); 2] = [(pipe.0.into(), pipe.1.into()), (sockets.0.into(), sockets.1.into())];
     for (reader, writer) in outputs {
-        let mut program = watch_command(&site)
-            .stdout(writer)
-            .spawn()
-            .expect("it runs");
+        let mut program = watch_command(&site).stdout(writer).spawn().expect("it runs");
         // The only line is written at once, so no later write shows that the reader has gone.
-        std::fs::File::from(reader)
-            .read_exact(&mut [0])
-            .expect("the state");
+        std::fs::File::from(reader).read_exact(&mut [0]).expect("the state");
         let ended = tokio::time::timeout(TIMEOUT, program.wait()).await;
         assert!(ended.expect("it ends").expect("its status").success());
     }
@@ -351,10 +303,7 @@ async fn the_watch_command_reads_renewed_certificates() {
     let node = site.start(1);
     let printed = site.path("printed");
     let output = std::fs::File::create(&printed).expect("output");
-    let _program = watch_command(&site)
-        .stdout(output)
-        .spawn()
-        .expect("it runs");
+    let _program = watch_command(&site).stdout(output).spawn().expect("it runs");
     let create_and_see = async |id: &str| {
         let created = client(&site, [1]).propose_once(create_pipeline(id)).await;
         created.expect("applied");
@@ -366,13 +315,7 @@ async fn the_watch_command_reads_renewed_certificates() {
     node.kill();
     let dir = site.path("certs");
     for step in ["trust", "issue", "retire"] {
-        let output = processes::run(&[
-            "certs",
-            "rotate",
-            step,
-            "--dir",
-            dir.to_str().expect("UTF-8"),
-        ]);
+        let output = processes::run(&["certs", "rotate", step, "--dir", dir.to_str().expect("UTF-8")]);
         assert!(output.status.success(), "{}", processes::stderr(&output));
     }
     let _node = site.start(1);

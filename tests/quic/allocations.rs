@@ -12,10 +12,7 @@ const COMMANDS: u32 = 2000;
 
 /// The allocations of all nodes for a command. Smaller batches add some, so the best of several bursts counts.
 async fn allocations(nodes: &[RaftNode], at: &RaftNode) -> f64 {
-    let options = ProposeOptions {
-        deadline: Some(std::time::Duration::from_secs(60)),
-        forward: true,
-    };
+    let options = ProposeOptions { deadline: Some(std::time::Duration::from_secs(60)), forward: true };
     let mut fewest = usize::MAX;
     for _ in 0..8 {
         let region = Region::new(&INSTRUMENTED_SYSTEM);

@@ -5,9 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use conveyor_raft::quic::certs::{CertsError, InitOptions, LEAF_DAYS, generate, init};
-use conveyor_raft::quic::{
-    CredentialFiles, Credentials, CredentialsError, Identity, IdentityError, Role,
-};
+use conveyor_raft::quic::{CredentialFiles, Credentials, CredentialsError, Identity, IdentityError, Role};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
@@ -36,21 +34,9 @@ fn init_writes_every_file_and_every_node_can_start_with_it() {
     let dir = tempfile::tempdir().expect("folder");
     let certs = dir.path().join("certs");
     let report = init(&certs, &options()).expect("written");
-    let mut names: Vec<String> = report
-        .files
-        .iter()
-        .map(|path| {
-            path.strip_prefix(&certs)
-                .expect("inside")
-                .display()
-                .to_string()
-        })
-        .collect();
-    assert_eq!(
-        names.last().map(String::as_str),
-        Some("cluster.toml"),
-        "the last"
-    );
+    let mut names: Vec<String> =
+        report.files.iter().map(|path| path.strip_prefix(&certs).expect("inside").display().to_string()).collect();
+    assert_eq!(names.last().map(String::as_str), Some("cluster.toml"), "the last");
     names.sort();
     let mut expected = vec![
         "client-ca.crl".to_owned(),
@@ -82,10 +68,7 @@ fn init_writes_every_file_and_every_node_can_start_with_it() {
     for node in 1..=3 {
         let files = CredentialFiles::in_dir(&certs, node);
         let credentials = Credentials::load(&files).expect("usable");
-        assert_eq!(
-            (credentials.cluster(), credentials.node()),
-            (report.cluster, node)
-        );
+        assert_eq!((credentials.cluster(), credentials.node()), (report.cluster, node));
         let edge = fs::read(certs.join(format!("node-{node}/edge.pem"))).expect("there");
         let edge = CertificateDer::from_pem_slice(&edge).expect("PEM");
         let identity = Identity::of_certificate(&edge).expect("named");
@@ -101,10 +84,7 @@ fn init_overwrites_no_file_and_leaves_none_when_refused() {
     let before = fs::read(dir.path().join("peer-ca.key")).expect("there");
     let error = init(dir.path(), &options()).expect_err("twice");
     assert!(matches!(error, CertsError::Exists(_)), "{error}");
-    assert_eq!(
-        fs::read(dir.path().join("peer-ca.key")).expect("there"),
-        before
-    );
+    assert_eq!(fs::read(dir.path().join("peer-ca.key")).expect("there"), before);
     // One file in the way is enough, and nothing else appears beside it.
     let other = tempfile::tempdir().expect("folder");
     fs::create_dir(other.path().join("node-2")).expect("made");
@@ -158,22 +138,10 @@ fn unusable_files_are_named() {
     let good = CredentialFiles::in_dir(dir.path(), 1);
     let missing = dir.path().join("none.pem");
     for files in [
-        CredentialFiles {
-            ca: missing.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            cert: missing.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            key: missing.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            crl: missing.clone(),
-            ..good.clone()
-        },
+        CredentialFiles { ca: missing.clone(), ..good.clone() },
+        CredentialFiles { cert: missing.clone(), ..good.clone() },
+        CredentialFiles { key: missing.clone(), ..good.clone() },
+        CredentialFiles { crl: missing.clone(), ..good.clone() },
     ] {
         let text = Credentials::load(&files).expect_err("missing").to_string();
         assert!(text.contains("none.pem"), "{text}");
@@ -182,22 +150,10 @@ fn unusable_files_are_named() {
     fs::write(&garbage, "no PEM at all").expect("written");
     set_mode(&garbage, 0o600);
     for files in [
-        CredentialFiles {
-            ca: garbage.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            cert: garbage.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            key: garbage.clone(),
-            ..good.clone()
-        },
-        CredentialFiles {
-            crl: garbage.clone(),
-            ..good.clone()
-        },
+        CredentialFiles { ca: garbage.clone(), ..good.clone() },
+        CredentialFiles { cert: garbage.clone(), ..good.clone() },
+        CredentialFiles { key: garbage.clone(), ..good.clone() },
+        CredentialFiles { crl: garbage.clone(), ..good.clone() },
     ] {
         let error = Credentials::load(&files).expect_err("garbage");
         assert!(matches!(error, CredentialsError::Pem { .. }), "{error}");
@@ -211,10 +167,7 @@ fn mismatched_files_are_refused() {
     init(dir.path(), &options()).expect("written");
     let good = CredentialFiles::in_dir(dir.path(), 1);
     let other = CredentialFiles::in_dir(dir.path(), 2);
-    let mixed = CredentialFiles {
-        key: other.key.clone(),
-        ..good.clone()
-    };
+    let mixed = CredentialFiles { key: other.key.clone(), ..good.clone() };
     let error = Credentials::load(&mixed).expect_err("another key");
     assert!(matches!(error, CredentialsError::KeyMismatch), "{error}");
     let edge = CredentialFiles {
@@ -223,14 +176,8 @@ fn mismatched_files_are_refused() {
         ..good.clone()
     };
     let error = Credentials::load(&edge).expect_err("an edge is no peer");
-    assert!(
-        matches!(error, CredentialsError::Identity(IdentityError::NotPeer)),
-        "{error}"
-    );
-    let wrong_ca = CredentialFiles {
-        ca: dir.path().join("client-ca.pem"),
-        ..good
-    };
+    assert!(matches!(error, CredentialsError::Identity(IdentityError::NotPeer)), "{error}");
+    let wrong_ca = CredentialFiles { ca: dir.path().join("client-ca.pem"), ..good };
     let error = Credentials::load(&wrong_ca).expect_err("not signed by it");
     assert!(matches!(error, CredentialsError::Untrusted(_)), "{error}");
 }
@@ -252,11 +199,7 @@ fn certificates_that_every_peer_would_refuse_fail_the_start() {
     };
     from(&|_| (), 1).expect("good");
     for (change, revoked, word) in [
-        (
-            (&|leaf: &mut Leaf| leaf.valid = (-9, -1)) as &dyn Fn(&mut Leaf),
-            1,
-            "expired",
-        ),
+        ((&|leaf: &mut Leaf| leaf.valid = (-9, -1)) as &dyn Fn(&mut Leaf), 1, "expired"),
         (&|leaf| leaf.valid = (1, 9), 1, "not valid yet"),
         (&|leaf| leaf.serial = 5, 5, "evoked"),
     ] {
@@ -280,20 +223,12 @@ fn debug_output_contains_no_key() {
 fn certificates_are_backdated_and_numbered() {
     let certs = support::certs(&[1, 2]);
     let mut serials = Vec::new();
-    for pair in [
-        &certs.nodes[0].peer,
-        &certs.nodes[1].peer,
-        &certs.nodes[0].edge,
-        &certs.operator,
-    ] {
+    for pair in [&certs.nodes[0].peer, &certs.nodes[1].peer, &certs.nodes[0].edge, &certs.operator] {
         let der = CertificateDer::from_pem_slice(pair.cert.as_bytes()).expect("PEM");
         let (_, parsed) = x509_parser::parse_x509_certificate(&der).expect("parsed");
         assert_eq!(parsed.raw_serial().len(), 16);
         serials.push(parsed.raw_serial().to_vec());
-        let now = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .expect("clock")
-            .as_secs() as i64;
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("clock").as_secs() as i64;
         let since = now - parsed.validity().not_before.timestamp();
         assert!((299..=600).contains(&since), "{since}");
     }

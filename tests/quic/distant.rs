@@ -19,10 +19,7 @@ const MIB: usize = 1 << 20;
 const ROUND_TRIP: Duration = Duration::from_millis(30);
 
 fn distant() -> Link {
-    Link {
-        delay: ROUND_TRIP / 2,
-        ..Link::default()
-    }
+    Link { delay: ROUND_TRIP / 2, ..Link::default() }
 }
 
 /// One direction of a stream.
@@ -32,8 +29,7 @@ impl Way {
     /// The time until this many bytes have arrived.
     async fn carry(&mut self, bytes: usize) -> Duration {
         let (begun, sent, mut received) = (Instant::now(), vec![7; bytes], vec![0; bytes]);
-        let (written, read) =
-            tokio::join!(self.0.write_all(&sent), self.1.read_exact(&mut received));
+        let (written, read) = tokio::join!(self.0.write_all(&sent), self.1.read_exact(&mut received));
         written.expect("written");
         read.expect("read");
         begun.elapsed()
@@ -41,8 +37,7 @@ impl Way {
 
     /// Offers this many bytes each millisecond. Returns how late they were at worst in the last third of the time.
     async fn lag(&mut self, bytes: usize, secs: u64) -> Duration {
-        let (begun, sent, mut received) =
-            (Instant::now(), vec![7; 10 * bytes], vec![0; 10 * bytes]);
+        let (begun, sent, mut received) = (Instant::now(), vec![7; 10 * bytes], vec![0; 10 * bytes]);
         let (ticks, mut worst) = (secs * 100, Duration::ZERO);
         let due = |tick| begun + Duration::from_millis(10 * tick);
         let write = async {
@@ -91,21 +86,12 @@ async fn connect(class: LinkClass) -> (MemNet, Connection, [Way; 2]) {
 }
 
 fn round_trip(ms: u64) -> Link {
-    Link {
-        delay: Duration::from_millis(ms) / 2,
-        ..Link::default()
-    }
+    Link { delay: Duration::from_millis(ms) / 2, ..Link::default() }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_rate_lasts_on_a_lossy_link_whose_delay_wanders() {
-    let links = [
-        (30, 10, 3000),
-        (2, 4, 5000),
-        (10, 4, 1000),
-        (100, 20, 1000),
-        (30, 20, 100),
-    ];
+    let links = [(30, 10, 3000), (2, 4, 5000), (10, 4, 1000), (100, 20, 1000), (30, 20, 100)];
     for (ms, wander, lost_ppm) in links {
         let (net, ends) = ends(round_trip(ms));
         let (_, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
@@ -117,13 +103,8 @@ async fn the_rate_lasts_on_a_lossy_link_whose_delay_wanders() {
                 sleep(Duration::from_millis(500)).await;
             }
         });
-        let lag = appends
-            .lag(200_000 / (ms as usize + 20), by_tier(6, 120))
-            .await;
-        assert!(
-            lag < Duration::from_millis(100 + 6 * ms),
-            "{ms} ms: {lag:?}"
-        );
+        let lag = appends.lag(200_000 / (ms as usize + 20), by_tier(6, 120)).await;
+        assert!(lag < Duration::from_millis(100 + 6 * ms), "{ms} ms: {lag:?}");
         wandering.abort();
     }
 }
@@ -131,10 +112,7 @@ async fn the_rate_lasts_on_a_lossy_link_whose_delay_wanders() {
 #[tokio::test(start_paused = true)]
 async fn packets_out_of_order_do_not_collapse_the_window() {
     let (net, _, [mut appends, _replies]) = connect(LinkClass::Data).await;
-    net.set_all(Link {
-        jitter: Duration::from_millis(2),
-        ..distant()
-    });
+    net.set_all(Link { jitter: Duration::from_millis(2), ..distant() });
     let lag = appends.lag(2000, by_tier(2, 60)).await;
     assert!(lag < 4 * ROUND_TRIP, "{lag:?}");
 }
@@ -153,11 +131,7 @@ async fn the_window_follows_a_route_that_gets_longer() {
 async fn cubic_keeps_its_share_of_a_bottleneck() {
     let links = [(30, 20), (2, 20), (30, 120), (100, 30)];
     for (ms, queue) in links {
-        let (_, ends) = ends(Link {
-            rate: 2 * MIB as u64,
-            queue: Duration::from_millis(queue),
-            ..round_trip(ms)
-        });
+        let (_, ends) = ends(Link { rate: 2 * MIB as u64, queue: Duration::from_millis(queue), ..round_trip(ms) });
         let (ours, [mut first, _replies]) = dial(&ends, LinkClass::Data).await;
         let ends = ends.map(|end| {
             end.adjusted(|config| {
@@ -169,8 +143,7 @@ async fn cubic_keeps_its_share_of_a_bottleneck() {
         let both = async { tokio::join!(first.lag(4000, secs), second.lag(4000, secs)) };
         let ended = timeout(Duration::from_secs(secs), both).await;
         ended.expect_err("each offers more than the link carries");
-        let [ours, cubic] =
-            [ours, cubic].map(|it| it.stats().udp_tx.bytes * 100 / (2 * MIB as u64 * secs));
+        let [ours, cubic] = [ours, cubic].map(|it| it.stats().udp_tx.bytes * 100 / (2 * MIB as u64 * secs));
         assert!(
             cubic >= 33 && ours >= 20 && ours + cubic >= 85,
             "{ms} ms, queue of {queue} ms: {ours} % and {cubic} %"
@@ -181,10 +154,7 @@ async fn cubic_keeps_its_share_of_a_bottleneck() {
 #[tokio::test(start_paused = true)]
 async fn stray_loss_does_not_collapse_the_window() {
     let (net, _, [mut appends, _replies]) = connect(LinkClass::Data).await;
-    net.set_all(Link {
-        lost_ppm: 3000,
-        ..distant()
-    });
+    net.set_all(Link { lost_ppm: 3000, ..distant() });
     let took = appends.carry(8 * MIB).await;
     assert!(net.lost() > 5 && took < 20 * ROUND_TRIP, "{took:?}");
 }
@@ -193,11 +163,7 @@ async fn stray_loss_does_not_collapse_the_window() {
 async fn a_bottleneck_is_filled_with_little_loss_and_no_long_queue() {
     for queue in [10, 500].map(Duration::from_millis) {
         let (net, connection, [mut appends, _replies]) = connect(LinkClass::Data).await;
-        net.set_all(Link {
-            rate: 2 * MIB as u64,
-            queue,
-            ..distant()
-        });
+        net.set_all(Link { rate: 2 * MIB as u64, queue, ..distant() });
         appends.carry(MIB).await;
         let before = net.lost();
         let took = appends.carry(4 * MIB).await;
@@ -210,12 +176,7 @@ async fn a_bottleneck_is_filled_with_little_loss_and_no_long_queue() {
 
 #[tokio::test(start_paused = true)]
 async fn stray_loss_at_a_bottleneck_leaves_no_standing_queue() {
-    let (_, ends) = ends(Link {
-        rate: 2 * MIB as u64,
-        queue: Duration::from_millis(120),
-        lost_ppm: 4000,
-        ..distant()
-    });
+    let (_, ends) = ends(Link { rate: 2 * MIB as u64, queue: Duration::from_millis(120), lost_ppm: 4000, ..distant() });
     let (connection, [mut appends, _replies]) = dial(&ends, LinkClass::Data).await;
     // Ten seconds, in which reductions show that the queue is real.
     appends.carry(20 * MIB).await;
@@ -225,14 +186,8 @@ async fn stray_loss_at_a_bottleneck_leaves_no_standing_queue() {
         round_trips.push(connection.rtt());
     }
     round_trips.sort();
-    assert!(
-        round_trips[mebibytes / 2] < ROUND_TRIP * 4 / 3,
-        "{round_trips:?}"
-    );
-    assert!(
-        took.as_secs_f64() < mebibytes as f64 / 2.0 / 0.7,
-        "{took:?}"
-    );
+    assert!(round_trips[mebibytes / 2] < ROUND_TRIP * 4 / 3, "{round_trips:?}");
+    assert!(took.as_secs_f64() < mebibytes as f64 / 2.0 / 0.7, "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -252,10 +207,7 @@ async fn a_last_lost_packet_is_repaired_within_three_round_trips() {
         appends.carry(100).await;
         sleep(ROUND_TRIP).await;
     }
-    net.set_all(Link {
-        cut: true,
-        ..distant()
-    });
+    net.set_all(Link { cut: true, ..distant() });
     let (took, ()) = tokio::join!(appends.carry(100), async {
         sleep(Duration::from_millis(1)).await;
         net.set_all(distant());

@@ -17,11 +17,7 @@ const BYTES: usize = 200_000;
 
 fn sender(certs: &GeneratedCerts, compression: PeerCompression, to: PeerAddress) -> Node {
     // Probes for a larger MTU would count as bytes sent.
-    let mut node = Node::with(TransportOptions {
-        mtu: Some(1200),
-        idle_timeout: WAIT / 2,
-        ..options(certs, 1)
-    });
+    let mut node = Node::with(TransportOptions { mtu: Some(1200), idle_timeout: WAIT / 2, ..options(certs, 1) });
     node.transport.observer().set_compression(compression);
     node.transport.set_peers(&[to]);
     node
@@ -54,9 +50,7 @@ fn compression_shrinks_appends_snapshots_and_batches_without_changing_them() {
         let mut one = sender(&certs, compression, two.peer());
         replicate(&mut one, |body| {
             let arrived = two.wait(|event| match event {
-                NetworkEvent::Message { entries, chunk, .. } => {
-                    Some([entries.chunks(), &chunk].concat().concat())
-                }
+                NetworkEvent::Message { entries, chunk, .. } => Some([entries.chunks(), &chunk].concat().concat()),
                 _ => None,
             });
             assert!(arrived == body);
@@ -88,20 +82,13 @@ fn a_peer_that_announces_nothing_gets_plain_frames() {
     let (certs, runtime) = (certs(&[1, 2]), runtime());
     let tls = server_tls(&certs.ca.peer_ca().cert, &certs.nodes[1].peer);
     let endpoint = runtime.block_on(async { server_endpoint(tls) });
-    let peer = PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: endpoint.local_addr().expect("bound").to_string(),
-    };
+    let peer = PeerAddress { node: 2, incarnation: None, address: endpoint.local_addr().expect("bound").to_string() };
     let (cluster, (report, starts)) = (certs.ca.cluster(), std::sync::mpsc::channel());
     let serve = move |incoming: quinn::Incoming, report: std::sync::mpsc::Sender<_>| async move {
         let (mut send, mut recv) = incoming.await.ok()?.accept_bi().await.ok()?;
         let (mut hello, mut kind_and_flags) = ([0; 157], [0; 2]);
         recv.read_exact(&mut hello).await.ok()?;
-        let answer = RawHello {
-            class: hello[14],
-            ..RawHello::new(cluster, 2, 1)
-        };
+        let answer = RawHello { class: hello[14], ..RawHello::new(cluster, 2, 1) };
         send.write_all(&answer.bytes()).await.ok()?;
         recv.read_exact(&mut kind_and_flags).await.ok()?;
         report.send(kind_and_flags).ok()?;

@@ -52,12 +52,7 @@ impl Flooded {
         let one = nodes.pop().expect("one");
         three.up(1, Class::Control);
         let runtime = runtime();
-        Self {
-            certs,
-            one,
-            three,
-            runtime,
-        }
+        Self { certs, one, three, runtime }
     }
 
     /// Connects to node 1 as node 2.
@@ -76,10 +71,7 @@ impl Flooded {
             let to = peer_name(cluster, 1);
             let connecting = endpoint.connect_with(config, self.one.address, &to);
             let connection = connecting.expect("dialled").await.expect("connected");
-            let hello = RawHello {
-                class,
-                ..RawHello::new(cluster, 2, 1)
-            };
+            let hello = RawHello { class, ..RawHello::new(cluster, 2, 1) };
             let (send, recv, _) = greet(&connection, &hello).await.expect("let in");
             (connection, send, recv)
         })
@@ -157,11 +149,7 @@ impl Flooded {
                         2 => Bytes::from(response.to_vec()),
                         _ => Bytes::new(),
                     };
-                    forward.reply.answer(Ok(ForwardOutcome::Applied {
-                        index: 1,
-                        term: 1,
-                        response,
-                    }));
+                    forward.reply.answer(Ok(ForwardOutcome::Applied { index: 1, term: 1, response }));
                 }
             }
             most = most.max(resident().saturating_sub(before));
@@ -207,11 +195,7 @@ fn read_no_answers(term: u64) {
     // Asks without a pause and reads no answer.
     let flood = flooded.runtime.spawn(async move {
         for id in 0.. {
-            if send
-                .write_all(&request(term, id, &[1; 1000], 1000))
-                .await
-                .is_err()
-            {
+            if send.write_all(&request(term, id, &[1; 1000], 1000)).await.is_err() {
                 break;
             }
         }
@@ -220,10 +204,7 @@ fn read_no_answers(term: u64) {
     let (most, longest) = flooded.meanwhile(64 << 10, || flood.is_finished());
     let closed = flooded.runtime.block_on(flood).expect("joined");
     assert_eq!(close_code(&closed), Some(0x00), "given up: {closed}");
-    println!(
-        "slow reader: {} KiB more, longest answer {longest:?}",
-        most >> 10
-    );
+    println!("slow reader: {} KiB more, longest answer {longest:?}", most >> 10);
     assert!(most < 64 * MIB, "{most}");
     assert!(longest < HEALTHY, "{longest:?}");
 }
@@ -239,10 +220,7 @@ fn a_frame_with_a_huge_length_allocates_little() {
     for _ in 0..3 {
         let (_connection, mut send, _recv) = flooded.peer(3);
         let before = allocated();
-        flooded
-            .runtime
-            .block_on(send.write_all(&request(1, 0, &[], announced)))
-            .expect("taken");
+        flooded.runtime.block_on(send.write_all(&request(1, 0, &[], announced))).expect("taken");
         let end = Instant::now() + Duration::from_millis(200);
         let mut held = 0;
         while Instant::now() < end {
@@ -254,16 +232,10 @@ fn a_frame_with_a_huge_length_allocates_little() {
     let (_connection, mut send, _recv) = flooded.peer(3);
     // All but the last byte of it.
     let almost = request(1, 0, &vec![1; announced as usize - 1], announced);
-    flooded
-        .runtime
-        .block_on(send.write_all(&almost))
-        .expect("taken");
+    flooded.runtime.block_on(send.write_all(&almost)).expect("taken");
     let end = Instant::now() + Duration::from_secs(2);
     let (most, longest) = flooded.meanwhile(0, || Instant::now() > end);
-    println!(
-        "huge length: {} KiB more, longest answer {longest:?}",
-        most >> 10
-    );
+    println!("huge length: {} KiB more, longest answer {longest:?}", most >> 10);
     assert!(most < 16 * MIB, "{most}");
     assert!(longest < HEALTHY, "{longest:?}");
 }
@@ -291,10 +263,7 @@ fn frames_sent_byte_by_byte_use_bounded_memory() {
         }));
     }
     let (most, longest) = flooded.meanwhile(0, || floods.iter().all(|flood| flood.is_finished()));
-    println!(
-        "trickle: {} KiB more, longest answer {longest:?}",
-        most >> 10
-    );
+    println!("trickle: {} KiB more, longest answer {longest:?}", most >> 10);
     assert!(most < 16 * MIB, "{most}");
     assert!(longest < HEALTHY, "{longest:?}");
     // The peer can connect again after all violations.
@@ -325,10 +294,7 @@ fn a_flood_of_handshakes_uses_bounded_memory() {
     floods.iter().for_each(tokio::task::JoinHandle::abort);
     let begun = begun.load(Ordering::Relaxed);
     let refusals = flooded.one.transport.refusals();
-    println!(
-        "handshakes: {begun} begun, {} KiB more, longest answer {longest:?}, {refusals:?}",
-        most >> 10
-    );
+    println!("handshakes: {begun} begun, {} KiB more, longest answer {longest:?}, {refusals:?}", most >> 10);
     assert!(begun > 200, "{begun}");
     let full = refusals.iter().any(|(why, _)| *why == "overloaded");
     assert!(full, "more than may be under way: {refusals:?}");
@@ -386,10 +352,7 @@ fn a_repeated_sequence_number_is_out_of_order() {
     let flooded = Flooded::new();
     for (numbers, closes) in [(&[7, 8][..], false), (&[7, 7], true), (&[7, 6], true)] {
         let (connection, mut send, _recv) = flooded.peer(3);
-        let bytes: Vec<_> = numbers
-            .iter()
-            .flat_map(|&id| request(1, id, b"x", 1))
-            .collect();
+        let bytes: Vec<_> = numbers.iter().flat_map(|&id| request(1, id, b"x", 1)).collect();
         flooded.runtime.block_on(async {
             send.write_all(&bytes).await.expect("sent");
             let wait = if closes { WAIT } else { WAIT / 20 };

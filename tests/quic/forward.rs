@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use conveyor_raft::config::limits::MAX_QUESTIONS;
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, NetworkEvent, PeerAddress,
-    RaftNetwork, Unsent,
+    Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, LinkClass, NetworkEvent, PeerAddress, RaftNetwork, Unsent,
 };
 use conveyor_raft::quic::Credentials;
 use conveyor_raft::types::EntryKind;
@@ -48,10 +47,7 @@ fn a_forwarded_proposal_returns_its_answer() {
     assert!(first.patience <= timeout && first.patience > timeout / 4);
     let (_, second) = asked(&two);
     assert_eq!(second.payload, vec![7; 2 << 20]);
-    for (node, budget) in [
-        (&one, "proposals and questions passed on"),
-        (&two, "proposals that peers passed on"),
-    ] {
+    for (node, budget) in [(&one, "proposals and questions passed on"), (&two, "proposals that peers passed on")] {
         let in_use = node.transport.observer().in_use();
         assert!(in_use.iter().any(|it| it.0 == budget && it.1 > 2 << 20));
     }
@@ -71,10 +67,7 @@ fn a_forwarded_proposal_returns_its_answer() {
         until("both ends count frames by kind and by connection", || {
             let shown = node.transport.observer().peer(peer);
             let kinds = shown.frames.iter().map(|it| (it.sent, it.received));
-            let last = shown
-                .links
-                .last()
-                .map(|it| (it.frames_sent, it.frames_received));
+            let last = shown.links.last().map(|it| (it.frames_sent, it.frames_received));
             kinds.eq(out.map(|sent| (sent, 2 - sent))) && last == Some((2, 2))
         });
     }
@@ -105,10 +98,7 @@ fn proposals_to_a_node_that_is_no_peer_are_unsent() {
     two.transport.set_peers(&[one.peer()]);
     two.up(1, Class::Control);
     let silent = UdpSocket::bind(loopback()).expect("bound");
-    let listed = PeerAddress {
-        address: silent.local_addr().expect("address").to_string(),
-        ..two.peer()
-    };
+    let listed = PeerAddress { address: silent.local_addr().expect("address").to_string(), ..two.peer() };
     for _ in 0..2 {
         let answer = pass_on(&mut one, 2, &b"early"[..], 60 * SECOND);
         assert_eq!(told(&answer), Err(Unsent));
@@ -252,18 +242,13 @@ fn a_proposal_that_cannot_be_sent_is_reported_as_not_sent() {
     drop(gone);
     one.transport.set_peers(&[peer]);
     let begun = Instant::now();
-    assert_eq!(
-        told(&pass_on(&mut one, 2, &b"a"[..], 20 * SECOND)),
-        Err(Unsent)
-    );
+    assert_eq!(told(&pass_on(&mut one, 2, &b"a"[..], 20 * SECOND)), Err(Unsent));
     assert!(begun.elapsed() < 5 * SECOND);
     let late = pass_on(&mut one, 2, &b"a"[..], SECOND / 10);
     let late = told(&late);
     let deadline = Ok(ForwardOutcome::Deadline);
     assert!(late == deadline || late == Err(Unsent), "{late:?}");
-    let all: Vec<_> = (0..100)
-        .map(|_| pass_on(&mut one, 2, &b"a"[..], 20 * SECOND))
-        .collect();
+    let all: Vec<_> = (0..100).map(|_| pass_on(&mut one, 2, &b"a"[..], 20 * SECOND)).collect();
     for answer in &all {
         assert_eq!(told(answer), Err(Unsent));
     }
@@ -283,9 +268,7 @@ fn a_full_budget_is_reported_as_overload() {
         let mut outcome = applied(1, b"");
         if ends {
             one.transport.set_peers(&[]);
-            until("the connection ends", || {
-                forward_links(&one) + forward_links(&two) == 0
-            });
+            until("the connection ends", || forward_links(&one) + forward_links(&two) == 0);
             outcome = ForwardOutcome::Unknown { index: 0, term: 0 };
         } else {
             for forward in waiting {
@@ -314,9 +297,7 @@ fn system_requests_overtake_blocked_proposals() {
     // First the number of proposals in flight reaches its limit, and then their bytes do.
     for (count, len) in [(256, 1), (255, (16 << 10) + 1), (2, 2 << 20)] {
         let (mut one, two) = pair();
-        let stuck: Vec<_> = (0..count)
-            .map(|_| pass_on(&mut one, 2, vec![1; len], 20 * SECOND))
-            .collect();
+        let stuck: Vec<_> = (0..count).map(|_| pass_on(&mut one, 2, vec![1; len], 20 * SECOND)).collect();
         let held: Vec<_> = (0..count).map(|_| asked(&two).1).collect();
         for nth in 1..=3 {
             let question = &[0, 1][..];
@@ -382,10 +363,7 @@ fn queued_proposals_leave_in_order_and_once() {
                 kind: EntryKind::Command,
                 payload: nth.to_le_bytes().repeat(4 << 10).into(),
                 patience: 20 * SECOND,
-                line: Some(InLine {
-                    number: 7,
-                    place: nth.into(),
-                }),
+                line: Some(InLine { number: 7, place: nth.into() }),
                 waits: true,
                 reply: ForwardReply::new(move |answer| drop(told.send(answer))),
             };
@@ -406,8 +384,7 @@ fn queued_proposals_leave_in_order_and_once() {
         assert_eq!((at.number, at.place), (7, nth.into()));
         held.push_back(forward);
     }
-    held.into_iter()
-        .for_each(|it| it.reply.answer(Ok(applied(1, b""))));
+    held.into_iter().for_each(|it| it.reply.answer(Ok(applied(1, b""))));
     for answer in &answers {
         assert_eq!(told(answer), Ok(applied(1, b"")));
     }
@@ -427,11 +404,7 @@ fn thousands_of_small_proposals_are_in_flight_at_once() {
     for forward in held {
         forward.reply.answer(Ok(applied(1, b"small")));
     }
-    assert!(
-        answers
-            .iter()
-            .all(|it| told(it) == Ok(applied(1, b"small")))
-    );
+    assert!(answers.iter().all(|it| told(it) == Ok(applied(1, b"small"))));
 }
 
 /// 64 MiB of responses are ready at once. An earlier release, which sends a term, needs them all.
@@ -452,8 +425,7 @@ fn responses_beyond_the_budget_are_left_out_only_for_a_peer_that_takes_its_own()
             forward.reply.answer(Ok(applied(1, &LARGE)));
         }
         let with = |it: &Forwarded, response| *it == Ok(applied(1, response));
-        let (whole, rest): (Vec<_>, Vec<_>) =
-            answers.iter().map(told).partition(|it| with(it, &LARGE));
+        let (whole, rest): (Vec<_>, Vec<_>) = answers.iter().map(told).partition(|it| with(it, &LARGE));
         assert!(whole.len() >= 3 && rest.iter().all(|it| with(it, b"")));
         assert_eq!(rest.is_empty(), term != 0);
     }

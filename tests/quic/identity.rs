@@ -12,8 +12,7 @@ use crate::common::certs::{Ca, ClientAuth, Leaf, ServerAuth, ca_of, crl, peer_na
 use crate::common::wait::retry;
 use crate::support::logs::logs;
 use crate::support::raw::{
-    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint,
-    server_tls,
+    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint, server_tls,
 };
 use crate::support::{Node, certs, options};
 
@@ -78,36 +77,12 @@ impl Authorities {
         let good = self.good();
         vec![
             ("other CA", good.signed_by(&other_ca), "UnknownIssuer"),
-            (
-                "other cluster's node",
-                self.other.nodes[1].peer.clone(),
-                "UnknownIssuer",
-            ),
-            (
-                "client CA",
-                good.signed_by(&self.client_ca),
-                "UnknownIssuer",
-            ),
-            (
-                "self-signed",
-                good.self_signed(),
-                "invalid peer certificate",
-            ),
-            (
-                "expired",
-                self.leaf(|leaf| leaf.valid = (-30, -1)),
-                "expired",
-            ),
-            (
-                "not yet valid",
-                self.leaf(|leaf| leaf.valid = (1, 30)),
-                "not valid yet",
-            ),
-            (
-                "revoked",
-                self.leaf(|leaf| leaf.serial = REVOKED),
-                "Revoked",
-            ),
+            ("other cluster's node", self.other.nodes[1].peer.clone(), "UnknownIssuer"),
+            ("client CA", good.signed_by(&self.client_ca), "UnknownIssuer"),
+            ("self-signed", good.self_signed(), "invalid peer certificate"),
+            ("expired", self.leaf(|leaf| leaf.valid = (-30, -1)), "expired"),
+            ("not yet valid", self.leaf(|leaf| leaf.valid = (1, 30)), "not valid yet"),
+            ("revoked", self.leaf(|leaf| leaf.serial = REVOKED), "Revoked"),
         ]
     }
 
@@ -138,9 +113,7 @@ type Case = (&'static str, PemPair, &'static str);
 /// How long one gets for a word to reach the counters or the log.
 fn eventually(what: &str, mut found: impl FnMut() -> bool) {
     let why = || format!("{what}\n{}", logs().text());
-    retry(Duration::from_secs(10), || {
-        found().then_some(()).ok_or_else(why)
-    });
+    retry(Duration::from_secs(10), || found().then_some(()).ok_or_else(why));
 }
 
 fn count(node: &Node, reason: &str) -> u64 {
@@ -151,10 +124,7 @@ fn count(node: &Node, reason: &str) -> u64 {
 
 fn no_event(node: &Node) {
     assert!(node.events.try_recv().is_err(), "a refusal changes nothing");
-    assert!(
-        node.transport.stats().is_empty(),
-        "and leaves no connection"
-    );
+    assert!(node.transport.stats().is_empty(), "and leaves no connection");
 }
 
 /// The hello and the reason for a refusal must get through beside the first MTU probe.
@@ -167,18 +137,10 @@ fn a_dialer_accepts_only_the_expected_identity() {
     let runtime = runtime();
     let _inside = runtime.enter();
     let endpoint = client_endpoint();
-    let mut cases: Vec<_> = cas
-        .bad()
-        .into_iter()
-        .map(|(name, pair, word)| (name, Some(pair), word))
-        .collect();
+    let mut cases: Vec<_> = cas.bad().into_iter().map(|(name, pair, word)| (name, Some(pair), word)).collect();
     let mut server_only = cas.good();
     server_only.usages = vec![ServerAuth];
-    cases.push((
-        "server-only EKU",
-        Some(server_only.signed_by(&cas.ca)),
-        "extended key usage",
-    ));
+    cases.push(("server-only EKU", Some(server_only.signed_by(&cas.ca)), "extended key usage"));
     for (name, pair, word) in cases {
         // A node of its own per case: lines are limited per reason and address.
         let node = cas.node();
@@ -186,19 +148,12 @@ fn a_dialer_accepts_only_the_expected_identity() {
         let to = peer_name(cluster, 1);
         let refused = runtime.block_on(async {
             let connection = connect(&endpoint, tls, node.address, &to).await?;
-            greet(&connection, &RawHello::new(cluster, 2, 1))
-                .await
-                .map(|_| ())
+            greet(&connection, &RawHello::new(cluster, 2, 1)).await.map(|_| ())
         });
         let error = refused.expect_err(name);
-        assert!(
-            close_code(&error).is_none(),
-            "{name}: TLS refuses it: {error}"
-        );
+        assert!(close_code(&error).is_none(), "{name}: TLS refuses it: {error}");
         eventually(name, || count(&node, "certificate refused") == 1);
-        eventually(name, || {
-            !log.with(&["WARN", "unknown at 127.0.0.1", word]).is_empty()
-        });
+        eventually(name, || !log.with(&["WARN", "unknown at 127.0.0.1", word]).is_empty());
         no_event(&node);
     }
 }
@@ -214,14 +169,10 @@ fn a_peer_without_a_certificate_is_refused() {
     let refused = runtime.block_on(async {
         let to = peer_name(cluster, 1);
         let connection = connect(&client_endpoint(), tls, node.address, &to).await?;
-        greet(&connection, &RawHello::new(cluster, 2, 1))
-            .await
-            .map(|_| ())
+        greet(&connection, &RawHello::new(cluster, 2, 1)).await.map(|_| ())
     });
     assert!(close_code(&refused.expect_err("refused")).is_none());
-    eventually("no certificate", || {
-        count(&node, "certificate refused") + count(&node, "tls") == 1
-    });
+    eventually("no certificate", || count(&node, "certificate refused") + count(&node, "tls") == 1);
     no_event(&node);
 }
 
@@ -235,18 +186,10 @@ fn an_acceptor_accepts_only_identities_of_its_cluster() {
     let mut cases = cas.bad();
     let mut client_only = cas.good();
     client_only.usages = vec![ClientAuth];
-    cases.push((
-        "client-only EKU",
-        client_only.signed_by(&cas.ca),
-        "extended key usage",
-    ));
+    cases.push(("client-only EKU", client_only.signed_by(&cas.ca), "extended key usage"));
     let mut unnamed = cas.good();
     unnamed.dns.clear();
-    cases.push((
-        "no DNS name",
-        unnamed.signed_by(&cas.ca),
-        "not valid for name",
-    ));
+    cases.push(("no DNS name", unnamed.signed_by(&cas.ca), "not valid for name"));
     let another = Leaf::peer(cas.certs.ca.cluster(), 3).signed_by(&cas.ca);
     cases.push(("another node", another, "not valid for name"));
     for (name, pair, word) in cases {
@@ -268,11 +211,7 @@ fn an_acceptor_accepts_only_identities_of_its_cluster() {
         eventually(name, || count(&node, "certificate refused") == 1);
         // What the name check adds to the stock verifier is worded by it.
         let words = [word, &said_by_identity(word)];
-        eventually(name, || {
-            words
-                .iter()
-                .any(|word| !log.with(&["WARN", "node 2, dialled", word]).is_empty())
-        });
+        eventually(name, || words.iter().any(|word| !log.with(&["WARN", "node 2, dialled", word]).is_empty()));
         let greeted = runtime.block_on(greeted).expect("joined");
         assert_eq!(greeted, None, "{name}: nothing was said to it");
         no_event(&node);
@@ -371,13 +310,8 @@ fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
     let crypto = QuicClientConfig::try_from(tls).expect("suite");
     let config = quinn::ClientConfig::new(Arc::new(crypto));
     for round in 0..2 {
-        let connecting = endpoint
-            .connect_with(config.clone(), node.address, &to)
-            .expect("dialled");
-        let connecting = connecting
-            .into_0rtt()
-            .map(|_| ())
-            .expect_err("no early data");
+        let connecting = endpoint.connect_with(config.clone(), node.address, &to).expect("dialled");
+        let connecting = connecting.into_0rtt().map(|_| ()).expect_err("no early data");
         runtime.block_on(async {
             let connection = connecting.await.expect("connected");
             let greeted = greet(&connection, &RawHello::new(cluster, 2, 1)).await;
@@ -385,18 +319,12 @@ fn early_data_and_tickets_are_off_and_alpn_is_pinned() {
             connection.close(0u32.into(), b"");
         });
     }
-    for alpn in [
-        vec![],
-        vec![b"h3".to_vec()],
-        vec![b"conveyor-raft/2".to_vec()],
-    ] {
+    for alpn in [vec![], vec![b"h3".to_vec()], vec![b"conveyor-raft/2".to_vec()]] {
         let mut tls = client_tls(ca, Some(&pair));
         tls.alpn_protocols = alpn.clone();
         let refused = runtime.block_on(async {
             let connection = connect(&endpoint, tls, node.address, &to).await?;
-            greet(&connection, &RawHello::new(cluster, 2, 1))
-                .await
-                .map(|_| ())
+            greet(&connection, &RawHello::new(cluster, 2, 1)).await.map(|_| ())
         });
         refused.expect_err("another protocol");
     }

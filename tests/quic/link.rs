@@ -7,12 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use conveyor_raft::config::limits::{MAX_ENTRY, MAX_FRAME_BODY, MAX_INFLIGHT, MAX_SNAPSHOT_CHUNK};
-use conveyor_raft::core::{
-    Class, Heartbeat, Message, SnapshotAck, SnapshotChunk, SnapshotStatus, VoteRequest,
-};
-use conveyor_raft::network::{
-    LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
-};
+use conveyor_raft::core::{Class, Heartbeat, Message, SnapshotAck, SnapshotChunk, SnapshotStatus, VoteRequest};
+use conveyor_raft::network::{LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome};
 use conveyor_raft::quic::TransportOptions;
 use conveyor_raft::types::{Incarnation, LogId};
 
@@ -44,12 +40,7 @@ fn appends_and_acks_use_the_data_class() {
     let sent = append(epoch, 1, prev, 3);
     one.send(2, &sent, std::slice::from_ref(&run));
     let request = two.wait(|event| match event {
-        NetworkEvent::Message {
-            from,
-            message: Message::Append(request),
-            entries,
-            ..
-        } => {
+        NetworkEvent::Message { from, message: Message::Append(request), entries, .. } => {
             assert_eq!(from.node, 1);
             assert_eq!(from.incarnation, one.incarnation);
             assert_eq!(entries.count(), 3);
@@ -69,12 +60,7 @@ fn the_bulk_class_is_connected_only_during_a_snapshot_transfer() {
     let (mut one, mut two) = pair();
     one.both_up(2);
     let bytes = Bytes::from(vec![7; MAX_SNAPSHOT_CHUNK]);
-    let chunk = Message::SnapshotChunk(SnapshotChunk {
-        term: 3,
-        id: 9,
-        offset: 11,
-        crc: crc32fast::hash(&bytes),
-    });
+    let chunk = Message::SnapshotChunk(SnapshotChunk { term: 3, id: 9, offset: 11, crc: crc32fast::hash(&bytes) });
     let reply = Message::SnapshotAck(SnapshotAck {
         term: 3,
         incarnation: two.incarnation,
@@ -92,11 +78,7 @@ fn the_bulk_class_is_connected_only_during_a_snapshot_transfer() {
         assert_eq!(one.transport.send(2, &chunk, &too_large), SendOutcome::Down);
         one.send(2, &chunk, std::slice::from_ref(&bytes));
         two.wait(|event| match event {
-            NetworkEvent::Message {
-                message,
-                chunk: beside,
-                ..
-            } => {
+            NetworkEvent::Message { message, chunk: beside, .. } => {
                 assert_eq!((message, beside.concat()), (chunk, bytes.to_vec()));
                 Some(())
             }
@@ -141,9 +123,7 @@ fn votes_and_heartbeats_use_the_control_class() {
     }
     let mut last = None;
     while last != Some(999) {
-        let Message::Heartbeat(beat) = next_message(&two).1 else {
-            panic!("only heartbeats were sent")
-        };
+        let Message::Heartbeat(beat) = next_message(&two).1 else { panic!("only heartbeats were sent") };
         assert!(last.is_none_or(|last| beat.seq > last), "in order");
         last = Some(beat.seq);
     }
@@ -158,10 +138,7 @@ fn many_frames_arrive_once_and_in_order() {
     let sender = std::thread::spawn(move || {
         let mut prev = LogId::new(1, 0);
         for seq in 1..=FRAMES {
-            let (count, size) = (
-                (seq % 5) as u32,
-                [0, 100, 3000, 5000, 70_000][seq as usize % 5],
-            );
+            let (count, size) = ((seq % 5) as u32, [0, 100, 3000, 5000, 70_000][seq as usize % 5]);
             let size = if seq % 37 == 0 { 300_000 } else { size };
             let runs = match count {
                 0 => vec![],
@@ -175,28 +152,21 @@ fn many_frames_arrive_once_and_in_order() {
             prev.index += u64::from(count);
         }
         for seq in 1..=FRAMES {
-            let (_, Message::AppendAck(ack)) = next_message(&one) else {
-                panic!("only acks come back")
-            };
+            let (_, Message::AppendAck(ack)) = next_message(&one) else { panic!("only acks come back") };
             assert_eq!(ack.seq, seq);
         }
         one
     });
     let mut expected = 1;
     while expected <= FRAMES {
-        let (_, Message::Append(request)) = next_message(&two) else {
-            panic!("only appends were sent")
-        };
+        let (_, Message::Append(request)) = next_message(&two) else { panic!("only appends were sent") };
         assert_eq!(request.seq, expected);
         two.send(1, &ack(&request, two.incarnation), &[]);
         expected += 1;
     }
     let one = sender.join().expect("sender");
     let stats = one.transport.stats();
-    let data = stats
-        .iter()
-        .find(|link| link.dialled && link.class == LinkClass::Data)
-        .expect("data link");
+    let data = stats.iter().find(|link| link.dialled && link.class == LinkClass::Data).expect("data link");
     assert_eq!(data.frames_sent, FRAMES);
     assert_eq!(data.frames_received, FRAMES);
     assert!(data.datagrams_sent > 0 && data.mutual_tls13);
@@ -226,13 +196,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
     let mut one = nodes.pop().expect("one");
     let (mut slow, mut other) = (None, None);
     one.wait(|event| {
-        if let NetworkEvent::Up {
-            peer,
-            class: Class::Data,
-            epoch,
-            ..
-        } = event
-        {
+        if let NetworkEvent::Up { peer, class: Class::Data, epoch, .. } = event {
             match peer.node {
                 2 => slow = Some(epoch),
                 _ => other = Some(epoch),
@@ -260,12 +224,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
             }
         }
         taken.push(seq - before);
-        let queued = one
-            .transport
-            .stats()
-            .iter()
-            .map(|link| link.queued_bytes)
-            .max();
+        let queued = one.transport.stats().iter().map(|link| link.queued_bytes).max();
         assert!(queued.is_some_and(|bytes| bytes <= MAX_INFLIGHT + 200_100));
         // The others do not notice.
         let prev = LogId::new(1, 0);
@@ -273,9 +232,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
         assert!(matches!(next_message(&three), (1, Message::Append(_))));
         // Once it reads, all that was taken comes, in order, and the sender is told.
         for expected in before + 1..=seq {
-            let (_, Message::Append(request)) = next_message(&two) else {
-                panic!("only appends were sent")
-            };
+            let (_, Message::Append(request)) = next_message(&two) else { panic!("only appends were sent") };
             assert_eq!(request.seq, expected);
         }
         one.wait(|event| match event {
@@ -288,10 +245,7 @@ fn a_stalled_peer_fills_only_its_own_queue() {
         });
     }
     let (first, second) = (taken[0], taken[1]);
-    assert!(
-        second * 4 >= first * 3,
-        "as much as the first time: {taken:?}"
-    );
+    assert!(second * 4 >= first * 3, "as much as the first time: {taken:?}");
     let prev = LogId::new(1, seq);
     one.send(2, &append(slow, seq + 1, prev, 0), &[]);
     assert!(matches!(next_message(&two), (1, Message::Append(_))));
@@ -324,16 +278,12 @@ fn replies_of_an_ended_epoch_are_dropped() {
     let mut epoch = one.up(2, Class::Data);
     for _ in 0..2 {
         one.send(2, &append(epoch, 1, LogId::default(), 0), &[]);
-        let (_, Message::Append(old)) = next_message(&two) else {
-            panic!("an append was sent")
-        };
+        let (_, Message::Append(old)) = next_message(&two) else { panic!("an append was sent") };
         one.transport.reopen(2);
         one.down(2, Class::Data);
         epoch = one.up(2, Class::Data);
         one.send(2, &append(epoch, 1, LogId::default(), 0), &[]);
-        let (_, Message::Append(new)) = next_message(&two) else {
-            panic!("an append was sent")
-        };
+        let (_, Message::Append(new)) = next_message(&two) else { panic!("an append was sent") };
         let stale = ack(&old, two.incarnation);
         assert_eq!(two.transport.send(1, &stale, &[]), SendOutcome::Down);
         let fresh = ack(&new, two.incarnation);
@@ -372,18 +322,12 @@ fn a_restarted_peer_reconnects_with_new_epochs() {
         // Nothing of before is numbered on: any first number will do, and its answer comes back.
         let first = append(epochs.1, 7, LogId::default(), 0);
         one.send(2, &first, &[]);
-        let (_, Message::Append(request)) = next_message(&two) else {
-            panic!("an append was sent")
-        };
+        let (_, Message::Append(request)) = next_message(&two) else { panic!("an append was sent") };
         let reply = ack(&request, two.incarnation);
         two.send(1, &reply, &[]);
         assert_eq!(next_message(&one), (2, reply));
         let links = one.transport.stats();
-        assert!(
-            links
-                .iter()
-                .all(|link| link.peer.incarnation == two.incarnation)
-        );
+        assert!(links.iter().all(|link| link.peer.incarnation == two.incarnation));
         assert!(links.iter().all(|link| link.oldest_unanswered.is_none()));
     }
 }
@@ -395,17 +339,10 @@ fn late_peer_is_connected_at_once() -> bool {
     let free = std::net::UdpSocket::bind(support::loopback()).expect("bound");
     let address = free.local_addr().expect("address");
     drop(free);
-    one.transport.set_peers(&[PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: address.to_string(),
-    }]);
+    one.transport.set_peers(&[PeerAddress { node: 2, incarnation: None, address: address.to_string() }]);
     // By now the next repetition is most of a second away.
     std::thread::sleep(Duration::from_millis(1200));
-    let mut two = Node::with(conveyor_raft::quic::TransportOptions {
-        listen: address,
-        ..options(&certs, 2)
-    });
+    let mut two = Node::with(conveyor_raft::quic::TransportOptions { listen: address, ..options(&certs, 2) });
     let since = Instant::now();
     two.transport.set_peers(&[one.peer()]);
     one.both_up(2);
@@ -446,11 +383,7 @@ fn an_address_change_is_followed_at_once() {
     let certs = certs(&[1, 2]);
     let mut one = Node::start(&certs, 1);
     let nowhere = std::net::UdpSocket::bind(support::loopback()).expect("bound");
-    let wrong = PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: nowhere.local_addr().expect("address").to_string(),
-    };
+    let wrong = PeerAddress { node: 2, incarnation: None, address: nowhere.local_addr().expect("address").to_string() };
     one.transport.set_peers(&[wrong]);
     std::thread::sleep(Duration::from_millis(100));
     let two = Node::start(&certs, 2);
@@ -464,10 +397,7 @@ fn an_address_change_is_followed_at_once() {
 fn peers_are_reached_by_host_name() {
     let certs = certs(&[1, 2]);
     let (mut one, two) = (Node::start(&certs, 1), Node::start(&certs, 2));
-    let named = |host: &str| PeerAddress {
-        address: format!("{host}:{}", two.address.port()),
-        ..two.peer()
-    };
+    let named = |host: &str| PeerAddress { address: format!("{host}:{}", two.address.port()), ..two.peer() };
     one.transport.set_peers(&[named("no-such-host.invalid")]);
     std::thread::sleep(Duration::from_millis(50));
     one.transport.set_peers(&[named("localhost")]);
@@ -479,10 +409,7 @@ fn peers_are_reached_by_host_name() {
 fn new_node_facts_reach_connected_peers() {
     let (mut one, mut two) = pair();
     one.up(2, Class::Control);
-    let mut facts = LocalFacts {
-        genesis: Incarnation([9; 16]),
-        ..LocalFacts::default()
-    };
+    let mut facts = LocalFacts { genesis: Incarnation([9; 16]), ..LocalFacts::default() };
     for step in 0..6 {
         facts.meta_seq += 1;
         match step % 3 {
@@ -497,11 +424,7 @@ fn new_node_facts_reach_connected_peers() {
         two.transport.set_local(&facts);
         one.transport.set_peers(&[two.peer()]);
         let got = one.wait(|event| match event {
-            NetworkEvent::Up {
-                class: Class::Control,
-                facts,
-                ..
-            } => Some(facts),
+            NetworkEvent::Up { class: Class::Control, facts, .. } => Some(facts),
             _ => None,
         });
         assert_eq!(got.facts, facts);
@@ -520,10 +443,7 @@ fn jumbo_batches_are_split() {
         next_message(&two);
     }
     let stats = one.transport.stats();
-    let data = stats
-        .iter()
-        .find(|link| link.dialled && link.class == LinkClass::Data)
-        .expect("data link");
+    let data = stats.iter().find(|link| link.dialled && link.class == LinkClass::Data).expect("data link");
     assert!(data.mtu > 60_000, "the loopback MTU is found: {data:?}");
     assert_eq!(data.black_holes, 0, "{data:?}");
 }
@@ -541,12 +461,8 @@ fn packets_stay_within_the_mtu_of_the_route() {
     }
     let certs = certs(&[1, 2]);
     // A node on a loopback address would not ask for the route.
-    let [mut one, mut two] = [1, 2].map(|id| {
-        Node::with(TransportOptions {
-            listen: ([0, 0, 0, 0], 0).into(),
-            ..options(&certs, id)
-        })
-    });
+    let [mut one, mut two] =
+        [1, 2].map(|id| Node::with(TransportOptions { listen: ([0, 0, 0, 0], 0).into(), ..options(&certs, id) }));
     two.address.set_ip(loopback().ip());
     one.transport.set_peers(&[two.peer()]);
     let portable = option_env!("CONVEYOR_PORTABLE").is_some();
@@ -573,12 +489,8 @@ fn messages_to_peers_that_are_not_configured_are_not_sent() {
 fn an_error_names_the_port_in_use() {
     let certs = certs(&[1]);
     let one = Node::start(&certs, 1);
-    let taken = conveyor_raft::quic::TransportOptions {
-        listen: one.address,
-        ..options(&certs, 1)
-    };
-    let error = conveyor_raft::quic::RaftTransport::bind(taken, std::sync::Arc::new(|_| ()))
-        .expect_err("taken");
+    let taken = conveyor_raft::quic::TransportOptions { listen: one.address, ..options(&certs, 1) };
+    let error = conveyor_raft::quic::RaftTransport::bind(taken, std::sync::Arc::new(|_| ())).expect_err("taken");
     let text = error.to_string();
     assert!(text.contains(&one.address.to_string()), "{text}");
 }
@@ -589,11 +501,7 @@ fn only_a_peer_that_has_moved_is_said_to_have_another_address() {
     let log = logs();
     let certs = certs(&[1, 2]);
     let mut one = Node::start(&certs, 1);
-    let peer = |address: String| PeerAddress {
-        node: 2,
-        incarnation: None,
-        address,
-    };
+    let peer = |address: String| PeerAddress { node: 2, incarnation: None, address };
     let silent = || {
         let socket = UdpSocket::bind(loopback()).expect("bound");
         let address = socket.local_addr().expect("address");

@@ -22,12 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Times that lost datagrams alone do not exceed, nor a busy machine.
 fn config(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        node_id,
-        election_timeout_min_ms: 600,
-        election_timeout_max_ms: 1_200,
-        ..RaftConfig::default()
-    }
+    RaftConfig { node_id, election_timeout_min_ms: 600, election_timeout_max_ms: 1_200, ..RaftConfig::default() }
 }
 
 fn pipeline(caller: usize) -> String {
@@ -50,10 +45,7 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
                         expected_version: None,
                     };
                     // A long deadline: the rate is measured, not the timeout of the callers.
-                    let options = ProposeOptions {
-                        deadline: Some(TIMEOUT),
-                        ..ProposeOptions::default()
-                    };
+                    let options = ProposeOptions { deadline: Some(TIMEOUT), ..ProposeOptions::default() };
                     leads.propose_with(update, options).await.expect("applied");
                     took.push(begun.elapsed());
                 }
@@ -74,35 +66,22 @@ async fn load(leads: &RaftNode, bytes: usize, time: Duration) -> Vec<Duration> {
 /// What three nodes commit a second at a loss of this many in a thousand.
 async fn commits(lost: u64, bytes: usize, time: Duration) -> f64 {
     let dir = common::clusters::folder();
-    let link = Link {
-        delay: DELAY,
-        ..Link::default()
-    };
+    let link = Link { delay: DELAY, ..Link::default() };
     let net = MemNet::new(7, link);
     let nodes = start(dir.path(), &net, config, &SnapshotOptions::default()).await;
     let leads = leader(&nodes).await;
     for caller in 0..CALLERS {
-        let create = RouterCommand::CreatePipeline {
-            pipeline_id: pipeline(caller),
-            name: String::new(),
-            config: Vec::new(),
-        };
+        let create =
+            RouterCommand::CreatePipeline { pipeline_id: pipeline(caller), name: String::new(), config: Vec::new() };
         leads.propose(create).await.expect("applied");
     }
     let term = leads.current_term();
     // From here on the random losses are the same in every run.
-    net.set_all(Link {
-        lost_ppm: lost * 1000,
-        ..link
-    });
+    net.set_all(Link { lost_ppm: lost * 1000, ..link });
     let took = load(&leads, bytes, time).await;
     let rate = took.len() as f64 / time.as_secs_f64();
     let at = |share: usize| took[took.len() * share / 100];
-    println!(
-        "{bytes} B, {lost} of 1000 lost: {rate:.0} commits/s, p50 {:.1?}, p99 {:.1?}",
-        at(50),
-        at(99)
-    );
+    println!("{bytes} B, {lost} of 1000 lost: {rate:.0} commits/s, p50 {:.1?}, p99 {:.1?}", at(50), at(99));
     assert!(net.lost() > 0, "nothing was lost");
     for node in &nodes {
         assert_eq!(node.current_term(), term, "an election");

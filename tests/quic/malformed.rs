@@ -46,8 +46,7 @@ use Rule::*;
 
 use crate::common::certs::peer_name;
 use crate::support::raw::{
-    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint,
-    server_tls,
+    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint, server_tls,
 };
 use crate::support::{Node, certs, options};
 
@@ -59,49 +58,16 @@ struct Kind {
 }
 
 const fn kind(kind: u8, class: u8, reply: bool, fields: &'static [(usize, Rule)]) -> Kind {
-    Kind {
-        kind,
-        class,
-        reply,
-        fields,
-    }
+    Kind { kind, class, reply, fields }
 }
 
-const VOTE: &[(usize, Rule)] = &[
-    (16, Free),
-    (8, Free),
-    (8, Index),
-    (8, Term),
-    (1, UpTo(1)),
-    (7, Zero),
-];
-const VOTED: &[(usize, Rule)] = &[
-    (16, Free),
-    (8, Free),
-    (1, UpTo(1)),
-    (1, UpTo(5)),
-    (1, UpTo(3)),
-    (5, Zero),
-];
+const VOTE: &[(usize, Rule)] = &[(16, Free), (8, Free), (8, Index), (8, Term), (1, UpTo(1)), (7, Zero)];
+const VOTED: &[(usize, Rule)] = &[(16, Free), (8, Free), (1, UpTo(1)), (1, UpTo(5)), (1, UpTo(3)), (5, Zero)];
 const YES_OR_NO: &[(usize, Rule)] = &[(16, Free), (1, UpTo(1)), (7, Zero)];
 
 /// As `docs/wire-format.md` draws them.
 const KINDS: &[Kind] = &[
-    kind(
-        0x10,
-        1,
-        false,
-        &[
-            (8, Epoch),
-            (8, Free),
-            (8, Index),
-            (8, Term),
-            (8, Index),
-            (8, Free),
-            (4, Count),
-            (4, Zero),
-        ],
-    ),
+    kind(0x10, 1, false, &[(8, Epoch), (8, Free), (8, Index), (8, Term), (8, Index), (8, Free), (4, Count), (4, Zero)]),
     kind(
         0x11,
         1,
@@ -123,20 +89,7 @@ const KINDS: &[Kind] = &[
     kind(0x21, 0, true, VOTED),
     kind(0x22, 0, false, VOTE),
     kind(0x23, 0, true, VOTED),
-    kind(
-        0x30,
-        0,
-        false,
-        &[
-            (8, Epoch),
-            (8, Free),
-            (8, Index),
-            (8, Free),
-            (8, Free),
-            (8, Index),
-            (16, Free),
-        ],
-    ),
+    kind(0x30, 0, false, &[(8, Epoch), (8, Free), (8, Index), (8, Free), (8, Free), (8, Index), (16, Free)]),
     kind(
         0x31,
         0,
@@ -156,62 +109,21 @@ const KINDS: &[Kind] = &[
         ],
     ),
     kind(0x32, 0, false, &[(16, Free), (8, Free)]),
-    kind(
-        0x33,
-        0,
-        true,
-        &[(8, Free), (8, Index), (1, UpTo(1)), (7, Zero)],
-    ),
+    kind(0x33, 0, true, &[(8, Free), (8, Index), (1, UpTo(1)), (7, Zero)]),
     kind(0x38, 0, false, &[(16, Free), (8, Index), (8, Term)]),
     kind(0x39, 0, true, YES_OR_NO),
     kind(0x3a, 0, false, &[(16, Free)]),
     kind(0x3b, 0, true, YES_OR_NO),
-    kind(
-        0x3c,
-        3,
-        false,
-        &[
-            (8, Free),
-            (8, Free),
-            (8, Only0),
-            (4, Free),
-            (1, Proposed),
-            (3, Zero),
-        ],
-    ),
-    kind(
-        0x3d,
-        3,
-        true,
-        &[(8, Asked), (8, Only0), (1, UpTo(12)), (1, Only0), (6, Zero)],
-    ),
+    kind(0x3c, 3, false, &[(8, Free), (8, Free), (8, Only0), (4, Free), (1, Proposed), (3, Zero)]),
+    kind(0x3d, 3, true, &[(8, Asked), (8, Only0), (1, UpTo(12)), (1, Only0), (6, Zero)]),
     kind(
         0x40,
         2,
         false,
-        &[
-            (16, Half),
-            (8, Index),
-            (8, Term),
-            (8, Index),
-            (16, Half),
-            (16, Free),
-            (4, Chunk),
-            (4, Free),
-        ],
+        &[(16, Half), (8, Index), (8, Term), (8, Index), (16, Half), (16, Free), (4, Chunk), (4, Free)],
     ),
-    kind(
-        0x41,
-        2,
-        false,
-        &[(16, Free), (8, Index), (4, Free), (4, Zero)],
-    ),
-    kind(
-        0x42,
-        2,
-        true,
-        &[(16, Free), (16, Free), (8, Index), (1, UpTo(6)), (7, Zero)],
-    ),
+    kind(0x41, 2, false, &[(16, Free), (8, Index), (4, Free), (4, Zero)]),
+    kind(0x42, 2, true, &[(16, Free), (16, Free), (8, Index), (1, UpTo(6)), (7, Zero)]),
 ];
 
 /// What may stand in a field that is out of its range, and the code that it closes with.
@@ -228,14 +140,10 @@ fn bad(size: usize, rule: Rule) -> Vec<(Vec<u8>, u64)> {
         Free => vec![],
         Index => vec![word(INDEX + 1, 0x20), word(u64::MAX, 0x20)],
         Term => vec![word(TERM, 0x20), word(u64::MAX, 0x20)],
-        Epoch => [0, EPOCH - 1, EPOCH + 1, u64::MAX]
-            .map(|value| word(value, 0x25))
-            .into(),
+        Epoch => [0, EPOCH - 1, EPOCH + 1, u64::MAX].map(|value| word(value, 0x25)).into(),
         Zero => bits(0x24).into(),
         UpTo(most) => vec![word(u64::from(most) + 1, 0x20), word(u64::MAX, 0x20)],
-        Chunk => [0, (256 << 10) + 1, u64::MAX]
-            .map(|value| word(value, 0x20))
-            .into(),
+        Chunk => [0, (256 << 10) + 1, u64::MAX].map(|value| word(value, 0x20)).into(),
         Half => bits(0x20).into(),
         Count => vec![word(1, 0x20), word(16_385, 0x21), word(u64::MAX, 0x21)],
         Proposed => [0, 2, 4, u64::MAX].map(|value| word(value, 0x20)).into(),
@@ -352,22 +260,12 @@ fn wait_counted(node: &Node, code: u64, count: u64, what: &str) {
 /// Messages and proposals that reached the node so far.
 fn arrived(node: &Node) -> usize {
     let events = node.events.try_iter();
-    let arrived = events.filter(|event| {
-        matches!(
-            event,
-            NetworkEvent::Message { .. } | NetworkEvent::Forward { .. }
-        )
-    });
+    let arrived = events.filter(|event| matches!(event, NetworkEvent::Message { .. } | NetworkEvent::Forward { .. }));
     arrived.count()
 }
 
 /// A peer that violated the protocol so often may have to wait before its next connection.
-async fn connect_in_time(
-    endpoint: &Endpoint,
-    tls: &ClientConfig,
-    address: SocketAddr,
-    to: &str,
-) -> Connection {
+async fn connect_in_time(endpoint: &Endpoint, tls: &ClientConfig, address: SocketAddr, to: &str) -> Connection {
     let end = Instant::now() + Duration::from_secs(10);
     loop {
         match connect(endpoint, tls.clone(), address, to).await {
@@ -398,11 +296,7 @@ fn every_malformed_field_of_a_request_is_refused() {
             let tls = client_tls(&certs.ca.peer_ca().cert, Some(pair));
             let to = peer_name(cluster, 1);
             let connection = connect_in_time(&endpoint, &tls, node.address, &to).await;
-            let hello = RawHello {
-                class,
-                extensions,
-                ..RawHello::new(cluster, 2, 1)
-            };
+            let hello = RawHello { class, extensions, ..RawHello::new(cluster, 2, 1) };
             let (mut send, _recv, _) = greet(&connection, &hello).await.expect("let in");
             let _ = send.write_all(frame).await;
             if closes {
@@ -481,23 +375,14 @@ fn extended_frames() -> [(u8, Vec<u8>, u64, &'static [Fault]); 3] {
         (52, 0, 0x20),    // bytes behind the last command
         (52, 2, 0x20),    // a command beyond the body
     ];
-    [
-        (2, compressed(0x41), 0x24, of_block),
-        (3, compressed(0x3c), 0x24, of_block),
-        (3, batch, 0x22, of_batch),
-    ]
+    [(2, compressed(0x41), 0x24, of_block), (3, compressed(0x3c), 0x24, of_block), (3, batch, 0x22, of_batch)]
 }
 
 /// What the hand-made acceptor answers next: on a connection of that class, these bytes.
 type Next = Arc<Mutex<Option<(u8, Vec<u8>)>>>;
 
 /// A peer that accepts every dialer and answers with invalid frames.
-async fn answer_wrong(
-    endpoint: Endpoint,
-    hello: RawHello,
-    next: Next,
-    codes: std::sync::mpsc::Sender<Option<u64>>,
-) {
+async fn answer_wrong(endpoint: Endpoint, hello: RawHello, next: Next, codes: std::sync::mpsc::Sender<Option<u64>>) {
     while let Some(incoming) = endpoint.accept().await {
         let (hello, next, codes) = (hello.clone(), Arc::clone(&next), codes.clone());
         tokio::spawn(async move {
@@ -507,11 +392,8 @@ async fn answer_wrong(
             recv.read_exact(&mut asked).await.ok()?;
             let len = usize::from(u16::from_le_bytes([asked[8], asked[9]]));
             recv.read_exact(&mut vec![0; len - 128]).await.ok()?;
-            let answer = RawHello {
-                class: asked[14],
-                epoch: u64::from_le_bytes(asked[88..96].try_into().ok()?),
-                ..hello
-            };
+            let answer =
+                RawHello { class: asked[14], epoch: u64::from_le_bytes(asked[88..96].try_into().ok()?), ..hello };
             send.write_all(&answer.bytes()).await.ok()?;
             let mine = {
                 let mut next = next.lock().expect("lock");
@@ -565,13 +447,8 @@ fn every_malformed_field_of_a_reply_is_refused() {
     let kinds: Vec<_> = KINDS.iter().filter(|kind| kind.reply).collect();
     let cases: usize = std::thread::scope(|scope| {
         let parts = kinds.chunks(kinds.len().div_ceil(3));
-        let parts: Vec<_> = parts
-            .map(|kinds| scope.spawn(move || refuses_replies(kinds)))
-            .collect();
-        parts
-            .into_iter()
-            .map(|part| part.join().expect("all are refused"))
-            .sum()
+        let parts: Vec<_> = parts.map(|kinds| scope.spawn(move || refuses_replies(kinds))).collect();
+        parts.into_iter().map(|part| part.join().expect("all are refused")).sum()
     });
     assert!(cases > 130, "{cases}");
 }
@@ -584,11 +461,7 @@ fn refuses_replies(kinds: &[&Kind]) -> usize {
         let _inside = runtime.enter();
         server_endpoint(server_tls(&certs.ca.peer_ca().cert, &certs.nodes[1].peer))
     };
-    let peer = PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: endpoint.local_addr().expect("bound").to_string(),
-    };
+    let peer = PeerAddress { node: 2, incarnation: None, address: endpoint.local_addr().expect("bound").to_string() };
     let next = Next::default();
     let (codes, told) = channel();
     let hello = RawHello::new(certs.ca.cluster(), 2, 1);

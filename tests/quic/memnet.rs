@@ -59,12 +59,7 @@ fn appends_arrive_in_order(seed: u64) -> u64 {
     }
     let mut last = (0, 0);
     let end = two.wait(|event| {
-        let NetworkEvent::Message {
-            message: Message::Append(append),
-            entries,
-            ..
-        } = event
-        else {
+        let NetworkEvent::Message { message: Message::Append(append), entries, .. } = event else {
             return None;
         };
         if append.epoch != last.0 {
@@ -85,9 +80,7 @@ fn appends_arrive_in_order(seed: u64) -> u64 {
 /// Seeds: `CONVEYOR_MEMNET_SEEDS`.
 fn seeds() -> std::ops::Range<u64> {
     let budget = std::env::var("CONVEYOR_MEMNET_SEEDS").ok();
-    0..budget.map_or(by_tier(9, 24), |budget| {
-        budget.parse().expect("a number of seeds")
-    })
+    0..budget.map_or(by_tier(9, 24), |budget| budget.parse().expect("a number of seeds"))
 }
 
 #[test]
@@ -217,10 +210,7 @@ fn pings_under_bulk(
         let sent = Instant::now();
         one.send(2, &beat(epoch, seq), &[]);
         let ping = two.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::Heartbeat(ping),
-                ..
-            } => (ping.seq == seq).then_some(ping),
+            NetworkEvent::Message { message: Message::Heartbeat(ping), .. } => (ping.seq == seq).then_some(ping),
             event => {
                 bulk(event);
                 None
@@ -229,10 +219,7 @@ fn pings_under_bulk(
         let reply = beat_reply(&ping, two);
         two.send(1, &reply, &[]);
         one.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::HeartbeatReply(reply),
-                ..
-            } => (reply.seq == seq).then_some(()),
+            NetworkEvent::Message { message: Message::HeartbeatReply(reply), .. } => (reply.seq == seq).then_some(()),
             _ => None,
         });
         times.push(sent.elapsed());
@@ -242,13 +229,7 @@ fn pings_under_bulk(
 }
 
 fn is_chunk(event: &NetworkEvent) -> bool {
-    matches!(
-        event,
-        NetworkEvent::Message {
-            message: Message::SnapshotChunk(_),
-            ..
-        }
-    )
+    matches!(event, NetworkEvent::Message { message: Message::SnapshotChunk(_), .. })
 }
 
 /// A receiver of a snapshot that takes nothing more fills its own connection; one that takes all there is
@@ -269,26 +250,13 @@ fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
     let times = pings_under_bulk(nodes, (epoch, 0..pings), &mut offset, |event| {
         taken += u64::from(is_chunk(&event));
     });
-    println!(
-        "under {taken} chunks: p50 {:?}, p99 {:?}",
-        percentile(&times, 50),
-        percentile(&times, 99)
-    );
-    assert!(
-        percentile(&times, 90) < BOUND,
-        "p90 {:?}",
-        percentile(&times, 90)
-    );
+    println!("under {taken} chunks: p50 {:?}, p99 {:?}", percentile(&times, 50), percentile(&times, 99));
+    assert!(percentile(&times, 90) < BOUND, "p90 {:?}", percentile(&times, 90));
     let mut seq = pings;
     while taken <= 64 && seq < 500 {
-        pings_under_bulk(
-            (&mut one, &mut two),
-            (epoch, seq..seq + 10),
-            &mut offset,
-            |event| {
-                taken += u64::from(is_chunk(&event));
-            },
-        );
+        pings_under_bulk((&mut one, &mut two), (epoch, seq..seq + 10), &mut offset, |event| {
+            taken += u64::from(is_chunk(&event));
+        });
         seq += 10;
     }
     assert!(taken > 64, "the bulk class was busy: {taken} chunks");
@@ -313,29 +281,15 @@ fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
     let times = pings_under_bulk(nodes, (epoch, seq..seq + pings), &mut offset, |event| {
         kept.extend(Some(event).filter(is_chunk));
     });
-    println!(
-        "with {held} chunks unread: p50 {:?}, p99 {:?}",
-        percentile(&times, 50),
-        percentile(&times, 99)
-    );
-    assert!(
-        percentile(&times, 90) < BOUND,
-        "p90 {:?}",
-        percentile(&times, 90)
-    );
-    assert!(
-        held <= 32,
-        "what is not dealt with is bounded: {held} chunks"
-    );
+    println!("with {held} chunks unread: p50 {:?}, p99 {:?}", percentile(&times, 50), percentile(&times, 99));
+    assert!(percentile(&times, 90) < BOUND, "p90 {:?}", percentile(&times, 90));
+    assert!(held <= 32, "what is not dealt with is bounded: {held} chunks");
 
     // And it goes on once there is room, on this connection or the next.
     drop(kept);
     let end = Instant::now() + WAIT;
     let tick = Duration::from_millis(5);
-    while two
-        .wait_for(tick, |event| is_chunk(&event).then_some(()))
-        .is_none()
-    {
+    while two.wait_for(tick, |event| is_chunk(&event).then_some(())).is_none() {
         let (message, bytes) = chunk(offset, MAX_SNAPSHOT_CHUNK);
         offset += u64::from(one.transport.send(2, &message, &[bytes]) == SendOutcome::Sent);
         assert!(Instant::now() < end, "no chunk came");
@@ -344,9 +298,7 @@ fn a_stopped_bulk_reader_does_not_delay_the_control_class() {
 
 fn data_mtu(node: &Node) -> u16 {
     let stats = node.transport.stats();
-    let mut data = stats
-        .iter()
-        .filter(|link| link.class == LinkClass::Data && link.dialled);
+    let mut data = stats.iter().filter(|link| link.class == LinkClass::Data && link.dialled);
     data.next().map_or(0, |link| link.mtu)
 }
 
@@ -362,10 +314,7 @@ fn a_link_recovers_from_an_mtu_black_hole() {
         let prev = LogId::new(1, seq);
         one.send(2, &append(epoch, seq, prev, 8), &[run_of(prev, 8, 30_000)]);
         let got = two.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::Append(append),
-                ..
-            } => Some((append.epoch, append.seq)),
+            NetworkEvent::Message { message: Message::Append(append), .. } => Some((append.epoch, append.seq)),
             _ => None,
         });
         assert_eq!(got, (epoch, seq));
@@ -375,10 +324,7 @@ fn a_link_recovers_from_an_mtu_black_hole() {
         pass(&mut one);
         assert!(Instant::now() < end, "the MTU is {}", data_mtu(&one));
     }
-    net.set_all(Link {
-        mtu: 1300,
-        ..Link::default()
-    });
+    net.set_all(Link { mtu: 1300, ..Link::default() });
     (0..20).for_each(|_| pass(&mut one));
     assert!(data_mtu(&one) <= 1300, "the MTU is {}", data_mtu(&one));
 }
@@ -390,10 +336,7 @@ fn a_one_way_cut_is_detected_and_the_link_restored() {
     let (one, two) = pair(&net, 1452);
     one.both_up(2);
     two.both_up(1);
-    let cut = Link {
-        cut: true,
-        ..Link::default()
-    };
+    let cut = Link { cut: true, ..Link::default() };
     let start = Instant::now();
     net.set(place(1), place(2), cut);
     one.down(2, Class::Data);
@@ -410,11 +353,7 @@ fn a_one_way_cut_is_detected_and_the_link_restored() {
 fn progress_is_reported_on_every_stream_and_only_while_bytes_get_through() {
     let net = MemNet::new(1, Link::default());
     let (mut one, two) = pair(&net, 1452);
-    let slow = Link {
-        rate: 64 << 10,
-        queue: Duration::from_millis(200),
-        ..Link::default()
-    };
+    let slow = Link { rate: 64 << 10, queue: Duration::from_millis(200), ..Link::default() };
     let progress = |event| match event {
         NetworkEvent::GetsThrough { node: 2, epoch } => Some(epoch),
         _ => None,

@@ -4,9 +4,7 @@ use std::time::{Duration, Instant};
 
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{LinkClass, NetworkEvent, RaftNetwork, SendOutcome};
-use conveyor_raft::quic::{
-    Credentials, DialledClass, LinkState, PeerTransport, PeerTransportStats,
-};
+use conveyor_raft::quic::{Credentials, DialledClass, LinkState, PeerTransport, PeerTransportStats};
 use conveyor_raft::types::{Incarnation, LogId};
 
 use crate::common::certs::{ca_of, crl};
@@ -24,9 +22,7 @@ impl Seen {
         let mut values = Vec::new();
         for (series, value) in self.0.all() {
             let labels = series.labels.iter();
-            let mut labels: Vec<_> = labels
-                .map(|(name, value)| format!("{name}={value}"))
-                .collect();
+            let mut labels: Vec<_> = labels.map(|(name, value)| format!("{name}={value}")).collect();
             labels.sort();
             let text = format!("{}{{{}}}", series.name, labels.join(","));
             if parts.iter().all(|part| text.contains(part)) {
@@ -103,17 +99,10 @@ fn metrics_of_peers_and_connections_are_recorded() {
     }
     let handshakes = counters().last_records("transport_handshake_seconds");
     let is_in_seconds = |value: &f64| *value > 0.0 && *value < 60.0;
-    assert!(
-        !handshakes.is_empty() && handshakes.iter().all(is_in_seconds),
-        "{handshakes:?}"
-    );
+    assert!(!handshakes.is_empty() && handshakes.iter().all(is_in_seconds), "{handshakes:?}");
     let state = with(&["state{", "class=data"]);
     assert_eq!(seen.gauge(&state), 3.0, "up");
-    assert_eq!(
-        seen.gauge(&with(&["state{", "class=bulk"])),
-        0.0,
-        "not wanted"
-    );
+    assert_eq!(seen.gauge(&with(&["state{", "class=bulk"])), 0.0, "not wanted");
     // These appends get no answer.
     let end = Instant::now() + Duration::from_secs(10);
     while seen.gauge(&of("oldest_unacked_seconds")) <= 1.0 {
@@ -124,10 +113,7 @@ fn metrics_of_peers_and_connections_are_recorded() {
     let waits = |link: &PeerTransportStats| link.oldest_unanswered.is_some();
     let waiting: Vec<_> = links.iter().filter(|link| waits(link)).collect();
     assert_eq!(waiting.len(), 1, "{waiting:?}");
-    assert_eq!(
-        (waiting[0].class, waiting[0].dialled),
-        (LinkClass::Data, true)
-    );
+    assert_eq!((waiting[0].class, waiting[0].dialled), (LinkClass::Data, true));
     let data = with(&["connects_total", "class=data"]);
     assert_eq!(seen.sum(&data), 1);
     let of_two = one.transport.observer().peer(2);
@@ -149,10 +135,7 @@ fn metrics_of_peers_and_connections_are_recorded() {
         assert!(Instant::now() < end, "no stall after {seq} appends");
         std::thread::sleep(Duration::from_millis(2));
     }
-    assert!(
-        seen.names("congestion_events_total") >= 8,
-        "of each connection"
-    );
+    assert!(seen.names("congestion_events_total") >= 8, "of each connection");
     // Gone, there again, and gone again: both are counted, and what is shown is of now.
     let mut restarted = options(&certs, 2);
     restarted.listen = two.address;
@@ -230,16 +213,12 @@ fn refusals_queues_and_the_dates_of_reloaded_credentials_are_exported() {
     let [ca, cert, key, list] = [&ca.cert, &own.cert, &own.key, &list].map(|pem| pem.as_bytes());
     let listed = Credentials::from_pem(ca, cert, key, list).expect("credentials");
     one.transport.reload(listed).expect("reloaded");
-    until("the age of the list", || {
-        seen.gauge(&["crl_age", "node=1"]) > 1e8
-    });
+    until("the age of the list", || seen.gauge(&["crl_age", "node=1"]) > 1e8);
     let mut other_life = two.peer();
     other_life.incarnation = Some(Incarnation([9; 16]));
     one.transport.set_peers(&[other_life]);
     seen.wait(&["refusals_total", "node=1", "wrong destination"], 2);
     one.transport.set_peers(&[two.peer()]);
     // Control and data at both ends, of which only the dialler waits for answers.
-    until("a gauge for each connection", || {
-        [seen.names("queue_bytes"), seen.names("oldest_unacked")] == [4, 2]
-    });
+    until("a gauge for each connection", || [seen.names("queue_bytes"), seen.names("oldest_unacked")] == [4, 2]);
 }

@@ -13,9 +13,7 @@ use tokio::runtime::Runtime;
 use crate::common::certs::peer_name;
 use crate::support;
 use crate::support::logs::logs;
-use crate::support::raw::{
-    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime,
-};
+use crate::support::raw::{RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime};
 use crate::support::{Node, certs, loopback, options};
 
 const GENESIS: Incarnation = Incarnation([0xee; 16]);
@@ -43,13 +41,7 @@ impl WithRawPeer {
             let _inside = runtime.enter();
             client_endpoint()
         };
-        Self {
-            certs,
-            node,
-            runtime,
-            endpoint,
-            nowhere: UdpSocket::bind(loopback()).expect("bound"),
-        }
+        Self { certs, node, runtime, endpoint, nowhere: UdpSocket::bind(loopback()).expect("bound") }
     }
 
     fn cluster(&self) -> ClusterId {
@@ -71,11 +63,7 @@ impl WithRawPeer {
     fn greet(&self, hello: &RawHello) -> Result<Peer, ConnectionError> {
         let connection = self.connect();
         let (send, recv, _) = self.runtime.block_on(greet(&connection, hello))?;
-        Ok(Peer {
-            connection,
-            send,
-            _recv: recv,
-        })
+        Ok(Peer { connection, send, _recv: recv })
     }
 
     /// The code with which a hello is refused.
@@ -140,10 +128,7 @@ fn invalid_hellos_are_refused_with_a_code_and_one_log_line() {
     assert_eq!(with(&|h| h.genesis = Incarnation([1; 16])), Some(0x13));
     assert_eq!(with(&|h| h.node = 3), Some(0x15));
     assert_eq!(with(&|h| h.to_node = 2), Some(0x14));
-    assert_eq!(
-        with(&|h| h.to_incarnation = Incarnation([9; 16])),
-        Some(0x14)
-    );
+    assert_eq!(with(&|h| h.to_incarnation = Incarnation([9; 16])), Some(0x14));
     assert_eq!(with(&|h| h.incarnation = Incarnation::NONE), Some(0x10));
     assert_eq!(with(&|h| h.feature_required = 99), Some(0x12));
     for (word, count) in [
@@ -193,14 +178,9 @@ fn a_second_live_incarnation_is_refused_unless_named() {
         hello.epoch = u64::from(life) << 32;
         hello
     };
-    let (control, lives) = (
-        0,
-        [2, 0x77, 0x78].map(|life| [0, 1, 2, 3].map(|c| of(life, c))),
-    );
+    let (control, lives) = (0, [2, 0x77, 0x78].map(|life| [0, 1, 2, 3].map(|c| of(life, c))));
     let all = |ends: &WithRawPeer, hellos: &[RawHello]| -> Vec<Peer> {
-        let peers = hellos
-            .iter()
-            .map(|hello| ends.greet(hello).expect("let in"));
+        let peers = hellos.iter().map(|hello| ends.greet(hello).expect("let in"));
         peers.collect()
     };
     let mut before = all(&ends, &lives[0]);
@@ -246,10 +226,7 @@ fn a_newer_connection_replaces_the_former_one() {
             second.send.write_all(&probe(epoch, 1)).await.expect("sent");
         });
         let got = ends.node.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::Append(m),
-                ..
-            } => Some(m.epoch),
+            NetworkEvent::Message { message: Message::Append(m), .. } => Some(m.epoch),
             _ => None,
         });
         assert_eq!(got, epoch);
@@ -287,8 +264,7 @@ fn the_number_of_concurrent_handshakes_is_bounded() {
         let pair = &ends.certs.nodes[1].peer;
         let tls = client_tls(&ends.certs.ca.peer_ca().cert, Some(pair));
         let to = peer_name(ends.cluster(), 1);
-        ends.runtime
-            .block_on(connect(&ends.endpoint, tls, ends.node.address, &to))
+        ends.runtime.block_on(connect(&ends.endpoint, tls, ends.node.address, &to))
     };
     let mut rounds = 0;
     for _ in 0..40 {
@@ -348,11 +324,7 @@ fn malformed_frames_close_with_their_code_and_change_nothing() {
         ("kind not of this class", 0x23, with(0, 0x30)),
         ("reserved not zero", 0x24, with(1, 1)),
         ("seq or epoch out of order", 0x25, probe(999, 1)),
-        (
-            "seq or epoch out of order",
-            0x25,
-            [probe(1000, 1), probe(1000, 3)].concat(),
-        ),
+        ("seq or epoch out of order", 0x25, [probe(1000, 1), probe(1000, 3)].concat()),
         ("entry checksum", 0x26, damaged),
     ];
     for (name, code, bytes) in cases {
@@ -374,9 +346,7 @@ fn malformed_frames_close_with_their_code_and_change_nothing() {
     });
     assert_eq!(messages, 1);
     let mut peer = ends.greet(&ends.hello()).expect("let in again");
-    ends.runtime
-        .block_on(peer.send.write_all(&probe(1000, 5)))
-        .expect("sent");
+    ends.runtime.block_on(peer.send.write_all(&probe(1000, 5))).expect("sent");
     ends.node.wait(|event| match event {
         NetworkEvent::Message { .. } => Some(()),
         _ => None,
@@ -389,10 +359,7 @@ fn epochs_follow_the_streams_of_a_connection() {
     let mut peer = ends.greet(&ends.hello()).expect("let in");
     let got = |epoch: u64, seq: u64| {
         let found = ends.node.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::Append(m),
-                ..
-            } => Some((m.epoch, m.seq)),
+            NetworkEvent::Message { message: Message::Append(m), .. } => Some((m.epoch, m.seq)),
             _ => None,
         });
         assert_eq!(found, (epoch, seq));
@@ -446,14 +413,9 @@ fn streams_beyond_the_limit_are_not_granted() {
     ends.runtime.block_on(async {
         let wait = Duration::from_millis(300);
         let second = tokio::time::timeout(wait, peer.connection.open_bi());
-        second
-            .await
-            .map(|_| ())
-            .expect_err("one stream for control");
+        second.await.map(|_| ()).expect_err("one stream for control");
         let uni = tokio::time::timeout(wait, peer.connection.open_uni());
-        uni.await
-            .map(|_| ())
-            .expect_err("no unidirectional streams");
+        uni.await.map(|_| ()).expect_err("no unidirectional streams");
         assert_eq!(peer.connection.max_datagram_size(), None, "no datagrams");
     });
 }
@@ -504,10 +466,7 @@ fn a_flood_of_connections_leaves_a_healthy_link_working() {
         let prev = conveyor_raft::types::LogId::default();
         one.send(3, &support::append(epoch, seq, prev, 0), &[]);
         three.wait(|event| match event {
-            NetworkEvent::Message {
-                message: Message::Append(m),
-                ..
-            } => {
+            NetworkEvent::Message { message: Message::Append(m), .. } => {
                 assert_eq!(m.seq, seq);
                 Some(())
             }
@@ -516,11 +475,7 @@ fn a_flood_of_connections_leaves_a_healthy_link_working() {
     }
     runtime.block_on(flood).expect("joined");
     let stats = one.transport.stats();
-    assert!(
-        stats
-            .iter()
-            .any(|link| link.class == LinkClass::Data && link.epoch == epoch)
-    );
+    assert!(stats.iter().any(|link| link.class == LinkClass::Data && link.epoch == epoch));
 }
 
 #[test]
@@ -529,10 +484,7 @@ fn a_link_to_an_unexpected_incarnation_is_not_up() {
     let certs = certs(&[1, 2]);
     let (mut one, two) = (Node::start(&certs, 1), Node::start(&certs, 2));
     for wrong in [0x99, 0x98] {
-        one.transport.set_peers(&[PeerAddress {
-            incarnation: Some(Incarnation([wrong; 16])),
-            ..two.peer()
-        }]);
+        one.transport.set_peers(&[PeerAddress { incarnation: Some(Incarnation([wrong; 16])), ..two.peer() }]);
         crate::support::until("a refusal", || !one.transport.refusals().is_empty());
         let up = one.wait_for(Duration::from_millis(300), |event| match event {
             NetworkEvent::Up { .. } => Some(()),
@@ -540,15 +492,8 @@ fn a_link_to_an_unexpected_incarnation_is_not_up() {
         });
         assert_eq!(up, None);
         let refused = one.transport.refusals();
-        assert!(
-            refused.iter().any(|(name, _)| *name == "wrong destination"),
-            "{refused:?} {}",
-            log.text()
-        );
-        one.transport.set_peers(&[PeerAddress {
-            incarnation: Some(two.incarnation),
-            ..two.peer()
-        }]);
+        assert!(refused.iter().any(|(name, _)| *name == "wrong destination"), "{refused:?} {}", log.text());
+        one.transport.set_peers(&[PeerAddress { incarnation: Some(two.incarnation), ..two.peer() }]);
         one.both_up(2);
     }
 }
@@ -558,10 +503,7 @@ fn a_peer_with_another_history_is_refused_both_ways() {
     let certs = certs(&[1, 2]);
     let with = |id, genesis| {
         let mut options = options(&certs, id);
-        options.facts = LocalFacts {
-            genesis: Incarnation([genesis; 16]),
-            ..LocalFacts::default()
-        };
+        options.facts = LocalFacts { genesis: Incarnation([genesis; 16]), ..LocalFacts::default() };
         Node::with(options)
     };
     let (mut one, two) = (with(1, 7), with(2, 8));
@@ -573,11 +515,7 @@ fn a_peer_with_another_history_is_refused_both_ways() {
     assert_eq!(up, None);
     assert!(two.events.try_recv().is_err());
     let refused = two.transport.refusals();
-    assert!(
-        refused
-            .iter()
-            .any(|(name, _)| *name == "wrong cluster or genesis")
-    );
+    assert!(refused.iter().any(|(name, _)| *name == "wrong cluster or genesis"));
 }
 
 #[test]

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use conveyor_raft::core::{Class, Message, SnapshotAck, SnapshotStatus};
 use conveyor_raft::network::{
-    Forward, ForwardOutcome, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork,
-    SendOutcome, Unsent,
+    Forward, ForwardOutcome, LinkClass, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome, Unsent,
 };
 use conveyor_raft::quic::{LinkState, RaftTransport, TransportError};
 use conveyor_raft::types::{Incarnation, LogId};
@@ -53,11 +52,8 @@ fn exchange(one: &mut Node, two: &mut Node) -> [Message; 3] {
         epoch.expect("connected")
     });
     let (chunk, bytes) = chunk(0, 100);
-    let requests = [
-        (beat(epochs[0], 1), vec![]),
-        (append(epochs[1], 1, LogId::default(), 0), vec![]),
-        (chunk, vec![bytes]),
-    ];
+    let requests =
+        [(beat(epochs[0], 1), vec![]), (append(epochs[1], 1, LogId::default(), 0), vec![]), (chunk, vec![bytes])];
     requests.map(|(request, body)| {
         one.send(2, &request, &body);
         assert_eq!(next_message(two), request);
@@ -106,12 +102,7 @@ fn every_class_ends_for_every_reason_and_works_again() {
     let silent = UdpSocket::bind(loopback()).expect("bound");
     one.transport.set_peers(&[two.peer()]);
     one.transport.want_bulk(2, true);
-    let ends = [
-        End::Removed,
-        End::Moved,
-        End::OtherIncarnation,
-        End::Stopped,
-    ];
+    let ends = [End::Removed, End::Moved, End::OtherIncarnation, End::Stopped];
     for end in ends.repeat(2) {
         println!("{end:?}");
         let replies = exchange(&mut one, &mut two);
@@ -119,16 +110,15 @@ fn every_class_ends_for_every_reason_and_works_again() {
         assert_eq!(shown_up(&one), LinkClass::ALL);
         match end {
             End::Removed => one.transport.set_peers(&[]),
-            End::Moved => one.transport.set_peers(&[PeerAddress {
-                address: silent.local_addr().expect("address").to_string(),
-                ..two.peer()
-            }]),
-            End::OtherIncarnation => one.transport.set_peers(&[PeerAddress {
-                incarnation: Some(Incarnation([9; 16])),
-                ..two.peer()
-            }]),
-            End::Stopped => std::mem::replace(&mut two, Node::patient(&certs, 2))
-                .drop_but(&["proposals that peers passed on"]),
+            End::Moved => one
+                .transport
+                .set_peers(&[PeerAddress { address: silent.local_addr().expect("address").to_string(), ..two.peer() }]),
+            End::OtherIncarnation => {
+                one.transport.set_peers(&[PeerAddress { incarnation: Some(Incarnation([9; 16])), ..two.peer() }])
+            }
+            End::Stopped => {
+                std::mem::replace(&mut two, Node::patient(&certs, 2)).drop_but(&["proposals that peers passed on"])
+            }
         }
         assert_eq!(told(&answer), Ok(UNKNOWN));
         until("every connection ends", || {
@@ -136,9 +126,7 @@ fn every_class_ends_for_every_reason_and_works_again() {
             links == 0 && shown_up(&one).is_empty()
         });
         for reply in &replies {
-            until("a reply without a connection is refused", || {
-                two.transport.send(1, reply, &[]) == SendOutcome::Down
-            });
+            until("a reply without a connection is refused", || two.transport.send(1, reply, &[]) == SendOutcome::Down);
         }
         one.transport.set_peers(&[two.peer()]);
     }
@@ -187,22 +175,14 @@ fn only_new_addresses_that_fit_end_a_connection_and_only_the_accepted_control_on
         let links = node.transport.observer().peer(2).links.into_iter();
         links.map(|it| (it.class, it.dialled, it.epoch)).collect()
     };
-    for (meta_seq, (len, ends)) in (1..).zip([(0, false), (350, true), (400, false), (350, false)])
-    {
+    for (meta_seq, (len, ends)) in (1..).zip([(0, false), (350, true), (400, false), (350, false)]) {
         until("both have dialled", || links(&one).len() == 4);
         let mut ended = links(&one);
-        one.transport.set_local(&LocalFacts {
-            meta_seq,
-            client_endpoint: "a".repeat(len),
-            ..LocalFacts::default()
-        });
+        one.transport.set_local(&LocalFacts { meta_seq, client_endpoint: "a".repeat(len), ..LocalFacts::default() });
         let left = links(&one);
         ended.retain(|link| !left.contains(link));
         let ended = ended.iter().map(|link| (link.0, link.1));
-        assert!(
-            ended.eq(ends.then_some((LinkClass::Control, false))),
-            "{len}"
-        );
+        assert!(ended.eq(ends.then_some((LinkClass::Control, false))), "{len}");
     }
     let mut long = options(&certs, 1);
     long.facts.client_endpoint = "a".repeat(400);
@@ -218,10 +198,7 @@ fn a_peer_whose_name_is_stale_is_dialled_at_the_source_of_its_own_connection() {
     // One name leads to the old address. The other has no port, so its lookup fails.
     for name in [format!("localhost:{old_port}"), "unpublished".to_owned()] {
         let (mut one, mut two) = (Node::patient(&certs, 1), Node::patient(&certs, 2));
-        one.transport.set_peers(&[PeerAddress {
-            address: name,
-            ..two.peer()
-        }]);
+        one.transport.set_peers(&[PeerAddress { address: name, ..two.peer() }]);
         two.transport.set_peers(&[one.peer()]);
         one.both_up(2);
     }

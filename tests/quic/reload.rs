@@ -10,8 +10,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use conveyor_raft::core::Class;
 use conveyor_raft::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, PeerAddress, RaftNetwork,
-    Unsent,
+    Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, PeerAddress, RaftNetwork, Unsent,
 };
 use conveyor_raft::quic::certs::{GeneratedCerts, PemPair, generate};
 use conveyor_raft::quic::{Credentials, ReloadError};
@@ -20,8 +19,7 @@ use conveyor_raft::types::{EntryKind, NodeId};
 use crate::common::certs::{Ca, Leaf, ca_of, crl, peer_name};
 use crate::support::logs::logs;
 use crate::support::raw::{
-    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint,
-    server_tls,
+    RawHello, client_endpoint, client_tls, close_code, connect, greet, runtime, server_endpoint, server_tls,
 };
 use crate::support::{Node, WAIT, certs, options};
 
@@ -53,15 +51,10 @@ impl Issued {
 
     /// Of node `node`, with a list that names this serial number.
     fn credentials(&self, node: NodeId, revoked: u64) -> Credentials {
-        self.with_pair(&self.pairs[node as usize - 1], revoked)
-            .expect("credentials")
+        self.with_pair(&self.pairs[node as usize - 1], revoked).expect("credentials")
     }
 
-    fn with_pair(
-        &self,
-        pair: &PemPair,
-        revoked: u64,
-    ) -> Result<Credentials, conveyor_raft::quic::CredentialsError> {
+    fn with_pair(&self, pair: &PemPair, revoked: u64) -> Result<Credentials, conveyor_raft::quic::CredentialsError> {
         Credentials::from_pem(
             self.certs.ca.peer_ca().cert.as_bytes(),
             pair.cert.as_bytes(),
@@ -176,10 +169,7 @@ fn a_reload_during_a_dial_applies_to_that_connection() {
     let issued = Issued::new(&[1, 2]);
     let runtime = runtime();
     let _inside = runtime.enter();
-    let server = server_endpoint(server_tls(
-        &issued.certs.ca.peer_ca().cert,
-        &issued.pairs[1],
-    ));
+    let server = server_endpoint(server_tls(&issued.certs.ca.peer_ca().cert, &issued.pairs[1]));
     let mut one = issued.start(&[1]).remove(0);
     let fresh = issued.credentials(1, 1);
     one.transport.set_peers(&[PeerAddress {
@@ -229,15 +219,11 @@ fn peers_that_are_not_revoked_stay_connected() {
     nodes[1].both_up(1);
     // Every node takes it up: the own transport of node 3 refuses to go on with it.
     for node in &nodes[..2] {
-        node.transport
-            .reload(issued.credentials(node.id, serial(3)))
-            .expect("taken up");
+        node.transport.reload(issued.credentials(node.id, serial(3))).expect("taken up");
     }
     stays(&nodes[0], 2);
     stays(&nodes[1], 1);
-    let own = issued
-        .with_pair(&issued.pairs[2], serial(3))
-        .expect_err("revoked");
+    let own = issued.with_pair(&issued.pairs[2], serial(3)).expect_err("revoked");
     assert!(own.to_string().contains("evoked"), "{own}");
 }
 
@@ -254,10 +240,7 @@ fn an_invalid_reload_keeps_the_former_credentials() {
         assert_eq!((report.generation, report.kept), (generation, 4));
     };
     good(2);
-    for (generation, wrong) in [
-        (3, issued.credentials(2, 1)),
-        (4, other.credentials(1).expect("another cluster's")),
-    ] {
+    for (generation, wrong) in [(3, issued.credentials(2, 1)), (4, other.credentials(1).expect("another cluster's"))] {
         let error = nodes[0].transport.reload(wrong).expect_err("not its own");
         assert!(matches!(error, ReloadError::Other { .. }), "{error}");
         assert!(error.to_string().contains("stays in force"), "{error}");
@@ -285,9 +268,7 @@ fn new_credentials_apply_from_the_next_handshake() {
     let renew = |serial| {
         let mut leaf = Leaf::peer(issued.certs.ca.cluster(), 1);
         leaf.serial = serial;
-        let fresh = issued
-            .with_pair(&leaf.signed_by(&issued.ca), 1)
-            .expect("fresh");
+        let fresh = issued.with_pair(&leaf.signed_by(&issued.ca), 1).expect("fresh");
         let report = nodes[0].transport.reload(fresh).expect("taken up");
         assert_eq!((report.revoked, report.untrusted), (0, 0));
         report.kept
@@ -306,10 +287,7 @@ fn new_credentials_apply_from_the_next_handshake() {
     });
     assert_eq!(met, None, "the old certificate was shown");
     // With what it then takes up it needs not wait until it dials again by itself.
-    third
-        .transport
-        .reload(issued.credentials(3, 1))
-        .expect("taken up");
+    third.transport.reload(issued.credentials(3, 1)).expect("taken up");
     third.both_up(1);
     // Renewed again, and the one before revoked: what stands began with that, what begins now does not.
     assert_eq!(renew(9002), 6);
@@ -467,10 +445,7 @@ fn strict_expiry_closes_connections_of_expired_certificates() {
     assert_eq!(back, None);
     stays(&nodes[0], 3);
     let links = nodes[2].transport.stats();
-    assert!(
-        links.iter().any(|link| link.peer.node == 2),
-        "3 is not strict"
-    );
+    assert!(links.iter().any(|link| link.peer.node == 2), "3 is not strict");
     let gone = nodes[0].transport.stats();
     assert!(gone.iter().all(|link| link.peer.node != 2), "{gone:?}");
 }

@@ -20,11 +20,7 @@ fn from_dir(dir: &Path, node: u64, idle: Duration) -> TransportOptions {
     let credentials = Credentials::load(&CredentialFiles::in_dir(dir, node));
     let incarnation = Incarnation([node as u8; 16]);
     let options = TransportOptions::new(loopback(), credentials.expect("credentials"), incarnation);
-    TransportOptions {
-        reset_key: [node as u8; 32],
-        idle_timeout: idle,
-        ..options
-    }
+    TransportOptions { reset_key: [node as u8; 32], idle_timeout: idle, ..options }
 }
 
 /// Not a test of its own: what the child process runs until it is killed.
@@ -50,23 +46,15 @@ struct Victim {
 impl Victim {
     fn start(dir: &Path, listen: Option<&str>) -> Self {
         let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command
-            .args(["--exact", "restart::child", "--nocapture"])
-            .env(DIR, dir)
-            .stdout(Stdio::piped());
+        command.args(["--exact", "restart::child", "--nocapture"]).env(DIR, dir).stdout(Stdio::piped());
         if let Some(listen) = listen {
             command.env(LISTEN, listen);
         }
         let mut child = command.spawn().expect("started");
         let out = BufReader::new(child.stdout.take().expect("piped"));
-        let address = out
-            .lines()
-            .map_while(Result::ok)
-            .find_map(|line| line.strip_prefix("listening ").map(str::to_owned));
-        Self {
-            child,
-            address: address.expect("it listens"),
-        }
+        let address =
+            out.lines().map_while(Result::ok).find_map(|line| line.strip_prefix("listening ").map(str::to_owned));
+        Self { child, address: address.expect("it listens") }
     }
 
     fn kill(mut self) -> String {
@@ -78,20 +66,11 @@ impl Victim {
 
 fn setup(idle: Duration) -> (tempfile::TempDir, Node, Victim) {
     let dir = tempfile::tempdir().expect("folder");
-    let options = InitOptions {
-        label: "test".to_owned(),
-        nodes: vec![1, 2],
-        hosts: vec![],
-        days: LEAF_DAYS,
-    };
+    let options = InitOptions { label: "test".to_owned(), nodes: vec![1, 2], hosts: vec![], days: LEAF_DAYS };
     init(dir.path(), &options).expect("certificates");
     let victim = Victim::start(dir.path(), None);
     let mut one = Node::with(from_dir(dir.path(), 1, idle));
-    one.transport.set_peers(&[PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: victim.address.clone(),
-    }]);
+    one.transport.set_peers(&[PeerAddress { node: 2, incarnation: None, address: victim.address.clone() }]);
     one.both_up(2);
     (dir, one, victim)
 }

@@ -48,12 +48,8 @@ impl Rotation {
     fn credentials(&self, cas: &[(&str, &Ca)], pair: &PemPair, revoked: u64) -> Credentials {
         let bundle: String = cas.iter().map(|(pem, _)| *pem).collect();
         let crls: String = cas.iter().map(|(_, ca)| crl(ca, revoked)).collect();
-        let credentials = Credentials::from_pem(
-            bundle.as_bytes(),
-            pair.cert.as_bytes(),
-            pair.key.as_bytes(),
-            crls.as_bytes(),
-        );
+        let credentials =
+            Credentials::from_pem(bundle.as_bytes(), pair.cert.as_bytes(), pair.key.as_bytes(), crls.as_bytes());
         credentials.expect("credentials")
     }
 }
@@ -76,11 +72,7 @@ async fn settled(nodes: &[RaftNode], applied: &AtomicU32) {
 }
 
 /// The nodes reload what `of` gives for them, one after the other.
-async fn step(
-    nodes: &[RaftNode],
-    applied: &AtomicU32,
-    of: impl Fn(NodeId) -> Credentials,
-) -> Vec<ReloadReport> {
+async fn step(nodes: &[RaftNode], applied: &AtomicU32, of: impl Fn(NodeId) -> Credentials) -> Vec<ReloadReport> {
     let mut reports = Vec::new();
     for node in nodes {
         reports.push(node.reload_credentials(of(node.id())).expect("reloaded"));
@@ -92,26 +84,14 @@ async fn step(
 /// Reloads without the old CA, after the nodes with lower ids: the connections to the others end, not all at once.
 async fn retire(node: &RaftNode, credentials: Credentials) {
     let links = || {
-        let later = node
-            .transport_stats()
-            .into_iter()
-            .filter(|link| link.peer.node > node.id());
+        let later = node.transport_stats().into_iter().filter(|link| link.peer.node > node.id());
         later.map(|link| link.epoch)
     };
     let (old, begun): (Vec<_>, _) = (links().collect(), Instant::now());
     let report = node.reload_credentials(credentials).expect("reloaded");
-    assert!(
-        report.untrusted >= old.len() && report.revoked == 0,
-        "{report:?}"
-    );
-    until("old connections end", || {
-        links().all(|link| !old.contains(&link))
-    })
-    .await;
-    assert!(
-        begun.elapsed() >= Duration::from_millis(50) * old.len() as u32,
-        "all at once"
-    );
+    assert!(report.untrusted >= old.len() && report.revoked == 0, "{report:?}");
+    until("old connections end", || links().all(|link| !old.contains(&link))).await;
+    assert!(begun.elapsed() >= Duration::from_millis(50) * old.len() as u32, "all at once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,11 +101,7 @@ async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     let mut nodes = Vec::new();
     for id in 1..=3 {
         // The founder campaigns at once, and a busy machine causes no election after that.
-        let config = RaftConfig {
-            election_timeout_min_ms: 10_000,
-            election_timeout_max_ms: 15_000,
-            ..patient(id)
-        };
+        let config = RaftConfig { election_timeout_min_ms: 10_000, election_timeout_max_ms: 15_000, ..patient(id) };
         nodes.push(rotation.places.start(config).await.expect("starts"));
     }
     let leads = leader(&nodes).await;
@@ -145,18 +121,12 @@ async fn certificates_keys_cas_and_crls_are_rotated_under_load() {
     };
     settled(&nodes, &applied).await;
     let step = async |of: &dyn Fn(NodeId) -> Credentials| step(&nodes, &applied, of).await;
-    let old = (
-        rotation.places.certs.ca.peer_ca().cert.as_str(),
-        &rotation.old,
-    );
+    let old = (rotation.places.certs.ca.peer_ca().cert.as_str(), &rotation.old);
     let new = (rotation.new_pem.as_str(), &rotation.new);
     let untouched = |reports: &[ReloadReport]| {
         let closed = |report: &ReloadReport| report.revoked + report.untrusted;
         assert_eq!(reports.iter().map(closed).sum::<usize>(), 0, "{reports:?}");
-        assert!(
-            reports.iter().all(|report| report.kept >= LINKS),
-            "{reports:?}"
-        );
+        assert!(reports.iter().all(|report| report.kept >= LINKS), "{reports:?}");
     };
     // A new certificate and key, a revocation list, a second CA, certificates of that CA: no connection closes.
     let pairs = [1, 2, 3].map(|node| rotation.leaf(node, &rotation.old));

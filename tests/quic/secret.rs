@@ -21,16 +21,8 @@ fn the_derivation_is_fixed() {
     let ca = ca(&format!("crsecret1_{}CtVQoZ", "A".repeat(42)), "shop");
     assert_eq!(ca.cluster().to_string(), "386a1ff0c3c6ea642f186c370e65b1c7");
     for (pair, name, public_key) in [
-        (
-            ca.peer_ca(),
-            "CN=shop peer CA e8a9ab4b",
-            "+Y9ASftnmr1P+Vdh9vEkLkOHoa3ubBQoQF+c6Yzz0mw=",
-        ),
-        (
-            ca.client_ca(),
-            "CN=shop client CA d701b288",
-            "sbgw2ssK1hqMmzIuGiXwDDGSPa24xVay0bHiZQCnXnw=",
-        ),
+        (ca.peer_ca(), "CN=shop peer CA e8a9ab4b", "+Y9ASftnmr1P+Vdh9vEkLkOHoa3ubBQoQF+c6Yzz0mw="),
+        (ca.client_ca(), "CN=shop client CA d701b288", "sbgw2ssK1hqMmzIuGiXwDDGSPa24xVay0bHiZQCnXnw="),
     ] {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pair.cert.as_bytes()).expect("PEM");
         let certificate = pem.parse_x509().expect("a certificate");
@@ -44,35 +36,15 @@ fn the_derivation_is_fixed() {
 fn the_first_secret_issues_and_all_are_trusted() {
     let accepts = |judge: &ClusterCa, issuer: &ClusterCa| {
         let peer = issuer.issue_node(1, &[]).expect("issued").peer;
-        let texts: [&str; 4] = [
-            &judge.peer_ca().cert,
-            &peer.cert,
-            &peer.key,
-            judge.peer_crl(),
-        ];
+        let texts: [&str; 4] = [&judge.peer_ca().cert, &peer.cert, &peer.key, judge.peer_crl()];
         let [ca, cert, key, crl] = texts.map(str::as_bytes);
         Credentials::from_pem(ca, cert, key, crl).is_ok()
     };
     let (old, new) = (generated(), generated());
-    let steps = [
-        &old,
-        &format!("{old}, {new}"),
-        &format!("{new}\r\n{old}\r\n"),
-        &new,
-    ];
+    let steps = [&old, &format!("{old}, {new}"), &format!("{new}\r\n{old}\r\n"), &new];
     let steps = steps.map(|secret| ca(secret, "shop"));
-    let accepted = steps
-        .each_ref()
-        .map(|judge| steps.each_ref().map(|issuer| accepts(judge, issuer)));
-    assert_eq!(
-        accepted,
-        [
-            [true, true, false, false],
-            [true; 4],
-            [true; 4],
-            [false, false, true, true]
-        ]
-    );
+    let accepted = steps.each_ref().map(|judge| steps.each_ref().map(|issuer| accepts(judge, issuer)));
+    assert_eq!(accepted, [[true, true, false, false], [true; 4], [true; 4], [false, false, true, true]]);
     assert_eq!(steps[0].cluster(), steps[3].cluster());
     let other = ca(&old, "other");
     assert!(!accepts(&steps[0], &other));
@@ -105,10 +77,7 @@ fn only_generated_secrets_are_accepted_and_none_is_shown() {
 #[test]
 fn the_file_of_a_secret_is_private_and_never_overwritten() {
     let dir = tempfile::tempdir().expect("directory");
-    let (path, secret) = (
-        dir.path().join("secret"),
-        Secret::generate().expect("random"),
-    );
+    let (path, secret) = (dir.path().join("secret"), Secret::generate().expect("random"));
     secret.save(&path).expect("saved");
     assert!(Secret::generate().expect("random").save(&path).is_err());
     assert_eq!(Secret::load(&path).expect("read").expose(), secret.expose());
@@ -120,23 +89,14 @@ fn the_file_of_a_secret_is_private_and_never_overwritten() {
 #[test]
 fn exports_share_a_directory_and_contain_no_key_of_a_ca() {
     let (dir, secret) = (tempfile::tempdir().expect("directory"), generated());
-    let client =
-        |secret: &str, name| ca(secret, "shop").export_client(&dir, ClientRole::Reader, name);
+    let client = |secret: &str, name| ca(secret, "shop").export_client(&dir, ClientRole::Reader, name);
     client(&secret, "first").expect("written");
-    ca(&secret, "shop")
-        .export_nodes(&dir, &[2], &[])
-        .expect("written");
+    ca(&secret, "shop").export_nodes(&dir, &[2], &[]).expect("written");
     Credentials::load(&CredentialFiles::in_dir(&dir, 2)).expect("usable");
-    assert!(matches!(
-        client(&generated(), "second"),
-        Err(CertsError::Exists(_))
-    ));
+    assert!(matches!(client(&generated(), "second"), Err(CertsError::Exists(_))));
     let all = show(&dir).expect("listed");
     assert_eq!(all.len(), 5);
     for info in all {
-        assert!(
-            info.trusted && info.is_ca == info.key_mode.is_none(),
-            "{info:?}"
-        );
+        assert!(info.trusted && info.is_ca == info.key_mode.is_none(), "{info:?}");
     }
 }

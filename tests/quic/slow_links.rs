@@ -29,22 +29,13 @@ const FAST: Link = Link {
 
 /// As for nodes in several places.
 fn config(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        node_id,
-        election_timeout_min_ms: 1000,
-        election_timeout_max_ms: 1500,
-        heartbeat_interval_ms: 100,
-    }
+    RaftConfig { node_id, election_timeout_min_ms: 1000, election_timeout_max_ms: 1500, heartbeat_interval_ms: 100 }
 }
 
 /// A full queue can lose heartbeats and their retransmissions for more than a second. An entry of the test still takes
 /// several of these timeouts.
 fn patient(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        election_timeout_min_ms: 2500,
-        election_timeout_max_ms: 3000,
-        ..config(node_id)
-    }
+    RaftConfig { election_timeout_min_ms: 2500, election_timeout_max_ms: 3000, ..config(node_id) }
 }
 
 /// The streams that carry its appends, by epoch: another number is another stream.
@@ -66,13 +57,7 @@ fn update(caller: usize, bytes: usize) -> RouterCommand {
 
 /// Sends this many commands of this many bytes at once over links of `rate` bytes a second. The links stay slow for
 /// `time` and until a command is applied, and are then as fast as before.
-async fn carry(
-    config: fn(NodeId) -> RaftConfig,
-    rate: u64,
-    bytes: usize,
-    commands: usize,
-    time: Duration,
-) {
+async fn carry(config: fn(NodeId) -> RaftConfig, rate: u64, bytes: usize, commands: usize, time: Duration) {
     let _guard = common::waiting_guard();
     let dir = common::clusters::folder();
     let net = MemNet::new(7, FAST);
@@ -89,20 +74,13 @@ async fn carry(
     let (term, before) = (leads.current_term(), streams(&leads));
     assert_eq!(before.len(), 2);
     let applied = leads.applied_index();
-    net.set_all(Link {
-        rate,
-        queue: Duration::from_millis(200),
-        ..FAST
-    });
+    net.set_all(Link { rate, queue: Duration::from_millis(200), ..FAST });
     let begun = Instant::now();
     let proposals: Vec<_> = (0..commands)
         .map(|caller| {
             let leads = leads.clone();
             tokio::spawn(async move {
-                let options = ProposeOptions {
-                    deadline: Some(TIMEOUT),
-                    ..ProposeOptions::default()
-                };
+                let options = ProposeOptions { deadline: Some(TIMEOUT), ..ProposeOptions::default() };
                 leads.propose_with(update(caller, bytes), options).await
             })
         })
@@ -135,25 +113,11 @@ async fn carry(
 /// The leader keeps leading while the entry is under way for several of the longest election timeouts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_entry_in_transit_for_longer_than_the_election_timeout_is_committed() {
-    carry(
-        patient,
-        64 * KIB,
-        by_tier(1 << 18, 1 << 20),
-        1,
-        Duration::ZERO,
-    )
-    .await;
+    carry(patient, 64 * KIB, by_tier(1 << 18, 1 << 20), 1, Duration::ZERO).await;
 }
 
 /// The stream stays while bytes get through, even if the peer opens its window less often than the stall timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_peer_is_not_treated_as_stalled() {
-    carry(
-        config,
-        128 * KIB,
-        1 << 20,
-        6,
-        Duration::from_secs(by_tier(8, 15)),
-    )
-    .await;
+    carry(config, 128 * KIB, 1 << 20, 6, Duration::from_secs(by_tier(8, 15))).await;
 }

@@ -43,31 +43,18 @@ fn options() -> SnapshotOptions {
         keep_tail_entries: 0,
         keep_tail_bytes: 0,
         keep_for_peers_entries: 0,
-        chunk_bytes: if state_bytes() < 256 * MIB {
-            32 << 10
-        } else {
-            256 << 10
-        },
+        chunk_bytes: if state_bytes() < 256 * MIB { 32 << 10 } else { 256 << 10 },
         ..SnapshotOptions::default()
     }
 }
 
 /// A connection is given up after three of the longest election timeouts, at each cut.
 fn config(node_id: NodeId) -> RaftConfig {
-    RaftConfig {
-        node_id,
-        election_timeout_min_ms: 800,
-        election_timeout_max_ms: 850,
-        ..RaftConfig::default()
-    }
+    RaftConfig { node_id, election_timeout_min_ms: 800, election_timeout_max_ms: 850, ..RaftConfig::default() }
 }
 
 fn create(name: String, bytes: usize) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id: name,
-        name: String::new(),
-        config: vec![7; bytes],
-    }
+    RouterCommand::CreatePipeline { pipeline_id: name, name: String::new(), config: vec![7; bytes] }
 }
 
 /// Callers that each send the next command when the last one is applied.
@@ -85,11 +72,8 @@ impl Load {
                 let mut took = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let begun = Instant::now();
-                    let update = RouterCommand::register_service(
-                        format!("mask-{caller}"),
-                        "transform",
-                        "10.0.1.5:8081",
-                    );
+                    let update =
+                        RouterCommand::register_service(format!("mask-{caller}"), "transform", "10.0.1.5:8081");
                     leads.propose(update).await.expect("applied");
                     took.push(begun.elapsed());
                     if by_tier(true, false) {
@@ -99,10 +83,7 @@ impl Load {
                 took
             })
         });
-        Self {
-            callers: callers.collect(),
-            stop,
-        }
+        Self { callers: callers.collect(), stop }
     }
 
     /// Of all commands: how many, the middle and the slowest hundredth.
@@ -118,10 +99,7 @@ impl Load {
 }
 
 fn cut(net: &MemNet, one: NodeId, other: NodeId, cut: bool) {
-    let link = Link {
-        cut,
-        ..Link::default()
-    };
+    let link = Link { cut, ..Link::default() };
     net.set(place(one), place(other), link);
     net.set(place(other), place(one), link);
 }
@@ -136,17 +114,11 @@ async fn cut_again_and_again(net: &MemNet, leads: &RaftNode, behind: &RaftNode, 
     };
     for nth in 1..=cuts() {
         let due = chunks * nth / (cuts() + 4);
-        eventually(TIMEOUT, "the transfer goes on", async || {
-            leads.status().snapshots.chunks_sent >= due && bulk()
-        })
-        .await;
+        eventually(TIMEOUT, "the transfer goes on", async || leads.status().snapshots.chunks_sent >= due && bulk())
+            .await;
         cut(net, leads.id(), behind.id(), true);
         eventually(TIMEOUT, "the connection is given up", async || !bulk()).await;
-        assert_eq!(
-            behind.status().snapshots.installed,
-            0,
-            "cut {nth} is on the way"
-        );
+        assert_eq!(behind.status().snapshots.installed, 0, "cut {nth} is on the way");
         cut(net, leads.id(), behind.id(), false);
     }
 }
@@ -159,10 +131,7 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     let nodes = start(dir.path(), &net, config, &options()).await;
     let leads = leader(&nodes).await;
     leads.propose(RouterCommand::Noop).await.expect("applied");
-    let behind = nodes
-        .iter()
-        .find(|node| node.id() != leads.id())
-        .expect("one");
+    let behind = nodes.iter().find(|node| node.id() != leads.id()).expect("one");
     (1..=3).for_each(|other| cut(&net, behind.id(), other, true));
     for record in 0..state_bytes() / RECORD {
         let command = create(format!("record-{record:06}"), RECORD);
@@ -172,10 +141,7 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     tokio::time::sleep(QUIET).await;
     let without = load.end().await;
     let taken = leads.take_snapshot(TIMEOUT).await.expect("taken");
-    eventually(TIMEOUT, "the log is compacted", async || {
-        leads.status().log_start >= taken
-    })
-    .await;
+    eventually(TIMEOUT, "the log is compacted", async || leads.status().log_start >= taken).await;
 
     let chunk = options().chunk_bytes as usize;
     let chunks = (state_bytes() / chunk) as u64;
@@ -183,10 +149,7 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
     let begun = Instant::now();
     (1..=3).for_each(|other| cut(&net, behind.id(), other, false));
     cut_again_and_again(&net, &leads, behind, chunks).await;
-    eventually(TIMEOUT, "it is installed", async || {
-        behind.status().snapshots.installed == 1
-    })
-    .await;
+    eventually(TIMEOUT, "it is installed", async || behind.status().snapshots.installed == 1).await;
     let took = begun.elapsed();
     let with = load.end().await;
     let sent = leads.status().snapshots.chunks_sent;
@@ -197,10 +160,7 @@ async fn a_snapshot_transfer_resumes_after_disconnections_under_load() {
         cuts()
     );
     // What has arrived before a cut is not sent again, only a window of at most 64 chunks.
-    assert!(
-        sent <= chunks + (cuts() + 1) * 64,
-        "{sent} chunks of {chunks}"
-    );
+    assert!(sent <= chunks + (cuts() + 1) * 64, "{sent} chunks of {chunks}");
     agree(&nodes).await;
     for node in &nodes {
         node.shutdown().await;

@@ -45,17 +45,9 @@ fn many_peers_share_a_bounded_number_of_threads_that_end_with_the_transport() {
     let mut classes = BTreeMap::<_, BTreeSet<_>>::new();
     for (class, thread) in dialled.lock().expect("lock").iter() {
         let is_control = *class == Class::Control;
-        classes
-            .entry(thread.clone())
-            .or_default()
-            .insert(is_control);
+        classes.entry(thread.clone()).or_default().insert(is_control);
     }
-    let expected = [
-        ("net1", false),
-        ("net2", false),
-        ("net3", false),
-        ("quic", true),
-    ];
+    let expected = [("net1", false), ("net2", false), ("net3", false), ("quic", true)];
     let expected = expected.map(|(name, control)| (format!("raft-{name}-{ME}"), [control].into()));
     assert_eq!(classes, expected.into());
     assert_eq!(threads_of(ME), NETWORK_THREADS);

@@ -32,10 +32,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("prost_types::protobuf::", "prost_types::"),
     ("rcgen::error::", "rcgen::"),
     ("rustls::error::", "rustls::"),
-    (
-        "serde_core::de::DeserializeOwned",
-        "serde::de::DeserializeOwned",
-    ),
+    ("serde_core::de::DeserializeOwned", "serde::de::DeserializeOwned"),
     ("serde_core::de::", "serde::"),
     ("serde_core::ser::", "serde::"),
     ("std::io::error::", "std::io::"),
@@ -81,14 +78,7 @@ const PRELUDE: &[&str] = &[
     "Vec",
 ];
 /// Traits that no program can name, or that follow from others.
-const UNNAMED: &[&str] = &[
-    "Drop",
-    "Freeze",
-    "RefUnwindSafe",
-    "StructuralPartialEq",
-    "UnsafeUnpin",
-    "UnwindSafe",
-];
+const UNNAMED: &[&str] = &["Drop", "Freeze", "RefUnwindSafe", "StructuralPartialEq", "UnsafeUnpin", "UnwindSafe"];
 
 const SIM: &str = "#[cfg(feature = \"sim\")] ";
 
@@ -116,9 +106,7 @@ type Generics = (Vec<String>, Vec<String>);
 
 /// The kind of an item and what is particular to it.
 fn kind(item: &Value) -> (&str, &Value) {
-    let inner = item["inner"]
-        .as_object()
-        .and_then(|inner| inner.iter().next());
+    let inner = item["inner"].as_object().and_then(|inner| inner.iter().next());
     inner.map_or(("", &Value::Null), |(kind, inner)| (kind, inner))
 }
 
@@ -136,12 +124,7 @@ fn joined(parts: impl IntoIterator<Item = String>, between: &str) -> String {
 
 impl<'a> Api<'a> {
     fn new(docs: &'a Value) -> Self {
-        Self {
-            docs,
-            paths: BTreeMap::new(),
-            lines: BTreeSet::new(),
-            traits: BTreeMap::new(),
-        }
+        Self { docs, paths: BTreeMap::new(), lines: BTreeSet::new(), traits: BTreeMap::new() }
     }
 
     fn item(&self, id: &Value) -> &'a Value {
@@ -162,11 +145,7 @@ impl<'a> Api<'a> {
     }
 
     fn name(&mut self, id: &Value, path: &str) {
-        let new = self
-            .paths
-            .entry(id.to_string())
-            .or_default()
-            .insert(path.to_owned());
+        let new = self.paths.entry(id.to_string()).or_default().insert(path.to_owned());
         if new && kind(self.item(id)).0 == "module" {
             self.walk(id, path);
         }
@@ -186,20 +165,14 @@ impl<'a> Api<'a> {
             // Items that the documentation hides have no entry at all.
             None if external.is_null() || external["crate_id"] == 0 => return None,
             None => {
-                let full = joined(
-                    list(&external["path"]).map(|part| text(part).to_owned()),
-                    "::",
-                );
+                let full = joined(list(&external["path"]).map(|part| text(part).to_owned()), "::");
                 let name = full.rsplit("::").next().unwrap_or(&full);
-                if PRELUDE.contains(&name)
-                    && !full.starts_with("std::")
-                    && external["crate_id"] != 0
-                {
+                if PRELUDE.contains(&name) && !full.starts_with("std::") && external["crate_id"] != 0 {
                     name.to_owned()
                 } else {
-                    let public = ELSEWHERE.iter().find_map(|(at, public)| {
-                        full.strip_prefix(at).map(|rest| format!("{public}{rest}"))
-                    });
+                    let public = ELSEWHERE
+                        .iter()
+                        .find_map(|(at, public)| full.strip_prefix(at).map(|rest| format!("{public}{rest}")));
                     public.unwrap_or(full)
                 }
             }
@@ -210,11 +183,7 @@ impl<'a> Api<'a> {
     fn arguments(&self, args: &Value) -> Option<String> {
         if let Some(sugar) = args.get("parenthesized") {
             let inputs: Option<Vec<_>> = list(&sugar["inputs"]).map(|one| self.ty(one)).collect();
-            return Some(format!(
-                "({}){}",
-                inputs?.join(", "),
-                self.returned(&sugar["output"])?
-            ));
+            return Some(format!("({}){}", inputs?.join(", "), self.returned(&sugar["output"])?));
         }
         let angles = &args["angle_bracketed"];
         let given = list(&angles["args"]).map(|one| match one {
@@ -226,19 +195,12 @@ impl<'a> Api<'a> {
             let name = text(&one["name"]);
             match one["binding"].get("equality") {
                 Some(term) => Some(format!("{name} = {}", self.ty(&term["type"])?)),
-                None => Some(format!(
-                    "{name}: {}",
-                    self.bounds(&one["binding"]["constraint"])?
-                )),
+                None => Some(format!("{name}: {}", self.bounds(&one["binding"]["constraint"])?)),
             }
         });
         let all: Option<Vec<_>> = given.chain(bound).collect();
         let all = all?.join(", ");
-        Some(if all.is_empty() {
-            all
-        } else {
-            format!("<{all}>")
-        })
+        Some(if all.is_empty() { all } else { format!("<{all}>") })
     }
 
     fn returned(&self, output: &Value) -> Option<String> {
@@ -251,11 +213,7 @@ impl<'a> Api<'a> {
     /// A type as it is written; none if some part of it cannot be named.
     fn ty(&self, ty: &Value) -> Option<String> {
         let (what, inner) = ty.as_object()?.iter().next()?;
-        let each = |all: &Value| {
-            list(all)
-                .map(|one| self.ty(one))
-                .collect::<Option<Vec<_>>>()
-        };
+        let each = |all: &Value| list(all).map(|one| self.ty(one)).collect::<Option<Vec<_>>>();
         Some(match what.as_str() {
             "resolved_path" => self.resolved(inner)?,
             "generic" | "primitive" => match text(inner) {
@@ -271,24 +229,18 @@ impl<'a> Api<'a> {
             "impl_trait" => format!("impl {}", self.bounds(inner)?),
             "borrowed_ref" => {
                 let lifetime = inner["lifetime"].as_str().map(|name| format!("{name} "));
-                let mutable = if inner["is_mutable"] == true {
-                    "mut "
-                } else {
-                    ""
-                };
+                let mutable = if inner["is_mutable"] == true { "mut " } else { "" };
                 let to = self.ty(&inner["type"])?;
-                let to =
-                    if to.contains(" + ") && (to.starts_with("dyn ") || to.starts_with("impl ")) {
-                        format!("({to})")
-                    } else {
-                        to
-                    };
+                let to = if to.contains(" + ") && (to.starts_with("dyn ") || to.starts_with("impl ")) {
+                    format!("({to})")
+                } else {
+                    to
+                };
                 format!("&{}{mutable}{to}", lifetime.unwrap_or_default())
             }
             "dyn_trait" => {
-                let traits = list(&inner["traits"]).map(|one| {
-                    Some(self.binder(&one["generic_params"]) + &self.resolved(&one["trait"])?)
-                });
+                let traits = list(&inner["traits"])
+                    .map(|one| Some(self.binder(&one["generic_params"]) + &self.resolved(&one["trait"])?));
                 let mut all = traits.collect::<Option<Vec<_>>>()?;
                 all.extend(inner["lifetime"].as_str().map(str::to_owned));
                 format!("dyn {}", all.join(" + "))
@@ -314,11 +266,7 @@ impl<'a> Api<'a> {
 
     fn binder(&self, params: &Value) -> String {
         let names = joined(list(params).map(|one| text(&one["name"]).to_owned()), ", ");
-        if names.is_empty() {
-            names
-        } else {
-            format!("for<{names}> ")
-        }
+        if names.is_empty() { names } else { format!("for<{names}> ") }
     }
 
     fn bounds(&self, bounds: &Value) -> Option<String> {
@@ -339,16 +287,8 @@ impl<'a> Api<'a> {
                 return Some(format!("use<{}>", joined(names, ", ")));
             }
             let bound = &bound["trait_bound"];
-            let maybe = if bound["modifier"] == "maybe" {
-                "?"
-            } else {
-                ""
-            };
-            Some(format!(
-                "{maybe}{}{}",
-                self.binder(&bound["generic_params"]),
-                self.resolved(&bound["trait"])?
-            ))
+            let maybe = if bound["modifier"] == "maybe" { "?" } else { "" };
+            Some(format!("{maybe}{}{}", self.binder(&bound["generic_params"]), self.resolved(&bound["trait"])?))
         });
         each.collect::<Option<Vec<_>>>().map(|all| all.join(" + "))
     }
@@ -368,10 +308,7 @@ impl<'a> Api<'a> {
         }
         for one in list(&generics["where_predicates"]) {
             if let Some(bound) = one.get("bound_predicate") {
-                let (of, binder) = (
-                    self.ty(&bound["type"])?,
-                    self.binder(&bound["generic_params"]),
-                );
+                let (of, binder) = (self.ty(&bound["type"])?, self.binder(&bound["generic_params"]));
                 wheres.push(format!("{binder}{of}: {}", self.bounds(&bound["bounds"])?));
             }
         }
@@ -380,16 +317,8 @@ impl<'a> Api<'a> {
 
     /// Adds a function that is compiled and never called.
     fn add(&mut self, (params, wheres): Generics, signature: &str, body: &str) {
-        let params = if params.is_empty() {
-            params.concat()
-        } else {
-            format!("<{}>", params.join(", "))
-        };
-        let wheres = if wheres.is_empty() {
-            wheres.concat()
-        } else {
-            format!(" where {}", wheres.join(", "))
-        };
+        let params = if params.is_empty() { params.concat() } else { format!("<{}>", params.join(", ")) };
+        let wheres = if wheres.is_empty() { wheres.concat() } else { format!(" where {}", wheres.join(", ")) };
         let line = format!("{params}{signature}{wheres} {{ {body} }}");
         self.lines.insert((body.ends_with(".await"), line));
     }
@@ -433,11 +362,7 @@ impl<'a> Api<'a> {
             params.insert(0, "'me".to_owned());
         }
         let signature = replace_self(&signature, me);
-        self.add(
-            (params, wheres),
-            &signature,
-            &format!("{callee}{types}({names}){end}{wait}"),
-        );
+        self.add((params, wheres), &signature, &format!("{callee}{types}({names}){end}{wait}"));
         Some(())
     }
 
@@ -460,13 +385,7 @@ impl<'a> Api<'a> {
     }
 
     /// Constructs a struct or variant, or uses its public fields if it is `open` or has others. Returns a pattern.
-    fn shape(
-        &mut self,
-        at: (&str, &str),
-        generics: &Generics,
-        shape: &Value,
-        open: bool,
-    ) -> Option<String> {
+    fn shape(&mut self, at: (&str, &str), generics: &Generics, shape: &Value, open: bool) -> Option<String> {
         let (path, of) = at;
         let fields = |ids| {
             let field = |id: &Value| {
@@ -487,11 +406,7 @@ impl<'a> Api<'a> {
             }
             let fields = fields(tuple)?;
             let names = format!("{path}({})", each(&fields, &|name, _| format!("a{name}")));
-            (
-                each(&fields, &|name, ty| format!("a{name}: {ty}")),
-                names.clone(),
-                names,
-            )
+            (each(&fields, &|name, ty| format!("a{name}: {ty}")), names.clone(), names)
         } else {
             let shape = shape.get("plain").or(shape.get("struct"))?;
             let fields = fields(&shape["fields"])?;
@@ -503,11 +418,7 @@ impl<'a> Api<'a> {
                 return Some(format!("{path} {{ .. }}"));
             }
             let names = format!("{path} {{ {} }}", each(&fields, &|name, _| name.to_owned()));
-            (
-                each(&fields, &|name, ty| format!("{name}: {ty}")),
-                names.clone(),
-                names,
-            )
+            (each(&fields, &|name, ty| format!("{name}: {ty}")), names.clone(), names)
         };
         self.add(generics.clone(), &format!("({given}) -> {of}"), &made);
         Some(pattern)
@@ -519,11 +430,7 @@ impl<'a> Api<'a> {
         let open = item["attrs"].to_string().contains("non_exhaustive");
         let params = list(&inner["generics"]["params"]).map(|one| text(&one["name"]).to_owned());
         let params = joined(params, ", ");
-        let of = if params.is_empty() {
-            path.to_owned()
-        } else {
-            format!("{path}<{params}>")
-        };
+        let of = if params.is_empty() { path.to_owned() } else { format!("{path}<{params}>") };
         let generics = self.generics(&inner["generics"])?;
         match what {
             "function" => return self.call(path, &Generics::default(), "", item),
@@ -543,8 +450,7 @@ impl<'a> Api<'a> {
                 for id in list(&inner["variants"]) {
                     let variant = self.item(id);
                     let path = format!("{path}::{}", text(&variant["name"]));
-                    let pattern =
-                        self.shape((&path, &of), &generics, &kind(variant).1["kind"], false)?;
+                    let pattern = self.shape((&path, &of), &generics, &kind(variant).1["kind"], false)?;
                     arms.push(format!("{pattern} => {{}}"));
                 }
                 arms.extend(open.then(|| "_ => {}".to_owned()));
@@ -601,10 +507,7 @@ impl<'a> Api<'a> {
         if lasts != bound {
             bound = format!("for<'any> {lasts}");
         }
-        let name = text(&inner["trait"]["path"])
-            .rsplit("::")
-            .next()
-            .unwrap_or_default();
+        let name = text(&inner["trait"]["path"]).rsplit("::").next().unwrap_or_default();
         if UNNAMED.contains(&name) || inner["is_negative"] == true {
             return Some(());
         }
@@ -684,16 +587,8 @@ fn turbofish(params: &[String], inputs: &[String]) -> String {
 
 /// A type whose references last as long as said, unless they say it themselves.
 fn lasting(ty: &str, lifetime: &str) -> String {
-    let mut parts = ty
-        .replace("'_", lifetime)
-        .split('&')
-        .map(str::to_owned)
-        .collect::<Vec<_>>();
-    for part in parts
-        .iter_mut()
-        .skip(1)
-        .filter(|part| !part.starts_with('\''))
-    {
+    let mut parts = ty.replace("'_", lifetime).split('&').map(str::to_owned).collect::<Vec<_>>();
+    for part in parts.iter_mut().skip(1).filter(|part| !part.starts_with('\'')) {
         part.insert_str(0, &format!("{lifetime} "));
     }
     parts.join("&")

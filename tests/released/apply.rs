@@ -22,11 +22,7 @@ fn released_commands_have_their_answers_and_digests() {
             panic!("line {nth}: {line}");
         };
         let number = |text: &str| text.parse().expect("a number");
-        let at = ApplyContext {
-            index: number(index),
-            term: number(term),
-            time_us: number(time_us),
-        };
+        let at = ApplyContext { index: number(index), term: number(term), time_us: number(time_us) };
         if payload == "leader" {
             machine.begin_term(&at);
         } else {

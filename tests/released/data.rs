@@ -12,8 +12,8 @@ use conveyor_raft::quic::certs::ClusterCa;
 use conveyor_raft::types::ClusterId;
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    Cluster, Credentials, InSession, ProposeOptions, RaftConfig, RaftNode, ReadConsistency,
-    RouterState, RouterStateMachine, StateMachine,
+    Cluster, Credentials, InSession, ProposeOptions, RaftConfig, RaftNode, ReadConsistency, RouterState,
+    RouterStateMachine, StateMachine,
 };
 use flate2::read::GzDecoder;
 use tempfile::TempDir;
@@ -34,12 +34,7 @@ pub(crate) fn unpacked(path: &Path) -> Vec<u8> {
 /// The files of an archive that is kept.
 pub(crate) fn extracted(archive: &Path) -> TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    let tar = Command::new("tar")
-        .arg("-xzf")
-        .arg(archive)
-        .arg("-C")
-        .arg(dir.path())
-        .status();
+    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status();
     assert!(tar.expect("tar runs").success());
     dir
 }
@@ -58,10 +53,7 @@ fn credentials(cluster: ClusterId) -> Credentials {
 }
 
 async fn start(dir: &Path, cluster: ClusterId) -> RaftNode {
-    let log = LogOptions {
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { allow_unsupported_fs: true, ..LogOptions::default() };
     let node = RaftNode::builder(RaftConfig::default()).log(log);
     let alone = Cluster::single(dir, credentials(cluster));
     let node = node.start(RouterStateMachine::new(), alone).await;
@@ -70,15 +62,9 @@ async fn start(dir: &Path, cluster: ClusterId) -> RaftNode {
 
 /// What does not run out while the test looks.
 fn records(state: &RouterState) -> BTreeSet<String> {
-    let services = state
-        .services
-        .iter()
-        .filter(|(_, it)| it.lease.lease_ms > 10_000);
+    let services = state.services.iter().filter(|(_, it)| it.lease.lease_ms > 10_000);
     let services = services.map(|(id, it)| format!("{id} {} {}", it.endpoint, it.revision));
-    let pipelines = state
-        .pipelines
-        .iter()
-        .map(|(id, it)| format!("{id} {}", it.version));
+    let pipelines = state.pipelines.iter().map(|(id, it)| format!("{id} {}", it.version));
     services.chain(pipelines).collect()
 }
 
@@ -98,12 +84,7 @@ fn assert_same(now: &BTreeSet<String>, before: &BTreeSet<String>) {
 fn the_program_reads_released_directories_and_backups() {
     for release in releases_with("cluster.tar.gz") {
         let dir = extracted(&release.kept("cluster.tar.gz"));
-        told::follow(
-            &release.kept("data.txt"),
-            dir.path(),
-            &str::to_owned,
-            &mut |line| panic!("{line}"),
-        );
+        told::follow(&release.kept("data.txt"), dir.path(), &str::to_owned, &mut |line| panic!("{line}"));
     }
 }
 
@@ -132,17 +113,11 @@ async fn go_on(release: &Release) {
         let mut fields = line.splitn(5, ' ');
         let mut field = || fields.next().expect("five fields");
         let mut number = || field().parse().expect("a number");
-        let at = InSession {
-            session: number(),
-            seq: number(),
-            floor: number(),
-        };
+        let at = InSession { session: number(), seq: number(), floor: number() };
         let (fate, command) = (field(), field());
         let command = conveyor_raft::state_machine::json::parse_line(command);
         let command = command.expect("a command").expect("one").command;
-        let again = node
-            .propose_in(at, command, ProposeOptions::default())
-            .await;
+        let again = node.propose_in(at, command, ProposeOptions::default()).await;
         assert_eq!(write::fate(&again), fate, "{line}");
     }
     assert!(sessions.lines().count() > 5);
@@ -168,9 +143,7 @@ async fn begin_with_backups(release: &Release) {
         let before = records(&backup.machine.view());
         assert!(before.len() > 200);
         let (into, new) = (dir.path().join(name), ClusterId([7; 16]));
-        backup
-            .found(&into, &NewCluster::new(new, 1))
-            .expect("it is made");
+        backup.found(&into, &NewCluster::new(new, 1)).expect("it is made");
         let node = start(&into, new).await;
         assert_same(&applied(&node).await, &before);
         node.shutdown().await;

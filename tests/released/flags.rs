@@ -10,24 +10,11 @@ use std::path::Path;
 use crate::told::{promised, recording, run};
 
 /// Tried one after the other for what takes a value.
-const VALUES: &[&str] = &[
-    "1",
-    "a",
-    "a:1",
-    "1:a:1",
-    "none",
-    "trust",
-    "bash",
-    "2",
-    "a=b",
-    "2026-01-01T00:00:00Z",
-];
+const VALUES: &[&str] = &["1", "a", "a:1", "1:a:1", "none", "trust", "bash", "2", "a=b", "2026-01-01T00:00:00Z"];
 
 fn is_taken(line: &str) -> bool {
     let here = Path::new(".");
-    run(here, line.split(' ').chain(["--help"]))
-        .status
-        .success()
+    run(here, line.split(' ').chain(["--help"])).status.success()
 }
 
 /// The lines that are not taken. Starting the program costs the most, so one call tries many options of a command.
@@ -70,10 +57,7 @@ fn not_taken(lines: &BTreeSet<String>) -> Vec<&str> {
 }
 
 fn help(command: &str) -> String {
-    let args = command
-        .split(' ')
-        .filter(|arg| !arg.is_empty())
-        .chain(["--help"]);
+    let args = command.split(' ').filter(|arg| !arg.is_empty()).chain(["--help"]);
     String::from_utf8(run(Path::new("."), args).stdout).expect("UTF-8")
 }
 
@@ -118,12 +102,9 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
             }
             "Arguments:" => found.extend(value(&with(""), " ", entry)),
             "Options:" => {
-                let own = head
-                    .split([' ', '=', '[', ','])
-                    .filter(|word| word.starts_with("--"));
-                let also: Vec<_> = noted(entry, "aliases")
-                    .map(|name| format!("--{}", name.trim_start_matches('-')))
-                    .collect();
+                let own = head.split([' ', '=', '[', ',']).filter(|word| word.starts_with("--"));
+                let also: Vec<_> =
+                    noted(entry, "aliases").map(|name| format!("--{}", name.trim_start_matches('-'))).collect();
                 for flag in own.chain(also.iter().map(String::as_str)) {
                     if head.contains('<') {
                         found.extend(value(&with(flag), "=", entry));
@@ -132,8 +113,7 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
                     }
                 }
                 found.extend(
-                    noted(entry, "env")
-                        .map(|name| with(&format!("${}", name.split('=').next().unwrap_or(name)))),
+                    noted(entry, "env").map(|name| with(&format!("${}", name.split('=').next().unwrap_or(name)))),
                 );
             }
             _ => {}
@@ -144,11 +124,7 @@ fn explore(command: &str, found: &mut BTreeSet<String>) {
 /// With each value that the help names, or with one that is taken.
 fn value(before: &str, between: &str, entry: &str) -> Vec<String> {
     let mut named: Vec<&str> = noted(entry, "possible values").collect();
-    let listed = entry
-        .split("Possible values:")
-        .nth(1)
-        .unwrap_or_default()
-        .lines();
+    let listed = entry.split("Possible values:").nth(1).unwrap_or_default().lines();
     named.extend(listed.filter_map(|line| line.strip_prefix("- ")?.split(':').next()));
     let with = |value: &&str| format!("{before}{between}{value}").trim().to_owned();
     if !named.is_empty() {
@@ -175,12 +151,7 @@ fn released_commands_flags_and_variables_are_taken() {
 
 #[test]
 fn what_the_program_lacks_is_found_among_what_it_takes() {
-    let lacking = [
-        "no-such-command",
-        "status $NO_SUCH_VARIABLE",
-        "status --output=zzz",
-        "status --zzz",
-    ];
+    let lacking = ["no-such-command", "status $NO_SUCH_VARIABLE", "status --output=zzz", "status --zzz"];
     let taken = ["--help", "--json", "--output=text", "--version"];
     let mut lines = BTreeSet::from(lacking.map(str::to_owned));
     lines.extend(taken.map(|option| format!("status {option}")));

@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
-    IsCa, KeyIdMethod, KeyPair,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa, KeyIdMethod,
+    KeyPair,
 };
 
 use crate::common;
@@ -30,14 +30,8 @@ fn figures(text: &str) -> String {
         let labels = labels.split(',').filter_map(|label| label.split_once('='));
         let labels: Vec<_> = labels.map(|(label, _)| label).collect();
         let parts = ["_bucket", "_sum", "_count"].map(|part| name.strip_suffix(part));
-        let whole = parts
-            .into_iter()
-            .flatten()
-            .find(|whole| kinds.contains_key(whole));
-        let kind = kinds
-            .get(whole.unwrap_or(name))
-            .copied()
-            .unwrap_or_default();
+        let whole = parts.into_iter().flatten().find(|whole| kinds.contains_key(whole));
+        let kind = kinds.get(whole.unwrap_or(name)).copied().unwrap_or_default();
         all.insert(format!("{name}{{{}}} {kind}\n", labels.join(",")));
     }
     all.into_iter().collect()
@@ -93,9 +87,7 @@ fn a_cluster_answers_every_command_as_released() {
                 shown.then(String::new)
             })
         }
-        "figures" => until("figures", || {
-            get(port, "GET /metrics").map(|(_, text)| figures(&text))
-        }),
+        "figures" => until("figures", || get(port, "GET /metrics").map(|(_, text)| figures(&text))),
         // Node 1 appends the change before it notices that no other node answers any more.
         "without a majority" => until("an unknown outcome", || {
             let update = "members update 1 --priority 5 --timeout 2";
@@ -116,12 +108,7 @@ fn commands_without_a_cluster_answer_as_released() {
     let dir = tempfile::tempdir().expect("a directory");
     let day = "{\"RenewLease\":{\"service_id\":\"a\"}}\n";
     fs::write(dir.path().join("day.ndjson"), day).expect("written");
-    follow(
-        &promised("alone.txt"),
-        dir.path(),
-        &str::to_owned,
-        &mut |line| panic!("{line}"),
-    );
+    follow(&promised("alone.txt"), dir.path(), &str::to_owned, &mut |line| panic!("{line}"));
 }
 
 /// Writes the files that `company.toml` names.
@@ -170,10 +157,5 @@ fn settings_are_taken_as_released() {
     fs::copy(promised("units.toml"), site.path("units.toml")).expect("copied");
     fs::copy(promised("company.toml"), site.path("company.toml")).expect("copied");
     issue_as_a_company(&site).expect("issued");
-    follow(
-        &promised("settings.txt"),
-        site.dir.path(),
-        fill,
-        &mut |line| panic!("{line}"),
-    );
+    follow(&promised("settings.txt"), site.dir.path(), fill, &mut |line| panic!("{line}"));
 }

@@ -40,11 +40,7 @@ fn missing_fields(old: &MessageDescriptor, new: &DescriptorPool, missing: &mut V
     for old in old.fields() {
         let now = new.get_field(old.number()).map(|new| field(&new));
         if now.as_ref() != Some(&field(&old)) {
-            missing.push(format!(
-                "{name} {}: {}, now {now:?}",
-                old.number(),
-                field(&old)
-            ));
+            missing.push(format!("{name} {}: {}, now {now:?}", old.number(), field(&old)));
         }
     }
 }
@@ -56,8 +52,7 @@ fn released_calls_and_messages_are_there() {
     for (kept, now) in DESCRIPTORS {
         for (pool, path) in [(&mut old, promised(kept)), (&mut new, today.join(now))] {
             let bytes = fs::read(path).expect("a file");
-            pool.decode_file_descriptor_set(&*bytes)
-                .expect("descriptors");
+            pool.decode_file_descriptor_set(&*bytes).expect("descriptors");
         }
     }
     assert!(old.services().count() > 0);
@@ -81,8 +76,7 @@ fn compare(old: &DescriptorPool, new: &DescriptorPool) {
             }
         }
     }
-    old.all_messages()
-        .for_each(|message| missing_fields(&message, new, &mut missing));
+    old.all_messages().for_each(|message| missing_fields(&message, new, &mut missing));
     for old in old.all_enums() {
         let now = new.get_enum_by_name(old.full_name());
         for value in old.values() {
@@ -92,9 +86,5 @@ fn compare(old: &DescriptorPool, new: &DescriptorPool) {
             }
         }
     }
-    assert!(
-        missing.is_empty(),
-        "missing or changed:\n{}",
-        missing.join("\n")
-    );
+    assert!(missing.is_empty(), "missing or changed:\n{}", missing.join("\n"));
 }

@@ -1,8 +1,6 @@
 //! The program calls a service with a serde state as released.
 
-use conveyor_raft::grpc::{
-    EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, typed_queries,
-};
+use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, typed_queries};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{Cluster, InMemory, RaftConfig, RaftNode};
 
@@ -15,21 +13,15 @@ use crate::write_store::credentials;
 async fn a_service_answers_the_program_as_released() {
     let _guard = common::waiting_guard();
     let dir = tempfile::tempdir().expect("a directory");
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        pool_segments: 0,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log =
+        LogOptions { segment_bytes: 8 << 20, pool_segments: 0, allow_unsupported_fs: true, ..LogOptions::default() };
     let cluster = Cluster::single(dir.path().join("data"), credentials().expect("credentials"));
     let builder = RaftNode::builder(RaftConfig::default()).log(log);
     let node = builder.start(InMemory::<Store>::default(), cluster).await;
     let node = common::rest::watched(node.expect("it starts"));
     node.wait_until_leading().await.expect("it leads");
 
-    let options = EdgeOptions::new(EdgeSecurity::PlainUnix {
-        role: Role::Operator,
-    });
+    let options = EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Operator });
     let edge = EdgeBuilder::new(options)
         .deny_unknown_fields::<Store>()
         .serve_watches()
@@ -42,12 +34,7 @@ async fn a_service_answers_the_program_as_released() {
         )
         .expect("it serves");
 
-    follow(
-        &promised("service.txt"),
-        dir.path(),
-        &str::to_owned,
-        &mut |line| panic!("{line}"),
-    );
+    follow(&promised("service.txt"), dir.path(), &str::to_owned, &mut |line| panic!("{line}"));
     node.shutdown().await;
     edge.shutdown().await;
 }

@@ -87,15 +87,10 @@ async fn a_released_directory_and_backup_with_large_commands_go_on() {
         let machine = InMemory::<write_large::Texts>::default();
         let backup = verify_file(&file, machine, BackupLimits::default()).expect("it is whole");
         let restored = dir.path().join("restored");
-        let other = Credentials::from_secret(&secret().expect("a secret"), "restored", 1)
-            .expect("credentials");
+        let other = Credentials::from_secret(&secret().expect("a secret"), "restored", 1).expect("credentials");
         let founded = backup.found(&restored, &NewCluster::new(other.cluster(), 1));
         founded.expect("it is made");
-        let node = common::rest::watched(
-            write_large::start(&restored, other)
-                .await
-                .expect("it opens"),
-        );
+        let node = common::rest::watched(write_large::start(&restored, other).await.expect("it opens"));
         assert_has_large_commands(&node).await;
         node.shutdown().await;
     }
@@ -103,12 +98,7 @@ async fn a_released_directory_and_backup_with_large_commands_go_on() {
 
 async fn assert_has_large_commands(node: &RaftNode<InMemory<write_large::Texts>>) {
     let state = node.read(ReadConsistency::Linearizable).await;
-    let commands: Vec<_> = (1..=write_large::COMMANDS)
-        .map(write_large::command)
-        .collect();
-    assert!(
-        state.expect("it leads").view.0 == commands,
-        "the texts differ"
-    );
+    let commands: Vec<_> = (1..=write_large::COMMANDS).map(write_large::command).collect();
+    assert!(state.expect("it leads").view.0 == commands, "the texts differ");
     assert_eq!(node.status().feature_level, 4);
 }

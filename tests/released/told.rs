@@ -32,8 +32,8 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 
 /// The oldest first.
 const RELEASES: &[&str] = &[
-    "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7", "v0_1_8",
-    "v0_1_9", "v0_1_10", "v0_1_11",
+    "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7", "v0_1_8", "v0_1_9", "v0_1_10",
+    "v0_1_11",
 ];
 
 /// The directory of a release.
@@ -68,12 +68,7 @@ pub(crate) fn run<'a>(dir: &Path, args: impl IntoIterator<Item = &'a str>) -> Ou
 
 /// Makes the calls of a file in `dir`, with arguments as `fill` completes them. Lines that are no calls are for
 /// `other`, which returns what comes of them.
-pub(crate) fn follow(
-    path: &Path,
-    dir: &Path,
-    fill: &dyn Fn(&str) -> String,
-    other: &mut dyn FnMut(&str) -> String,
-) {
+pub(crate) fn follow(path: &Path, dir: &Path, fill: &dyn Fn(&str) -> String, other: &mut dyn FnMut(&str) -> String) {
     let text = fs::read_to_string(path).expect("it is kept");
     let (mut out, mut missing) = (Vec::new(), Vec::new());
     for block in text.trim_end().split("\n\n") {
@@ -90,10 +85,7 @@ pub(crate) fn follow(
         if recording() {
             // What was written before stays if it is told again: the rest is by chance.
             let again = |new: &&str| before.is_empty() || before.lines().any(|old| old == *new);
-            let lines: Vec<_> = [line]
-                .into_iter()
-                .chain(now.lines().filter(again))
-                .collect();
+            let lines: Vec<_> = [line].into_iter().chain(now.lines().filter(again)).collect();
             out.push(lines.join("\n"));
             continue;
         }
@@ -105,11 +97,7 @@ pub(crate) fn follow(
     if recording() {
         fs::write(path, out.join("\n\n") + "\n").expect("written");
     }
-    assert!(
-        missing.is_empty(),
-        "missing or changed since the release:\n\n{}",
-        missing.join("\n")
-    );
+    assert!(missing.is_empty(), "missing or changed since the release:\n\n{}", missing.join("\n"));
 }
 
 /// Exit code, and each JSON line or its shape.
@@ -118,23 +106,15 @@ fn told(output: &Output, values: bool) -> String {
     let text = String::from_utf8_lossy(&output.stdout);
     let all: Vec<Value> = match serde_json::from_str(&text) {
         Ok(one) => vec![one],
-        Err(_) => text
-            .lines()
-            .filter_map(|line| serde_json::from_str(line).ok())
-            .collect(),
+        Err(_) => text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect(),
     };
     if values {
         told.extend(all.iter().map(|value| format!("{value}\n")));
         return told;
     }
     let mut fields = BTreeMap::new();
-    all.iter()
-        .for_each(|value| shape(value, String::new(), &mut fields));
-    told.extend(
-        fields
-            .iter()
-            .map(|(field, kind)| format!("{field} {kind}\n")),
-    );
+    all.iter().for_each(|value| shape(value, String::new(), &mut fields));
+    told.extend(fields.iter().map(|(field, kind)| format!("{field} {kind}\n")));
     told
 }
 
@@ -153,9 +133,7 @@ fn shape(value: &Value, path: String, fields: &mut BTreeMap<String, &'static str
         *known = kind;
     }
     match value {
-        Value::Array(all) => all
-            .iter()
-            .for_each(|one| shape(one, format!("{path}[]"), fields)),
+        Value::Array(all) => all.iter().for_each(|one| shape(one, format!("{path}[]"), fields)),
         Value::Object(all) => {
             for (name, one) in all {
                 shape(one, format!("{path}.{name}"), fields);
@@ -168,14 +146,9 @@ fn shape(value: &Value, path: String, fields: &mut BTreeMap<String, &'static str
 /// The lines that nothing today stands for.
 fn lost<'a>(before: &'a str, now: &str) -> Vec<&'a str> {
     let is_there = |line: &&str| {
-        now.lines().any(|new| {
-            match (
-                serde_json::from_str::<Value>(line),
-                serde_json::from_str(new),
-            ) {
-                (Ok(old), Ok(new)) => covers(&new, &old),
-                _ => new == *line || same_field(new, line),
-            }
+        now.lines().any(|new| match (serde_json::from_str::<Value>(line), serde_json::from_str(new)) {
+            (Ok(old), Ok(new)) => covers(&new, &old),
+            _ => new == *line || same_field(new, line),
         })
     };
     before.lines().filter(|line| !is_there(line)).collect()
@@ -183,9 +156,7 @@ fn lost<'a>(before: &'a str, now: &str) -> Vec<&'a str> {
 
 /// A field that may be null says nothing of its kind when it is.
 fn same_field(new: &str, old: &str) -> bool {
-    let (Some((new, new_kind)), Some((old, old_kind))) =
-        (new.rsplit_once(' '), old.rsplit_once(' '))
-    else {
+    let (Some((new, new_kind)), Some((old, old_kind))) = (new.rsplit_once(' '), old.rsplit_once(' ')) else {
         return false;
     };
     new == old && old != "exit" && [new_kind, old_kind].contains(&"null")
@@ -195,8 +166,7 @@ fn same_field(new: &str, old: &str) -> bool {
 fn covers(new: &Value, old: &Value) -> bool {
     match (new, old) {
         (Value::Object(new), Value::Object(old)) => {
-            let has =
-                |(name, old): (&String, &Value)| new.get(name).is_some_and(|new| covers(new, old));
+            let has = |(name, old): (&String, &Value)| new.get(name).is_some_and(|new| covers(new, old));
             old.iter().all(has)
         }
         (Value::Array(new), Value::Array(old)) => {
@@ -210,25 +180,12 @@ fn covers(new: &Value, old: &Value) -> bool {
 fn what_is_gone_or_of_another_kind_is_told() {
     let object = |text: &str| {
         let mut fields = BTreeMap::new();
-        shape(
-            &serde_json::from_str(text).expect("JSON"),
-            String::new(),
-            &mut fields,
-        );
-        fields
-            .iter()
-            .map(|(field, kind)| format!("{field} {kind}\n"))
-            .collect::<String>()
+        shape(&serde_json::from_str(text).expect("JSON"), String::new(), &mut fields);
+        fields.iter().map(|(field, kind)| format!("{field} {kind}\n")).collect::<String>()
     };
     let old = object(r#"{"a": 1, "b": [{"c": null}, {"c": "x"}]}"#);
-    assert_eq!(
-        lost(&old, &object(r#"{"a": 1, "b": [{"c": "y", "d": 2}]}"#)),
-        [""; 0]
-    );
-    assert_eq!(
-        lost(&old, &object(r#"{"a": "1", "b": [{"c": null}]}"#)),
-        [".a number"]
-    );
+    assert_eq!(lost(&old, &object(r#"{"a": 1, "b": [{"c": "y", "d": 2}]}"#)), [""; 0]);
+    assert_eq!(lost(&old, &object(r#"{"a": "1", "b": [{"c": null}]}"#)), [".a number"]);
     assert_eq!(lost("exit 3", "exit 1"), ["exit 3"]);
     assert_eq!(lost(r#"{"a":[1,2]}"#, r#"{"a":[1,2],"b":3}"#), [""; 0]);
     assert_eq!(lost(r#"{"a":[1,2]}"#, r#"{"a":[1]}"#).len(), 1);

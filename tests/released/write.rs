@@ -17,8 +17,8 @@ use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::{ApplyContext, RouterResponse, json};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    BackupServiceImpl, Change, ChangeOptions, Cluster, InSession, ProposeError, ProposeOptions,
-    RaftConfig, RaftNode, RouterCommand, RouterStateMachine, SessionRefusal, StateMachine,
+    BackupServiceImpl, Change, ChangeOptions, Cluster, InSession, ProposeError, ProposeOptions, RaftConfig, RaftNode,
+    RouterCommand, RouterStateMachine, SessionRefusal, StateMachine,
 };
 
 type Done<T = ()> = Result<T, Box<dyn Error>>;
@@ -56,11 +56,7 @@ fn answers(commands: &str) -> Done<String> {
                 (at.index, at.term) = (at.index + 1, at.term + 1);
                 machine.begin_term(&at);
                 let digest = machine.digest();
-                writeln!(
-                    out,
-                    "{} {} {} leader - {digest:032x}",
-                    at.index, at.term, at.time_us
-                )?;
+                writeln!(out, "{} {} {} leader - {digest:032x}", at.index, at.term, at.time_us)?;
                 continue;
             }
             "due" => machine.due(at.time_us),
@@ -71,8 +67,7 @@ fn answers(commands: &str) -> Done<String> {
         let mut payload = Vec::new();
         RouterStateMachine::encode(&command, &mut payload)?;
         let answer = machine.apply(&at, RouterStateMachine::decode(&payload)?);
-        let answer =
-            RouterStateMachine::encode_response(&answer).ok_or("an answer without bytes")?;
+        let answer = RouterStateMachine::encode_response(&answer).ok_or("an answer without bytes")?;
         let (payload, digest) = (STANDARD.encode(payload), machine.digest());
         write!(out, "{} {} {} {payload} ", at.index, at.term, at.time_us)?;
         writeln!(out, "{} {digest:032x}", STANDARD.encode(answer))?;
@@ -81,11 +76,7 @@ fn answers(commands: &str) -> Done<String> {
 }
 
 fn context() -> ApplyContext {
-    ApplyContext {
-        index: 0,
-        term: 1,
-        time_us: 0,
-    }
+    ApplyContext { index: 0, term: 1, time_us: 0 }
 }
 
 /// Leaves the directories `killed` of a leader that was killed while commands came, and `stopped` of a follower
@@ -125,43 +116,22 @@ async fn cluster(commands: &str, dir: &Path) -> Done {
     // Behind the snapshot, too, the log goes on in another segment.
     fill(&leader).await?;
     back_up(&leader, dir).await?;
-    follower
-        .wait_applied(leader.applied_index(), Duration::from_secs(30))
-        .await?;
+    follower.wait_applied(leader.applied_index(), Duration::from_secs(30)).await?;
     follower.shutdown().await;
     // A node that goes on with this directory looks for no other.
-    leader
-        .change_members(vec![Change::Remove(2)], ChangeOptions::default())
-        .await?;
+    leader.change_members(vec![Change::Remove(2)], ChangeOptions::default()).await?;
 
     let mut said = String::new();
     for (at, command) in clients {
-        let again = leader
-            .propose_in(at, command.clone(), ProposeOptions::default())
-            .await;
+        let again = leader.propose_in(at, command.clone(), ProposeOptions::default()).await;
         let command = serde_json::to_string(&command)?;
-        writeln!(
-            said,
-            "{} {} {} {} {command}",
-            at.session,
-            at.seq,
-            at.floor,
-            fate(&again)
-        )?;
+        writeln!(said, "{} {} {} {} {command}", at.session, at.seq, at.floor, fate(&again))?;
     }
     fs::write(dir.join("sessions"), said)?;
-    let under_way: Vec<_> = (0..200)
-        .map(|number| {
-            leader.submit(
-                service(&format!("lost-{number}")),
-                ProposeOptions::default(),
-            )
-        })
-        .collect();
+    let under_way: Vec<_> =
+        (0..200).map(|number| leader.submit(service(&format!("lost-{number}")), ProposeOptions::default())).collect();
     // Some are committed by now, others are not.
-    leader
-        .wait_applied(leader.applied_index() + 20, Duration::from_secs(30))
-        .await?;
+    leader.wait_applied(leader.applied_index() + 20, Duration::from_secs(30)).await?;
     drop(under_way);
     std::process::abort()
 }
@@ -176,21 +146,10 @@ async fn propose_all(leader: &RaftNode, lines: impl Iterator<Item = &str>) -> Do
 }
 
 async fn start(id: u64, cluster: Cluster) -> Done<RaftNode> {
-    let config = RaftConfig {
-        node_id: id,
-        ..RaftConfig::default()
-    };
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        pool_segments: 0,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 10,
-        keep_for_peers_entries: 10,
-        ..SnapshotOptions::default()
-    };
+    let config = RaftConfig { node_id: id, ..RaftConfig::default() };
+    let log =
+        LogOptions { segment_bytes: 8 << 20, pool_segments: 0, allow_unsupported_fs: true, ..LogOptions::default() };
+    let snapshots = SnapshotOptions { keep_tail_entries: 10, keep_for_peers_entries: 10, ..SnapshotOptions::default() };
     let node = RaftNode::builder(config).log(log).snapshots(snapshots);
     Ok(node.start(RouterStateMachine::new(), cluster).await?)
 }
@@ -215,9 +174,7 @@ async fn fill(leader: &RaftNode) -> Done {
             config: vec![0; 1 << 20],
         };
         leader.propose(create).await?;
-        leader
-            .propose(RouterCommand::DeletePipeline { pipeline_id })
-            .await?;
+        leader.propose(RouterCommand::DeletePipeline { pipeline_id }).await?;
     }
     Ok(())
 }
@@ -232,9 +189,7 @@ async fn changed(leader: &RaftNode, follower: &RaftNode) -> Done {
         }
     };
     let options = ChangeOptions::default();
-    leader
-        .change_members(vec![Change::AddVoter(new)], options)
-        .await?;
+    leader.change_members(vec![Change::AddVoter(new)], options).await?;
     let votes = |node: &RaftNode| {
         let members = node.committed_membership();
         members.is_some_and(|(_, all)| all.incoming.len() == 2 && all.outgoing.is_empty())
@@ -242,9 +197,7 @@ async fn changed(leader: &RaftNode, follower: &RaftNode) -> Done {
     while !votes(leader) || !votes(follower) {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    leader
-        .change_members(vec![Change::Demote(2)], options)
-        .await?;
+    leader.change_members(vec![Change::Demote(2)], options).await?;
     Ok(())
 }
 
@@ -254,11 +207,7 @@ async fn sessions(leader: &RaftNode) -> Done<Vec<(InSession, RouterCommand)>> {
     let open = leader.open_session(options).await?;
     let closed = leader.open_session(options).await?;
     let raised = leader.open_session(options).await?;
-    let at = |session, seq, floor| InSession {
-        session,
-        seq,
-        floor,
-    };
+    let at = |session, seq, floor| InSession { session, seq, floor };
     let refused = || RouterCommand::deregister_service("nowhere");
     // More answers than a session keeps.
     let many = (1..=200).map(|seq| (at(open, seq, 1), service(&format!("session-{seq:03}"))));
@@ -294,11 +243,7 @@ pub(crate) fn fate(result: &Result<RouterResponse, ProposeError>) -> String {
 
 async fn back_up(leader: &RaftNode, dir: &Path) -> Done {
     let backups = BackupServiceImpl::new(leader.clone(), BackupOptions::new(dir.join("backups")))?;
-    for (id, how) in [
-        ("plain", Compression::None),
-        ("gzip", Compression::Gzip),
-        ("zstd", Compression::Zstd),
-    ] {
+    for (id, how) in [("plain", Compression::None), ("gzip", Compression::Gzip), ("zstd", Compression::Zstd)] {
         backups.create(Some(id.parse()?), how).await?;
     }
     Ok(())

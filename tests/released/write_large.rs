@@ -8,13 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use conveyor_raft::grpc::{
-    BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket,
-};
+use conveyor_raft::grpc::{BackupOptions, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket};
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    ApplyContext, Cluster, Credentials, InMemory, InSession, ProposeOptions, RaftConfig, RaftNode,
-    SerdeStateMachine,
+    ApplyContext, Cluster, Credentials, InMemory, InSession, ProposeOptions, RaftConfig, RaftNode, SerdeStateMachine,
 };
 use serde::{Deserialize, Serialize};
 
@@ -44,12 +41,8 @@ pub(crate) fn command(seq: usize) -> String {
 
 /// Starts the only member of a cluster, with its log in `dir`.
 pub(crate) async fn start(dir: &Path, credentials: Credentials) -> Done<Node> {
-    let log = LogOptions {
-        segment_bytes: 33 << 20,
-        pool_segments: 0,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log =
+        LogOptions { segment_bytes: 33 << 20, pool_segments: 0, allow_unsupported_fs: true, ..LogOptions::default() };
     let cluster = Cluster::single(dir, credentials);
     let builder = RaftNode::builder(RaftConfig::default()).log(log);
     let builder = builder.large_commands(true);
@@ -60,11 +53,7 @@ pub(crate) async fn start(dir: &Path, credentials: Credentials) -> Done<Node> {
 
 /// Sends command `seq` of the session.
 pub(crate) async fn send(node: &Node, session: u64, seq: usize) -> Done<usize> {
-    let at = InSession {
-        session,
-        seq: seq as u64,
-        floor: 1,
-    };
+    let at = InSession { session, seq: seq as u64, floor: 1 };
     let options = ProposeOptions::default();
     Ok(node.propose_in(at, command(seq), options).await?)
 }

@@ -13,8 +13,7 @@ use std::time::Duration;
 use conveyor_raft::state_machine::Changes;
 use conveyor_raft::wal::LogOptions;
 use conveyor_raft::{
-    ApplyContext, Cluster, InMemory, InSession, ProposeOptions, RaftConfig, RaftNode,
-    SerdeStateMachine, StateMachine,
+    ApplyContext, Cluster, InMemory, InSession, ProposeOptions, RaftConfig, RaftNode, SerdeStateMachine, StateMachine,
 };
 use serde::{Deserialize, Serialize};
 
@@ -63,10 +62,7 @@ pub(crate) fn commands() -> Vec<Shape> {
         Shape::Unit,
         Shape::Text("größer".to_owned()),
         Shape::Numbers(-1, u64::MAX, i128::MIN, 0.1),
-        Shape::Fields {
-            at: Ipv4Addr::LOCALHOST,
-            flag: None,
-        },
+        Shape::Fields { at: Ipv4Addr::LOCALHOST, flag: None },
         Shape::Map([((1, 'é'), vec![0, 200])].into()),
     ];
     [half.clone(), half].concat()
@@ -85,12 +81,8 @@ pub(crate) fn encoded(state: &Shapes) -> Done<Vec<u8>> {
 
 /// Starts the only member of a cluster, with its log in `dir`.
 pub(crate) async fn start(dir: &Path) -> Done<Node> {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        pool_segments: 0,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let log =
+        LogOptions { segment_bytes: 8 << 20, pool_segments: 0, allow_unsupported_fs: true, ..LogOptions::default() };
     let cluster = Cluster::single(dir.join("log"), crate::write_store::credentials()?);
     let builder = RaftNode::builder(RaftConfig::default()).log(log);
     let node = builder.start(InMemory::default(), cluster).await?;
@@ -100,11 +92,7 @@ pub(crate) async fn start(dir: &Path) -> Done<Node> {
 
 /// Sends command `seq` of the session, counted from 1.
 pub(crate) async fn send(node: &Node, session: u64, seq: usize) -> Done<usize> {
-    let at = InSession {
-        session,
-        seq: seq as u64,
-        floor: 1,
-    };
+    let at = InSession { session, seq: seq as u64, floor: 1 };
     let (command, options) = (commands().swap_remove(seq - 1), ProposeOptions::default());
     Ok(node.propose_in(at, command, options).await?)
 }

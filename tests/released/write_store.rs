@@ -13,9 +13,7 @@ use conveyor_raft::quic::certs::ClusterCa;
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::state_machine::StoreError;
 use conveyor_raft::wal::LogOptions;
-use conveyor_raft::{
-    Cluster, Credentials, InSession, OnDisk, ProposeOptions, RaftConfig, RaftNode,
-};
+use conveyor_raft::{Cluster, Credentials, InSession, OnDisk, ProposeOptions, RaftConfig, RaftNode};
 
 use crate::disk::{Map, Put};
 
@@ -57,16 +55,9 @@ pub(crate) fn credentials() -> Done<Credentials> {
 
 /// Starts the only member of a cluster, with its log and its store in `dir`.
 pub(crate) async fn start(dir: &Path) -> Done<RaftNode<OnDisk<Map>>> {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        pool_segments: 0,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
-    let snapshots = SnapshotOptions {
-        keep_tail_entries: 10,
-        ..SnapshotOptions::default()
-    };
+    let log =
+        LogOptions { segment_bytes: 8 << 20, pool_segments: 0, allow_unsupported_fs: true, ..LogOptions::default() };
+    let snapshots = SnapshotOptions { keep_tail_entries: 10, ..SnapshotOptions::default() };
     let map = OnDisk::new(Map::open(&dir.join("map.redb"))?)?;
     let cluster = Cluster::single(dir.join("log"), credentials()?);
     let builder = RaftNode::builder(RaftConfig::default()).log(log);
@@ -77,11 +68,7 @@ pub(crate) async fn start(dir: &Path) -> Done<RaftNode<OnDisk<Map>>> {
 
 /// Sends command `seq` of the session. The response says whether its key was new.
 pub(crate) async fn put(node: &RaftNode<OnDisk<Map>>, session: u64, seq: u64) -> Done<bool> {
-    let at = InSession {
-        session,
-        seq,
-        floor: 1,
-    };
+    let at = InSession { session, seq, floor: 1 };
     let put = Put(format!("key-{seq}").into(), format!("value-{seq}").into());
     Ok(node.propose_in(at, put, ProposeOptions::default()).await?)
 }

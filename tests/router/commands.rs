@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::support::Router;
 use conveyor_raft::router::{
-    CommandOutput, Deregistered, EventTime, Health, Id, Outcome, Rejection, RouterCommand,
-    ServiceFilter, SidecarPipeline,
+    CommandOutput, Deregistered, EventTime, Health, Id, Outcome, Rejection, RouterCommand, ServiceFilter,
+    SidecarPipeline,
 };
 use conveyor_raft::state_machine::StateMachine;
 
@@ -14,10 +14,7 @@ fn ids(names: &[&str]) -> Vec<Id> {
 }
 
 fn not_found(kind: &'static str, id: &str) -> Rejection {
-    Rejection::NotFound {
-        kind,
-        id: id.into(),
-    }
+    Rejection::NotFound { kind, id: id.into() }
 }
 
 #[test]
@@ -26,30 +23,15 @@ fn one_line_of_each_command_is_applied() {
     let mut names = BTreeSet::new();
     for line in include_str!("lines.ndjson").lines() {
         let outcome = router.line(line);
-        assert!(
-            !matches!(outcome, Outcome::Rejected(_)),
-            "{line}: {outcome:?}"
-        );
+        assert!(!matches!(outcome, Outcome::Rejected(_)), "{line}: {outcome:?}");
         names.insert(line.split('"').nth(1).expect("a name").to_owned());
     }
     assert_eq!(names.len(), 25);
     let state = router.state();
-    assert_eq!(
-        state.services.len() + state.sidecars.len() + state.pipelines.len(),
-        0
-    );
+    assert_eq!(state.services.len() + state.sidecars.len() + state.pipelines.len(), 0);
     assert_eq!(state.groups["mask"].generation, 3);
-    assert_eq!(
-        state.source_offset("orders", 3).expect("there").offset,
-        88_121
-    );
-    assert_eq!(
-        state
-            .group_offset("mask", "orders", 0)
-            .expect("there")
-            .offset,
-        7
-    );
+    assert_eq!(state.source_offset("orders", 3).expect("there").offset, 88_121);
+    assert_eq!(state.group_offset("mask", "orders", 0).expect("there").offset, 7);
 }
 
 const SIDECAR: &str = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","services":[{"service_name":"orders","service_type":"source","local_endpoint":"l:1"},{"service_name":"lake","local_endpoint":"l:2"}]}}"#;
@@ -58,27 +40,16 @@ const SIDECAR: &str = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a
 fn services_are_registered_renewed_and_removed() {
     let mut router = Router::new();
     let line = r#"{"RegisterService":{"service_id":"s","service_type":"sink","endpoint":"e:1"}}"#;
-    let registered = |lease_ms, revision, replaced| CommandOutput::ServiceRegistered {
-        lease_ms,
-        revision,
-        replaced,
-    };
+    let registered = |lease_ms, revision, replaced| CommandOutput::ServiceRegistered { lease_ms, revision, replaced };
     assert_eq!(router.applied(line), registered(30_000, 1, false));
     let first = router.state().time_ms();
     assert_eq!(router.state().services["s"].service_name, "s");
 
     router.seconds_pass(5);
-    let health =
-        |word| format!(r#"{{"UpdateServiceHealth":{{"service_id":"s","health":"{word}"}}}}"#);
+    let health = |word| format!(r#"{{"UpdateServiceHealth":{{"service_id":"s","health":"{word}"}}}}"#);
     let previous = |previous| CommandOutput::Health { previous };
-    assert_eq!(
-        router.applied(&health("degraded")),
-        previous(Health::Healthy)
-    );
-    assert_eq!(
-        router.unchanged(&health("degraded")),
-        previous(Health::Degraded)
-    );
+    assert_eq!(router.applied(&health("degraded")), previous(Health::Healthy));
+    assert_eq!(router.unchanged(&health("degraded")), previous(Health::Degraded));
 
     // The same fields: lease and health are set anew all the same.
     assert_eq!(router.unchanged(line), registered(30_000, 4, true));
@@ -87,33 +58,23 @@ fn services_are_registered_renewed_and_removed() {
     assert_eq!(service.lease.last_heartbeat_ms, first + 5000);
     assert_eq!(router.unchanged(line), registered(30_000, 4, true));
 
-    let other = line
-        .replace("e:1", "e:2")
-        .replace("\"endpoint\"", "\"lease_ms\":0,\"endpoint\"");
+    let other = line.replace("e:1", "e:2").replace("\"endpoint\"", "\"lease_ms\":0,\"endpoint\"");
     assert_eq!(router.applied(&other), registered(0, 6, true));
     assert_eq!(router.state().services["s"].registered_at_ms, first);
     let renew = r#"{"RenewLease":{"service_id":"s"}}"#;
-    let renewed = |lease_ms, expires_at_ms| CommandOutput::LeaseRenewed {
-        lease_ms,
-        expires_at_ms,
-    };
+    let renewed = |lease_ms, expires_at_ms| CommandOutput::LeaseRenewed { lease_ms, expires_at_ms };
     assert_eq!(router.applied(renew), renewed(0, None));
     router.applied(line);
     assert_eq!(router.applied(renew), renewed(30_000, Some(first + 35_000)));
 
     let gone = r#"{"DeregisterService":{"service_id":"s"}}"#;
-    let left = |groups: &[&str]| CommandOutput::ServiceDeregistered {
-        groups: ids(groups),
-    };
+    let left = |groups: &[&str]| CommandOutput::ServiceDeregistered { groups: ids(groups) };
     router.applied(r#"{"JoinGroup":{"service_id":"s","group_id":"g","stage_id":"x"}}"#);
     assert_eq!(router.applied(gone), left(&["g"]));
     assert_eq!(router.unchanged(gone), left(&[]));
     assert_eq!(router.state().groups["g"].generation, 2);
     assert_eq!(router.rejected(renew), not_found("service", "s"));
-    assert_eq!(
-        router.rejected(&health("healthy")),
-        not_found("service", "s")
-    );
+    assert_eq!(router.rejected(&health("healthy")), not_found("service", "s"));
     let bound = line.replace("\"endpoint\"", "\"sidecar_id\":\"none\",\"endpoint\"");
     assert_eq!(router.rejected(&bound), not_found("sidecar", "none"));
 }
@@ -124,9 +85,7 @@ fn pipelines_have_versions() {
     let version = |version| CommandOutput::Pipeline { version };
     let create = r#"{"CreatePipeline":{"pipeline_id":"p","config":"one"}}"#;
     let update = |config, expected| {
-        format!(
-            r#"{{"UpdatePipeline":{{"pipeline_id":"p","config":"{config}","expected_version":{expected}}}}}"#
-        )
+        format!(r#"{{"UpdatePipeline":{{"pipeline_id":"p","config":"{config}","expected_version":{expected}}}}}"#)
     };
     let enable = r#"{"EnablePipeline":{"pipeline_id":"p"}}"#;
     let disable = r#"{"DisablePipeline":{"pipeline_id":"p"}}"#;
@@ -137,10 +96,7 @@ fn pipelines_have_versions() {
     assert_eq!(router.applied(create), version(1));
     assert_eq!(router.unchanged(create), version(1));
     let other = create.replace("one", "two");
-    assert_eq!(
-        router.rejected(&other),
-        Rejection::AlreadyExists { version: 1 }
-    );
+    assert_eq!(router.rejected(&other), Rejection::AlreadyExists { version: 1 });
     assert_eq!(router.applied(&update("two", 1)), version(2));
     assert_eq!(router.unchanged(&update("two", 1)), version(2), "a repeat");
     let mismatch = Rejection::VersionMismatch { current: 2 };
@@ -151,11 +107,8 @@ fn pipelines_have_versions() {
     assert_eq!(router.applied(disable), version(2));
     assert_eq!(router.unchanged(disable), version(2));
     router.applied(SIDECAR);
-    router
-        .applied(r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","stages":["x"]}}"#);
-    let deleted = |sidecars: &[&str]| CommandOutput::PipelineDeleted {
-        sidecars: ids(sidecars),
-    };
+    router.applied(r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","stages":["x"]}}"#);
+    let deleted = |sidecars: &[&str]| CommandOutput::PipelineDeleted { sidecars: ids(sidecars) };
     assert_eq!(router.applied(delete), deleted(&["shop/a"]));
     assert_eq!(router.state().assignments("shop/a").count(), 0);
     assert_eq!(router.unchanged(delete), deleted(&[]));
@@ -164,18 +117,12 @@ fn pipelines_have_versions() {
 #[test]
 fn offsets_decrease_only_by_a_rewind() {
     let mut router = Router::new();
-    let commit = |offset, more| {
-        format!(
-            r#"{{"CommitSourceOffset":{{"source_id":"s","partition":0,"offset":{offset}{more}}}}}"#
-        )
-    };
+    let commit =
+        |offset, more| format!(r#"{{"CommitSourceOffset":{{"source_id":"s","partition":0,"offset":{offset}{more}}}}}"#);
     let current = |current| CommandOutput::Offset { current };
     assert_eq!(router.applied(&commit(5, "")), current(5));
     assert_eq!(router.unchanged(&commit(5, "")), current(5));
-    assert_eq!(
-        router.rejected(&commit(4, "")),
-        Rejection::Behind { current: 5 }
-    );
+    assert_eq!(router.rejected(&commit(4, "")), Rejection::Behind { current: 5 });
     assert_eq!(router.applied(&commit(4, ",\"rewind\":true")), current(4));
     assert_eq!(router.applied(&commit(6, "")), current(6));
     let offsets: Vec<_> = router.state().source_offsets("s", Some(1)).collect();
@@ -187,38 +134,21 @@ fn a_source_has_the_watermark_of_its_slowest_partition() {
     let mut router = Router::new();
     let mut advance = |partition: u32, position: u64, seconds: Option<i64>| {
         let event_time = seconds.map(|seconds| EventTime { seconds, nanos: 0 });
-        let command = RouterCommand::AdvanceWatermark {
-            source_id: "s".into(),
-            partition,
-            position,
-            event_time,
-        };
+        let command = RouterCommand::AdvanceWatermark { source_id: "s".into(), partition, position, event_time };
         match router.apply(command) {
-            Outcome::Applied(CommandOutput::Watermark { own, global }) => {
-                Ok((own.position, global.partition))
-            }
-            Outcome::Unchanged(CommandOutput::Watermark { own, global }) => {
-                Err(Some((own.position, global.partition)))
-            }
+            Outcome::Applied(CommandOutput::Watermark { own, global }) => Ok((own.position, global.partition)),
+            Outcome::Unchanged(CommandOutput::Watermark { own, global }) => Err(Some((own.position, global.partition))),
             Outcome::Rejected(Rejection::Behind { .. }) => Err(None),
             other => panic!("{other:?}"),
         }
     };
     assert_eq!(advance(3, 10, Some(100)), Ok((10, 3)));
     assert_eq!(advance(1, 10, Some(50)), Ok((10, 1)));
-    assert_eq!(
-        advance(2, 10, Some(50)),
-        Ok((10, 1)),
-        "the least partition of equals"
-    );
+    assert_eq!(advance(2, 10, Some(50)), Ok((10, 1)), "the least partition of equals");
     assert_eq!(advance(4, 1, None), Ok((1, 4)), "none is the slowest");
     assert_eq!(advance(4, 0, Some(500)), Err(None), "behind by position");
     assert_eq!(advance(4, 1, Some(500)), Ok((1, 1)));
-    assert_eq!(
-        advance(1, 11, Some(40)),
-        Ok((11, 1)),
-        "event time stays at 50"
-    );
+    assert_eq!(advance(1, 11, Some(40)), Ok((11, 1)), "event time stays at 50");
     assert_eq!(advance(1, 11, Some(40)), Err(Some((11, 1))));
     assert_eq!(advance(1, 11, Some(60)), Ok((11, 2)));
     let global = router.state().global_watermark("s").expect("there");
@@ -229,13 +159,7 @@ fn a_source_has_the_watermark_of_its_slowest_partition() {
     let marks: Vec<_> = router.state().watermarks("a", None).collect();
     assert_eq!(marks.len(), 1);
     assert_eq!(marks[0].partition, 7);
-    assert_eq!(
-        router
-            .state()
-            .global_watermark("a")
-            .map(|mark| mark.partition),
-        Some(7)
-    );
+    assert_eq!(router.state().global_watermark("a").map(|mark| mark.partition), Some(7));
     assert_eq!(router.state().global_watermark("b"), None);
 }
 
@@ -247,10 +171,7 @@ fn plural_commands_list_stale_partitions() {
     let CommandOutput::SourceReported { behind, global } = answer else {
         panic!("{answer:?}");
     };
-    let behind: Vec<_> = behind
-        .iter()
-        .map(|each| (each.partition, each.watermark, each.current))
-        .collect();
+    let behind: Vec<_> = behind.iter().map(|each| (each.partition, each.watermark, each.current)).collect();
     assert_eq!(behind, [(0, false, 5), (0, true, 5)]);
     assert_eq!(global.expect("there").partition, 0);
     router.unchanged(r#"{"ReportSource":{"source_id":"s","offsets":{"0":5,"1":7}}}"#);
@@ -266,11 +187,7 @@ fn a_checkpoint_keeps_the_offsets_of_five_partitions() {
     let checkpoint = &router.state().checkpoints.service_checkpoints["s"];
     assert_eq!(checkpoint.source_offsets["o"].len(), 5);
     assert_eq!(checkpoint.data, [0, 1, 2]);
-    assert_eq!(
-        router.state().source_offsets("o", None).count(),
-        0,
-        "not merged"
-    );
+    assert_eq!(router.state().source_offsets("o", None).count(), 0, "not merged");
     router.applied(&line.replace("\"c\"", "\"d\""));
     assert_eq!(router.state().checkpoints.service_checkpoints.len(), 1);
 }
@@ -280,9 +197,7 @@ fn group_of_two(router: &mut Router) {
         router.applied(&format!(
             r#"{{"RegisterService":{{"service_id":"{service}","service_type":"transform","endpoint":"e"}}}}"#
         ));
-        router.applied(&format!(
-            r#"{{"JoinGroup":{{"service_id":"{service}","group_id":"g","stage_id":"x"}}}}"#
-        ));
+        router.applied(&format!(r#"{{"JoinGroup":{{"service_id":"{service}","group_id":"g","stage_id":"x"}}}}"#));
     }
 }
 
@@ -292,8 +207,7 @@ fn commit(service: &str, generation: u64, offset: u64) -> String {
     )
 }
 
-const UNFENCED: &str =
-    r#"{"CommitGroupOffset":{"group_id":"g","source_id":"s","partition":1,"offset":1}}"#;
+const UNFENCED: &str = r#"{"CommitGroupOffset":{"group_id":"g","source_id":"s","partition":1,"offset":1}}"#;
 
 #[test]
 fn a_moved_partition_fences_its_former_owner() {
@@ -302,43 +216,25 @@ fn a_moved_partition_fences_its_former_owner() {
     group_of_two(&mut router);
     router.applied(UNFENCED);
     let assign = |to: &str, generation: u64| {
-        format!(
-            r#"{{"AssignPartitions":{{"group_id":"g","assignments":{{"{to}":[2,1]}},"generation":{generation}}}}}"#
-        )
+        format!(r#"{{"AssignPartitions":{{"group_id":"g","assignments":{{"{to}":[2,1]}},"generation":{generation}}}}}"#)
     };
     let generation = |generation| CommandOutput::Generation { generation };
     let stale = |current| Rejection::StaleGeneration { current };
     assert_eq!(router.rejected(&assign("a", 2)), stale(2));
     assert_eq!(router.applied(&assign("a", 3)), generation(3));
     assert_eq!(router.unchanged(&assign("a", 3)), generation(3));
-    assert_eq!(
-        router.rejected(&assign("b", 3)),
-        stale(3),
-        "the second assigner"
-    );
+    assert_eq!(router.rejected(&assign("b", 3)), stale(3), "the second assigner");
     let required = Rejection::FenceRequired { current: 3 };
     assert_eq!(router.rejected(UNFENCED), required);
     router.applied(&commit("a", 3, 10));
     router.unchanged(&commit("a", 3, 10));
-    assert_eq!(
-        router.rejected(&commit("a", 3, 9)),
-        Rejection::Behind { current: 10 }
-    );
-    let owner = |owner: &str| Rejection::NotOwner {
-        partition: 1,
-        owner: Some(owner.into()),
-    };
+    assert_eq!(router.rejected(&commit("a", 3, 9)), Rejection::Behind { current: 10 });
+    let owner = |owner: &str| Rejection::NotOwner { partition: 1, owner: Some(owner.into()) };
     assert_eq!(router.rejected(&commit("b", 3, 11)), owner("a"));
     // A join alone fences no member.
-    router.applied(
-        r#"{"RegisterService":{"service_id":"c","service_type":"transform","endpoint":"e"}}"#,
-    );
+    router.applied(r#"{"RegisterService":{"service_id":"c","service_type":"transform","endpoint":"e"}}"#);
     let join = r#"{"JoinGroup":{"service_id":"c","group_id":"g","stage_id":"x"}}"#;
-    let joined = CommandOutput::GroupJoined {
-        generation: 4,
-        members: ids(&["a", "b", "c"]),
-        partitions: Vec::new(),
-    };
+    let joined = CommandOutput::GroupJoined { generation: 4, members: ids(&["a", "b", "c"]), partitions: Vec::new() };
     assert_eq!(router.applied(join), joined);
     assert_eq!(router.unchanged(join), joined);
     router.applied(&commit("a", 3, 11));
@@ -352,15 +248,9 @@ fn a_moved_partition_fences_its_former_owner() {
     let leave = r#"{"LeaveGroup":{"service_id":"b","group_id":"g"}}"#;
     assert_eq!(router.applied(leave), generation(6));
     assert_eq!(router.unchanged(leave), generation(6));
-    let not_owner = Rejection::NotOwner {
-        partition: 1,
-        owner: None,
-    };
+    let not_owner = Rejection::NotOwner { partition: 1, owner: None };
     assert_eq!(router.rejected(&commit("b", 6, 14)), not_owner);
-    assert_eq!(
-        router.rejected(&assign("b", 7)),
-        Rejection::NotMember { id: "b".into() }
-    );
+    assert_eq!(router.rejected(&assign("b", 7)), Rejection::NotMember { id: "b".into() });
 }
 
 #[test]
@@ -369,16 +259,10 @@ fn invalid_group_commands_are_rejected() {
     let join = r#"{"JoinGroup":{"service_id":"a","group_id":"g","stage_id":"y"}}"#;
     assert_eq!(router.rejected(join), not_found("service", "a"));
     group_of_two(&mut router);
-    let other_stage = Rejection::StageMismatch {
-        current: "x".into(),
-    };
+    let other_stage = Rejection::StageMismatch { current: "x".into() };
     assert_eq!(router.rejected(join), other_stage);
-    let twice =
-        r#"{"AssignPartitions":{"group_id":"g","assignments":{"a":[1],"b":[1]},"generation":3}}"#;
-    let duplicate = Rejection::Duplicate {
-        kind: "partition",
-        id: "1".into(),
-    };
+    let twice = r#"{"AssignPartitions":{"group_id":"g","assignments":{"a":[1],"b":[1]},"generation":3}}"#;
+    let duplicate = Rejection::Duplicate { kind: "partition", id: "1".into() };
     assert_eq!(router.rejected(twice), duplicate);
     let nowhere = twice.replace("\"g\"", "\"h\"");
     assert_eq!(router.rejected(&nowhere), not_found("group", "h"));
@@ -399,11 +283,7 @@ fn invalid_group_commands_are_rejected() {
     );
     router.applied(r#"{"LeaveGroup":{"service_id":"a","group_id":"g"}}"#);
     router.applied(r#"{"LeaveGroup":{"service_id":"b","group_id":"g"}}"#);
-    assert_eq!(
-        router.state().groups["g"].generation,
-        4,
-        "an empty group stays"
-    );
+    assert_eq!(router.state().groups["g"].generation, 4, "an empty group stays");
     router.unchanged(r#"{"LeaveGroup":{"service_id":"b","group_id":"h"}}"#);
 }
 
@@ -411,20 +291,13 @@ fn invalid_group_commands_are_rejected() {
 fn one_fence_applies_to_a_whole_plural_commit() {
     let mut router = Router::new();
     group_of_two(&mut router);
-    router.applied(
-        r#"{"AssignPartitions":{"group_id":"g","assignments":{"a":[0,1],"b":[2]},"generation":3}}"#,
-    );
+    router.applied(r#"{"AssignPartitions":{"group_id":"g","assignments":{"a":[0,1],"b":[2]},"generation":3}}"#);
     let commit = |offsets: &str| {
-        format!(
-            r#"{{"CommitGroupOffsets":{{"group_id":"g","service_id":"a","generation":3,"offsets":{offsets}}}}}"#
-        )
+        format!(r#"{{"CommitGroupOffsets":{{"group_id":"g","service_id":"a","generation":3,"offsets":{offsets}}}}}"#)
     };
     router.applied(&commit(r#"{"s":{"0":5,"1":5},"t":{"1":2}}"#));
     let rejection = router.rejected(&commit(r#"{"s":{"0":6,"2":6}}"#));
-    assert!(matches!(
-        rejection,
-        Rejection::NotOwner { partition: 2, .. }
-    ));
+    assert!(matches!(rejection, Rejection::NotOwner { partition: 2, .. }));
     let answer = router.applied(&commit(r#"{"s":{"0":4,"1":6}}"#));
     let CommandOutput::GroupOffsets { behind } = answer else {
         panic!("{answer:?}");
@@ -436,10 +309,7 @@ fn one_fence_applies_to_a_whole_plural_commit() {
         .group_offsets("g", None)
         .map(|(source, partition, offset)| (source.to_string(), partition, offset.offset))
         .collect();
-    assert_eq!(
-        all,
-        [("s".into(), 0, 5), ("s".into(), 1, 6), ("t".into(), 1, 2)]
-    );
+    assert_eq!(all, [("s".into(), 0, 5), ("s".into(), 1, 6), ("t".into(), 1, 2)]);
     assert_eq!(router.state().group_offsets("g", Some("t")).count(), 1);
 }
 
@@ -458,54 +328,27 @@ fn removing_a_sidecar_removes_its_services_and_assignments() {
             r#"{{"AssignPipeline":{{"pipeline_id":"p","sidecar_id":"{sidecar}","stages":[{{"stage_id":"1","target":{{"Remote":{{"sidecar_id":"{target}","endpoint":"e"}}}}}}]}}}}"#
         )
     };
-    let assigned = |revision, unknown: &[&str]| CommandOutput::PipelineAssigned {
-        revision,
-        unknown_targets: ids(unknown),
-    };
-    assert_eq!(
-        router.applied(&assign("shop/a", "shop/c")),
-        assigned(5, &["shop/c"])
-    );
-    assert_eq!(
-        router.unchanged(&assign("shop/a", "shop/c")),
-        assigned(5, &["shop/c"])
-    );
-    assert_eq!(
-        router.applied(&assign("shop/b", "shop/a")),
-        assigned(7, &[])
-    );
-    assert_eq!(
-        router.rejected(&assign("shop/c", "x")),
-        not_found("sidecar", "shop/c")
-    );
+    let assigned =
+        |revision, unknown: &[&str]| CommandOutput::PipelineAssigned { revision, unknown_targets: ids(unknown) };
+    assert_eq!(router.applied(&assign("shop/a", "shop/c")), assigned(5, &["shop/c"]));
+    assert_eq!(router.unchanged(&assign("shop/a", "shop/c")), assigned(5, &["shop/c"]));
+    assert_eq!(router.applied(&assign("shop/b", "shop/a")), assigned(7, &[]));
+    assert_eq!(router.rejected(&assign("shop/c", "x")), not_found("sidecar", "shop/c"));
     let gone = r#"{"DeregisterSidecar":{"sidecar_id":"shop/a"}}"#;
     let answer = CommandOutput::SidecarDeregistered(Box::new(Deregistered {
         services: ids(&["m"]),
         groups: ids(&["g"]),
         pipelines: ids(&["p"]),
-        remote_users: vec![SidecarPipeline {
-            sidecar_id: "shop/b".into(),
-            pipeline_id: "p".into(),
-        }],
+        remote_users: vec![SidecarPipeline { sidecar_id: "shop/b".into(), pipeline_id: "p".into() }],
     }));
     assert_eq!(router.applied(gone), answer);
     router.unchanged(gone);
-    assert_eq!(
-        router.state().assignments("shop/b").count(),
-        1,
-        "reported, not rewritten"
-    );
+    assert_eq!(router.state().assignments("shop/b").count(), 1, "reported, not rewritten");
     assert!(router.state().services.is_empty());
     assert!(router.state().groups["g"].members.is_empty());
     let revoke = r#"{"RevokePipeline":{"pipeline_id":"p","sidecar_id":"shop/b"}}"#;
-    assert_eq!(
-        router.applied(revoke),
-        CommandOutput::PipelineRevoked { revision: 11 }
-    );
-    assert_eq!(
-        router.unchanged(revoke),
-        CommandOutput::PipelineRevoked { revision: 11 }
-    );
+    assert_eq!(router.applied(revoke), CommandOutput::PipelineRevoked { revision: 11 });
+    assert_eq!(router.unchanged(revoke), CommandOutput::PipelineRevoked { revision: 11 });
 }
 
 #[test]
@@ -526,44 +369,25 @@ fn a_service_name_survives_one_of_its_two_sidecars() {
 fn a_new_registration_drops_only_assignments_it_cannot_run() {
     let mut router = Router::new();
     router.applied(SIDECAR);
-    for (pipeline, endpoint) in [
-        ("one", "l:1"),
-        ("two", "l:2"),
-        ("other", "l:9"),
-        ("none", ""),
-    ] {
+    for (pipeline, endpoint) in [("one", "l:1"), ("two", "l:2"), ("other", "l:9"), ("none", "")] {
         router.applied(&format!(r#"{{"AssignPipeline":{{"pipeline_id":"{pipeline}","sidecar_id":"shop/a","stages":[{{"stage_id":"1","target":{{"Local":{{"endpoint":"{endpoint}"}}}}}}]}}}}"#));
     }
     let before = router.state().sidecars["shop/a"].revision;
     router.seconds_pass(3);
-    let CommandOutput::SidecarRegistered {
-        revision,
-        assignments,
-        ..
-    } = router.unchanged(SIDECAR)
-    else {
+    let CommandOutput::SidecarRegistered { revision, assignments, .. } = router.unchanged(SIDECAR) else {
         panic!("answer");
     };
     assert_eq!((revision, assignments.len()), (before, 4));
     let lease = router.state().sidecars["shop/a"].lease;
     assert_eq!(lease.last_heartbeat_ms, router.state().time_ms(), "renewed");
     let answer = router.applied(&SIDECAR.replace("l:2", "l:3"));
-    let CommandOutput::SidecarRegistered {
-        assignments,
-        dropped,
-        ..
-    } = answer
-    else {
+    let CommandOutput::SidecarRegistered { assignments, dropped, .. } = answer else {
         panic!("answer");
     };
     assert_eq!(assignments, ids(&["none", "one", "other"]));
     assert_eq!(dropped, ids(&["two"]));
-    let twice =
-        r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","stages":["x","x"]}}"#;
-    let duplicate = Rejection::Duplicate {
-        kind: "stage",
-        id: "x".into(),
-    };
+    let twice = r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","stages":["x","x"]}}"#;
+    let duplicate = Rejection::Duplicate { kind: "stage", id: "x".into() };
     assert_eq!(router.rejected(twice), duplicate);
 }
 
@@ -581,10 +405,7 @@ fn a_heartbeat_updates_health_by_service_name() {
     let state = router.state();
     assert_eq!(expires_at_ms, Some(state.time_ms() + 30_000));
     assert_eq!(state.sidecars["shop/a"].timestamp, 7);
-    assert_eq!(
-        state.sidecars["shop/a"].services[0].health,
-        Health::Degraded
-    );
+    assert_eq!(state.sidecars["shop/a"].services[0].health, Health::Degraded);
     assert_eq!(state.services["m"].health, Health::Unhealthy);
     assert_eq!(state.services["m"].lease.last_heartbeat_ms, state.time_ms());
 }
@@ -592,61 +413,23 @@ fn a_heartbeat_updates_health_by_service_name() {
 #[test]
 fn services_can_be_filtered() {
     let mut router = Router::new();
-    for (id, kind, label) in [
-        ("a", "source", "x"),
-        ("b", "sink", "x"),
-        ("c", "source", "y"),
-    ] {
+    for (id, kind, label) in [("a", "source", "x"), ("b", "sink", "x"), ("c", "source", "y")] {
         router.applied(&format!(r#"{{"RegisterService":{{"service_id":"{id}","service_type":"{kind}","endpoint":"e","service_name":"n","labels":{{"team":"{label}"}},"group_id":"{label}"}}}}"#));
     }
     router.applied(r#"{"UpdateServiceHealth":{"service_id":"c","health":"unhealthy"}}"#);
     let list = |filter: ServiceFilter| -> String {
         let found = router.state().list_services(&filter);
-        found
-            .map(|service| service.service_id.to_string())
-            .collect()
+        found.map(|service| service.service_id.to_string()).collect()
     };
     let none = ServiceFilter::default;
     assert_eq!(list(none()), "abc");
     let kind = Some("source".into());
-    assert_eq!(
-        list(ServiceFilter {
-            service_type: kind.clone(),
-            ..none()
-        }),
-        "ac"
-    );
-    assert_eq!(
-        list(ServiceFilter {
-            name: Some("n".into()),
-            healthy_only: true,
-            ..none()
-        }),
-        "ab"
-    );
+    assert_eq!(list(ServiceFilter { service_type: kind.clone(), ..none() }), "ac");
+    assert_eq!(list(ServiceFilter { name: Some("n".into()), healthy_only: true, ..none() }), "ab");
     let labels = [("team".to_owned(), "x".to_owned())].into();
-    assert_eq!(
-        list(ServiceFilter {
-            labels,
-            service_type: kind,
-            ..none()
-        }),
-        "a"
-    );
-    assert_eq!(
-        list(ServiceFilter {
-            group_id: Some("y".into()),
-            ..none()
-        }),
-        "c"
-    );
-    assert_eq!(
-        list(ServiceFilter {
-            name: Some("m".into()),
-            ..none()
-        }),
-        ""
-    );
+    assert_eq!(list(ServiceFilter { labels, service_type: kind, ..none() }), "a");
+    assert_eq!(list(ServiceFilter { group_id: Some("y".into()), ..none() }), "c");
+    assert_eq!(list(ServiceFilter { name: Some("m".into()), ..none() }), "");
 }
 
 #[test]
@@ -662,42 +445,22 @@ fn state_and_responses_print_as_json() {
     assert_eq!(json["groups"]["mask"]["members"]["shop/mask-0"][3], 3);
     let offsets = &json["checkpoints"]["source_offsets"];
     assert_eq!(offsets["orders"]["3"]["offset"], 88_121);
-    assert_eq!(
-        json["sidecars"]["shop/orders-0"]["assignments"]["shop/orders"]["stages"][0]["stage_id"],
-        "orders"
-    );
+    assert_eq!(json["sidecars"]["shop/orders-0"]["assignments"]["shop/orders"]["stages"][0]["stage_id"], "orders");
     assert_eq!(json["services"]["shop/mask-0"]["lease_ms"], 30_000);
-    assert_eq!(
-        json["checkpoints"]["group_offsets"]["mask"]["orders"]["3"]["offset"],
-        88_121
-    );
-    assert_eq!(
-        json["checkpoints"]["watermarks"]["orders"]["3"]["event_time"]["seconds"],
-        1_767_225_600
-    );
-    assert_eq!(
-        json["checkpoints"]["service_checkpoints"]["shop/mask-0"]["data"],
-        "\0\u{1}\u{2}"
-    );
+    assert_eq!(json["checkpoints"]["group_offsets"]["mask"]["orders"]["3"]["offset"], 88_121);
+    assert_eq!(json["checkpoints"]["watermarks"]["orders"]["3"]["event_time"]["seconds"], 1_767_225_600);
+    assert_eq!(json["checkpoints"]["service_checkpoints"]["shop/mask-0"]["data"], "\0\u{1}\u{2}");
     assert_eq!(json["service_locations"]["orders"][0], "shop/orders-0");
     let digest = format!("{:032x}", router.machine.digest());
     assert_eq!(json["digest"], digest);
     let summary = serde_json::to_value(router.state().summary()).expect("prints");
-    assert_eq!(
-        (&summary["digest"], &summary["counts"]["groups"]),
-        (&digest.into(), &1.into())
-    );
+    assert_eq!((&summary["digest"], &summary["counts"]["groups"]), (&digest.into(), &1.into()));
 
     router.context.index += 1;
-    let renewal = RouterCommand::RenewLease {
-        service_id: "shop/mask-0".into(),
-    };
+    let renewal = RouterCommand::RenewLease { service_id: "shop/mask-0".into() };
     let response = router.machine.apply(&router.context, renewal);
     let json = serde_json::to_value(&response).expect("prints");
-    assert_eq!(
-        json["outcome"]["Applied"]["LeaseRenewed"]["lease_ms"],
-        30_000
-    );
+    assert_eq!(json["outcome"]["Applied"]["LeaseRenewed"]["lease_ms"], 30_000);
     assert_eq!(json["index"], response.index);
     let answer = response.into_result().expect("applied");
     let message = conveyor_raft::proto::Answer::from(&answer);

@@ -38,11 +38,7 @@ fn apply(lines: impl Iterator<Item = Line>) -> (RouterStateMachine, [u64; 3], Ve
         RouterStateMachine::encode(&line.command, &mut payload).expect("encodes");
         let command = RouterStateMachine::decode(&payload).expect("decodes");
         assert_eq!(command, line.command);
-        let context = ApplyContext {
-            index,
-            term: 1,
-            time_us: index * 1000,
-        };
+        let context = ApplyContext { index, term: 1, time_us: index * 1000 };
         match machine.apply(&context, command).outcome {
             Outcome::Applied(_) => outcomes[0] += 1,
             Outcome::Unchanged(_) => outcomes[1] += 1,
@@ -123,11 +119,7 @@ fn a_day_results_in_the_expected_state() {
     let stale = |rejection: &&Rejection| matches!(rejection, Rejection::StaleGeneration { .. });
     let behind = |rejection: &&Rejection| matches!(rejection, Rejection::Behind { .. });
     assert_eq!(rejections.iter().filter(stale).count(), 6, "{rejections:?}");
-    assert_eq!(
-        rejections.iter().filter(behind).count(),
-        4,
-        "{rejections:?}"
-    );
+    assert_eq!(rejections.iter().filter(behind).count(), 4, "{rejections:?}");
     assert_eq!(outcomes.iter().sum::<u64>(), 26_201);
     assert_eq!(outcomes[2], 10);
     let counts = machine.state().summary().counts;
@@ -150,29 +142,13 @@ fn a_day_results_in_the_expected_state() {
 
 #[test]
 fn days_with_other_options_result_in_the_predicted_state() {
-    let shorter = Options {
-        seed: 7,
-        hours: 4,
-        ..Options::default()
-    };
+    let shorter = Options { seed: 7, hours: 4, ..Options::default() };
     check_prediction(&generate(shorter));
-    let bigger = Options {
-        sidecars: 120,
-        ..shorter
-    };
+    let bigger = Options { sidecars: 120, ..shorter };
     check_prediction(&generate(bigger));
     let singular = generate(Options::default());
-    let plural = generate(Options {
-        plural: true,
-        ..Options::default()
-    });
+    let plural = generate(Options { plural: true, ..Options::default() });
     check_prediction(&plural);
     assert!(plural.lines.len() < singular.lines.len());
-    assert_ne!(
-        printed(&generate(Options {
-            seed: 2,
-            ..Options::default()
-        })),
-        printed(&singular)
-    );
+    assert_ne!(printed(&generate(Options { seed: 2, ..Options::default() })), printed(&singular));
 }

@@ -4,11 +4,9 @@ use super::support::Router;
 use conveyor_raft::router::{CommandOutput, Outcome, RouterCommand};
 use conveyor_raft::state_machine::StateMachine;
 
-const SIDECAR: &str =
-    r#"{"RegisterSidecar":{"sidecar_id":"s","endpoint":"e","services":["orders"]}}"#;
+const SIDECAR: &str = r#"{"RegisterSidecar":{"sidecar_id":"s","endpoint":"e","services":["orders"]}}"#;
 const BOUND: &str = r#"{"RegisterService":{"service_id":"bound","service_type":"source","endpoint":"e","sidecar_id":"s","lease_ms":1000}}"#;
-const FREE: &str =
-    r#"{"RegisterService":{"service_id":"free","service_type":"lookup","endpoint":"e"}}"#;
+const FREE: &str = r#"{"RegisterService":{"service_id":"free","service_type":"lookup","endpoint":"e"}}"#;
 const EXPIRE: &str = r#"{"ExpireLeases":{"sidecars":["s","x"],"services":["free","bound","x"]}}"#;
 
 fn start() -> Router {
@@ -32,10 +30,7 @@ fn an_expired_sidecar_is_removed_with_its_services() {
     router.unchanged(EXPIRE);
     router.context.time_us += 1;
     let command = due(&router).expect("due");
-    let expected = RouterCommand::ExpireLeases {
-        sidecars: vec!["s".into()],
-        services: vec!["free".into()],
-    };
+    let expected = RouterCommand::ExpireLeases { sidecars: vec!["s".into()], services: vec!["free".into()] };
     assert_eq!(command, expected);
     let answer = router.applied(EXPIRE);
     let CommandOutput::Expired { sidecars, services } = answer else {
@@ -101,10 +96,7 @@ fn records_without_a_lease_stay_and_leases_start_at_registration() {
 fn one_command_expires_at_most_a_thousand_leases() {
     let mut router = Router::new();
     for number in 0..1500 {
-        router.machine.apply(
-            &router.context,
-            RouterCommand::register_service(format!("s-{number}"), "source", "e"),
-        );
+        router.machine.apply(&router.context, RouterCommand::register_service(format!("s-{number}"), "source", "e"));
     }
     router.seconds_pass(31);
     let command = due(&router).expect("due");

@@ -40,14 +40,8 @@ fn wrong_services() -> Vec<(RouterCommand, &'static str)> {
         (deregister(&"x".repeat(MAX_ID + 1)), "service_id"),
         (deregister("a\nb"), "service_id"),
         (deregister("a\u{85}b"), "service_id"),
-        (
-            RouterCommand::register_service("s", "Source", "e"),
-            "service_type",
-        ),
-        (
-            RouterCommand::register_service("s", "", "e"),
-            "service_type",
-        ),
+        (RouterCommand::register_service("s", "Source", "e"), "service_type"),
+        (RouterCommand::register_service("s", "", "e"), "service_type"),
         (service(too_many_labels), "labels"),
         (lease(999), "lease_ms"),
         (lease(MAX_LEASE_MS + 1), "lease_ms"),
@@ -64,10 +58,7 @@ fn wrong_others() -> Vec<(RouterCommand, &'static str)> {
             },
             "config",
         ),
-        (
-            RouterCommand::assign_pipeline("p", "s", (0..=MAX_STAGES).map(|n| n.to_string())),
-            "stages",
-        ),
+        (RouterCommand::assign_pipeline("p", "s", (0..=MAX_STAGES).map(|n| n.to_string())), "stages"),
         (
             RouterCommand::AssignPartitions {
                 group_id: "g".into(),
@@ -81,27 +72,12 @@ fn wrong_others() -> Vec<(RouterCommand, &'static str)> {
                 source_id: "s".into(),
                 partition: 0,
                 position: 0,
-                event_time: Some(EventTime {
-                    seconds: 0,
-                    nanos: 1_000_000_000,
-                }),
+                event_time: Some(EventTime { seconds: 0, nanos: 1_000_000_000 }),
             },
             "event_time",
         ),
-        (
-            RouterCommand::UpdateServiceHealth {
-                service_id: "s".into(),
-                health: "fine".into(),
-            },
-            "health",
-        ),
-        (
-            RouterCommand::ExpireLeases {
-                sidecars: vec!["s".into(); 501],
-                services: vec!["s".into(); 500],
-            },
-            "ids",
-        ),
+        (RouterCommand::UpdateServiceHealth { service_id: "s".into(), health: "fine".into() }, "health"),
+        (RouterCommand::ExpireLeases { sidecars: vec!["s".into(); 501], services: vec!["s".into(); 500] }, "ids"),
     ]
 }
 
@@ -112,9 +88,9 @@ fn invalid_commands_are_refused_by_encode_and_by_apply() {
         let error = RouterStateMachine::encode(&command, &mut Vec::new()).expect_err("refused");
         assert_eq!(error.field, expected);
         match router.apply(command) {
-            Outcome::Rejected(
-                Rejection::Invalid { field, .. } | Rejection::LimitExceeded { which: field, .. },
-            ) => assert_eq!(field, expected),
+            Outcome::Rejected(Rejection::Invalid { field, .. } | Rejection::LimitExceeded { which: field, .. }) => {
+                assert_eq!(field, expected)
+            }
             other => panic!("{expected}: {other:?}"),
         }
     }
@@ -129,11 +105,7 @@ fn invalid_commands_are_refused_by_encode_and_by_apply() {
 #[test]
 fn the_encoded_size_of_a_command_is_limited() {
     let offsets: BTreeMap<u32, u64> = (0..300_000).map(|number| (number, u64::MAX)).collect();
-    let command = RouterCommand::ReportSource {
-        source_id: "s".into(),
-        offsets,
-        watermarks: BTreeMap::new(),
-    };
+    let command = RouterCommand::ReportSource { source_id: "s".into(), offsets, watermarks: BTreeMap::new() };
     let mut out = vec![7];
     let error = RouterStateMachine::encode(&command, &mut out).expect_err("refused");
     assert_eq!((error.field.as_str(), out.len()), ("ReportSource", 1));
@@ -150,10 +122,7 @@ fn the_assignments_of_a_sidecar_are_limited() {
         let command = RouterCommand::assign_pipeline(number.to_string(), "s", ["x"]);
         last = Some(router.machine.apply(&router.context, command).outcome);
     }
-    let expected = Rejection::LimitExceeded {
-        which: "assignments".into(),
-        limit: MAX_ASSIGNMENTS as u64,
-    };
+    let expected = Rejection::LimitExceeded { which: "assignments".into(), limit: MAX_ASSIGNMENTS as u64 };
     assert_eq!(last, Some(Outcome::Rejected(expected)));
     assert_eq!(router.state().assignments("s").count(), MAX_ASSIGNMENTS);
     assert_eq!(router.machine.digest(), router.machine.recompute_digest());

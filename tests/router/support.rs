@@ -1,9 +1,7 @@
 //! A state machine fed with JSON lines or commands, with a clock that the test sets.
 
 use conveyor_raft::router::json::parse_line;
-use conveyor_raft::router::{
-    CommandOutput, Outcome, Rejection, RouterCommand, RouterState, RouterStateMachine,
-};
+use conveyor_raft::router::{CommandOutput, Outcome, Rejection, RouterCommand, RouterState, RouterStateMachine};
 use conveyor_raft::state_machine::{ApplyContext, StateMachine};
 
 /// A router at a time that the test moves.
@@ -16,11 +14,7 @@ impl Router {
     pub(crate) fn new() -> Self {
         Self {
             machine: RouterStateMachine::new(),
-            context: ApplyContext {
-                index: 0,
-                term: 1,
-                time_us: 1_767_225_600_000_000,
-            },
+            context: ApplyContext { index: 0, term: 1, time_us: 1_767_225_600_000_000 },
         }
     }
 

@@ -17,11 +17,7 @@ struct Writer {
 impl Writer {
     fn apply(&mut self, command: RouterCommand) {
         self.index += 1;
-        let context = ApplyContext {
-            index: self.index,
-            term: 1,
-            time_us: self.index,
-        };
+        let context = ApplyContext { index: self.index, term: 1, time_us: self.index };
         let outcome = self.machine.apply(&context, command).outcome;
         assert!(matches!(outcome, Outcome::Applied(_)), "{outcome:?}");
     }
@@ -39,10 +35,7 @@ impl Writer {
 
 /// A state of over 100 MB.
 fn large() -> Writer {
-    let mut writer = Writer {
-        machine: RouterStateMachine::new(),
-        index: 0,
-    };
+    let mut writer = Writer { machine: RouterStateMachine::new(), index: 0 };
     for number in 0..SERVICES {
         writer.apply(RouterCommand::SaveServiceCheckpoint {
             service_id: format!("shop/service-{number}"),
@@ -100,10 +93,7 @@ fn a_view_held_by_a_reader_does_not_block_writes() {
     });
     drop(views);
     let alone = median(|| batch(&mut writer));
-    assert!(
-        with_reader < 8 * alone + Duration::from_millis(5),
-        "{with_reader:?} with readers, {alone:?} without"
-    );
+    assert!(with_reader < 8 * alone + Duration::from_millis(5), "{with_reader:?} with readers, {alone:?} without");
 
     assert_eq!(*held, copy);
     assert_eq!((held.index(), held.digest()), (index, digest));
@@ -112,10 +102,7 @@ fn a_view_held_by_a_reader_does_not_block_writes() {
 
 #[test]
 fn reads_never_see_an_empty_state() {
-    let mut writer = Writer {
-        machine: RouterStateMachine::new(),
-        index: 0,
-    };
+    let mut writer = Writer { machine: RouterStateMachine::new(), index: 0 };
     writer.offset(1);
     let (sender, receiver) = std::sync::mpsc::sync_channel::<Arc<RouterState>>(64);
     let reader = std::thread::spawn(move || {
@@ -129,9 +116,7 @@ fn reads_never_see_an_empty_state() {
     });
     for _ in 0..10_000 {
         writer.offset(1);
-        sender
-            .send(writer.machine.view())
-            .expect("the reader lives");
+        sender.send(writer.machine.view()).expect("the reader lives");
     }
     drop(sender);
     assert_eq!(reader.join().expect("no assertion failed"), writer.index);

@@ -3,9 +3,7 @@
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::ProposeBatchRequest;
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
-use conveyor_raft::proto::conveyor_etl::router::{
-    CreatePipelineRequest, DeletePipelineRequest, PipelineConfig,
-};
+use conveyor_raft::proto::conveyor_etl::router::{CreatePipelineRequest, DeletePipelineRequest, PipelineConfig};
 use conveyor_raft::proto::router_client::RouterClient;
 
 use crate::common;
@@ -14,21 +12,12 @@ use crate::support::client::{Caller, operator};
 use crate::support::metrics::until;
 
 fn offset(offset: u64, rewind: bool) -> RouterCommand {
-    RouterCommand::CommitSourceOffset {
-        source_id: "orders".into(),
-        partition: 0,
-        offset,
-        rewind,
-    }
+    RouterCommand::CommitSourceOffset { source_id: "orders".into(), partition: 0, offset, rewind }
 }
 
 fn program(site: &Site, args: &[&str]) {
     let (endpoint, certs) = (site.endpoint(1), site.path("certs"));
-    let output = run(&[
-        args,
-        &["-e", &endpoint, "--certs", certs.to_str().expect("UTF-8")],
-    ]
-    .concat());
+    let output = run(&[args, &["-e", &endpoint, "--certs", certs.to_str().expect("UTF-8")]].concat());
     assert!(output.status.success(), "{args:?}: {}", stderr(&output));
 }
 
@@ -43,48 +32,27 @@ async fn each_destructive_call_leaves_one_line_and_other_calls_leave_none() {
     let channel = conveyor_raft::grpc::connect(&site.endpoint(1), Some(&operator(&site))).await;
     let channel = channel.expect("a channel");
     let mut admin = RouterAdminClient::new(channel.clone());
-    let config = Some(PipelineConfig {
-        id: "etl".into(),
-        enabled: true,
-        ..Default::default()
-    });
+    let config = Some(PipelineConfig { id: "etl".into(), enabled: true, ..Default::default() });
     for request in vec![CreatePipelineRequest { config }; 2] {
         admin.create_pipeline(request).await.expect("created");
     }
-    for request in vec![
-        DeletePipelineRequest {
-            pipeline_id: "etl".into(),
-            force: true
-        };
-        2
-    ] {
+    for request in vec![DeletePipelineRequest { pipeline_id: "etl".into(), force: true }; 2] {
         admin.delete_pipeline(request).await.expect("deleted");
     }
     for command in [offset(9, false), offset(8, true), offset(8, true)] {
         caller.propose(command).await;
     }
     let commands = vec![offset(7, true).into(); 2];
-    let batch = ProposeBatchRequest {
-        commands,
-        ..Default::default()
-    };
-    RouterClient::new(channel)
-        .propose_batch(batch)
-        .await
-        .expect("a batch");
-    let (file, line) = (
-        site.path("commands"),
-        serde_json::to_string(&offset(6, true)).expect("JSON"),
-    );
+    let batch = ProposeBatchRequest { commands, ..Default::default() };
+    RouterClient::new(channel).propose_batch(batch).await.expect("a batch");
+    let (file, line) = (site.path("commands"), serde_json::to_string(&offset(6, true)).expect("JSON"));
     std::fs::write(&file, format!("{line}\n{line}\n")).expect("written");
     program(&site, &["propose", "--file", file.to_str().expect("UTF-8")]);
     for priority in ["1", "1", "2"] {
         program(&site, &["members", "update", "1", "--priority", priority]);
     }
 
-    let log = until("the last line", || {
-        Some(site.log(1)).filter(|it| it.contains("and priority 2"))
-    });
+    let log = until("the last line", || Some(site.log(1)).filter(|it| it.contains("and priority 2")));
     let lines: Vec<_> = log.lines().filter(|it| it.contains("audit: ")).collect();
     let expected = [
         ("CreatePipeline and EnablePipeline", "\"etl\""),
@@ -118,18 +86,9 @@ async fn a_refused_call_leaves_one_line_that_says_so() {
         expected.push(line);
     };
     call("backup create a", ["CreateSnapshot", "object=a", "done"]);
-    call(
-        "backup create a",
-        ["CreateSnapshot", "object=a", "refused: backup a exists"],
-    );
-    call(
-        "backup delete b\nc",
-        ["DeleteSnapshot", "object=b\\nc", "refused: "],
-    );
-    call(
-        "backup restore-node a --cluster 1",
-        ["RestoreSnapshot", "object=a", "refused: "],
-    );
+    call("backup create a", ["CreateSnapshot", "object=a", "refused: backup a exists"]);
+    call("backup delete b\nc", ["DeleteSnapshot", "object=b\\nc", "refused: "]);
+    call("backup restore-node a --cluster 1", ["RestoreSnapshot", "object=a", "refused: "]);
     call("members remove 1", ["ChangeMembers", "1", "refused: "]);
 
     node.terminate();
@@ -139,24 +98,14 @@ async fn a_refused_call_leaves_one_line_that_says_so() {
     let rewind = serde_json::to_string(&offset(1, true)).expect("JSON");
     let file = site.path("commands");
     std::fs::write(&file, &rewind).expect("written");
-    call(
-        "backup delete a",
-        ["DeleteSnapshot", "\"a\"", "role operator"],
-    );
-    call(
-        "snapshot",
-        ["TriggerSnapshot", "refused: ", "role operator"],
-    );
+    call("backup delete a", ["DeleteSnapshot", "\"a\"", "role operator"]);
+    call("snapshot", ["TriggerSnapshot", "refused: ", "role operator"]);
     for args in [rewind, format!("--file {}", file.display())] {
-        call(
-            &format!("propose {args}"),
-            ["CommitSourceOffset", "offset: 1", "refused: "],
-        );
+        call(&format!("propose {args}"), ["CommitSourceOffset", "offset: 1", "refused: "]);
     }
 
-    let log = until("the last line", || {
-        Some(site.log(1)).filter(|it| it.matches("audit: CommitSourceOffset").count() == 2)
-    });
+    let log =
+        until("the last line", || Some(site.log(1)).filter(|it| it.matches("audit: CommitSourceOffset").count() == 2));
     let lines = Vec::from_iter(log.lines().filter(|it| it.contains("audit: ")));
     assert_eq!(lines.len(), expected.len(), "{lines:#?}");
     for (line, parts) in lines.into_iter().zip(expected) {

@@ -20,11 +20,7 @@ use crate::tasks::{call, host};
 async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
     let _guard = common::waiting_guard();
     let site = Site::new(1);
-    site.reset(
-        1,
-        "[edge]\n",
-        "[edge]\nroles = { operator = 'writer' }\noperator_socket = 'own.sock'\n",
-    );
+    site.reset(1, "[edge]\n", "[edge]\nroles = { operator = 'writer' }\noperator_socket = 'own.sock'\n");
     let builder = host(&site).services(|edge, _| {
         let who = service_fn(|request: Request<()>| async move {
             let caller = request.extensions().get::<Caller>().expect("a caller");
@@ -39,23 +35,13 @@ async fn a_service_of_the_host_knows_the_name_role_and_address_of_its_caller() {
         edge.add_service("test.Who", Role::Reader, service)
     });
     let server = builder.start().await.expect("started");
-    let (socket, identity) = (
-        format!("unix:{}", site.path("own.sock").display()),
-        operator(&site),
-    );
+    let (socket, identity) = (format!("unix:{}", site.path("own.sock").display()), operator(&site));
     for (endpoint, identity, expected) in [
-        (
-            site.endpoint(1),
-            Some(&identity),
-            r#"Some("operator") writer Some(127.0.0.1)"#,
-        ),
+        (site.endpoint(1), Some(&identity), r#"Some("operator") writer Some(127.0.0.1)"#),
         (socket, None, "None operator None"),
     ] {
         let channel = connect(&endpoint, identity).await.expect("a channel");
-        assert_eq!(
-            call(channel, "/test.Who/Ask").await.expect("an answer"),
-            expected
-        );
+        assert_eq!(call(channel, "/test.Who/Ask").await.expect("an answer"), expected);
     }
     server.stop().await.expect("stopped");
 }
@@ -71,10 +57,7 @@ async fn a_command_that_the_host_refuses_enters_no_log() {
         seen.send(caller.clone()).map_err(|error| error.to_string())
     });
     let server = builder.start().await.expect("started");
-    let (node, client) = (
-        server.node().await.expect("it runs"),
-        library(&site, TIMEOUT),
-    );
+    let (node, client) = (server.node().await.expect("it runs"), library(&site, TIMEOUT));
     let (add, finish) = (Command::Add("paint".into()), Command::Finish(1));
     let added = client.propose_to::<Jobs>(&add).await;
     assert_eq!(added.expect("allowed"), 1);
@@ -96,9 +79,7 @@ async fn a_command_that_the_host_refuses_enters_no_log() {
     assert_refused(refused, "only the leader");
     let added = client.propose_once_to::<Jobs>(&add).await;
     assert_eq!(added.expect("the session goes on"), 2);
-    node.propose(Command::Finish(1))
-        .await
-        .expect("the host's own commands are not checked");
+    node.propose(Command::Finish(1)).await.expect("the host's own commands are not checked");
     server.stop().await.expect("stopped");
 
     let router = ServerBuilder::router().settings_file(site.config(1));

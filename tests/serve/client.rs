@@ -33,11 +33,7 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
     let mut router = RouterClient::new(channel.expect("reachable"));
     let give_up = Instant::now() + TIMEOUT;
     let hint = loop {
-        let items = vec![ProposeItem {
-            id: 9,
-            command: Some(RouterCommand::Noop.into()),
-            ..ProposeItem::default()
-        }];
+        let items = vec![ProposeItem { id: 9, command: Some(RouterCommand::Noop.into()), ..ProposeItem::default() }];
         let request = tokio_stream::once(ProposeStreamRequest { items });
         let answers = router.propose_stream(request).await.expect("stream");
         let answer = answers.into_inner().message().await.expect("answer");
@@ -66,12 +62,7 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
         let client = client.clone();
         all.spawn(async move {
             let source_id = format!("s-{n}");
-            let offset = RouterCommand::CommitSourceOffset {
-                source_id,
-                partition: 0,
-                offset: n,
-                rewind: false,
-            };
+            let offset = RouterCommand::CommitSourceOffset { source_id, partition: 0, offset: n, rewind: false };
             client.propose(offset).await.expect("applied").index
         });
     }
@@ -86,27 +77,18 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
 
     // Read at the follower, which learns of a commit after the client does.
     for round in 0..60 {
-        let index = client
-            .propose(RouterCommand::Noop)
-            .await
-            .expect("applied")
-            .index;
+        let index = client.propose(RouterCommand::Noop).await.expect("applied").index;
         let consistency = match round % 3 {
             0 => ReadConsistency::Linearizable,
             1 => ReadConsistency::Lease,
             _ => ReadConsistency::AtLeast(index),
         };
         let summary = client.summary(consistency).await.expect("read");
-        assert!(
-            summary.index >= index,
-            "{consistency:?} shows what was acknowledged"
-        );
+        assert!(summary.index >= index, "{consistency:?} shows what was acknowledged");
     }
 
     // Refused by the state machine: known, and nothing to send again.
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    };
+    let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
     let refused = client.propose(renew).await.expect_err("refused");
     assert_eq!(refused.certainty(), Certainty::NoEffect);
     assert!(matches!(refused, ClientError::Rejected(_)), "{refused}");
@@ -135,9 +117,6 @@ async fn the_client_finds_the_leader_or_reports_that_there_is_none() {
         }
     }
     let in_time = DEADLINE..2 * DEADLINE;
-    assert!(
-        in_time.contains(&command) && in_time.contains(&read),
-        "{command:?}, {read:?}"
-    );
+    assert!(in_time.contains(&command) && in_time.contains(&read), "{command:?}, {read:?}");
     client.summary(ReadConsistency::Local).await.expect("local");
 }

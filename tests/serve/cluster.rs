@@ -26,8 +26,7 @@ async fn killing_leaders_loses_and_repeats_no_command() {
     let _guard = common::real_time_guard();
     let site = Site::new(3);
     let longest = ELECTION_TIMEOUT_MAX.as_millis();
-    let raft =
-        format!("[raft]\nelection_timeout_min_ms = 400\nelection_timeout_max_ms = {longest}\n");
+    let raft = format!("[raft]\nelection_timeout_min_ms = 400\nelection_timeout_max_ms = {longest}\n");
     (1..=3).for_each(|node| site.add_settings(node, &raft));
     let mut nodes: Vec<_> = (1..=3).map(|node| site.start(node)).collect();
     let mut caller = Caller::new(&site);
@@ -43,10 +42,7 @@ async fn killing_leaders_loses_and_repeats_no_command() {
             history.send(&mut caller).await;
         }
         gaps.push(killed.elapsed());
-        println!(
-            "node {leader} killed, an answer after {:?}",
-            killed.elapsed()
-        );
+        println!("node {leader} killed, an answer after {:?}", killed.elapsed());
         history.send_many(&mut caller, by_tier(10, 30)).await;
         nodes.push(site.start(leader));
         history.send_many(&mut caller, by_tier(10, 30)).await;
@@ -85,10 +81,7 @@ fn assert_top_shows_all(site: &Site, all: &str, leader: u64, index: u64) {
     let text = processes::stdout(&output);
     assert!(output.status.success(), "{}", processes::stderr(&output));
     assert!(!text.contains('\x1b'), "colours without a terminal: {text}");
-    assert!(
-        text.contains(&format!("node {leader} leads in term ")),
-        "{text}"
-    );
+    assert!(text.contains(&format!("node {leader} leads in term ")), "{text}");
     for node in 1..=3 {
         let endpoint = site.endpoint(node);
         let mut lines = text.lines().filter(|line| line.ends_with(&endpoint));
@@ -107,33 +100,20 @@ fn assert_top_shows_all(site: &Site, all: &str, leader: u64, index: u64) {
     let output = top(&format!("{all},{nowhere}"), &["--json", "--timeout", "2"]);
     assert_eq!(output.status.code(), Some(3));
     let said = processes::stderr(&output);
-    assert!(
-        said.contains(&format!("no answer from {nowhere}")),
-        "{said}"
-    );
-    let rows: serde_json::Value =
-        serde_json::from_str(&processes::stdout(&output)).expect("one array");
+    assert!(said.contains(&format!("no answer from {nowhere}")), "{said}");
+    let rows: serde_json::Value = serde_json::from_str(&processes::stdout(&output)).expect("one array");
     let rows = rows.as_array().expect("an array");
     let nodes: Vec<_> = rows.iter().map(|row| row["node"].as_u64()).collect();
     assert_eq!(nodes, [Some(0), Some(1), Some(2), Some(3)]);
     for row in rows {
         if row["endpoint"] == nowhere.as_str() {
-            assert_eq!(
-                (&row["role"], row["node"].as_u64()),
-                (&"silent".into(), Some(0))
-            );
+            assert_eq!((&row["role"], row["node"].as_u64()), (&"silent".into(), Some(0)));
             assert!(row["note"].is_string(), "{row}");
             continue;
         }
         assert!(row["commit_index"].as_u64() >= Some(index), "{row}");
-        assert!(
-            row["applied_per_second"].is_number(),
-            "looked at twice: {row}"
-        );
-        assert!(
-            row["log_behind"].is_u64() && row["not_applied"].is_u64(),
-            "{row}"
-        );
+        assert!(row["applied_per_second"].is_number(), "looked at twice: {row}");
+        assert!(row["log_behind"].is_u64() && row["not_applied"].is_u64(), "{row}");
         let leads = row["node"].as_u64() == Some(leader);
         assert_eq!(row["heard_ms"].is_u64(), !leads, "{row}");
     }
@@ -150,18 +130,9 @@ async fn a_follower_names_the_leader_and_the_program_follows() {
     // It may not have heard of the leader yet, which it then says.
     let give_up = Instant::now() + processes::TIMEOUT;
     let hint = loop {
-        let mut router = caller
-            .client(&site.endpoint(follower))
-            .await
-            .expect("reachable");
-        let request = ProposeRequest {
-            command: Some(RouterCommand::Noop.into()),
-            ..ProposeRequest::default()
-        };
-        let status = router
-            .propose(request)
-            .await
-            .expect_err("a follower takes nothing");
+        let mut router = caller.client(&site.endpoint(follower)).await.expect("reachable");
+        let request = ProposeRequest { command: Some(RouterCommand::Noop.into()), ..ProposeRequest::default() };
+        let status = router.propose(request).await.expect_err("a follower takes nothing");
         assert_eq!(status.code(), tonic::Code::Unavailable);
         let hint: NotLeader = detail(&status).expect("detail");
         if hint.leader_id != 0 {
@@ -170,60 +141,27 @@ async fn a_follower_names_the_leader_and_the_program_follows() {
         assert!(Instant::now() < give_up, "{hint:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    assert_eq!(
-        (hint.leader_id, hint.leader_endpoint),
-        (leader, site.endpoint(leader))
-    );
+    assert_eq!((hint.leader_id, hint.leader_endpoint), (leader, site.endpoint(leader)));
 
     let certs = site.path("certs");
     let certs = certs.to_str().expect("UTF-8");
-    let (to_follower, all) = (
-        site.endpoint(follower),
-        (1..=3).map(|node| site.endpoint(node)),
-    );
+    let (to_follower, all) = (site.endpoint(follower), (1..=3).map(|node| site.endpoint(node)));
     let all = all.collect::<Vec<_>>().join(",");
     let program = |args: &[&str]| {
         let output = processes::run(args);
-        assert!(
-            output.status.success(),
-            "{args:?}: {}",
-            processes::stderr(&output)
-        );
+        assert!(output.status.success(), "{args:?}: {}", processes::stderr(&output));
         processes::stdout(&output)
     };
     // The follower is asked and leads the way.
     let register = "{\"RegisterSidecar\":{\"sidecar_id\":\"shop/a\",\"endpoint\":\"10.0.0.1:1\"}}";
-    let out = program(&[
-        "propose",
-        "--endpoint",
-        &to_follower,
-        "--certs",
-        certs,
-        "--json",
-        register,
-    ]);
+    let out = program(&["propose", "--endpoint", &to_follower, "--certs", certs, "--json", register]);
     let line: serde_json::Value = serde_json::from_str(&out).expect("JSON");
     assert_eq!(line["outcome"], "applied");
     let index = line["index"].to_string();
-    let out = program(&[
-        "state",
-        "--endpoint",
-        &to_follower,
-        "--certs",
-        certs,
-        "--full",
-        "--at-least",
-        &index,
-    ]);
+    let out = program(&["state", "--endpoint", &to_follower, "--certs", certs, "--full", "--at-least", &index]);
     assert!(out.contains("shop/a"), "{out}");
     let out = program(&["status", "--endpoint", &all, "--certs", certs, "--json"]);
-    assert_eq!(
-        out.lines()
-            .filter(|line| line.contains("\"role\":\"leader\""))
-            .count(),
-        1,
-        "{out}"
-    );
+    assert_eq!(out.lines().filter(|line| line.contains("\"role\":\"leader\"")).count(), 1, "{out}");
     let index = line["index"].as_u64().expect("an index");
     assert_top_shows_all(&site, &all, leader, index);
     drop(nodes);
@@ -237,11 +175,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
     let caller = Caller::new(&site);
     let leader = caller.leader().await;
     // Offsets that only rise: one that came late would be rejected, one that came twice unchanged.
-    let line = |n: u64| {
-        format!(
-            "{{\"CommitSourceOffset\":{{\"source_id\":\"s\",\"partition\":0,\"offset\":{n}}}}}\n"
-        )
-    };
+    let line = |n: u64| format!("{{\"CommitSourceOffset\":{{\"source_id\":\"s\",\"partition\":0,\"offset\":{n}}}}}\n");
     let (input, count) = (site.path("input.ndjson"), by_tier(2_500, 20_000));
     std::fs::write(&input, (1..=count).map(line).collect::<String>()).expect("input");
     let endpoints = (1..=3).map(|node| site.endpoint(node)).collect::<Vec<_>>();
@@ -257,11 +191,7 @@ async fn the_program_repeats_no_command_when_the_leader_is_lost() {
         .expect("the program runs");
     let printed = || std::fs::read_to_string(site.path("output")).expect("output");
     while printed().lines().count() < by_tier(300, 1000) {
-        assert!(
-            program.try_wait().expect("wait").is_none(),
-            "it ended early: {}",
-            printed()
-        );
+        assert!(program.try_wait().expect("wait").is_none(), "it ended early: {}", printed());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     take(&mut nodes, leader).kill();

@@ -12,9 +12,7 @@ use std::time::Duration;
 use conveyor_raft::RouterStateMachine;
 use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, connect};
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
-use conveyor_raft::proto::conveyor_etl::sidecar::{
-    LocalService, RegisterSidecarRequest, SidecarHeartbeatRequest,
-};
+use conveyor_raft::proto::conveyor_etl::sidecar::{LocalService, RegisterSidecarRequest, SidecarHeartbeatRequest};
 use conveyor_raft::server::Server;
 use prost::Message;
 use serde_json::{Value, json};
@@ -70,9 +68,7 @@ impl Host {
     /// Starts a command with the variables of the pod `shop/write-0`.
     fn shell(&self, line: &str) -> Child {
         let mut shell = Command::new("/bin/sh");
-        shell
-            .args(["-c", &format!("exec {line}")])
-            .current_dir(&self.dir);
+        shell.args(["-c", &format!("exec {line}")]).current_dir(&self.dir);
         shell.env("PATH", Path::new(BINARY).parent().expect("a directory"));
         shell.env("CONVEYOR_RAFT_ENDPOINT", format!("http://{}", self.address));
         shell.envs([("POD_NAMESPACE", "shop"), ("POD_NAME", "write-0")]);
@@ -107,10 +103,7 @@ impl Host {
         };
         let registered = coordinator.register_sidecar(register).await;
         assert!(registered.expect("an answer").into_inner().success);
-        let heartbeat = SidecarHeartbeatRequest {
-            sidecar_id,
-            ..SidecarHeartbeatRequest::default()
-        };
+        let heartbeat = SidecarHeartbeatRequest { sidecar_id, ..SidecarHeartbeatRequest::default() };
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -130,15 +123,7 @@ async fn finish(child: Child) -> String {
 async fn read_until(child: &mut Child, text: &str) {
     let output = child.stdout.as_mut().expect("a pipe");
     let mut lines = BufReader::with_capacity(1, output).lines();
-    let read = async {
-        while !lines
-            .next_line()
-            .await
-            .expect("text")
-            .expect(text)
-            .contains(text)
-        {}
-    };
+    let read = async { while !lines.next_line().await.expect("text").expect(text).contains(text) {} };
     tokio::time::timeout(PATIENCE, read).await.expect(text);
 }
 
@@ -150,18 +135,13 @@ async fn call<A: Message + Default + 'static>(
     let channel = connect(&format!("http://{address}"), None).await;
     let mut client = tonic::client::Grpc::new(channel.expect("connected"));
     client.ready().await.expect("ready");
-    let (path, codec) = (
-        path.parse().expect("a path"),
-        tonic_prost::ProstCodec::default(),
-    );
+    let (path, codec) = (path.parse().expect("a path"), tonic_prost::ProstCodec::default());
     let answer = client.unary(Request::new(message), path, codec).await;
     answer.map(|it| it.into_inner()).map_err(|it| it.code())
 }
 
 fn for_writers() -> EdgeBuilder {
-    EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback {
-        role: Role::Writer,
-    }))
+    EdgeBuilder::new(EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer }))
 }
 
 #[tokio::test]
@@ -169,8 +149,7 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
     let _guard = common::waiting_guard();
     assert!(include_str!("../../examples/router.rs").lines().count() <= 60);
     let (host, server) = Host::start().await;
-    let commit =
-        json!({ "CommitSourceOffset": { "source_id": "no", "partition": 3, "offset": 7 } });
+    let commit = json!({ "CommitSourceOffset": { "source_id": "no", "partition": 3, "offset": 7 } });
     for (args, said) in [
         ("pipelines apply -f orders.yaml", "created"),
         (&format!("propose '{commit}'"), ""),
@@ -181,29 +160,17 @@ async fn the_commands_and_the_hosts_service_share_a_port() {
         ("groups list -o yaml", "---\n[]\n"),
         ("offsets list -o yaml > saved", ""),
         ("offsets delete --source no -e unix:operator.sock", "was 7"),
-        (
-            "offsets reset --from-file saved -e unix:operator.sock",
-            "reset to 7",
-        ),
+        ("offsets reset --from-file saved -e unix:operator.sock", "reset to 7"),
         ("backup create nightly -e unix:operator.sock", "nightly"),
     ] {
         let output = host.runs(args).await;
         assert!(output.contains(said), "{args}: {output}");
     }
-    let refused = host
-        .shell("conveyor-raft backup list --timeout 30")
-        .wait()
-        .await;
+    let refused = host.shell("conveyor-raft backup list --timeout 30").wait().await;
     assert_eq!(refused.expect("it ends").code(), Some(4));
     let node = server.node().await.expect("it runs");
-    node.read(conveyor_raft::ReadConsistency::Linearizable)
-        .await
-        .expect("current");
-    let partitions = call(
-        &host.address,
-        "/example.Sources/Partitions",
-        "no".to_owned(),
-    );
+    node.read(conveyor_raft::ReadConsistency::Linearizable).await.expect("current");
+    let partitions = call(&host.address, "/example.Sources/Partitions", "no".to_owned());
     assert_eq!(partitions.await, Ok(1_u64));
     server.stop().await.expect("stopped");
 }
@@ -216,9 +183,7 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     let pod = &deployment["spec"]["template"]["spec"];
     let hook = &pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][2];
     let hook = hook.as_str().expect("a command");
-    let seconds = hook
-        .split([' ', '='])
-        .filter_map(|it| it.parse::<u64>().ok());
+    let seconds = hook.split([' ', '=']).filter_map(|it| it.parse::<u64>().ok());
     assert!(pod["terminationGracePeriodSeconds"].as_u64() > Some(seconds.sum()));
 
     let (host, server) = Host::start().await;
@@ -238,10 +203,7 @@ async fn the_hook_of_a_pod_and_a_watch_outlast_a_restart_of_the_server() {
     host.sidecar("write-1", "write").await;
     finish(hook).await;
     let shown = host.runs("pipelines describe shop/orders").await;
-    assert!(
-        shown.contains("on shop/write-1") && !shown.contains("write-0"),
-        "{shown}"
-    );
+    assert!(shown.contains("on shop/write-1") && !shown.contains("write-0"), "{shown}");
     read_until(&mut watch, "drained").await;
     server.stop().await.expect("stopped");
 }
@@ -260,29 +222,18 @@ fn a_restarted_host_does_not_run_a_pipeline_that_was_deleted_meanwhile() {
         command.args(["-c", "exec \"$0\" --exact \"$1\" --nocapture > running"]);
         command.arg(std::env::current_exe().expect("this program"));
         command.arg(thread.name().expect("a test"));
-        site.spawn(
-            command.env(SETTINGS, site.config(3)).current_dir(&site.dir),
-            3,
-        )
+        site.spawn(command.env(SETTINGS, site.config(3)).current_dir(&site.dir), 3)
     };
     let pipelines = |args: &str| {
-        let args = format!(
-            "pipelines {args} --timeout 30 --certs certs -e {}",
-            site.endpoint(1)
-        );
+        let args = format!("pipelines {args} --timeout 30 --certs certs -e {}", site.endpoint(1));
         let mut command = std::process::Command::new(BINARY);
-        let output = command
-            .args(args.split(' '))
-            .current_dir(&site.dir)
-            .output();
+        let output = command.args(args.split(' ')).current_dir(&site.dir).output();
         let output = output.expect("it runs");
         assert!(output.status.success(), "{args}: {}", stderr(&output));
     };
     let create = |name: &str| {
-        let metadata =
-            format!("{{name: {name}, namespace: shop, labels: {{conveyor-raft/run-by: host}}}}");
-        let manifest =
-            format!("kind: Pipeline\nmetadata: {metadata}\nspec: {{source: read, sink: write}}");
+        let metadata = format!("{{name: {name}, namespace: shop, labels: {{conveyor-raft/run-by: host}}}}");
+        let manifest = format!("kind: Pipeline\nmetadata: {metadata}\nspec: {{source: read, sink: write}}");
         fs::write(site.path("pipeline.yaml"), manifest).expect("written");
         pipelines("apply -f pipeline.yaml");
     };
@@ -306,28 +257,18 @@ async fn a_hosts_services_have_roles_and_keep_their_errors() {
     let _guard = common::waiting_guard();
     let (_host, server) = Host::start().await;
     let node = server.node().await.expect("it runs");
-    let service = tower::service_fn(|_| async {
-        Ok(Status::out_of_range("past the end").into_http::<tonic::body::Body>())
-    });
+    let service =
+        tower::service_fn(|_| async { Ok(Status::out_of_range("past the end").into_http::<tonic::body::Body>()) });
     let proto = "syntax = 'proto3'; package host; service Open {}";
     let file = protox::file::File::from_source("host.proto", proto).expect("valid");
     let file = vec![file.file_descriptor_proto().clone()];
-    let descriptors = &*prost_types::FileDescriptorSet { file }
-        .encode_to_vec()
-        .leak();
+    let descriptors = &*prost_types::FileDescriptorSet { file }.encode_to_vec().leak();
     let with = |name: &str| {
         let builder = for_writers().add_service("host.Open", Role::Writer, service);
-        builder
-            .add_service(name, Role::Operator, service)
-            .add_descriptors(descriptors)
+        builder.add_service(name, Role::Operator, service).add_descriptors(descriptors)
     };
     let port = async || TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    for name in [
-        "host.Open",
-        "/a/{",
-        "grpc.health.v1.Health",
-        "conveyor.router.RouterAdmin",
-    ] {
+    for name in ["host.Open", "/a/{", "grpc.health.v1.Health", "conveyor.router.RouterAdmin"] {
         let refused = with(name).serve(node.clone(), port().await);
         assert!(refused.expect_err(name).to_string().contains(name));
     }
@@ -349,14 +290,8 @@ async fn a_hosts_services_have_roles_and_keep_their_errors() {
             message_request: Some(MessageRequest::ListServices(String::new())),
         };
         let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
-        let listed = format!(
-            "{:?}",
-            call::<ServerReflectionResponse>(edge.address(), path, list).await
-        );
-        assert!(
-            listed.contains("host.Open") && listed.contains("v1.Cluster"),
-            "{listed}"
-        );
+        let listed = format!("{:?}", call::<ServerReflectionResponse>(edge.address(), path, list).await);
+        assert!(listed.contains("host.Open") && listed.contains("v1.Cluster"), "{listed}");
         edge.shutdown().await;
     }
     server.stop().await.expect("stopped");

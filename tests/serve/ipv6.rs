@@ -61,10 +61,7 @@ fn only_a_pod_without_ipv4_listens_on_ipv6_by_default() {
     for addresses in [&[six][..], &[six, link_local]] {
         assert_eq!(listeners(addresses, &[]), on_ipv6, "{addresses:?}");
     }
-    let own = [
-        ("GRPC_PORT", "7000"),
-        ("CONVEYOR_RAFT__METRICS__LISTEN", "0.0.0.0:7001"),
-    ];
+    let own = [("GRPC_PORT", "7000"), ("CONVEYOR_RAFT__METRICS__LISTEN", "0.0.0.0:7001")];
     let mixed = ["0.0.0.0:7001", "[::]:50052", "[::]:7000"];
     assert_eq!(listeners(&[six], &own), mixed);
 }

@@ -5,8 +5,7 @@ use std::net::TcpListener;
 
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::{
-    CloseSessionRequest, OpenSessionRequest, ProposeBatchRequest, ProposeRequest, SummaryRequest,
-    WatchRequest,
+    CloseSessionRequest, OpenSessionRequest, ProposeBatchRequest, ProposeRequest, SummaryRequest, WatchRequest,
 };
 
 use crate::common;
@@ -37,9 +36,7 @@ fn names(text: &str) -> BTreeSet<String> {
 fn assert_proposals_are_counted(port: u16) {
     let (_, figures) = get(port, "GET /metrics").expect("figures");
     let count = |command: &str, outcome: &str| {
-        let series = format!(
-            "conveyor_raft_proposals_total{{node=\"1\",command=\"{command}\",outcome=\"{outcome}\"}}"
-        );
+        let series = format!("conveyor_raft_proposals_total{{node=\"1\",command=\"{command}\",outcome=\"{outcome}\"}}");
         value(&figures, &series)
     };
     assert_eq!(count("RegisterSidecar", "applied"), Some(1.0), "{figures}");
@@ -68,18 +65,10 @@ async fn every_metric_of_a_process_is_documented() {
         panic!("unknown");
     };
     let mut router = caller.client(&site.endpoint(1)).await.expect("reachable");
-    let read = SummaryRequest {
-        at_least_index: applied.index,
-        ..SummaryRequest::default()
-    };
+    let read = SummaryRequest { at_least_index: applied.index, ..SummaryRequest::default() };
     router.summary(read).await.expect("a summary");
-    let watch = router
-        .watch(WatchRequest::default())
-        .await
-        .expect("a watch");
-    until("ready", || {
-        get(port, "GET /ready").filter(|(code, _)| *code == 200)
-    });
+    let watch = router.watch(WatchRequest::default()).await.expect("a watch");
+    until("ready", || get(port, "GET /ready").filter(|(code, _)| *code == 200));
     assert_eq!(get(port, "GET /live"), Some((200, "live\n".into())));
     assert_eq!(get(port, "POST /metrics").map(|it| it.0), Some(405));
     assert_eq!(get(port, "GET /else").map(|it| it.0), Some(404));
@@ -94,26 +83,16 @@ async fn every_metric_of_a_process_is_documented() {
         assert!(0.0 < free && free <= size, "{free} of {size}");
         (applied_index >= applied.index as f64).then_some(figures)
     });
-    assert_eq!(
-        value(&figures, "conveyor_raft_is_leader{node=\"1\"}"),
-        Some(1.0)
-    );
-    assert_eq!(
-        value(&figures, "conveyor_raft_watchers{node=\"1\"}"),
-        Some(1.0)
-    );
+    assert_eq!(value(&figures, "conveyor_raft_is_leader{node=\"1\"}"), Some(1.0));
+    assert_eq!(value(&figures, "conveyor_raft_watchers{node=\"1\"}"), Some(1.0));
     let sidecars = "conveyor_raft_state_entries{node=\"1\",section=\"sidecars\"}";
     assert_eq!(value(&figures, sidecars), Some(1.0));
     let reads = "conveyor_raft_reads_total{node=\"1\",consistency=\"at_least\"}";
     assert_eq!(value(&figures, reads), Some(1.0));
     let applies = "conveyor_raft_apply_duration_seconds_count{node=\"1\"}";
     assert!(value(&figures, applies) >= Some(1.0), "{figures}");
-    assert!(
-        figures.contains("conveyor_raft_apply_duration_seconds_bucket{node=\"1\",le=\"0.001\"}")
-    );
-    assert!(
-        figures.contains("conveyor_raft_log_sync_duration_seconds_bucket{node=\"1\",le=\"0.001\"}")
-    );
+    assert!(figures.contains("conveyor_raft_apply_duration_seconds_bucket{node=\"1\",le=\"0.001\"}"));
+    assert!(figures.contains("conveyor_raft_log_sync_duration_seconds_bucket{node=\"1\",le=\"0.001\"}"));
     let told_of = |series: &str| value(&figures, series);
     for (name, least) in [
         ("log_sync_duration_seconds_count", 1.0),
@@ -126,35 +105,24 @@ async fn every_metric_of_a_process_is_documented() {
         let now = told_of(&format!("{PREFIX}{name}{{node=\"1\"}}"));
         assert!(now >= Some(least), "{name}: {now:?}");
     }
-    let proposes =
-        "conveyor_raft_grpc_requests_total{node=\"1\",method=\"Router/Propose\",code=\"OK\"}";
+    let proposes = "conveyor_raft_grpc_requests_total{node=\"1\",method=\"Router/Propose\",code=\"OK\"}";
     assert_eq!(told_of(proposes), Some(1.0));
-    let took =
-        "conveyor_raft_grpc_request_duration_seconds_count{node=\"1\",method=\"Router/Summary\"}";
+    let took = "conveyor_raft_grpc_request_duration_seconds_count{node=\"1\",method=\"Router/Summary\"}";
     assert_eq!(told_of(took), Some(1.0));
     let sessions = "conveyor_raft_sessions{node=\"1\"}";
     assert_eq!(told_of(sessions), Some(0.0));
     let session = router.open_session(OpenSessionRequest::default()).await;
     let session = session.expect("a session").into_inner().session;
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    };
+    let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
     let batch = ProposeBatchRequest {
-        commands: vec![
-            RouterCommand::Noop.into(),
-            renew.into(),
-            RouterCommand::Noop.into(),
-        ],
+        commands: vec![RouterCommand::Noop.into(), renew.into(), RouterCommand::Noop.into()],
         session: None,
         forward: false,
     };
     router.propose_batch(batch).await.expect("a batch");
     assert_proposals_are_counted(port);
     let nothing = router.propose(ProposeRequest::default()).await;
-    assert_eq!(
-        nothing.expect_err("no command").code(),
-        tonic::Code::InvalidArgument
-    );
+    assert_eq!(nothing.expect_err("no command").code(), tonic::Code::InvalidArgument);
     let short = RouterCommand::RegisterSidecar {
         sidecar_id: "b".into(),
         endpoint: "b:1".into(),
@@ -175,17 +143,15 @@ async fn every_metric_of_a_process_is_documented() {
     drop(watch);
     until("the watcher is gone", || {
         let (_, figures) = get(port, "GET /metrics")?;
-        let refused = "conveyor_raft_grpc_requests_total{node=\"1\",method=\"Router/Propose\",code=\"INVALID_ARGUMENT\"}";
+        let refused =
+            "conveyor_raft_grpc_requests_total{node=\"1\",method=\"Router/Propose\",code=\"INVALID_ARGUMENT\"}";
         let cancelled = "conveyor_raft_grpc_requests_total{node=\"1\",method=\"Router/Watch\",code=\"CANCELLED\"}";
         let now = |series: &str| value(&figures, series);
         let gone = now("conveyor_raft_watchers{node=\"1\"}") == Some(0.0);
         let ended = now(refused) == Some(1.0) && now(cancelled) == Some(1.0);
         (gone && ended && now(sessions) == Some(1.0)).then_some(())
     });
-    let request = CloseSessionRequest {
-        session,
-        ..CloseSessionRequest::default()
-    };
+    let request = CloseSessionRequest { session, ..CloseSessionRequest::default() };
     router.close_session(request).await.expect("closed");
     until("the session is closed", || {
         let (_, figures) = get(port, "GET /metrics")?;
@@ -199,17 +165,12 @@ async fn every_metric_of_a_process_is_documented() {
     assert!(unknown.is_empty(), "not in docs/metrics.md: {unknown:?}");
     // A single node has no peers, and here neither backups nor pipelines.
     let of_others = |name: &str| {
-        ["transport_", "backup_", "peer_", "stage_waiting"]
-            .iter()
-            .any(|part| name[PREFIX.len()..].starts_with(part))
+        ["transport_", "backup_", "peer_", "stage_waiting"].iter().any(|part| name[PREFIX.len()..].starts_with(part))
     };
     let mut untold: Vec<_> = documented.difference(&told).collect();
     untold.retain(|name| !of_others(name));
     assert!(untold.is_empty(), "documented and not told: {untold:?}");
-    for example in [
-        "examples/deploy/alerts.yaml",
-        "examples/deploy/grafana.json",
-    ] {
+    for example in ["examples/deploy/alerts.yaml", "examples/deploy/grafana.json"] {
         let used = names(&text(example));
         assert!(used.len() >= 8, "{example}: {used:?}");
         let mut unknown: Vec<_> = used.difference(&told).collect();
@@ -227,19 +188,12 @@ fn a_node_without_a_quorum_is_live_and_not_ready() {
     let site = Site::new(3);
     let port = scraped(&site, 1);
     let node = site.start(1);
-    let live = until("live", || {
-        get(port, "GET /live").filter(|(code, _)| *code == 200)
-    });
+    let live = until("live", || get(port, "GET /live").filter(|(code, _)| *code == 200));
     assert_eq!(live.1, "live\n");
-    let why = until("looked at", || {
-        get(port, "GET /ready").filter(|(_, why)| why != "not ready\n")
-    });
+    let why = until("looked at", || get(port, "GET /ready").filter(|(_, why)| why != "not ready\n"));
     assert_eq!(why, (503, "not ready: no leader is known\n".into()));
     drop(node);
     let _held = TcpListener::bind(("127.0.0.1", port)).expect("free again");
     let said = site.refused(1);
-    assert!(
-        said.contains("[metrics] listen: cannot listen on"),
-        "{said}"
-    );
+    assert!(said.contains("[metrics] listen: cannot listen on"), "{said}");
 }

@@ -31,30 +31,19 @@ async fn errors_name_ports_and_directories_in_use() {
     let (peers, clients) = site.ports[0];
     let held = TcpListener::bind(("127.0.0.1", clients)).expect("port");
     let said = site.refused(1);
-    assert!(
-        said.contains("listen") && said.contains(&clients.to_string()),
-        "{said}"
-    );
+    assert!(said.contains("listen") && said.contains(&clients.to_string()), "{said}");
     drop(held);
     let node = site.start(1);
     let caller = Caller::new(&site);
-    eventually(TIMEOUT, "node 1 answers", async || {
-        caller.status(&site.endpoint(1)).await.is_some()
-    })
-    .await;
+    eventually(TIMEOUT, "node 1 answers", async || caller.status(&site.endpoint(1)).await.is_some()).await;
 
     // The same directory, other ports.
     let text = fs::read_to_string(site.config(1)).expect("settings");
-    let text = text
-        .replace(&format!(":{clients}"), ":0")
-        .replace(&format!(":{peers}"), ":0");
+    let text = text.replace(&format!(":{clients}"), ":0").replace(&format!(":{peers}"), ":0");
     fs::write(site.config(1), text).expect("settings");
     let said = site.refused(1);
     assert!(said.contains("data-1") && said.contains("in use"), "{said}");
-    assert!(
-        caller.status(&site.endpoint(1)).await.is_some(),
-        "the first one is not disturbed"
-    );
+    assert!(caller.status(&site.endpoint(1)).await.is_some(), "the first one is not disturbed");
     drop(node);
 
     let site = Site::new(3);
@@ -118,11 +107,7 @@ async fn directories_of_another_node_or_cluster_or_damaged_are_refused() {
     fs::write(&meta, &bad).expect("write");
     let said = site.refused(1);
     assert!(said.contains("META"), "{said}");
-    assert_eq!(
-        fs::read(&meta).expect("read"),
-        bad,
-        "the evidence is left as it was"
-    );
+    assert_eq!(fs::read(&meta).expect("read"), bad, "the evidence is left as it was");
     fs::write(&meta, good).expect("write");
 
     let node = site.start(1);
@@ -139,29 +124,15 @@ fn the_directory_of_conveyors_former_node_is_refused_and_unchanged() {
     let site = Site::new(1);
     let database = site.path("data-1/raft-log-1");
     fs::create_dir_all(&database).expect("directory");
-    for name in [
-        "CURRENT",
-        "IDENTITY",
-        "LOCK",
-        "MANIFEST-000005",
-        "000004.log",
-    ] {
+    for name in ["CURRENT", "IDENTITY", "LOCK", "MANIFEST-000005", "000004.log"] {
         fs::write(database.join(name), "").expect("written");
     }
     let said = site.refused(1);
-    for part in [
-        "raft-log-1",
-        "RocksDB",
-        "an empty data_dir",
-        "docs/conveyor/moving.md",
-    ] {
+    for part in ["raft-log-1", "RocksDB", "an empty data_dir", "docs/conveyor/moving.md"] {
         assert!(said.contains(part), "{part} in {said}");
     }
     let names = |path| fs::read_dir(path).expect("a directory").count();
-    assert_eq!(
-        (names(site.path("data-1")), names(database.clone())),
-        (1, 5)
-    );
+    assert_eq!((names(site.path("data-1")), names(database.clone())), (1, 5));
     let text = fs::read_to_string(site.config(1)).expect("settings");
     let within = text.replace("\"data-1\"", "\"data-1/raft-log-1\"");
     fs::write(site.config(1), within).expect("settings");
@@ -185,17 +156,11 @@ fn an_error_names_a_full_disk() {
     if !common::needs("a mount namespace", possible) {
         return;
     }
-    let serve = format!(
-        "{mount} && exec {BINARY} serve --config {}",
-        site.config(1).display()
-    );
+    let serve = format!("{mount} && exec {BINARY} serve --config {}", site.config(1).display());
     let output = unshare(&serve).expect("runs");
     let said = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(
-        said.contains("full") || said.contains("No space left"),
-        "{said}"
-    );
+    assert!(said.contains("full") || said.contains("No space left"), "{said}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -208,10 +173,7 @@ async fn a_wiped_directory_does_not_vote_or_count() {
     caller.agree(1).await;
     let leader = caller.leader().await;
     let wiped = (1..=3).find(|node| *node != leader).expect("a follower");
-    let at = nodes
-        .iter()
-        .position(|running| running.node == wiped)
-        .expect("runs");
+    let at = nodes.iter().position(|running| running.node == wiped).expect("runs");
     nodes.swap_remove(at).kill();
     fs::remove_dir_all(site.path(&format!("data-{wiped}"))).expect("wipe");
     let again = site.start(wiped);
@@ -222,10 +184,7 @@ async fn a_wiped_directory_does_not_vote_or_count() {
     .await;
     // The other two go on; with one of them gone, the wiped one is no help.
     noop(&mut caller).await;
-    let at = nodes
-        .iter()
-        .position(|running| running.node == leader)
-        .expect("runs");
+    let at = nodes.iter().position(|running| running.node == leader).expect("runs");
     nodes.swap_remove(at).kill();
     let leads = async || {
         for node in 1..=3 {
@@ -254,10 +213,7 @@ async fn a_node_of_another_ca_is_refused_with_a_log_line() {
     let mut caller = Caller::new(&site);
     noop(&mut caller).await;
     caller.agree(1).await;
-    let at = nodes
-        .iter()
-        .position(|running| running.node == 3)
-        .expect("runs");
+    let at = nodes.iter().position(|running| running.node == 3).expect("runs");
     assert!(nodes.swap_remove(at).terminate().success());
 
     certs_init(&site.path("other"), &[1, 2, 3]);
@@ -283,15 +239,9 @@ fn settings_are_checked_before_files_are_written() {
         assert!(said.contains(word), "{said}");
     };
     refused_with(&format!("{text}\n[snapshots]\nkeep = 2\n"), "snapshots");
-    refused_with(
-        &text.replace("segment_bytes", "segment_byte"),
-        "segment_byte",
-    );
+    refused_with(&text.replace("segment_bytes", "segment_byte"), "segment_byte");
     refused_with(&text.replace("single = true", ""), "single");
-    refused_with(
-        &format!("{text}\n[raft]\nheartbeat_interval_ms = 100\n"),
-        "heartbeat",
-    );
+    refused_with(&format!("{text}\n[raft]\nheartbeat_interval_ms = 100\n"), "heartbeat");
     for (key, value) in [("uncommitted_bytes", 5), ("queued", 0), ("max_watches", 0)] {
         refused_with(&format!("{text}\n[limits]\n{key} = {value}\n"), key);
     }
@@ -316,10 +266,7 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
     let site = Site::new(1);
     let path = site.path("edge.sock");
     // Relative to the settings file, not to the working directory.
-    without_tls(
-        &site,
-        "listen = \"unix:edge.sock\"\nplaintext = \"unix\"\nplaintext_role = \"operator\"",
-    );
+    without_tls(&site, "listen = \"unix:edge.sock\"\nplaintext = \"unix\"\nplaintext_role = \"operator\"");
     let node = site.start(1);
     let endpoint = format!("unix:{}", path.display());
     let asked = |args: &[&str]| {
@@ -342,10 +289,7 @@ async fn a_node_serves_a_unix_socket_and_removes_it() {
     node.kill();
     assert!(path.exists());
     let node = site.start(1);
-    eventually(TIMEOUT, "it is back", async || {
-        asked(&["status"]).status.success()
-    })
-    .await;
+    eventually(TIMEOUT, "it is back", async || asked(&["status"]).status.success()).await;
     assert!(node.terminate().success());
     assert!(!path.exists());
 }
@@ -356,18 +300,9 @@ async fn plain_text_on_a_reachable_address_is_refused_with_advice() {
     let site = Site::new(1);
     for (edge, words) in [
         ("listen = \"unix:edge.sock\"", "plaintext = \"unix\""),
-        (
-            "listen = \"127.0.0.1:0\"\nplaintext = \"unix\"",
-            "listen = \"unix:PATH\"",
-        ),
-        (
-            "listen = \"0.0.0.0:0\"\nplaintext = \"loopback\"",
-            "is not a loopback address",
-        ),
-        (
-            "listen = \"0.0.0.0:0\"\nallow_plaintext_anywhere = true",
-            "drop it",
-        ),
+        ("listen = \"127.0.0.1:0\"\nplaintext = \"unix\"", "listen = \"unix:PATH\""),
+        ("listen = \"0.0.0.0:0\"\nplaintext = \"loopback\"", "is not a loopback address"),
+        ("listen = \"0.0.0.0:0\"\nallow_plaintext_anywhere = true", "drop it"),
         (
             "listen = \"0.0.0.0:0\"\nplaintext = \"loopback\"\nallow_plaintext_anywhere = true\n\
              plaintext_role = \"operator\"",

@@ -77,11 +77,7 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
     });
     let server = builder.start().await.expect("started");
     let cluster = server.node().await.expect("it runs").status().cluster;
-    operate(
-        &new,
-        &format!("backup restore-node nightly --cluster {cluster}"),
-    )
-    .await;
+    operate(&new, &format!("backup restore-node nightly --cluster {cluster}")).await;
     assert!(!put(&server, "a").await);
     assert_eq!(nodes.try_iter().count(), 2, "each node gets the services");
     assert!(term(&server).await > 700);
@@ -193,11 +189,7 @@ async fn a_stopped_node_reads_its_last_state_or_nothing() {
     let kept = server.node().await.expect("it runs");
     let held = kept.state().await;
     server.stop().await.expect("stopped");
-    let read = async || {
-        kept.read(ReadConsistency::Local)
-            .await
-            .map(|it| it.id.index)
-    };
+    let read = async || kept.read(ReadConsistency::Local).await.map(|it| it.id.index);
     let (last, opened) = (Ok(kept.applied_index()), || opens.swap(0, Ordering::SeqCst));
     assert_eq!((read().await, opened()), (last.clone(), 1), "it is shared");
     drop(held);
@@ -239,10 +231,7 @@ async fn data_dir_does_not_lead_away_from_a_log() {
     let run = async |args: &[&str], data_dir: &Path| {
         let mut command = Command::new(BINARY);
         command.args(args).arg("--config").arg(site.config(1));
-        let output = command
-            .env("DATA_DIR", data_dir)
-            .kill_on_drop(true)
-            .output();
+        let output = command.env("DATA_DIR", data_dir).kill_on_drop(true).output();
         let output = tokio::time::timeout(TIMEOUT, output).await;
         let output = output.expect("it ends").expect("it runs");
         (!output.status.success()).then(|| stderr(&output))
@@ -273,13 +262,8 @@ async fn health_answers_for_every_service_that_is_served() {
     let site = Site::new(1);
     site.add_settings(1, "[backup]\ndir = 'backups'\n");
     let builder = ServerBuilder::router().settings_file(site.config(1));
-    let builder = builder.services(|edge, _| {
-        edge.add_service(
-            "shop.Orders",
-            Role::Reader,
-            tonic::service::Routes::default(),
-        )
-    });
+    let builder =
+        builder.services(|edge, _| edge.add_service("shop.Orders", Role::Reader, tonic::service::Routes::default()));
     let server = builder.start().await.expect("started");
     let channel = connect(&site.endpoint(1), Some(&operator(&site))).await;
     let channel = channel.expect("a channel");
@@ -317,9 +301,7 @@ async fn a_recorder_of_the_host_with_our_buckets_exports_only_histograms() {
     let mut recorder = PrometheusBuilder::new();
     for (name, buckets) in conveyor_raft::histogram_buckets() {
         let matcher = Matcher::Full(name.into());
-        recorder = recorder
-            .set_buckets_for_metric(matcher, buckets)
-            .expect("buckets");
+        recorder = recorder.set_buckets_for_metric(matcher, buckets).expect("buckets");
     }
     let recorder = recorder.install_recorder().expect("the first");
     let (site, mut servers) = (Site::new(2), Vec::new());
@@ -365,10 +347,7 @@ async fn a_started_server_leaves_the_process_to_its_host() {
     let status = |request| get(port, request).expect("an answer").0;
     until("it is ready", || status("GET /ready") == 200).await;
     assert_eq!(status("GET /metrics"), 404);
-    assert_eq!(
-        (caught_signals(), getrlimit(Resource::Nofile)),
-        (before, limit)
-    );
+    assert_eq!((caught_signals(), getrlimit(Resource::Nofile)), (before, limit));
     tracing::subscriber::set_global_default(tracing_subscriber::registry()).expect("the first");
     metrics::set_global_recorder(metrics::NoopRecorder).expect("the first");
 
@@ -377,9 +356,7 @@ async fn a_started_server_leaves_the_process_to_its_host() {
     let refused = server.reload().await.expect_err("no key");
     assert!(refused.to_string().contains("edge.key"), "{refused}");
     let node = server.node().await.expect("it runs");
-    node.read(ReadConsistency::Linearizable)
-        .await
-        .expect("it serves");
+    node.read(ReadConsistency::Linearizable).await.expect("it serves");
     node.shutdown().await;
     server.wait().await.expect("it ends with its node");
     assert_eq!(get(port, "GET /live"), None);
@@ -394,10 +371,7 @@ async fn log_lines_and_metrics_name_their_cluster() {
     let sites = [("east", Site::new(1)), ("west", Site::new(1))];
     let log = tempfile::NamedTempFile::new().expect("a file");
     let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().expect("a file"));
-    subscriber
-        .with_ansi(false)
-        .with_env_filter("conveyor_raft=debug")
-        .init();
+    subscriber.with_ansi(false).with_env_filter("conveyor_raft=debug").init();
     let recorder = PrometheusBuilder::new().install_recorder();
     let recorder = recorder.expect("the first");
     let mut servers = Vec::new();
@@ -405,35 +379,23 @@ async fn log_lines_and_metrics_name_their_cluster() {
         site.add_settings(1, "[backup]\ndir = 'backups'\n");
         let (port, recorder) = (scraped(site, 1), recorder.clone());
         let builder = ServerBuilder::router().settings_file(site.config(1));
-        let builder = builder
-            .label_cluster(*name)
-            .metrics(move || recorder.render());
+        let builder = builder.label_cluster(*name).metrics(move || recorder.render());
         servers.push(builder.start().await.expect("started"));
         for args in [r#"propose {"Noop":{}}"#, "snapshot", "backup create b"] {
             operate(site, args).await;
         }
         let (_, metrics) = get(port, "GET /metrics").expect("an answer");
-        assert!(
-            metrics.contains(&format!("state_bytes{{cluster={name:?}")),
-            "{metrics}"
-        );
+        assert!(metrics.contains(&format!("state_bytes{{cluster={name:?}")), "{metrics}");
     }
     for server in servers {
         server.stop().await.expect("stopped");
     }
     let log = fs::read_to_string(log).expect("readable");
-    let unnamed = Vec::from_iter(
-        log.lines()
-            .filter(|it| it.matches("raft{cluster=").count() != 1),
-    );
+    let unnamed = Vec::from_iter(log.lines().filter(|it| it.matches("raft{cluster=").count() != 1));
     assert!(unnamed.is_empty(), "{unnamed:#?}");
     let warnings = log.matches("histogram_buckets").count();
     assert_eq!(warnings, 1, "the recorder has no buckets");
     for (name, _) in sites {
-        assert!(
-            log.lines()
-                .any(|it| it.contains(name) && it.contains("became leader")),
-            "{log}"
-        );
+        assert!(log.lines().any(|it| it.contains(name) && it.contains("became leader")), "{log}");
     }
 }

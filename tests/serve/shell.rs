@@ -140,10 +140,7 @@ fn lenient() -> ServerBuilder<InMemory<Store>> {
 }
 
 /// Runs the test's own program as the nodes of `site`. In such a process it serves, and returns `None`.
-fn start<S: StateMachine>(
-    nodes: u64,
-    host: fn() -> ServerBuilder<S>,
-) -> Option<(Site, Vec<Running>)> {
+fn start<S: StateMachine>(nodes: u64, host: fn() -> ServerBuilder<S>) -> Option<(Site, Vec<Running>)> {
     const SETTINGS: &str = "CONVEYOR_TEST_SHELL_SETTINGS";
     if let Ok(settings) = std::env::var(SETTINGS) {
         let code = host().run_with(["serve", "--config", &settings]);
@@ -162,19 +159,10 @@ fn start<S: StateMachine>(
 }
 
 fn program(site: &Site, args: &[&str]) -> Command {
-    let endpoints: Vec<_> = (1..=site.ports.len() as u64)
-        .map(|node| site.endpoint(node))
-        .collect();
+    let endpoints: Vec<_> = (1..=site.ports.len() as u64).map(|node| site.endpoint(node)).collect();
     let mut command = Command::new(BINARY);
     command.args(args).current_dir(&site.dir);
-    command.args([
-        "--certs",
-        "certs",
-        "--timeout",
-        "30",
-        "-e",
-        &endpoints.join(","),
-    ]);
+    command.args(["--certs", "certs", "--timeout", "30", "-e", &endpoints.join(",")]);
     command
 }
 
@@ -183,9 +171,7 @@ fn call(site: &Site, args: &[&str]) -> Output {
 }
 
 fn json_lines(text: &str) -> Vec<Value> {
-    text.lines()
-        .map(|line| serde_json::from_str(line).expect(line))
-        .collect()
+    text.lines().map(|line| serde_json::from_str(line).expect(line)).collect()
 }
 
 fn query(site: &Site, query: &str) -> Value {
@@ -223,10 +209,7 @@ fn values_that_json_lacks_survive_in_both_directions() {
     assert_eq!(shown, expected);
     let echo = |value: &Value| json!({ "Echo": value }).to_string();
     let wide = [u128::MAX.to_string(), i128::MIN.to_string(), 7.to_string()];
-    expected["wide"] = wide
-        .iter()
-        .map(|digits| json!({ "$integer": digits }))
-        .collect();
+    expected["wide"] = wide.iter().map(|digits| json!({ "$integer": digits })).collect();
     let (code, lines) = propose(&site, &[&echo(&shown), &echo(&expected)]);
     assert_eq!((code, lines.len()), (Some(0), 2));
     for line in &lines {
@@ -235,10 +218,7 @@ fn values_that_json_lacks_survive_in_both_directions() {
 
     let data = site.path("data-1").display().to_string();
     let dumped = json_lines(&stdout(&run(&["wal", "dump", &data, "--json"])));
-    let commands: Vec<_> = dumped
-        .iter()
-        .filter_map(|item| item.get("command"))
-        .collect();
+    let commands: Vec<_> = dumped.iter().filter_map(|item| item.get("command")).collect();
     assert_eq!(commands, [&json!({ "Echo": shown }); 2]);
     assert!(stdout(&run(&["wal", "dump", &data])).contains(r#"  {"Echo":{"#));
 
@@ -247,52 +227,24 @@ fn values_that_json_lacks_survive_in_both_directions() {
     expected["by_name"] = json!({ &name: [] });
     fs::write(site.path("input"), echo(&expected)).expect("written");
     let (_, lines) = propose(&site, &["--file", "input"]);
-    assert!(
-        lines[0]["response"]
-            .as_str()
-            .is_some_and(|text| text.contains(&name))
-    );
+    assert!(lines[0]["response"].as_str().is_some_and(|text| text.contains(&name)));
 
     let deep = format!("{{\"Several\":{}{}}}", "[".repeat(200), "]".repeat(200));
     for (command, why) in [
-        (
-            r#"{"Append":18446744073709551616}"#,
-            "too large for an integer of 64 bits",
-        ),
-        (
-            r#"{"Append":-9223372036854775809}"#,
-            "too large for an integer of 64 bits",
-        ),
-        (
-            r#"{"Append":{"$integer":"1e3"}}"#,
-            "\"$integer\" needs an integer",
-        ),
-        (
-            r#"{"Append":{"$bytes":"?"}}"#,
-            "\"$bytes\" needs a string in base64",
-        ),
-        (
-            r#"{"Append":{"$map":[[1]]}}"#,
-            "\"$map\" needs an array of pairs",
-        ),
+        (r#"{"Append":18446744073709551616}"#, "too large for an integer of 64 bits"),
+        (r#"{"Append":-9223372036854775809}"#, "too large for an integer of 64 bits"),
+        (r#"{"Append":{"$integer":"1e3"}}"#, "\"$integer\" needs an integer"),
+        (r#"{"Append":{"$bytes":"?"}}"#, "\"$bytes\" needs a string in base64"),
+        (r#"{"Append":{"$map":[[1]]}}"#, "\"$map\" needs an array of pairs"),
         (r#"["Clear",{"Append":1}]"#, "taken as one command"),
         (r#"{"Append":{"a":1,"a":2}}"#, "in one object twice"),
         (&deep, "recursion limit"),
     ] {
         let (code, lines) = propose(&site, &[command]);
         assert_eq!((code, &lines[0]["outcome"]), (Some(1), &json!("invalid")));
-        assert!(
-            lines[0]["why"]
-                .as_str()
-                .is_some_and(|text| text.contains(why)),
-            "{lines:?}"
-        );
+        assert!(lines[0]["why"].as_str().is_some_and(|text| text.contains(why)), "{lines:?}");
     }
-    for (query, why) in [
-        ("\"deep\"", "depth limit"),
-        ("colour", "needs its quotes"),
-        ("-5", "expected a string"),
-    ] {
+    for (query, why) in [("\"deep\"", "depth limit"), ("colour", "needs its quotes"), ("-5", "expected a string")] {
         let output = call(&site, &["query", query]);
         assert_eq!(output.status.code(), Some(1));
         assert!(stderr(&output).contains(why), "{}", stderr(&output));
@@ -305,19 +257,10 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
     let Some((site, mut nodes)) = start(1, lenient) else {
         return;
     };
-    let commands = [
-        r#"{"Append":1}"#,
-        r#""Unheard""#,
-        r#"{"Append":2}"#,
-        r#""Forbidden""#,
-        r#"{"Append":3}"#,
-    ];
+    let commands = [r#"{"Append":1}"#, r#""Unheard""#, r#"{"Append":2}"#, r#""Forbidden""#, r#"{"Append":3}"#];
     let (code, lines) = propose(&site, &commands);
     let outcomes: Vec<_> = lines.iter().map(|line| &line["outcome"]).collect();
-    assert_eq!(
-        outcomes,
-        ["applied", "invalid", "applied", "denied", "applied"]
-    );
+    assert_eq!(outcomes, ["applied", "invalid", "applied", "denied", "applied"]);
     assert_eq!((code, &lines[4]["response"]), (Some(4), &json!(3)));
     let many = [&[r#""Unheard""#; 150][..], &[r#"{"Several":[]}"#]].concat();
     let (code, last) = propose(&site, &many);
@@ -334,15 +277,10 @@ fn refused_commands_cost_no_others_and_set_the_exit_code() {
 
     assert!(nodes.remove(0).terminate().success());
     let mut recover = Command::new(BINARY);
-    recover
-        .args(["recover", "--dry-run"])
-        .arg(site.path("data-1"));
+    recover.args(["recover", "--dry-run"]).arg(site.path("data-1"));
     let refused = recover.output().expect("the program runs");
     assert_eq!(refused.status.code(), Some(1));
-    assert!(
-        stderr(&refused).contains("with that service's program"),
-        "{refused:?}"
-    );
+    assert!(stderr(&refused).contains("with that service's program"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -421,11 +359,7 @@ fn tuples_are_commands_however_the_file_is_laid_out() {
         fs::write(site.path("input"), &text).expect("written");
         let (code, lines) = propose(&site, &["--file", "input"]);
         let responses: Vec<_> = lines.iter().map(|line| line.get("response")).collect();
-        assert_eq!(
-            responses,
-            [Some(&Value::Null), Some(&json!("é ]"))],
-            "{text}"
-        );
+        assert_eq!(responses, [Some(&Value::Null), Some(&json!("é ]"))], "{text}");
         assert_eq!(code, Some(0));
     }
 }
@@ -440,41 +374,17 @@ async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
     let mut long_list = vec![put.clone(); 50];
     long_list.push(json!({ "type": "Put", "key": "a", "tll": 0 }));
     let refused = [
-        (
-            json!({ "Set": { "to": 9, "onlyIf": 0 } }),
-            "unknown field `Set.onlyIf`",
-        ),
-        (
-            json!({ "Set": { "to": 9, "onlyIf": null } }),
-            "unknown field `Set.onlyIf`",
-        ),
+        (json!({ "Set": { "to": 9, "onlyIf": 0 } }), "unknown field `Set.onlyIf`"),
+        (json!({ "Set": { "to": 9, "onlyIf": null } }), "unknown field `Set.onlyIf`"),
         (json!({ "Set": { "to": "9" } }), "(at `Set.to`)"),
-        (
-            json!({ "Several": ["Clear", { "Set": { "to": 9, "if": {} } }] }),
-            "`Several.Set.if`",
-        ),
-        (
-            json!({ "Tagged": [{ "type": "Nothing", "key": "" }] }),
-            "`Tagged.key`",
-        ),
-        (
-            json!({ "Tagged": [{ "type": "Put", "key": "a", "most": 0 }] }),
-            "`Tagged.most`",
-        ),
-        (
-            json!({ "Tagged": [{ "type": "Put", "key": "a", "limits": { "max": 0 } }] }),
-            "`Tagged.limits.max`",
-        ),
+        (json!({ "Several": ["Clear", { "Set": { "to": 9, "if": {} } }] }), "`Several.Set.if`"),
+        (json!({ "Tagged": [{ "type": "Nothing", "key": "" }] }), "`Tagged.key`"),
+        (json!({ "Tagged": [{ "type": "Put", "key": "a", "most": 0 }] }), "`Tagged.most`"),
+        (json!({ "Tagged": [{ "type": "Put", "key": "a", "limits": { "max": 0 } }] }), "`Tagged.limits.max`"),
         (json!({ "Tagged": long_list }), "`Tagged.tll`"),
+        (json!({ "Flat": { "labels": { "a": 1, "b": 2, "c": 3 }, "mots": 0 } }), "`Flat.mots`"),
         (
-            json!({ "Flat": { "labels": { "a": 1, "b": 2, "c": 3 }, "mots": 0 } }),
-            "`Flat.mots`",
-        ),
-        (
-            (0..30).fold(
-                json!({ "Set": { "to": 9, "deep": 0 } }),
-                |inner, _| json!({ "Several": [inner] }),
-            ),
+            (0..30).fold(json!({ "Set": { "to": 9, "deep": 0 } }), |inner, _| json!({ "Several": [inner] })),
             "Several.Set.deep`",
         ),
     ];
@@ -484,30 +394,19 @@ async fn a_host_can_refuse_unknown_fields_whatever_their_value() {
         json!({ "Tagged": [put, { "type": "Nothing" }] }),
         json!({ "Flat": { "labels": { "any": 0, "name": 0 }, "most": 0 } }),
     ];
-    let all = accepted
-        .iter()
-        .chain(refused.iter().map(|(command, _)| command));
+    let all = accepted.iter().chain(refused.iter().map(|(command, _)| command));
     let all: Vec<_> = all.map(Value::to_string).collect();
     let (code, lines) = propose(&site, &all.iter().map(String::as_str).collect::<Vec<_>>());
     assert_eq!((code, lines.len()), (Some(1), all.len()));
     let (first, rest) = lines.split_at(accepted.len());
-    assert!(
-        first.iter().all(|line| line["outcome"] == "applied"),
-        "{first:?}"
-    );
+    assert!(first.iter().all(|line| line["outcome"] == "applied"), "{first:?}");
     for (line, (_, why)) in rest.iter().zip(refused) {
-        assert!(
-            line["why"].as_str().is_some_and(|text| text.contains(why)),
-            "{why}: {line}"
-        );
+        assert!(line["why"].as_str().is_some_and(|text| text.contains(why)), "{why}: {line}");
     }
 
     let misspelt = b"\x81\xa3Set\x82\xa2to\x09\xa6onlyIf\x00";
     let single = library(&site, TIMEOUT).propose_bytes(*misspelt).await;
-    assert!(
-        matches!(&single, Err(ClientError::Invalid { why, .. }) if why.contains("onlyIf")),
-        "{single:?}"
-    );
+    assert!(matches!(&single, Err(ClientError::Invalid { why, .. }) if why.contains("onlyIf")), "{single:?}");
     assert_eq!(query(&site, "all"), json!([2]));
     // Entries of the log are decoded without the check.
     InMemory::<Store>::decode(misspelt).expect("lenient");
@@ -534,25 +433,19 @@ async fn refusing_unknown_fields_does_not_disturb_a_held_upgrade() {
     let push = async |client: &Client, urgent| {
         let job = "job".to_owned();
         let command = v2::Command::Push { job, urgent };
-        client
-            .propose_once_to::<InMemory<v2::Queue>>(&command)
-            .await
+        client.propose_once_to::<InMemory<v2::Queue>>(&command).await
     };
     // The new node writes the new field into the log, which the old ones apply.
     push(&at_new, false).await.expect("applied");
     // Concurrent commands share a stream.
     for _ in 0..3 {
         let pushes = (0..10).map(|_| push(&at_old, false));
-        futures_util::future::try_join_all(pushes)
-            .await
-            .expect("applied");
+        futures_util::future::try_join_all(pushes).await.expect("applied");
     }
     let early = push(&at_old, true).await.expect_err("it needs version 2");
     assert!(early.to_string().contains("version 2"), "{early}");
     for client in [&at_old, &at_new] {
-        let misspelt = client
-            .propose_bytes(*b"\x81\xa4Push\x82\xa3job\xa1a\xa5urgnt\xc2")
-            .await;
+        let misspelt = client.propose_bytes(*b"\x81\xa4Push\x82\xa3job\xa1a\xa5urgnt\xc2").await;
         let refusal = misspelt.expect_err("misspelt").to_string();
         assert!(refusal.contains("`Push.urgnt`"), "{refusal}");
     }
@@ -569,9 +462,7 @@ async fn commands_from_a_file_arrive_once_and_in_order_through_a_killed_leader()
         return;
     };
     let numbers: Vec<u64> = (1..=by_tier(3_000, 100_000)).collect();
-    let lines = numbers
-        .iter()
-        .map(|number| format!("{{\"Append\":{number}}}\n"));
+    let lines = numbers.iter().map(|number| format!("{{\"Append\":{number}}}\n"));
     fs::write(site.path("input"), lines.collect::<String>()).expect("written");
     let caller = Caller::new(&site);
     let leader = caller.leader().await;
@@ -579,26 +470,15 @@ async fn commands_from_a_file_arrive_once_and_in_order_through_a_killed_leader()
     propose.stdout(File::create(site.path("output")).expect("a file"));
     let mut propose = propose.spawn().expect("the program runs");
     let printed = || fs::read_to_string(site.path("output")).expect("a file");
-    until("the first outcomes", || {
-        (!printed().is_empty()).then_some(())
-    });
+    until("the first outcomes", || (!printed().is_empty()).then_some(()));
     nodes.remove(leader as usize - 1).kill();
-    assert!(
-        printed().lines().count() < numbers.len(),
-        "the leader was killed too late"
-    );
+    assert!(printed().lines().count() < numbers.len(), "the leader was killed too late");
 
     assert!(propose.wait().expect("it ends").success());
     let lines = json_lines(&printed());
     assert_eq!(lines.len(), numbers.len());
     for (line, number) in lines.iter().zip(&numbers) {
-        assert_eq!(
-            (&line["line"], &line["response"]),
-            (&json!(number), &json!(number))
-        );
+        assert_eq!((&line["line"], &line["response"]), (&json!(number), &json!(number)));
     }
-    assert!(
-        query(&site, "all") == json!(numbers),
-        "the state has each number once, in order"
-    );
+    assert!(query(&site, "all") == json!(numbers), "the state has each number once, in order");
 }

@@ -55,17 +55,12 @@ async fn a_node_works_while_the_reader_of_its_log_hangs_and_after_it_ended() {
                 propose(&site).await;
             }
             let before = waiting;
-            waiting = reader
-                .as_ref()
-                .map_or(1, |pipe| ioctl_fionread(pipe).expect("a pipe"));
+            waiting = reader.as_ref().map_or(1, |pipe| ioctl_fionread(pipe).expect("a pipe"));
             // Each command is logged, so a pipe that gets no more is full.
             if waiting == before || !hangs {
                 break;
             }
-            assert!(
-                Instant::now() < give_up,
-                "the pipe does not fill: {waiting} bytes"
-            );
+            assert!(Instant::now() < give_up, "the pipe does not fill: {waiting} bytes");
         }
         kill_process(Pid::from_child(&node.0), Signal::TERM).expect("signal");
         let ended = tokio::task::spawn_blocking(move || node.0.wait().expect("an exit code"));
@@ -82,18 +77,11 @@ async fn clients_leave_open_files_to_the_log() {
     let site = Site::new(1);
     let log = fs::File::create(site.path("log-1")).expect("a file");
     let mut command = Command::new("sh");
-    command.args([
-        "-c",
-        &format!("ulimit -n {LIMIT}; exec \"$0\" serve --config \"$1\""),
-    ]);
+    command.args(["-c", &format!("ulimit -n {LIMIT}; exec \"$0\" serve --config \"$1\"")]);
     command.arg(BINARY).arg(site.config(1)).stderr(log);
     let node = Node(command.spawn().expect("the program runs"));
     propose(&site).await;
-    assert!(
-        site.log(1).contains("limit of open files"),
-        "{}",
-        site.log(1)
-    );
+    assert!(site.log(1).contains("limit of open files"), "{}", site.log(1));
     let address = ("127.0.0.1", site.ports[0].1);
     let crowd: Vec<_> = (0..LIMIT).map(|_| TcpStream::connect(address)).collect();
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -111,11 +99,7 @@ fn on_a_large_host(threads: u64) -> Command {
     const STACK_KIB: u64 = 512 << 10;
     let limit = threads * STACK_KIB + STACK_KIB * 3 / 4;
     let mut command = Command::new("sh");
-    command.args([
-        "-c",
-        &format!("ulimit -v {limit}; exec \"$0\" \"$@\""),
-        BINARY,
-    ]);
+    command.args(["-c", &format!("ulimit -v {limit}; exec \"$0\" \"$@\""), BINARY]);
     command.env("RUST_MIN_STACK", (STACK_KIB << 10).to_string());
     command.envs([("TOKIO_WORKER_THREADS", "128"), ("MALLOC_ARENA_MAX", "1")]);
     command
@@ -133,15 +117,7 @@ async fn a_node_and_its_health_check_take_the_threads_that_there_are() {
     assert!((20..50).contains(&node.figure("Threads")));
     for (threads, code) in [(4, 0), (1, 1)] {
         let mut health = on_a_large_host(threads);
-        health.args([
-            "health",
-            "--live",
-            "--timeout",
-            "30",
-            "--certs",
-            "certs",
-            "-e",
-        ]);
+        health.args(["health", "--live", "--timeout", "30", "--certs", "certs", "-e"]);
         let output = health.arg(site.endpoint(1)).current_dir(&site.dir).output();
         let output = output.expect("it runs");
         let said = stderr(&output);
@@ -158,34 +134,17 @@ fn output_that_cannot_be_written_is_a_failure_and_a_closed_pipe_is_not() {
     let certs = site.path("certs");
     let show = |out: Stdio| {
         let mut command = Command::new(BINARY);
-        command
-            .args(["certs", "show", "--dir"])
-            .arg(&certs)
-            .stdout(out);
-        command
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the program runs")
+        command.args(["certs", "show", "--dir"]).arg(&certs).stdout(out);
+        command.stderr(Stdio::piped()).spawn().expect("the program runs")
     };
-    let full = fs::File::options()
-        .write(true)
-        .open("/dev/full")
-        .expect("a device");
+    let full = fs::File::options().write(true).open("/dev/full").expect("a device");
     let output = show(full.into()).wait_with_output().expect("output");
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stderr(&output).contains("cannot write"),
-        "{}",
-        stderr(&output)
-    );
+    assert!(stderr(&output).contains("cannot write"), "{}", stderr(&output));
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let output = show(writer.into()).wait_with_output().expect("output");
-    assert!(
-        output.status.success() && output.stderr.is_empty(),
-        "{}",
-        stderr(&output)
-    );
+    assert!(output.status.success() && output.stderr.is_empty(), "{}", stderr(&output));
 }
 
 /// Load balancers connect and say nothing; nodes are started and stopped every day.
@@ -196,8 +155,7 @@ async fn ordinary_events_are_no_warnings() {
         let site = Site::new(count);
         for node in 1..=count {
             // A busy machine keeps these.
-            let patient =
-                "[raft]\nelection_timeout_min_ms = 2000\nelection_timeout_max_ms = 4000\n";
+            let patient = "[raft]\nelection_timeout_min_ms = 2000\nelection_timeout_max_ms = 4000\n";
             site.add_settings(node, patient);
         }
         let nodes: Vec<_> = (1..=count).map(|node| site.start(node)).collect();
@@ -218,11 +176,8 @@ async fn ordinary_events_are_no_warnings() {
             let portable = !cfg!(target_os = "linux") || option_env!("CONVEYOR_PORTABLE").is_some();
             let expected = usize::from(on_ram || portable);
             assert_eq!(told.len(), expected, "node {node} of {count}: {told:#?}");
-            let why = if portable {
-                "this portable build is for development"
-            } else {
-                "the log is on a RAM file system"
-            };
+            let why =
+                if portable { "this portable build is for development" } else { "the log is on a RAM file system" };
             assert!(told.iter().all(|line| line.contains(why)), "{told:#?}");
         }
     }

@@ -16,8 +16,7 @@ use crate::support::metrics;
 use crate::support::metrics::{get, scraped};
 
 /// The founder campaigns at once, and a busy machine causes no election after that.
-pub(crate) const STEADY_LEADER: &str =
-    "[raft]\nelection_timeout_min_ms = 20000\nelection_timeout_max_ms = 25000\n";
+pub(crate) const STEADY_LEADER: &str = "[raft]\nelection_timeout_min_ms = 20000\nelection_timeout_max_ms = 25000\n";
 
 /// Sends commands until `stop`, and counts them.
 async fn propose(client: Client, worker: u64, count: Arc<AtomicU64>, stop: watch::Receiver<bool>) {
@@ -50,10 +49,7 @@ async fn a_stopping_leader_transfers_leadership_and_no_command_fails() {
     let clients: Vec<_> = clients.collect();
     let flows = async || {
         let before = count.load(Ordering::Relaxed);
-        until("commands are applied", || {
-            count.load(Ordering::Relaxed) > before + 100
-        })
-        .await;
+        until("commands are applied", || count.load(Ordering::Relaxed) > before + 100).await;
     };
     flows().await;
     let (port, node) = (ports[leads as usize - 1], nodes[leads as usize - 1].take());
@@ -77,11 +73,7 @@ async fn a_stopping_leader_transfers_leadership_and_no_command_fails() {
     }
     let seen = looking.await.expect("no panic");
     assert!(seen.len() <= 2, "ready again while it stops: {seen:?}");
-    assert!(
-        site.log(leads).contains("another leads"),
-        "{}",
-        site.log(leads)
-    );
+    assert!(site.log(leads).contains("another leads"), "{}", site.log(leads));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -122,9 +114,7 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     assert_eq!(code, 3, "no node runs: {said}");
     // One node of three answers without a leader.
     let node = site.start(1);
-    metrics::until("it answers", || {
-        (exit(&site, &endpoint, &["status"]).0 == 0).then_some(())
-    });
+    metrics::until("it answers", || (exit(&site, &endpoint, &["status"]).0 == 0).then_some(()));
     let (code, said) = exit(&site, &endpoint, &["health"]);
     assert_eq!(code, 3, "{said}");
     let (code, said) = exit(&site, &endpoint, &["propose", noop]);
@@ -160,11 +150,7 @@ fn exit_codes_tell_retryable_from_permanent_errors() {
     let (code, said) = exit(&site, &endpoint, &["propose", "--file", file]);
     assert_eq!(code, 1, "{said}");
     // Three seconds of a day that is sent ten times as fast.
-    std::fs::write(
-        file,
-        "{\"Noop\":{},\"at_ms\":5000}\n{\"Noop\":{},\"at_ms\":8000}\n",
-    )
-    .expect("written");
+    std::fs::write(file, "{\"Noop\":{},\"at_ms\":5000}\n{\"Noop\":{},\"at_ms\":8000}\n").expect("written");
     let begun = Instant::now();
     let (code, said) = exit(&site, &endpoint, &["propose", "--pace=10", "--file", file]);
     let took = begun.elapsed();

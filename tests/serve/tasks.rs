@@ -62,10 +62,7 @@ async fn a_stop_ends_running_calls_then_tasks_and_then_closes_the_node() {
             }
         });
         let service = service_fn(move |call| {
-            let (mut grpc, slow) = (
-                tonic::server::Grpc::new(ProstCodec::default()),
-                slow.clone(),
-            );
+            let (mut grpc, slow) = (tonic::server::Grpc::new(ProstCodec::default()), slow.clone());
             async move { Ok(grpc.unary(slow, call).await) }
         });
         edge.add_service("test.Slow", Role::Writer, service)
@@ -90,19 +87,14 @@ async fn a_stop_ends_running_calls_then_tasks_and_then_closes_the_node() {
     entered.notified().await;
     server.stop().await.expect("stopped");
     assert_eq!(answer.await.expect("no panic").expect("an answer"), "1");
-    assert_eq!(
-        node.state().await.added,
-        2,
-        "the task had the call's record"
-    );
+    assert_eq!(node.state().await.added, 2, "the task had the call's record");
 }
 
 #[tokio::test]
 async fn a_failed_task_fails_the_server_unless_that_is_stopping() {
     let _guard = common::waiting_guard();
     let site = Site::new(1);
-    let failures: [fn() -> Result<(), TaskError>; 2] =
-        [|| Err("out of ink".into()), || panic!("out of ink")];
+    let failures: [fn() -> Result<(), TaskError>; 2] = [|| Err("out of ink".into()), || panic!("out of ink")];
     for fail in failures {
         let (told, was_told) = mpsc::channel();
         let builder = host(&site).task(move |_, _| std::future::ready(fail()));
@@ -248,10 +240,7 @@ fn operate(site: &Site, node: u64, args: &str) -> serde_json::Value {
     let endpoint = site.endpoint(node);
     let args = format!("{args} --json --timeout 30 --certs certs -e {endpoint}");
     let mut command = Command::new(BINARY);
-    let output = command
-        .args(args.split(' '))
-        .current_dir(&site.dir)
-        .output();
+    let output = command.args(args.split(' ')).current_dir(&site.dir).output();
     let output = output.expect("it runs");
     assert!(output.status.success(), "{args}: {}", stderr(&output));
     serde_json::from_slice(&output.stdout).expect("JSON")
@@ -294,9 +283,7 @@ fn the_job_queue_answers_each_applied_call_at_sigterm_and_serves_after_a_restore
                 }
             });
         }
-        until("jobs are added", || {
-            (answered.load(Ordering::SeqCst) > 50).then_some(())
-        });
+        until("jobs are added", || (answered.load(Ordering::SeqCst) > 50).then_some(()));
         assert!(leader.terminate().success());
     });
     let (answered, (survivor, port)) = (answered.into_inner(), &nodes[0]);

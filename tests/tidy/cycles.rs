@@ -62,11 +62,7 @@ impl<'a> Module<'a> {
             let mut rest = words.skip_while(|word| !kinds.contains(word));
             rest.find(|word| !kinds.contains(word))
         });
-        Self {
-            source,
-            imports: imports(&source.live),
-            defined: names.collect(),
-        }
+        Self { source, imports: imports(&source.live), defined: names.collect() }
     }
 }
 
@@ -76,8 +72,7 @@ struct Modules<'a>(BTreeMap<Path, Module<'a>>);
 impl<'a> Modules<'a> {
     fn new(sources: &'a [Source]) -> Self {
         let is_checked = |source: &&Source| {
-            source.is_crate_code()
-                || source.is_written_rust() && source.path.starts_with("benches/")
+            source.is_crate_code() || source.is_written_rust() && source.path.starts_with("benches/")
         };
         let roots = ["/lib.rs", "/main.rs"].iter().flat_map(|root| {
             let folders = sources.iter().map(|source| source.path.strip_suffix(*root));
@@ -85,8 +80,7 @@ impl<'a> Modules<'a> {
         });
         let roots: Vec<&str> = roots.chain(["src", "benches"]).collect();
         let modules = sources.iter().filter(is_checked).filter_map(|source| {
-            let inside =
-                |root: &&'a str| Some((*root, source.path.strip_prefix(&format!("{root}/"))?));
+            let inside = |root: &&'a str| Some((*root, source.path.strip_prefix(&format!("{root}/"))?));
             let (root, file) = roots.iter().filter_map(inside).max()?;
             let path = [vec![root.to_owned()], module_path(file)].concat();
             Some((path, Module::new(source)))
@@ -122,12 +116,7 @@ impl<'a> Modules<'a> {
         let next = |at: &[String], path: &[String]| self.resolve(at, path, depth + 1);
         // A name that a path asks of a module is there, even if a macro defines it.
         let enter = |module: &[String]| {
-            let defined = || {
-                Some((
-                    self.0.get_key_value(module)?.0.clone(),
-                    rest.first()?.clone(),
-                ))
-            };
+            let defined = || Some((self.0.get_key_value(module)?.0.clone(), rest.first()?.clone()));
             next(module, rest).or_else(defined)
         };
         match name.as_str() {
@@ -149,12 +138,10 @@ impl<'a> Modules<'a> {
             return Some((at.to_vec(), name.clone()));
         }
         let globs = module.imports.iter().filter(|import| import.name == "*");
-        globs
-            .filter(|glob| glob.path[0] != *name)
-            .find_map(|glob| match next(at, &glob.path)? {
-                (from, name) if name.is_empty() && from != at => next(&from, path),
-                _ => None,
-            })
+        globs.filter(|glob| glob.path[0] != *name).find_map(|glob| match next(at, &glob.path)? {
+            (from, name) if name.is_empty() && from != at => next(&from, path),
+            _ => None,
+        })
     }
 }
 

@@ -2,17 +2,7 @@
 
 use super::source::{Source, words};
 
-const ENGINE: &[&str] = &[
-    "core",
-    "wal",
-    "quic",
-    "wire",
-    "network",
-    "node",
-    "snapshot",
-    "state_machine",
-    "backup",
-];
+const ENGINE: &[&str] = &["core", "wal", "quic", "wire", "network", "node", "snapshot", "state_machine", "backup"];
 
 /// Every `Result<_, String>` in the engine, except in released signatures. Tests, fuzz models and
 /// invariants are left out, since their verdicts are only printed.
@@ -37,8 +27,7 @@ const RELEASED: &[&str] = &["pub fn create(", "pub fn next_frame("];
 fn is_checked(path: &str) -> bool {
     let parts: Vec<&str> = path.trim_end_matches(".rs").split('/').collect();
     let is_verdict = |part: &&str| ["fuzz", "invariants"].contains(part) || part.ends_with("tests");
-    matches!(parts[..], ["src", module, ..] if ENGINE.contains(&module))
-        && !parts.iter().any(is_verdict)
+    matches!(parts[..], ["src", module, ..] if ENGINE.contains(&module)) && !parts.iter().any(is_verdict)
 }
 
 /// The second of the type arguments at the start of `code`.
@@ -70,36 +59,16 @@ mod tests {
         let plain = "fn f() -> Result<(), String> {}";
         for (path, text, expected) in [
             ("src/wal/log.rs", plain, 1),
-            (
-                "src/wire.rs",
-                "pub fn f() -> Result<(u8, Vec<u8>), String> {}",
-                1,
-            ),
-            (
-                "src/node/a.rs",
-                "type A = Result<\n    Box<dyn Fn() -> u8>,\n    String,\n>;",
-                1,
-            ),
-            (
-                "src/node/a.rs",
-                "fn f() -> Result<Result<(), String>, String> {}",
-                2,
-            ),
+            ("src/wire.rs", "pub fn f() -> Result<(u8, Vec<u8>), String> {}", 1),
+            ("src/node/a.rs", "type A = Result<\n    Box<dyn Fn() -> u8>,\n    String,\n>;", 1),
+            ("src/node/a.rs", "fn f() -> Result<Result<(), String>, String> {}", 2),
             ("src/node/a.rs", "fn f() -> io::Result<(u8, String)> {}", 0),
             ("src/node/a.rs", "fn f() -> Result<String, Error> {}", 0),
-            (
-                "src/wire/raw.rs",
-                "pub fn next_frame(&self) -> Result<(), String> {}",
-                0,
-            ),
+            ("src/wire/raw.rs", "pub fn next_frame(&self) -> Result<(), String> {}", 0),
             ("src/wal/fuzz/model.rs", plain, 0),
             ("src/sim/run.rs", plain, 0),
         ] {
-            assert_eq!(
-                problems(&[Source::new(path, text)]).len(),
-                expected,
-                "{text}"
-            );
+            assert_eq!(problems(&[Source::new(path, text)]).len(), expected, "{text}");
         }
     }
 }

@@ -30,33 +30,12 @@ const LAYERS: &[&[&str]] = &[
 const LEAVES: &[&str] = &["config::limits", "config::ConfigError"];
 
 /// What the core must not know of: it has no clock, no randomness, no file and no socket.
-const NOT_IN_CORE: &[&str] = &[
-    "tokio",
-    "quinn",
-    "getrandom",
-    "rustix",
-    "Instant",
-    "SystemTime",
-    "fs",
-    "net",
-    "thread",
-    "env",
-    "process",
-];
+const NOT_IN_CORE: &[&str] =
+    &["tokio", "quinn", "getrandom", "rustix", "Instant", "SystemTime", "fs", "net", "thread", "env", "process"];
 
 /// What a replicated state machine must not know of: every node has to come to the same result.
-const NOT_IN_STATE_MACHINE: &[&str] = &[
-    "Instant",
-    "SystemTime",
-    "getrandom",
-    "rand",
-    "f32",
-    "f64",
-    "HashMap",
-    "HashSet",
-    "RandomState",
-    "hashbrown",
-];
+const NOT_IN_STATE_MACHINE: &[&str] =
+    &["Instant", "SystemTime", "getrandom", "rand", "f32", "f64", "HashMap", "HashSet", "RandomState", "hashbrown"];
 
 /// Except here, where a key is looked up by hash and nothing goes through all of them.
 const HASHES: &str = "src/conveyor/router/collections/hash_index.rs";
@@ -65,11 +44,7 @@ const HASHES: &str = "src/conveyor/router/collections/hash_index.rs";
 const OBSERVERS: &str = "src/state_machine/in_memory/";
 
 /// In `server`, only these files know of the commands.
-const COMMANDS: [&str; 3] = [
-    "src/server/program/",
-    "src/server/command_line.rs",
-    "src/server/mod.rs",
-];
+const COMMANDS: [&str; 3] = ["src/server/program/", "src/server/command_line.rs", "src/server/mod.rs"];
 
 fn layer(module: &str) -> Option<usize> {
     LAYERS.iter().position(|row| row.contains(&module))
@@ -87,10 +62,7 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
             continue;
         }
         let Some(own) = layer(module) else {
-            found.push(format!(
-                "{}: module {module} has no place in LAYERS of tests/tidy/layers.rs",
-                source.path
-            ));
+            found.push(format!("{}: module {module} has no place in LAYERS of tests/tidy/layers.rs", source.path));
             continue;
         };
         for (offset, used) in uses(&source.live, &path) {
@@ -114,16 +86,12 @@ fn refusal(module: &str, own: usize, used: &str) -> Option<String> {
         return Some(format!("core uses {used}; it may use nothing but types"));
     }
     if module == "grpc" && top == "router" {
-        return Some(format!(
-            "grpc uses {used}; the edge serves any state machine"
-        ));
+        return Some(format!("grpc uses {used}; the edge serves any state machine"));
     }
     match layer(top) {
         Some(below) if below < own => None,
         Some(_) => Some(format!("{module} uses {used}, which is not below it")),
-        None => Some(format!(
-            "{module} uses crate::{used}; name the module that it lives in"
-        )),
+        None => Some(format!("{module} uses crate::{used}; name the module that it lives in")),
     }
 }
 
@@ -178,22 +146,13 @@ mod tests {
             ("src/quic/tls.rs", "fn f() { crate::wal::open() }"),
             ("src/quic/tls.rs", "use super::super::wal::open;"),
             ("src/wire.rs", "use super::node::Driver;"),
-            (
-                "src/grpc/mod.rs",
-                "use crate::{\n    types::NodeId,\n    client::Client,\n};",
-            ),
-            (
-                "src/core/log.rs",
-                "use crate::{types::Term, entry::EntryBatch};",
-            ),
+            ("src/grpc/mod.rs", "use crate::{\n    types::NodeId,\n    client::Client,\n};"),
+            ("src/core/log.rs", "use crate::{types::Term, entry::EntryBatch};"),
             ("src/core/log.rs", "use crate::config::limits::MAX_ENTRY;"),
             ("src/core/log.rs", "use std::time::Instant;"),
             ("src/state_machine/mod.rs", "let now = SystemTime::now();"),
             ("src/state_machine/mod.rs", "use std::collections::HashMap;"),
-            (
-                "src/conveyor/router/state/mod.rs",
-                "use hashbrown::HashTable;",
-            ),
+            ("src/conveyor/router/state/mod.rs", "use hashbrown::HashTable;"),
             ("src/node/mod.rs", "use crate::RaftConfig;"),
             ("src/grpc/serve.rs", "use crate::router::RouterState;"),
             ("src/server/start.rs", "use super::program::output;"),
@@ -201,33 +160,19 @@ mod tests {
         ] {
             assert_eq!(of(path, text).len(), 1, "{path}: {text}");
         }
-        assert!(
-            of("src/wal/a.rs", "use crate::wire::X;\nuse crate::quic::Y;")[0].contains("a.rs:2")
-        );
+        assert!(of("src/wal/a.rs", "use crate::wire::X;\nuse crate::quic::Y;")[0].contains("a.rs:2"));
     }
 
     #[test]
     fn arrows_that_point_down_pass() {
         for (path, text) in [
             ("src/wal/mod.rs", "use crate::types::{LogId, Term as T, *};"),
-            (
-                "src/wal/mod.rs",
-                "use crate::config::{limits, ConfigError};",
-            ),
-            (
-                "src/wal/mod.rs",
-                "// use crate::node::RaftNode;\nlet a = \"crate::node::X\";",
-            ),
-            (
-                "src/wal/a.rs",
-                "#[cfg(test)]\nmod tests { use crate::quic::X; }\n",
-            ),
+            ("src/wal/mod.rs", "use crate::config::{limits, ConfigError};"),
+            ("src/wal/mod.rs", "// use crate::node::RaftNode;\nlet a = \"crate::node::X\";"),
+            ("src/wal/a.rs", "#[cfg(test)]\nmod tests { use crate::quic::X; }\n"),
             ("src/wal/a/b.rs", "use super::super::map::Region;"),
             ("src/node/mod.rs", "use crate::{wal::{self, Log}, quic};"),
-            (
-                "src/core/mod.rs",
-                "use crate::types::*;\nuse crate::core::Message;",
-            ),
+            ("src/core/mod.rs", "use crate::types::*;\nuse crate::core::Message;"),
             ("src/core/mod.rs", "pub use crate::released::core::*;"),
             ("src/bin/conveyor-raft/main.rs", "use crate::args::Args;"),
         ] {

@@ -6,10 +6,7 @@ use super::source::{Source, words};
 
 /// Everything that a document links or names and that is not there.
 pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
-    let files: BTreeMap<&str, &Source> = sources
-        .iter()
-        .map(|source| (source.path.as_str(), source))
-        .collect();
+    let files: BTreeMap<&str, &Source> = sources.iter().map(|source| (source.path.as_str(), source)).collect();
     let mut found = Vec::new();
     for source in sources {
         if source.path.ends_with(".md") {
@@ -134,16 +131,11 @@ fn named_files(files: &BTreeMap<&str, &Source>, source: &Source, found: &mut Vec
         }
         for name in line.split('`').skip(1).step_by(2) {
             let plain = |b: u8| b.is_ascii_alphanumeric() || b"/._-".contains(&b);
-            let is_path =
-                FOLDERS.iter().any(|folder| name.starts_with(folder)) && name.bytes().all(plain);
+            let is_path = FOLDERS.iter().any(|folder| name.starts_with(folder)) && name.bytes().all(plain);
             let folder = format!("{}/", name.trim_end_matches('/'));
-            let there =
-                || files.contains_key(name) || files.keys().any(|file| file.starts_with(&folder));
+            let there = || files.contains_key(name) || files.keys().any(|file| file.starts_with(&folder));
             if is_path && !there() {
-                found.push(format!(
-                    "{}: names {name}, which does not exist",
-                    source.path
-                ));
+                found.push(format!("{}: names {name}, which does not exist", source.path));
             }
         }
     }
@@ -167,10 +159,7 @@ pub(crate) fn coded_names(sources: &[Source]) -> Vec<String> {
 /// Whether `word` is a letter and one or two digits, other than the name of a number type.
 fn is_code(word: &str) -> bool {
     const TYPES: [&str; 6] = ["u8", "u16", "u32", "u64", "i32", "i64"];
-    let code = matches!(
-        word.as_bytes(),
-        [b'a'..=b'z', b'0'..=b'9'] | [b'a'..=b'z', b'0'..=b'9', b'0'..=b'9']
-    );
+    let code = matches!(word.as_bytes(), [b'a'..=b'z', b'0'..=b'9'] | [b'a'..=b'z', b'0'..=b'9', b'0'..=b'9']);
     code && !TYPES.contains(&word)
 }
 
@@ -181,10 +170,7 @@ mod tests {
     fn found(document: &str) -> Vec<String> {
         problems(&[
             Source::new("docs/a.md", document),
-            Source::new(
-                "docs/b.md",
-                "# The log, on disk\n```\n# not one\n```\n## Twice\n## Twice\n",
-            ),
+            Source::new("docs/b.md", "# The log, on disk\n```\n# not one\n```\n## Twice\n## Twice\n"),
             Source::new("tests/c.rs", "#[test]\nfn flip() {}\n"),
         ])
     }
@@ -199,13 +185,9 @@ mod tests {
 
     #[test]
     fn what_is_missing_is_found() {
-        for document in [
-            "[b](c.md)",
-            "[b](b.md#not-one)",
-            "[`gone`](../tests/c.rs)",
-            "see `tests/none.rs`",
-            "[up](../../b.md)",
-        ] {
+        for document in
+            ["[b](c.md)", "[b](b.md#not-one)", "[`gone`](../tests/c.rs)", "see `tests/none.rs`", "[up](../../b.md)"]
+        {
             assert_eq!(found(document).len(), 1, "{document}");
         }
     }

@@ -17,13 +17,8 @@ pub(crate) fn module_path(path: &str) -> Vec<String> {
     let path = path.strip_prefix("src/").unwrap_or(path);
     let path = path.strip_suffix(".rs").unwrap_or(path);
     // The module `router` has its files in the folder of `conveyor`.
-    let path = path
-        .strip_prefix("conveyor/")
-        .filter(|rest| rest.starts_with("router/"))
-        .unwrap_or(path);
-    let parts = path
-        .split('/')
-        .filter(|part| !["mod", "lib", "main"].contains(part));
+    let path = path.strip_prefix("conveyor/").filter(|rest| rest.starts_with("router/")).unwrap_or(path);
+    let parts = path.split('/').filter(|part| !["mod", "lib", "main"].contains(part));
     parts.map(str::to_owned).collect()
 }
 
@@ -64,11 +59,7 @@ fn expand(code: &str, prefix: &[String], leaves: &mut Vec<Import>) -> usize {
     if code[start..].starts_with('{') {
         return expand_group(code, start + 1, prefix, leaves);
     }
-    let segment = if code[start..].starts_with('*') {
-        "*"
-    } else {
-        word(&code[start..])
-    };
+    let segment = if code[start..].starts_with('*') { "*" } else { word(&code[start..]) };
     let end = start + segment.len();
     let mut path = prefix.to_vec();
     if !segment.is_empty() && (segment != "self" || prefix.is_empty()) {

@@ -3,12 +3,7 @@
 use super::source::Source;
 
 /// Ways to start a node, or a transport without one.
-const STARTS: &[&str] = &[
-    "RaftNode::new(",
-    "RaftNode::builder(",
-    "clusters::threaded(",
-    "RaftTransport::bind,",
-];
+const STARTS: &[&str] = &["RaftNode::new(", "RaftNode::builder(", "clusters::threaded(", "RaftTransport::bind,"];
 /// Ways to have it looked at.
 const LOOKS: &[&str] = &["rest::watched", "Rest::of", "Rest::by"];
 /// Nodes that a test of processes, or another node of the same test, looks at; and one test that counts the
@@ -48,10 +43,7 @@ mod tests {
         let at = |path: &str, text: &str| problems(&[Source::new(path, text)]).len();
         let starts = "let node = RaftNode::new(config, machine, cluster).await;";
         assert_eq!(at("tests/a.rs", starts), 1);
-        assert_eq!(
-            at("tests/a.rs", &format!("{starts} rest::watched(node);")),
-            0
-        );
+        assert_eq!(at("tests/a.rs", &format!("{starts} rest::watched(node);")), 0);
         assert_eq!(at("src/a.rs", starts), 0);
         assert_eq!(at("tests/grpc/support/failing_nodes.rs", starts), 0);
     }

@@ -21,9 +21,6 @@ pub(crate) fn problems(sources: &[Source]) -> Vec<String> {
 fn a_long_file_is_found_unless_it_is_generated() {
     let at = |path: &str, lines| problems(&[Source::new(path, &"\n".repeat(lines))]);
     assert_eq!(at("tests/a.rs", FILE), [""; 0]);
-    assert_eq!(
-        at("tests/a.rs", FILE + 1),
-        ["tests/a.rs: 801 lines, over 800"]
-    );
+    assert_eq!(at("tests/a.rs", FILE + 1), ["tests/a.rs: 801 lines, over 800"]);
     assert_eq!(at("src/proto/a.rs", FILE + 1), [""; 0]);
 }

@@ -18,17 +18,8 @@ pub(crate) struct Source {
 impl Source {
     /// A file with these contents; the samples of the checks' own tests are made with it.
     pub(crate) fn new(path: &str, text: &str) -> Self {
-        let code = if path.ends_with(".rs") {
-            code_only(text)
-        } else {
-            String::new()
-        };
-        Self {
-            path: path.to_owned(),
-            text: text.to_owned(),
-            live: without_tests(&code),
-            code,
-        }
+        let code = if path.ends_with(".rs") { code_only(text) } else { String::new() };
+        Self { path: path.to_owned(), text: text.to_owned(), live: without_tests(&code), code }
     }
 
     /// Whether it is Rust that is written here, not generated and not kept as it was released.
@@ -69,26 +60,15 @@ pub(crate) fn repository() -> Option<Vec<Source>> {
         }
     }
     blank_test_files(&mut sources);
-    assert!(
-        sources.iter().any(|source| source.path == "src/lib.rs"),
-        "the repository's files were not found"
-    );
+    assert!(sources.iter().any(|source| source.path == "src/lib.rs"), "the repository's files were not found");
     Some(sources)
 }
 
 /// What git tracks; none where there is no git or no working tree.
 fn git_files(root: &Path) -> Option<Vec<String>> {
-    let output = Command::new("git")
-        .args(["ls-files", "-z"])
-        .current_dir(root)
-        .output()
-        .ok()?;
+    let output = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
-    let files: Vec<String> = text
-        .split('\0')
-        .filter(|path| !path.is_empty())
-        .map(str::to_owned)
-        .collect();
+    let files: Vec<String> = text.split('\0').filter(|path| !path.is_empty()).map(str::to_owned).collect();
     (output.status.success() && !files.is_empty()).then_some(files)
 }
 
@@ -108,9 +88,8 @@ fn blank_test_files(sources: &mut [Source]) {
         }
     }
     for source in sources {
-        let inside = |test: &String| {
-            source.path.starts_with(&format!("{test}/")) || source.path == format!("{test}.rs")
-        };
+        let inside =
+            |test: &String| source.path.starts_with(&format!("{test}/")) || source.path == format!("{test}.rs");
         if tests.iter().any(inside) {
             source.live.clear();
         }
@@ -120,10 +99,7 @@ fn blank_test_files(sources: &mut [Source]) {
 /// Folder in which the modules that the file declares have their files.
 fn module_dir(path: &str) -> &str {
     let stem = path.strip_suffix(".rs").unwrap_or(path);
-    ["/mod", "/lib", "/main"]
-        .iter()
-        .find_map(|root| stem.strip_suffix(root))
-        .unwrap_or(stem)
+    ["/mod", "/lib", "/main"].iter().find_map(|root| stem.strip_suffix(root)).unwrap_or(stem)
 }
 
 /// `text` with every comment, string and character literal replaced by spaces, so that offsets and
@@ -159,9 +135,7 @@ fn literal_end(text: &str, at: usize) -> usize {
     let bytes = text.as_bytes();
     let rest = &bytes[at..];
     match rest[0] {
-        b'/' if rest.starts_with(b"//") => {
-            at + rest.iter().position(|b| *b == b'\n').unwrap_or(rest.len())
-        }
+        b'/' if rest.starts_with(b"//") => at + rest.iter().position(|b| *b == b'\n').unwrap_or(rest.len()),
         b'/' if rest.starts_with(b"/*") => at + block_comment_len(rest),
         b'"' => at + quoted_len(rest, b'"'),
         b'r' if starts_raw(bytes, at) => at + raw_len(rest),
@@ -211,9 +185,7 @@ fn raw_len(rest: &[u8]) -> usize {
     let mut close = vec![b'"'];
     close.resize(1 + hashes, b'#');
     let body = 2 + hashes;
-    let end = rest[body..]
-        .windows(close.len())
-        .position(|window| window == close);
+    let end = rest[body..].windows(close.len()).position(|window| window == close);
     end.map_or(rest.len(), |end| body + end + close.len())
 }
 
@@ -260,11 +232,9 @@ pub(crate) fn item_end(code: &[u8], at: usize) -> usize {
 /// Offsets of `word` in `code` where it is not a part of a longer name.
 pub(crate) fn words<'a>(code: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     let bytes = code.as_bytes();
-    code.match_indices(word)
-        .map(|(offset, _)| offset)
-        .filter(move |&offset| {
-            let before = offset.checked_sub(1).map(|at| bytes[at]);
-            let after = bytes.get(offset + word.len()).copied();
-            !before.is_some_and(is_word) && !after.is_some_and(is_word)
-        })
+    code.match_indices(word).map(|(offset, _)| offset).filter(move |&offset| {
+        let before = offset.checked_sub(1).map(|at| bytes[at]);
+        let after = bytes.get(offset + word.len()).copied();
+        !before.is_some_and(is_word) && !after.is_some_and(is_word)
+    })
 }

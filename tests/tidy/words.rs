@@ -4,11 +4,7 @@
 use super::source::{Source, is_word, words};
 
 /// The only files that may say `unsafe`: one owns the mapping, and the others declare `malloc_trim` and `fcntl`.
-const UNSAFE_FILES: [&str; 3] = [
-    "src/wal/mapping.rs",
-    "src/os/heap.rs",
-    "src/os/open_elsewhere.rs",
-];
+const UNSAFE_FILES: [&str; 3] = ["src/wal/mapping.rs", "src/os/heap.rs", "src/os/open_elsewhere.rs"];
 
 /// Every `unsafe` outside its files, and every part that no longer forbids it.
 pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {
@@ -20,10 +16,7 @@ pub(crate) fn unsafe_problems(sources: &[Source]) -> Vec<String> {
         let allowed = source.code.match_indices("allow(unsafe_code");
         let allowed = allowed.map(|(offset, _)| offset);
         for offset in words(&source.code, "unsafe").chain(allowed) {
-            found.push(format!(
-                "{}: unsafe outside {UNSAFE_FILES:?}",
-                source.at(offset)
-            ));
+            found.push(format!("{}: unsafe outside {UNSAFE_FILES:?}", source.at(offset)));
         }
         let lint = match source.path.as_str() {
             "src/lib.rs" => "#![deny(unsafe_code)]",
@@ -57,11 +50,7 @@ pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
             if (source.path.as_str(), *word) == VERIFIER {
                 continue;
             }
-            let text = if *library_only {
-                &source.live
-            } else {
-                &source.code
-            };
+            let text = if *library_only { &source.live } else { &source.code };
             for (offset, _) in text.match_indices(word) {
                 let before = offset.checked_sub(1).map(|at| text.as_bytes()[at]);
                 if !word.starts_with(char::is_alphabetic) || !before.is_some_and(is_word) {
@@ -69,11 +58,7 @@ pub(crate) fn code_problems(sources: &[Source]) -> Vec<String> {
                 }
             }
         }
-        for mark in [
-            concat!("FIX", "ME"),
-            concat!("TO", "DO"),
-            concat!("XX", "X"),
-        ] {
+        for mark in [concat!("FIX", "ME"), concat!("TO", "DO"), concat!("XX", "X")] {
             for offset in words(&source.text, mark) {
                 found.push(format!("{}: {mark}: unfinished", source.at(offset)));
             }
@@ -110,18 +95,12 @@ pub(crate) fn path_problems(sources: &[Source]) -> Vec<String> {
                 let before = offset.checked_sub(1).map(|at| source.text.as_bytes()[at]);
                 // `example.org/home/` and `a/work/` are parts of something else.
                 if !before.is_some_and(|byte| is_word(byte) || b".-~}*".contains(&byte)) {
-                    found.push(format!(
-                        "{}: {path}: a path of one machine",
-                        source.at(offset)
-                    ));
+                    found.push(format!("{}: {path}: a path of one machine", source.at(offset)));
                 }
             }
         }
         for (offset, place) in source.text.match_indices(concat!("../", "shared")) {
-            found.push(format!(
-                "{}: {place}: not in the repository",
-                source.at(offset)
-            ));
+            found.push(format!("{}: {place}: not in the repository", source.at(offset)));
         }
     }
     found
@@ -144,10 +123,7 @@ mod tests {
         assert_eq!(at("tests/a.rs", "unsafe fn f() {}"), 1);
         assert_eq!(at("src/wal/mod.rs", "#[allow(unsafe_code)]\nmod x;"), 1);
         assert_eq!(at(UNSAFE_FILES[0], "let x = unsafe { *p };"), 0);
-        assert_eq!(
-            at("src/a.rs", "// unsafe\n#![deny(unsafe_op_in_unsafe_fn)]"),
-            0
-        );
+        assert_eq!(at("src/a.rs", "// unsafe\n#![deny(unsafe_op_in_unsafe_fn)]"), 0);
         assert_eq!(at("src/core/mod.rs", "mod log;"), 1);
         assert_eq!(at("src/lib.rs", "#![deny(unsafe_code)]"), 0);
     }
@@ -155,10 +131,7 @@ mod tests {
     #[test]
     fn unfinished_and_banned_words_are_found() {
         let at = |path, text| count(code_problems, path, text);
-        assert_eq!(
-            at("tests/a.rs", "#[test]\n#[ignore = \"slow\"]\nfn f() {}"),
-            1
-        );
+        assert_eq!(at("tests/a.rs", "#[test]\n#[ignore = \"slow\"]\nfn f() {}"), 1);
         assert_eq!(at("src/a.rs", concat!("// FIX", "ME later")), 1);
         assert_eq!(at("src/quic/tls.rs", "builder.dangerous()"), 1);
         assert_eq!(at(VERIFIER.0, "builder.dangerous()"), 0);
@@ -168,11 +141,7 @@ mod tests {
         assert_eq!(at("tests/a.rs", call), 0);
         let in_test = "#[cfg(test)]\nfn f() { provider.install_default(); }";
         assert_eq!(at("src/a.rs", in_test), 0);
-        assert_eq!(
-            at("src/a.rs", "reinstall_default()"),
-            0,
-            "a word of its own"
-        );
+        assert_eq!(at("src/a.rs", "reinstall_default()"), 0, "a word of its own");
         assert_eq!(at("src/a.rs", "let text = \"dangerous()\";"), 0);
     }
 
@@ -185,9 +154,6 @@ mod tests {
         assert_eq!(count(secret_problems, "docs/a.md", cert), 0);
         let path = format!("cd /{}/me", "home");
         assert_eq!(count(path_problems, "README.md", &path), 1);
-        assert_eq!(
-            count(path_problems, "README.md", "https://example.org/home/x"),
-            0
-        );
+        assert_eq!(count(path_problems, "README.md", "https://example.org/home/x"), 0);
     }
 }

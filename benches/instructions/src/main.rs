@@ -63,10 +63,7 @@ fn append(size: usize, groups: u64) -> u64 {
 }
 
 #[inline(never)]
-fn counted_commits(
-    cluster: &mut SteadyCluster<RouterStateMachine, Inline>,
-    rounds: &[Vec<Command>],
-) {
+fn counted_commits(cluster: &mut SteadyCluster<RouterStateMachine, Inline>, rounds: &[Vec<Command>]) {
     for commands in rounds {
         let responses = cluster.commit(commands).expect("they are committed");
         assert_eq!(black_box(responses).len(), commands.len());
@@ -75,9 +72,7 @@ fn counted_commits(
 
 fn encodings(kind: &str, batches: u64) -> u64 {
     let mut router = Router::new();
-    let commands: Vec<_> = (0..batches * Router::BATCH)
-        .map(|_| router.command(kind))
-        .collect();
+    let commands: Vec<_> = (0..batches * Router::BATCH).map(|_| router.command(kind)).collect();
     counted_encodings(&commands);
     commands.len() as u64
 }
@@ -94,21 +89,16 @@ fn commits(nodes: u64, rounds: u64) -> u64 {
     let [ram, _] = media();
     let dir = tempfile::tempdir_in(ram.folder()).expect("a folder");
     let options = single_threaded_options(64 << 20);
-    let mut cluster =
-        SteadyCluster::start(nodes, &options, RouterStateMachine::new, |node, sink| {
-            let place = dir.path().join(node.to_string());
-            Inline::open(&place, sink, &options)
-        })
-        .expect("a cluster");
+    let mut cluster = SteadyCluster::start(nodes, &options, RouterStateMachine::new, |node, sink| {
+        let place = dir.path().join(node.to_string());
+        Inline::open(&place, sink, &options)
+    })
+    .expect("a cluster");
     let mut router = Router::new();
     for commands in router.founding().chunks(Router::BATCH as usize) {
         cluster.commit(commands).expect("the fleet registers");
     }
-    let mut round = || {
-        (0..Router::BATCH)
-            .map(|_| router.command("steady"))
-            .collect()
-    };
+    let mut round = || (0..Router::BATCH).map(|_| router.command("steady")).collect();
     let rounds: Vec<Vec<Command>> = (0..rounds).map(|_| round()).collect();
     counted_commits(&mut cluster, &rounds);
     cluster.settle().expect("the nodes are equal");

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use conveyor_raft::router::{
-    EventTime, Outcome, RouterCommand as Command, RouterStateMachine, SourceWatermark,
-};
+use conveyor_raft::router::{EventTime, Outcome, RouterCommand as Command, RouterStateMachine, SourceWatermark};
 use conveyor_raft::state_machine::{ApplyContext, Changes, StateMachine};
 
 const SIDECARS: u64 = 1000;
@@ -66,12 +64,7 @@ impl Router {
     pub(crate) fn new() -> Self {
         let machine = RouterStateMachine::new();
         let view = machine.view();
-        let mut new = Self {
-            machine,
-            index: 0,
-            made: 0,
-            view,
-        };
+        let mut new = Self { machine, index: 0, made: 0, view };
         let founding = new.founding();
         founding.iter().for_each(|command| new.apply_one(command));
         for (kind, each) in [
@@ -128,11 +121,7 @@ impl Router {
 
     fn apply_encoded(&mut self, command: &[u8]) -> bool {
         self.index += 1;
-        let context = ApplyContext {
-            index: self.index,
-            term: 1,
-            time_us: EPOCH + self.index * STEP,
-        };
+        let context = ApplyContext { index: self.index, term: 1, time_us: EPOCH + self.index * STEP };
         let changes = &mut Changes::disabled();
         let applied = self.machine.apply_payload(&context, command, changes);
         let response = applied.expect("a command");
@@ -180,8 +169,7 @@ impl Router {
             "CommitGroupOffset" => Command::CommitGroupOffset {
                 group_id: group_id(nth),
                 source_id: source_id(nth),
-                partition: (nth % MEMBERS * GROUP_PARTITIONS + number / SIDECARS % GROUP_PARTITIONS)
-                    as u32,
+                partition: (nth % MEMBERS * GROUP_PARTITIONS + number / SIDECARS % GROUP_PARTITIONS) as u32,
                 offset,
                 service_id: Some(service_id(nth, 0)),
                 generation: Some(MEMBERS + 1),
@@ -200,10 +188,7 @@ impl Router {
             }
             "ReportSource" => {
                 let partitions = || 0..SOURCE_PARTITIONS as u32;
-                let mark = SourceWatermark {
-                    position: offset,
-                    event_time: Some(event_time(number)),
-                };
+                let mark = SourceWatermark { position: offset, event_time: Some(event_time(number)) };
                 Command::ReportSource {
                     source_id: source_id(nth),
                     offsets: partitions().map(|each| (each, offset)).collect(),
@@ -215,17 +200,12 @@ impl Router {
                 timestamp: offset,
                 health: BTreeMap::new(),
             },
-            "RenewLease" => Command::RenewLease {
-                service_id: service_id(nth, number / SIDECARS % SERVICES),
-            },
+            "RenewLease" => Command::RenewLease { service_id: service_id(nth, number / SIDECARS % SERVICES) },
             "SaveServiceCheckpoint" => Command::SaveServiceCheckpoint {
                 service_id: service_id(nth, 0),
                 checkpoint_id: format!("checkpoint-{number:012}"),
                 data: vec![number as u8; CHECKPOINT],
-                source_offsets: BTreeMap::from([(
-                    source_id(nth),
-                    BTreeMap::from([(partition as u32, offset)]),
-                )]),
+                source_offsets: BTreeMap::from([(source_id(nth), BTreeMap::from([(partition as u32, offset)]))]),
             },
             "RegisterService" => register_service(nth, number / SIDECARS % SERVICES, number),
             _ => register_sidecar(nth, number),
@@ -240,10 +220,7 @@ pub(crate) fn encode(command: &Command) -> Vec<u8> {
 }
 
 fn event_time(number: u64) -> EventTime {
-    EventTime {
-        seconds: 1_700_000_000 + number as i64,
-        nanos: 0,
-    }
+    EventTime { seconds: 1_700_000_000 + number as i64, nanos: 0 }
 }
 
 fn sidecar_id(nth: u64) -> String {

@@ -13,9 +13,7 @@ struct Bytes(Vec<u8>);
 impl Frozen for Bytes {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         // In pieces, as a state machine writes.
-        self.0
-            .chunks(1000)
-            .try_for_each(|piece| out.write_all(piece))
+        self.0.chunks(1000).try_for_each(|piece| out.write_all(piece))
     }
 }
 
@@ -41,18 +39,12 @@ fn what_is_written_is_read_back() {
     let (_dir, store) = store();
     let body: Vec<u8> = (0..700_000u32).map(|n| (n * 7) as u8).collect();
     let listed = store
-        .create(
-            &id("a"),
-            Box::new(Bytes(body.clone())),
-            Compression::None,
-            &job(),
-            |written| {
-                let mut read_back = Vec::new();
-                written.read_to_end(&mut read_back).expect("read back");
-                assert_eq!(read_back, body);
-                Ok(info(9))
-            },
-        )
+        .create(&id("a"), Box::new(Bytes(body.clone())), Compression::None, &job(), |written| {
+            let mut read_back = Vec::new();
+            written.read_to_end(&mut read_back).expect("read back");
+            assert_eq!(read_back, body);
+            Ok(info(9))
+        })
         .expect("create");
     let size = listed.size;
     assert_eq!(size, (HEAD_LEN + body.len()) as u64);
@@ -77,34 +69,17 @@ fn names_are_never_overwritten_and_lists_are_sorted() {
     let (_dir, store) = store();
     for (name, index) in [("b", 2), ("a", 1), ("a.1", 3)] {
         let state = Box::new(Bytes(vec![1; 10]));
-        store
-            .create(&id(name), state, Compression::None, &job(), |_| {
-                Ok(info(index))
-            })
-            .expect("create");
+        store.create(&id(name), state, Compression::None, &job(), |_| Ok(info(index))).expect("create");
     }
-    let again = store.create(
-        &id("a"),
-        Box::new(Bytes(vec![])),
-        Compression::None,
-        &job(),
-        |_| Ok(info(8)),
-    );
+    let again = store.create(&id("a"), Box::new(Bytes(vec![])), Compression::None, &job(), |_| Ok(info(8)));
     assert!(matches!(again, Err(BackupError::Exists(_))));
     let list = store.list().expect("list");
-    let names: Vec<_> = list
-        .whole
-        .iter()
-        .map(|listed| (listed.id.as_str(), listed.info.applied.index))
-        .collect();
+    let names: Vec<_> = list.whole.iter().map(|listed| (listed.id.as_str(), listed.info.applied.index)).collect();
     assert_eq!(names, [("a", 1), ("a.1", 3), ("b", 2)]);
     assert!(list.damaged.is_empty());
 
     store.delete(&id("a")).expect("delete");
-    assert!(matches!(
-        store.delete(&id("a")),
-        Err(BackupError::NotFound(_))
-    ));
+    assert!(matches!(store.delete(&id("a")), Err(BackupError::NotFound(_))));
     assert_eq!(files(&store), ["a.1.snapshot", "b.snapshot"]);
 }
 
@@ -113,29 +88,15 @@ fn a_failed_write_leaves_nothing_and_names_a_full_disk() {
     let (_dir, store) = store();
     let full = Fails(io::ErrorKind::StorageFull);
     assert!(matches!(
-        store.create(&id("a"), Box::new(full), Compression::None, &job(), |_| Ok(
-            info(1)
-        )),
+        store.create(&id("a"), Box::new(full), Compression::None, &job(), |_| Ok(info(1))),
         Err(BackupError::Full { .. })
     ));
     let broken = Fails(io::ErrorKind::Other);
     assert!(matches!(
-        store.create(
-            &id("a"),
-            Box::new(broken),
-            Compression::None,
-            &job(),
-            |_| Ok(info(1))
-        ),
+        store.create(&id("a"), Box::new(broken), Compression::None, &job(), |_| Ok(info(1))),
         Err(BackupError::Io { .. })
     ));
-    let wrong = store.create(
-        &id("a"),
-        Box::new(Bytes(vec![1])),
-        Compression::None,
-        &job(),
-        |_| Err("digest".into()),
-    );
+    let wrong = store.create(&id("a"), Box::new(Bytes(vec![1])), Compression::None, &job(), |_| Err("digest".into()));
     assert!(matches!(wrong, Err(BackupError::Damaged { .. })));
     assert!(files(&store).is_empty());
 }
@@ -176,9 +137,7 @@ fn what_another_node_is_writing_stays() {
 fn every_flipped_bit_and_every_cut_is_found() {
     let (_dir, store) = store();
     let state = Box::new(Bytes(vec![42; 64]));
-    store
-        .create(&id("a"), state, Compression::None, &job(), |_| Ok(info(1)))
-        .expect("create");
+    store.create(&id("a"), state, Compression::None, &job(), |_| Ok(info(1))).expect("create");
     let path = store.path(&id("a"), SUFFIX);
     let good = fs::read(&path).expect("read");
     let damaged = |bytes: &[u8]| {
@@ -202,9 +161,7 @@ fn every_flipped_bit_and_every_cut_is_found() {
 fn a_symbolic_link_is_not_followed() {
     let (dir, store) = store();
     let state = Box::new(Bytes(vec![42; 64]));
-    store
-        .create(&id("a"), state, Compression::None, &job(), |_| Ok(info(1)))
-        .expect("create");
+    store.create(&id("a"), state, Compression::None, &job(), |_| Ok(info(1))).expect("create");
     let outside = dir.path().join("outside");
     fs::rename(store.path(&id("a"), SUFFIX), &outside).expect("move");
     std::os::unix::fs::symlink(&outside, store.path(&id("a"), SUFFIX)).expect("link");

@@ -17,22 +17,10 @@ fn backup(seed: u32) -> (Vec<u8>, u128) {
         name: String::new(),
         config: Random::new(seed.into()).bytes(900_000),
     };
-    let context = ApplyContext {
-        index: 1,
-        term: 1,
-        time_us: 1,
-    };
+    let context = ApplyContext { index: 1, term: 1, time_us: 1 };
     machine.apply(&context, command);
     let info = info(9, machine.digest());
-    store
-        .create(
-            &id("a"),
-            machine.freeze(),
-            Compression::None,
-            &job(),
-            |_| Ok(info),
-        )
-        .expect("made");
+    store.create(&id("a"), machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made");
     let bytes = fs::read(dir.path().join("backups").join(format!("a{SUFFIX}")));
     (bytes.expect("file"), machine.digest())
 }
@@ -54,19 +42,10 @@ impl Read for Breaking<'_> {
     }
 }
 
-fn sent(
-    store: &BackupStore,
-    name: &str,
-    (from, piece): (usize, &[u8]),
-    whole: &[u8],
-) -> Result<u128, BackupError> {
+fn sent(store: &BackupStore, name: &str, (from, piece): (usize, &[u8]), whole: &[u8]) -> Result<u128, BackupError> {
     let mut all = piece;
     let mut breaking = Breaking(piece, 1);
-    let input: &mut dyn Read = if from + piece.len() < whole.len() {
-        &mut breaking
-    } else {
-        &mut all
-    };
+    let input: &mut dyn Read = if from + piece.len() < whole.len() { &mut breaking } else { &mut all };
     let (job, machine) = (job(), RouterStateMachine::new());
     let taken = store.receive(&id(name), (from as u64, input), sum(whole), &job, machine);
     taken.map(|(_, verified)| verified.machine.digest())
@@ -74,10 +53,7 @@ fn sent(
 
 fn breaks_off(store: &BackupStore, name: &str, to: usize, whole: &[u8]) {
     let broken = sent(store, name, (0, &whole[..to]), whole);
-    assert!(
-        matches!(broken, Err(BackupError::Cancelled(_))),
-        "{broken:?}"
-    );
+    assert!(matches!(broken, Err(BackupError::Cancelled(_))), "{broken:?}");
 }
 
 #[test]
@@ -85,12 +61,7 @@ fn an_upload_that_breaks_off_anywhere_goes_on_to_the_same_state() {
     let (whole, digest) = backup(1);
     let (dir, store) = store(LIMITS);
     let end = whole.len();
-    for cuts in [
-        vec![1],
-        vec![119, 120, 121],
-        vec![BUFFER - 1, BUFFER, BUFFER + 1],
-        vec![end / 3, end / 2, end - 1],
-    ] {
+    for cuts in [vec![1], vec![119, 120, 121], vec![BUFFER - 1, BUFFER, BUFFER + 1], vec![end / 3, end / 2, end - 1]] {
         let mut at = 0;
         for cut in &cuts {
             let broken = sent(&store, "a", (at, &whole[at..*cut]), &whole);
@@ -197,29 +168,20 @@ fn what_is_kept_is_bounded_in_number_bytes_and_time() {
     drop(few);
     assert_eq!(names(dir.path()), ["b.snapshot"], "it goes with its store");
 
-    let (dir, small) = store(BackupLimits {
-        max_bytes: 1_000_000,
-        ..LIMITS
-    });
+    let (dir, small) = store(BackupLimits { max_bytes: 1_000_000, ..LIMITS });
     breaks_off(&small, "a", 400_000, &whole);
     breaks_off(&small, "b", 400_000, &whole);
     assert_eq!(names(dir.path()).len(), 2);
     breaks_off(&small, "c", 400_000, &whole);
     assert_eq!(names(dir.path()), ["b.partial", "c.partial"]);
 
-    let (dir, brief) = store(BackupLimits {
-        keep_uploads: Duration::from_millis(1),
-        ..LIMITS
-    });
+    let (dir, brief) = store(BackupLimits { keep_uploads: Duration::from_millis(1), ..LIMITS });
     breaks_off(&brief, "a", 1000, &whole);
     std::thread::sleep(Duration::from_millis(5));
     brief.forget_old_uploads();
     assert_eq!(names(dir.path()), [""; 0]);
 
-    let (dir, never) = store(BackupLimits {
-        keep_uploads: Duration::ZERO,
-        ..LIMITS
-    });
+    let (dir, never) = store(BackupLimits { keep_uploads: Duration::ZERO, ..LIMITS });
     breaks_off(&never, "a", 1000, &whole);
     assert_eq!(names(dir.path()), [""; 0]);
 }

@@ -12,17 +12,9 @@ fn store() -> (tempfile::TempDir, BackupStore) {
 /// With this many bytes that compress by nothing, or by a lot.
 fn machine(bytes: u32, random: bool) -> RouterStateMachine {
     let mut machine = RouterStateMachine::new();
-    let config = if random {
-        Random::new(1).bytes(bytes as usize)
-    } else {
-        vec![0; bytes as usize]
-    };
+    let config = if random { Random::new(1).bytes(bytes as usize) } else { vec![0; bytes as usize] };
     for (index, piece) in config.chunks(1 << 20).enumerate() {
-        let context = ApplyContext {
-            index: index as u64 + 1,
-            term: 1,
-            time_us: 1,
-        };
+        let context = ApplyContext { index: index as u64 + 1, term: 1, time_us: 1 };
         let command = RouterCommand::CreatePipeline {
             pipeline_id: format!("p-{index}"),
             name: String::new(),
@@ -35,9 +27,7 @@ fn machine(bytes: u32, random: bool) -> RouterStateMachine {
 
 fn made(store: &BackupStore, name: &str, state: &RouterStateMachine, how: Compression) -> Listed {
     let info = info(9, state.digest());
-    store
-        .create(&id(name), state.freeze(), how, &job(), |_| Ok(info))
-        .expect("made")
+    store.create(&id(name), state.freeze(), how, &job(), |_| Ok(info)).expect("made")
 }
 
 fn bytes(store: &BackupStore, name: &str) -> Vec<u8> {
@@ -46,13 +36,7 @@ fn bytes(store: &BackupStore, name: &str) -> Vec<u8> {
 
 fn sent(store: &BackupStore, name: &str, bytes: &[u8]) -> Result<Listed, BackupError> {
     let input = &mut &*bytes;
-    let taken = store.receive(
-        &id(name),
-        (0, input),
-        sum(bytes),
-        &job(),
-        RouterStateMachine::new(),
-    );
+    let taken = store.receive(&id(name), (0, input), sum(bytes), &job(), RouterStateMachine::new());
     taken.map(|(listed, _)| listed)
 }
 
@@ -80,11 +64,7 @@ fn a_state_that_shrinks_too_much_stays_as_it_is() {
     let state = machine(16 << 20, false);
     let listed = made(&store, "a", &state, Compression::Zstd);
     assert_eq!(listed.compression, Compression::None);
-    assert!(
-        store
-            .verify(&id("a"), &job(), RouterStateMachine::new())
-            .is_ok()
-    );
+    assert!(store.verify(&id("a"), &job(), RouterStateMachine::new()).is_ok());
     assert_eq!(files(&store).len(), 1);
 }
 
@@ -129,10 +109,7 @@ fn what_is_damaged_or_too_large_leaves_nothing() {
     let mut bomb = Vec::new();
     compression::compress(Compression::Zstd, &mut &*vec![0; 32 << 20], &mut bomb).expect("packed");
     let refused = sent(&store, "a", &bomb);
-    assert!(
-        matches!(refused, Err(BackupError::TooLarge { .. })),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(BackupError::TooLarge { .. })), "{refused:?}");
     assert_eq!(files(&store).len(), 0);
     assert!(sent(&store, "a", &whole).is_ok());
 }
@@ -141,16 +118,11 @@ fn what_is_damaged_or_too_large_leaves_nothing() {
 fn a_bomb_within_a_snapshot_is_refused_by_its_own_head_and_by_what_comes_of_it() {
     let (_dir, store) = store();
     let mut packed = Vec::new();
-    compression::compress(Compression::Zstd, &mut &*vec![0; 32 << 20], &mut packed)
-        .expect("packed");
+    compression::compress(Compression::Zstd, &mut &*vec![0; 32 << 20], &mut packed).expect("packed");
     for state_len in [32 << 20, 1000] {
         let info = info(9, 1);
-        let body = Body {
-            compression: Compression::Zstd,
-            len: packed.len() as u64,
-            state_len,
-            crc: crc32fast::hash(&packed),
-        };
+        let body =
+            Body { compression: Compression::Zstd, len: packed.len() as u64, state_len, crc: crc32fast::hash(&packed) };
         let file = [Head::seal(&info, &body).as_bytes(), &packed].concat();
         let refused = sent(&store, "a", &file).expect_err("refused");
         let by_its_head = matches!(refused, BackupError::TooLarge { .. });
@@ -166,9 +138,7 @@ fn a_cancelled_job_leaves_nothing() {
     let job = job();
     drop(job.cancel_on_drop());
     let how = Compression::Zstd;
-    let ended = store.create(&id("a"), state.freeze(), how, &job, |_| {
-        Err("never asked".into())
-    });
+    let ended = store.create(&id("a"), state.freeze(), how, &job, |_| Err("never asked".into()));
     assert!(matches!(ended, Err(BackupError::Cancelled(_))), "{ended:?}");
     assert_eq!(files(&store).len(), 0);
 }
@@ -177,14 +147,9 @@ fn a_cancelled_job_leaves_nothing() {
 fn a_newer_cluster_s_state_is_refused() {
     let (_dir, store) = store();
     let state = machine(10, true);
-    let info = BackupInfo {
-        feature_level: 999,
-        ..info(9, state.digest())
-    };
+    let info = BackupInfo { feature_level: 999, ..info(9, state.digest()) };
     let how = Compression::None;
-    store
-        .create(&id("a"), state.freeze(), how, &job(), |_| Ok(info))
-        .expect("made");
+    store.create(&id("a"), state.freeze(), how, &job(), |_| Ok(info)).expect("made");
     let refused = store.verify(&id("a"), &job(), RouterStateMachine::new());
     let why = refused.expect_err("refused").to_string();
     assert!(why.contains("feature level 999"), "{why}");
@@ -213,10 +178,7 @@ impl SerdeStateMachine for Borrowing {
 fn a_state_that_borrows_strings_is_checked_and_verified() {
     let (_dir, store) = store();
     let empty = InMemory::<Borrowing>::default;
-    let state = InMemory::new(Borrowing {
-        padding: "a".repeat(2 << 20),
-        name: "ann".to_owned(),
-    });
+    let state = InMemory::new(Borrowing { padding: "a".repeat(2 << 20), name: "ann".to_owned() });
     let mut scratch = empty();
     let check = |written: &mut dyn Read| {
         let restored = scratch.restore(written).map_err(io::Error::other);
@@ -304,10 +266,7 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
     for is_upload in [false, true] {
         for (kind, left) in [
             (io::ErrorKind::StorageFull, &["a.packing", "b.partial"][..]),
-            (
-                io::ErrorKind::Other,
-                &["a.packing", "a.partial", "b.partial"],
-            ),
+            (io::ErrorKind::Other, &["a.packing", "a.partial", "b.partial"]),
         ] {
             let (_dir, store) = store();
             for crashed in ["a.partial", "b.partial"] {

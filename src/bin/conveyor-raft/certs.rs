@@ -6,8 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use conveyor_raft::quic::Secret;
 use conveyor_raft::quic::certs::{
-    self, CertificateInfo, CertsReport, ClusterCa, InitOptions, LEAF_DAYS, Revoke, Rotation,
-    RotationStep,
+    self, CertificateInfo, CertsReport, ClusterCa, InitOptions, LEAF_DAYS, Revoke, Rotation, RotationStep,
 };
 use conveyor_raft::server::program::{SECRET_VARIABLE, edge_hosts};
 use conveyor_raft::server::units::Unit;
@@ -16,8 +15,7 @@ use serde_json::json;
 use crate::failure::{Context, Failure};
 use crate::output::{self, FormatArgs, say};
 
-const COPY: &str =
-    "Copy node-N/, peer-ca.pem, peer-ca.crl, client-ca.pem and client-ca.crl to node N.";
+const COPY: &str = "Copy node-N/, peer-ca.pem, peer-ca.crl, client-ca.pem and client-ca.crl to node N.";
 const DAY: i64 = 24 * 60 * 60;
 
 /// Create, renew, revoke and show certificates.
@@ -103,9 +101,7 @@ enum CertsCommand {
     /// New certificates with new keys and the same names replace the old ones; old keys are moved to the
     /// directory old. A running node loads its new files by itself. The old certificates stay valid until they
     /// expire: if a key was lost, also revoke its certificate by serial number.
-    #[command(
-        after_help = "Example:\n  conveyor-raft certs renew --node 1 --client operator --dir certs"
-    )]
+    #[command(after_help = "Example:\n  conveyor-raft certs renew --node 1 --client operator --dir certs")]
     Renew {
         /// Node id; renews both certificates of the node; repeatable
         #[arg(long = "node", value_name = "ID", required_unless_present = "clients")]
@@ -228,9 +224,7 @@ impl FromSecret {
             (Some(path), _) => Secret::load(path)?,
             (None, Ok(text)) => text.parse::<Secret>().context(SECRET_VARIABLE)?,
             (None, Err(_)) => {
-                return Err(Failure::new(
-                    "--cluster needs --secret-file or CONVEYOR_RAFT_SECRET",
-                ));
+                return Err(Failure::new("--cluster needs --secret-file or CONVEYOR_RAFT_SECRET"));
             }
         };
         Ok(Some(ClusterCa::from_secret(&secret, cluster)?.days(days)?))
@@ -242,12 +236,7 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
     let (report, next) = match command {
         CertsCommand::Secret { out } => return secret(out.as_deref(), json),
         CertsCommand::Init { cluster, new } => {
-            let options = InitOptions {
-                label: cluster,
-                hosts: new.hosts(),
-                nodes: new.nodes,
-                days: new.validity.days,
-            };
+            let options = InitOptions { label: cluster, hosts: new.hosts(), nodes: new.nodes, days: new.validity.days };
             let next = format!("{COPY}\nKeep peer-ca.key and client-ca.key off the nodes.");
             (certs::init(&dir, &options)?, next)
         }
@@ -259,17 +248,10 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
             };
             (report, COPY.to_owned())
         }
-        CertsCommand::Client {
-            name,
-            role,
-            secret,
-            validity,
-        } => {
-            let role = role.parse().map_err(|_| {
-                Failure::new(format!(
-                    "{role:?} is not a role; use reader, writer or operator"
-                ))
-            })?;
+        CertsCommand::Client { name, role, secret, validity } => {
+            let role = role
+                .parse()
+                .map_err(|_| Failure::new(format!("{role:?} is not a role; use reader, writer or operator")))?;
             let next = "Give the client both files, and client-ca.pem and client-ca.crl.";
             let report = match secret.ca(validity.days)? {
                 Some(ca) => ca.export_client(&dir, role, &name)?,
@@ -277,21 +259,13 @@ pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
             };
             (report, next.to_owned())
         }
-        CertsCommand::Renew {
-            nodes,
-            clients,
-            validity,
-        } => {
+        CertsCommand::Renew { nodes, clients, validity } => {
             let next = "Copy the files to their places; a running node loads them by itself.";
             let report = certs::renew(&dir, &nodes, &clients, validity.days)?;
             (report, next.to_owned())
         }
         CertsCommand::Show => return show(&dir, json),
-        CertsCommand::Revoke {
-            node,
-            client,
-            serial,
-        } => {
+        CertsCommand::Revoke { node, client, serial } => {
             let whom = match (node, client) {
                 (Some(node), _) => Revoke::Node(node),
                 (_, Some(client)) => Revoke::Client(client),
@@ -311,10 +285,7 @@ fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
         secret.save(path)?;
     }
     match (out.map(Path::display), json) {
-        (Some(path), true) => say!(
-            "{}",
-            output::document(json!({ "files": [path.to_string()] }))
-        ),
+        (Some(path), true) => say!("{}", output::document(json!({ "files": [path.to_string()] }))),
         (Some(path), false) => say!("Give {path} to every node, and to no client."),
         (None, true) => say!("{}", output::document(json!({ "secret": secret.expose() }))),
         (None, false) => say!("{}", secret.expose()),
@@ -325,10 +296,7 @@ fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
 fn print_report(report: &CertsReport, next: &str, json: bool) {
     let (cluster, files) = (report.cluster.to_string(), names(&report.files));
     if json {
-        say!(
-            "{}",
-            output::document(json!({ "cluster_id": cluster, "files": files }))
-        );
+        say!("{}", output::document(json!({ "cluster_id": cluster, "files": files })));
         return;
     }
     say!("cluster {cluster}");
@@ -347,9 +315,7 @@ fn names(files: &[PathBuf]) -> Vec<String> {
 
 fn show(dir: &Path, json: bool) -> Result<(), Failure> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.map_or(0, |since| {
-        i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-    });
+    let now = now.map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX));
     let all = certs::show(dir)?;
     if json {
         for info in &all {
@@ -362,11 +328,7 @@ fn show(dir: &Path, json: bool) -> Result<(), Failure> {
         let key = info.key_mode.map(|mode| format!(", key {mode:04o}"));
         say!("{}: {}", info.file.display(), state(info, now));
         say!("  {}, by {}", info.who, info.issuer);
-        say!(
-            "  until {} ({days} days){}",
-            time(info.not_after),
-            key.unwrap_or_default()
-        );
+        say!("  until {} ({days} days){}", time(info.not_after), key.unwrap_or_default());
         say!("  serial {}", info.serial);
         say!("  sha256 {}", info.fingerprint);
     }
@@ -418,10 +380,7 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     let files = names(&report.files);
     if json {
         let serials: Vec<_> = report.serials.iter().map(|(serial, _)| serial).collect();
-        say!(
-            "{}",
-            output::document(json!({ "serials": serials, "files": files }))
-        );
+        say!("{}", output::document(json!({ "serials": serials, "files": files })));
         return Ok(());
     }
     for (serial, who) in &report.serials {
@@ -431,10 +390,7 @@ fn revoke(dir: &Path, whom: &Revoke, json: bool) -> Result<(), Failure> {
     if files.is_empty() {
         say!("The certificates were revoked already; no file was changed.")
     } else {
-        say!(
-            "Copy {} to every node, which loads them by itself.",
-            files.join(", ")
-        )
+        say!("Copy {} to every node, which loads them by itself.", files.join(", "))
     }
     Ok(())
 }
@@ -473,10 +429,7 @@ fn describe(rotation: &Rotation, step: Option<RotationStep>) -> (&'static str, S
             "copy peer-ca.pem, peer-ca.crl, client-ca.pem and client-ca.crl to every node and \
              client to complete the rotation",
         ),
-        Rotation::Rest => (
-            "rest",
-            "nothing; `certs rotate trust` starts a rotation to new CAs",
-        ),
+        Rotation::Rest => ("rest", "nothing; `certs rotate trust` starts a rotation to new CAs"),
         Rotation::Trusting => ("trusting", "`certs rotate trust` again: it was interrupted"),
         Rotation::Trusted => (
             "trusted",
@@ -493,10 +446,7 @@ fn describe(rotation: &Rotation, step: Option<RotationStep>) -> (&'static str, S
             "copy node-N/ to node N and clients/ to the clients, check that each node logs the reload, restart \
              the clients, then `certs rotate retire`",
         ),
-        Rotation::Retiring => (
-            "retiring",
-            "`certs rotate retire` again: it was interrupted",
-        ),
+        Rotation::Retiring => ("retiring", "`certs rotate retire` again: it was interrupted"),
     };
     (state, next.to_owned())
 }

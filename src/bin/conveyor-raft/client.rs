@@ -5,14 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use conveyor_raft::client::{ClientError, ClientOptions};
-use conveyor_raft::grpc::{
-    COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail,
-};
+use conveyor_raft::grpc::{COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_status::Answer;
 use conveyor_raft::proto::{
-    BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest,
-    StatusOfAllResponse, StatusRequest, StatusResponse,
+    BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest, StatusOfAllResponse,
+    StatusRequest, StatusResponse,
 };
 use conveyor_raft::server::units::Unit;
 use serde::{Deserialize, Serialize};
@@ -133,16 +131,8 @@ impl Client {
             Some(path) => Settings::read(path)?,
             None => Settings::default(),
         };
-        let endpoints = if args.endpoints.is_empty() {
-            file.endpoints
-        } else {
-            args.endpoints
-        };
-        let (ca, cert, key) = (
-            args.ca.or(file.ca),
-            args.cert.or(file.cert),
-            args.key.or(file.key),
-        );
+        let endpoints = if args.endpoints.is_empty() { file.endpoints } else { args.endpoints };
+        let (ca, cert, key) = (args.ca.or(file.ca), args.cert.or(file.cert), args.key.or(file.key));
         let files = match (args.certs, ca, cert, key) {
             (Some(dir), ..) => Some(EdgeFiles {
                 ca: dir.join("client-ca.pem"),
@@ -150,17 +140,10 @@ impl Client {
                 key: dir.join("clients/operator.key"),
                 crl: Some(dir.join("client-ca.crl")),
             }),
-            (_, Some(ca), Some(cert), Some(key)) => Some(EdgeFiles {
-                ca,
-                cert,
-                key,
-                crl: None,
-            }),
+            (_, Some(ca), Some(cert), Some(key)) => Some(EdgeFiles { ca, cert, key, crl: None }),
             (_, None, None, None) => None,
             _ => {
-                return Err(Failure::new(
-                    "--ca, --cert and --key must be given together; or use --certs",
-                ));
+                return Err(Failure::new("--ca, --cert and --key must be given together; or use --certs"));
             }
         };
         let flags = args.company;
@@ -203,11 +186,7 @@ impl Client {
         self.channel_as(endpoint, self.identity.as_ref()).await
     }
 
-    pub(crate) async fn channel_as(
-        &self,
-        endpoint: &str,
-        identity: Option<&EdgeIdentity>,
-    ) -> Result<Channel, Failure> {
+    pub(crate) async fn channel_as(&self, endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<Channel, Failure> {
         let connecting = connect(endpoint, identity);
         let connected = timeout(self.timeout, connecting).await;
         let connected = connected.map_err(|_| {
@@ -226,27 +205,14 @@ impl Client {
 
     /// Connects to an endpoint, and asks it for the members.
     pub(crate) async fn reach(&self, endpoint: &str) -> Result<Reached, Failure> {
-        self.reach_over(endpoint, self.channel(endpoint).await?)
-            .await
+        self.reach_over(endpoint, self.channel(endpoint).await?).await
     }
 
     /// The same over a connection that is open already.
-    pub(crate) async fn reach_over(
-        &self,
-        endpoint: &str,
-        channel: Channel,
-    ) -> Result<Reached, Failure> {
+    pub(crate) async fn reach_over(&self, endpoint: &str, channel: Channel) -> Result<Reached, Failure> {
         let request = self.request(MembershipRequest {});
-        let view = read(
-            ClusterClient::new(channel.clone())
-                .membership(request)
-                .await,
-        )?;
-        Ok(Reached {
-            endpoint: endpoint.to_owned(),
-            channel,
-            view,
-        })
+        let view = read(ClusterClient::new(channel.clone()).membership(request).await)?;
+        Ok(Reached { endpoint: endpoint.to_owned(), channel, view })
     }
 
     /// A connection to the first endpoint that answers.
@@ -262,10 +228,7 @@ impl Client {
     }
 
     /// Makes a call that is safe to repeat at one endpoint after the other, until a node can serve it.
-    pub(crate) async fn at_any<T>(
-        &self,
-        call: impl AsyncFn(Channel) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    pub(crate) async fn at_any<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut last = Failure::new("no endpoint given");
         for endpoint in &self.endpoints {
             match async { call(self.channel(endpoint).await?).await }.await {
@@ -274,9 +237,7 @@ impl Client {
                     let is_final = !matches!(failure.exit(), Exit::Unavailable | Exit::Unknown);
                     // An attempt with an unknown outcome may still take effect, whatever later ones say.
                     last = match last.exit() {
-                        Exit::Unknown => {
-                            Failure::new(format!("{last}; then {failure}")).with(Exit::Unknown)
-                        }
+                        Exit::Unknown => Failure::new(format!("{last}; then {failure}")).with(Exit::Unknown),
                         _ => failure,
                     };
                     if is_final {
@@ -415,11 +376,7 @@ impl Client {
     }
 
     /// Prints a response, as JSON or by `text`.
-    pub(crate) fn print<T: Serialize>(
-        &self,
-        answer: &T,
-        text: impl FnOnce(&T),
-    ) -> Result<(), Failure> {
+    pub(crate) fn print<T: Serialize>(&self, answer: &T, text: impl FnOnce(&T)) -> Result<(), Failure> {
         if self.json {
             say!("{}", output::json(answer)?)
         } else {
@@ -444,10 +401,7 @@ impl Client {
     }
 
     /// Has a node ask all members for their status.
-    pub(crate) async fn status_of_all(
-        &self,
-        node: Channel,
-    ) -> Result<StatusOfAllResponse, Failure> {
+    pub(crate) async fn status_of_all(&self, node: Channel) -> Result<StatusOfAllResponse, Failure> {
         let request = self.request(StatusOfAllRequest {});
         read(ClusterClient::new(node).status_of_all(request).await)
     }
@@ -511,10 +465,7 @@ pub(crate) fn unanswered(error: ClientError) -> Failure {
 /// The first of several failures, unless the outcome of a later one is unknown.
 pub(crate) fn gravest(failures: Vec<Failure>) -> Result<(), Failure> {
     let is_certain = |failure: &Failure| failure.exit() != Exit::Unknown;
-    failures
-        .into_iter()
-        .min_by_key(is_certain)
-        .map_or(Ok(()), Err)
+    failures.into_iter().min_by_key(is_certain).map_or(Ok(()), Err)
 }
 
 /// The failure of a run that has applied so many commands. A script repeats the whole run after [`Exit::Unavailable`], and

@@ -33,23 +33,14 @@ pub(crate) struct HealthArgs {
 
 pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let (service, word) = if args.live {
-        (LIVE, "live")
-    } else {
-        (READY, "ready")
-    };
-    let request = client.request(HealthCheckRequest {
-        service: service.to_owned(),
-    });
+    let (service, word) = if args.live { (LIVE, "live") } else { (READY, "ready") };
+    let request = client.request(HealthCheckRequest { service: service.to_owned() });
     let answer = HealthClient::new(client.any().await?).check(request).await;
     let answer = answer.map_err(|status| unread(&status))?;
     if answer.get_ref().status() == ServingStatus::Serving {
         return client.print(&json!({ word: true }), |_| say!("{word}"));
     }
-    let reason = answer
-        .metadata()
-        .get(HEALTH_REASON)
-        .and_then(|it| it.to_str().ok());
+    let reason = answer.metadata().get(HEALTH_REASON).and_then(|it| it.to_str().ok());
     client.print(&json!({ word: false, "reason": reason }), |_| ())?;
     // Nodes of older releases give none.
     let reason = reason.unwrap_or("see `status`");

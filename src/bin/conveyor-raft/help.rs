@@ -21,9 +21,7 @@ pub(crate) fn grouped(program: Command) -> Command {
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (plain, styled) in plain.lines().zip(styled.lines()) {
         // The further lines of a description are indented more, and so yield an empty name.
-        let name = plain
-            .strip_prefix("  ")
-            .and_then(|rest| rest.split(' ').next());
+        let name = plain.strip_prefix("  ").and_then(|rest| rest.split(' ').next());
         if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| name == Some(*first)) {
             template += &format!("\n{header}{heading}{header:#}\n");
         }
@@ -42,10 +40,7 @@ fn the_groups_add_their_headings_and_change_nothing_else() {
         let mut help = grouped(program.clone()).render_long_help().to_string();
         for (index, (first, heading)) in GROUPS.into_iter().enumerate() {
             let start = format!("\n{heading}\n");
-            assert!(
-                help.contains(&format!("{start}  {first}")),
-                "{first}: {help}"
-            );
+            assert!(help.contains(&format!("{start}  {first}")), "{first}: {help}");
             help = help.replace(&start, if index == 0 { "\nCommands:\n" } else { "" });
         }
         assert_eq!(help, program.render_long_help().to_string());

@@ -45,18 +45,10 @@ const HEADING: &str = "A company's certificates";
 
 /// The identity from the cluster's `own` certificates and from a company's; none without either. With any flag
 /// for a company's certificates, the files are read again for each new connection.
-pub(crate) fn load(
-    own: Option<EdgeFiles>,
-    company: CompanyArgs,
-) -> Result<Option<EdgeIdentity>, Failure> {
+pub(crate) fn load(own: Option<EdgeFiles>, company: CompanyArgs) -> Result<Option<EdgeIdentity>, Failure> {
     let expected = company.expected_server()?;
     let of_own = own.iter().flat_map(|own| [&own.ca, &own.cert, &own.key]);
-    let of_company = [
-        &company.company_ca,
-        &company.company_crl,
-        &company.company_cert,
-        &company.company_key,
-    ];
+    let of_company = [&company.company_ca, &company.company_crl, &company.company_cert, &company.company_key];
     let paths: Vec<&PathBuf> = of_own.chain(of_company.into_iter().flatten()).collect();
     if paths.is_empty() {
         return Ok(None);
@@ -70,12 +62,7 @@ pub(crate) fn load(
             None => identity,
         })
     };
-    if reloads {
-        EdgeIdentity::reloading(read)
-    } else {
-        read()
-    }
-    .map(Some)
+    if reloads { EdgeIdentity::reloading(read) } else { read() }.map(Some)
 }
 
 impl CompanyArgs {
@@ -87,13 +74,9 @@ impl CompanyArgs {
     fn expected_server(&self) -> Result<Option<ExpectedServer>, Failure> {
         match (&self.company_ca, self.verify_host, &self.server_name) {
             (None, false, None) if self.company_crl.is_none() => Ok(None),
-            (None, ..) => Err(Failure::new(
-                "--company-crl, --verify-host and --server-name need --company-ca",
-            )),
+            (None, ..) => Err(Failure::new("--company-crl, --verify-host and --server-name need --company-ca")),
             (Some(_), true, None) => Ok(Some(ExpectedServer::DialledHost)),
-            (Some(_), false, Some(name)) => Ok(Some(ExpectedServer::Name(
-                name.parse().context("--server-name")?,
-            ))),
+            (Some(_), false, Some(name)) => Ok(Some(ExpectedServer::Name(name.parse().context("--server-name")?))),
             (Some(_), ..) => Err(Failure::new(
                 "--company-ca needs either --verify-host or --server-name, since that CA also signs other servers",
             )),
@@ -109,9 +92,7 @@ impl CompanyArgs {
             (Some(cert), Some(key)) => Some(CompanyCertificate::load(cert, key, access)?),
             (None, None) => None,
             _ => {
-                return Err(Failure::new(
-                    "--company-cert and --company-key must be given together",
-                ));
+                return Err(Failure::new("--company-cert and --company-key must be given together"));
             }
         };
         let load = |ca| CaBundle::load(ca, self.company_crl.as_deref());

@@ -55,9 +55,7 @@ pub(crate) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
     let to = args.node.or(args.to).unwrap_or_default();
     let transferred = client.cluster.at_leader(async |channel| {
         let request = client.request(TransferLeadershipRequest { to });
-        ClusterClient::new(channel)
-            .transfer_leadership(request)
-            .await
+        ClusterClient::new(channel).transfer_leadership(request).await
     });
     let transferred = match transferred.await {
         Ok(answer) => answer.into_inner(),
@@ -72,11 +70,7 @@ pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
     let before = client.status(node.clone()).await?;
     if before.leader_id == before.node_id {
         let request = client.request(TransferLeadershipRequest { to: 0 });
-        answer(
-            ClusterClient::new(node.clone())
-                .transfer_leadership(request)
-                .await,
-        )?;
+        answer(ClusterClient::new(node.clone()).transfer_leadership(request).await)?;
     }
     let give_up = Instant::now() + client.timeout();
     let now = loop {
@@ -86,11 +80,7 @@ pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
             break now;
         }
         if Instant::now() > give_up {
-            let what = if leads {
-                "leads again"
-            } else {
-                "knows no other leader"
-            };
+            let what = if leads { "leads again" } else { "knows no other leader" };
             let why = format!("node {} {what}", now.node_id);
             return Err(Failure::new(why).with(Exit::Unavailable));
         }

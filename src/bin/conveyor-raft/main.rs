@@ -150,19 +150,10 @@ fn all_commands_have_the_same_short_flags() {
     program.build();
     let mut left = vec![&program];
     while let Some(command) = left.pop() {
-        left.extend(
-            command
-                .get_subcommands()
-                .filter(|it| it.get_name() != "help"),
-        );
+        left.extend(command.get_subcommands().filter(|it| it.get_name() != "help"));
         let name = command.get_name();
-        let flag = |long| {
-            command
-                .get_arguments()
-                .find(|it| it.get_long() == Some(long))
-        };
-        let reports =
-            !command.has_subcommands() && !["serve", "completions", "man"].contains(&name);
+        let flag = |long| command.get_arguments().find(|it| it.get_long() == Some(long));
+        let reports = !command.has_subcommands() && !["serve", "completions", "man"].contains(&name);
         assert!(!reports || flag("output").is_some(), "{name}: no -o json");
         for long in ["output", "endpoint", "config"] {
             let has_short = flag(long).is_none_or(|it| it.get_short() == long.chars().next());

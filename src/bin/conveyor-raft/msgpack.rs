@@ -152,9 +152,7 @@ impl Serialize for ResolveTags<'_> {
                 }
                 _ => out.collect_map(fields.iter().map(|(name, value)| (name, Self(value)))),
             },
-            Value::Number(number)
-                if number.is_f64() && number.as_f64().is_some_and(may_be_rounded_integer) =>
-            {
+            Value::Number(number) if number.is_f64() && number.as_f64().is_some_and(may_be_rounded_integer) => {
                 Err(S::Error::custom(format!(
                     "the number near {number} is too large for an integer of 64 bits: \
                      write {{\"{INTEGER}\":\"DIGITS\"}} or {{\"{FLOAT}\":\"{number}\"}}"
@@ -181,12 +179,8 @@ fn write_tagged<S: Serializer>(tag: &str, content: &Value, out: S) -> Result<S::
             let text = text.unwrap_or_default();
             // The short forms fit a field of any width.
             match (text.parse::<i128>(), text.parse::<u128>()) {
-                (Ok(signed), _) if i64::try_from(signed).is_ok() => {
-                    out.serialize_i64(signed as i64)
-                }
-                (_, Ok(unsigned)) if u64::try_from(unsigned).is_ok() => {
-                    out.serialize_u64(unsigned as u64)
-                }
+                (Ok(signed), _) if i64::try_from(signed).is_ok() => out.serialize_i64(signed as i64),
+                (_, Ok(unsigned)) if u64::try_from(unsigned).is_ok() => out.serialize_u64(unsigned as u64),
                 (Ok(signed), _) => out.serialize_i128(signed),
                 (_, Ok(unsigned)) => out.serialize_u128(unsigned),
                 _ => Err(needs("an integer of at most 128 bits in a string")),

@@ -34,11 +34,7 @@ pub(crate) fn terminal_width() -> Option<usize> {
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for char in text.chars() {
-        if char.is_control() {
-            shown.extend(char.escape_default())
-        } else {
-            shown.push(char)
-        }
+        if char.is_control() { shown.extend(char.escape_default()) } else { shown.push(char) }
     }
     shown
 }
@@ -89,17 +85,10 @@ pub(crate) fn fitted_table<const N: usize>(
     mut rows: Vec<[String; N]>,
     width: Option<usize>,
 ) -> String {
-    let (mut widths, mut least) = (
-        titles.map(width_of),
-        titles.map(|it| width_of(it).max(NARROWEST)),
-    );
+    let (mut widths, mut least) = (titles.map(width_of), titles.map(|it| width_of(it).max(NARROWEST)));
     for row in &mut rows {
         for (at, cell) in row.iter_mut().enumerate() {
-            *cell = if cell.is_empty() {
-                "-".to_owned()
-            } else {
-                printable(cell)
-            };
+            *cell = if cell.is_empty() { "-".to_owned() } else { printable(cell) };
             widths[at] = widths[at].max(width_of(cell));
             if cell.bytes().all(|it| it.is_ascii_digit()) {
                 least[at] = least[at].max(cell.len());
@@ -135,11 +124,7 @@ fn without_middle(text: &str, width: usize) -> String {
     let room = width - "...".len();
     let head = fitting(&mut text.chars(), room.div_ceil(2));
     let tail = fitting(&mut text.chars().rev(), room / 2);
-    (head
-        .into_iter()
-        .chain(['.'; 3])
-        .chain(tail.into_iter().rev()))
-    .collect()
+    (head.into_iter().chain(['.'; 3]).chain(tail.into_iter().rev())).collect()
 }
 
 /// Aligned columns under their titles, without trailing spaces.
@@ -178,44 +163,27 @@ mod tests {
 
     #[test]
     fn a_narrow_table_keeps_numbers_and_shortens_ids_last() {
-        let row = [
-            "shop/mask-7d9f8b6c5-x2x9z",
-            "18446744073709551615",
-            "源源源源源源源源源源",
-            "",
-        ];
+        let row = ["shop/mask-7d9f8b6c5-x2x9z", "18446744073709551615", "源源源源源源源源源源", ""];
         let fitted = |width| {
             let table = fitted_table(["A", "B", "C", "D"], vec![row.map(str::to_owned)], width);
             table.lines().nth(1).expect("a row").to_owned()
         };
         assert_eq!(fitted(None), row[..3].join("  ") + "  -");
-        assert_eq!(
-            fitted(Some(63)),
-            "shop/mask-7d9f8b6c5-x2x9z  18446744073709551615  源源...源源  -"
-        );
-        assert_eq!(
-            fitted(Some(52)),
-            "shop/m...x2x9z  18446744073709551615  源源...源源  -"
-        );
+        assert_eq!(fitted(Some(63)), "shop/mask-7d9f8b6c5-x2x9z  18446744073709551615  源源...源源  -");
+        assert_eq!(fitted(Some(52)), "shop/m...x2x9z  18446744073709551615  源源...源源  -");
         assert_eq!(printable("a\u{1b}[2J\n"), "a\\u{1b}[2J\\n");
     }
 
     #[test]
     fn long_text_is_broken_between_words() {
         let text = "one two a-word-that-is-too-long end";
-        assert_eq!(
-            wrapped("> ", "  ", text, Some(9)),
-            "> one two\n  a-word-that-is-too-long\n  end"
-        );
+        assert_eq!(wrapped("> ", "  ", text, Some(9)), "> one two\n  a-word-that-is-too-long\n  end");
         assert_eq!(wrapped("> ", "  ", text, None), format!("> {text}"));
     }
 
     #[test]
     fn columns_fit_their_longest_cell() {
-        let rows = [
-            ["a".to_owned(), String::new()],
-            ["long".to_owned(), "b".to_owned()],
-        ];
+        let rows = [["a".to_owned(), String::new()], ["long".to_owned(), "b".to_owned()]];
         assert_eq!(table(["N", "WHAT"], &rows), "N     WHAT\na\nlong  b\n");
     }
 }

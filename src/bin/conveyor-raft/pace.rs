@@ -13,10 +13,7 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) fn new(factor: f64) -> Self {
-        Self {
-            factor,
-            begun: None,
-        }
+        Self { factor, begun: None }
     }
 
     /// How long to wait before the next command. Commands without a time, or with one that has passed, are sent at once.
@@ -39,9 +36,7 @@ impl Pace {
 pub(crate) fn factor(text: &str) -> Result<f64, String> {
     let factor = text.parse::<f64>().ok();
     let factor = factor.filter(|factor| factor.is_finite() && *factor > 0.0);
-    factor.ok_or_else(|| {
-        "must be a number above 0, such as 60 to replay an hour in a minute".to_owned()
-    })
+    factor.ok_or_else(|| "must be a number above 0, such as 60 to replay an hour in a minute".to_owned())
 }
 
 #[cfg(test)]
@@ -60,11 +55,7 @@ mod tests {
         assert_eq!(wait(Some(6000), 70), ms(30));
         assert_eq!(wait(Some(6000), 200), ms(0), "late ones are not held up");
         assert_eq!(wait(Some(1), 200), ms(0), "and those out of order neither");
-        assert_eq!(
-            wait(Some(8000), 200),
-            ms(100),
-            "by the begin, not by the one before"
-        );
+        assert_eq!(wait(Some(8000), 200), ms(100), "by the begin, not by the one before");
         assert!(wait(Some(u64::MAX), 0) > ms(1 << 40));
     }
 

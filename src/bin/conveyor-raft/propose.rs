@@ -122,9 +122,7 @@ impl Command for json::Line {
     async fn propose(session: &Session, lines: Vec<Self>) -> Result<Results, ClientError> {
         let commands = lines.into_iter().map(|line| line.command).collect();
         let results = session.propose_batch(commands).await?.into_iter();
-        Ok(results
-            .map(|result| result.map(CommandOutcome::of_router))
-            .collect())
+        Ok(results.map(|result| result.map(CommandOutcome::of_router)).collect())
     }
 }
 
@@ -143,10 +141,7 @@ impl Command for SerdeCommand {
         let bytes = msgpack::from_json(value)?;
         // No node takes more. A large command is a batch of its own, so a node with a lower limit refuses only that.
         if bytes.len() > MAX_LARGE_COMMAND {
-            return Err(format!(
-                "command: {} bytes encoded; at most {MAX_LARGE_COMMAND}",
-                bytes.len()
-            ));
+            return Err(format!("command: {} bytes encoded; at most {MAX_LARGE_COMMAND}", bytes.len()));
         }
         Ok(Self { bytes, is_array })
     }
@@ -167,10 +162,7 @@ impl Command for SerdeCommand {
                 );
             }
         }
-        Ok(results
-            .into_iter()
-            .map(CommandOutcome::of_serde_state)
-            .collect())
+        Ok(results.into_iter().map(CommandOutcome::of_serde_state).collect())
     }
 }
 
@@ -185,11 +177,7 @@ struct Batch<C> {
 type Input<C> = mpsc::Receiver<Item<C>>;
 
 pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
-    if args.serde {
-        propose_all::<SerdeCommand>(args).await
-    } else {
-        propose_all::<json::Line>(args).await
-    }
+    if args.serde { propose_all::<SerdeCommand>(args).await } else { propose_all::<json::Line>(args).await }
 }
 
 async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
@@ -226,8 +214,7 @@ async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
     }
     let wrong = [
         (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
-        (run.rejected.count > 0)
-            .then(|| format!("rejected: {}", output::count(run.rejected.count))),
+        (run.rejected.count > 0).then(|| format!("rejected: {}", output::count(run.rejected.count))),
         (run.denied > 0).then(|| format!("not allowed: {}", output::count(run.denied))),
         (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
     ];
@@ -246,9 +233,7 @@ async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
 fn cut_short(failure: Failure, unknown: u64) -> Failure {
     match unknown {
         0 => failure,
-        _ => {
-            Failure::new(format!("outcome unknown: {unknown}; then {failure}")).with(Exit::Unknown)
-        }
+        _ => Failure::new(format!("outcome unknown: {unknown}; then {failure}")).with(Exit::Unknown),
     }
 }
 
@@ -280,11 +265,7 @@ impl<C: Command> Run<'_, C> {
 
     /// The available commands, at most a batch; none at the end. Waits for the first one only.
     async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
-        let mut batch = Batch {
-            commands: Vec::new(),
-            places: Vec::new(),
-            position: 0,
-        };
+        let mut batch = Batch { commands: Vec::new(), places: Vec::new(), position: 0 };
         let mut bytes = 0;
         while batch.commands.len() < BATCH {
             let item = match self.next.take() {
@@ -367,8 +348,7 @@ impl<C: Command> Run<'_, C> {
             CommandOutcome::Unknown { .. } => self.unknown += 1,
             CommandOutcome::Denied { .. } => self.denied += 1,
             CommandOutcome::Rejected(it) => {
-                self.rejected
-                    .add(place, format_args!("{}: {}", it.reason, it.message));
+                self.rejected.add(place, format_args!("{}: {}", it.reason, it.message));
             }
             CommandOutcome::Invalid { why } => {
                 if let Some(problem) = self.invalid.add(place, why) {
@@ -442,36 +422,24 @@ enum CommandOutcome {
 
 impl CommandOutcome {
     fn of_router(response: ProposeResponse) -> Self {
-        if response.unchanged {
-            Self::Unchanged(response.into())
-        } else {
-            Self::Applied(response.into())
-        }
+        if response.unchanged { Self::Unchanged(response.into()) } else { Self::Applied(response.into()) }
     }
 
-    fn of_serde_state(
-        result: Result<MachineProposeResponse, ClientError>,
-    ) -> Result<Self, ClientError> {
+    fn of_serde_state(result: Result<MachineProposeResponse, ClientError>) -> Result<Self, ClientError> {
         match result {
             Err(error) if error.certainty() == Certainty::Unknown => Err(error),
             Ok(applied) => {
-                let bytes = applied
-                    .response
-                    .ok_or("the node could not encode it".to_owned());
-                Ok(Self::Responded {
-                    index: applied.index,
-                    response: bytes.and_then(|bytes| msgpack::to_json(&bytes)),
-                })
+                let bytes = applied.response.ok_or("the node could not encode it".to_owned());
+                Ok(Self::Responded { index: applied.index, response: bytes.and_then(|bytes| msgpack::to_json(&bytes)) })
             }
             Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
                 let why = status.message().to_owned();
                 Ok(Self::Denied { why })
             }
             Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
-                let why = "the cluster takes no commands of a serde state: if it runs Conveyor's router, leave out --serde";
-                Err(ClientError::Refused(
-                    tonic::Status::unimplemented(why).into(),
-                ))
+                let why =
+                    "the cluster takes no commands of a serde state: if it runs Conveyor's router, leave out --serde";
+                Err(ClientError::Refused(tonic::Status::unimplemented(why).into()))
             }
             Err(error) => Err(error),
         }
@@ -486,14 +454,10 @@ impl CommandOutcome {
         };
         match (error.certainty(), error) {
             (_, ClientError::Rejected(refusal)) => Ok(Self::Rejected(refusal)),
-            (_, ClientError::Invalid { field, why }) => Ok(Self::Invalid {
-                why: format!("{field}: {why}"),
-            }),
+            (_, ClientError::Invalid { field, why }) => Ok(Self::Invalid { why: format!("{field}: {why}") }),
             (_, ClientError::AnswerNotKept) => Ok(Self::AppliedBefore {}),
             (_, ClientError::Unknown { why }) => Ok(Self::Unknown { why }),
-            (Certainty::Unknown, error) => Ok(Self::Unknown {
-                why: error.to_string(),
-            }),
+            (Certainty::Unknown, error) => Ok(Self::Unknown { why: error.to_string() }),
             (_, error) => Err(failure(error)),
         }
     }
@@ -516,10 +480,9 @@ impl CommandOutcome {
             },
             Self::Denied { why } => format!("not allowed: {}", output::printable(why)),
             Self::AppliedBefore {} => "applied; its answer was not kept".to_owned(),
-            Self::Rejected(refusal) => format!(
-                "rejected at index {}: {}: {}",
-                refusal.index, refusal.reason, refusal.message
-            ),
+            Self::Rejected(refusal) => {
+                format!("rejected at index {}: {}: {}", refusal.index, refusal.reason, refusal.message)
+            }
             Self::Unknown { why } => format!("outcome unknown: {why}"),
             Self::Invalid { .. } => return None,
         })
@@ -536,18 +499,12 @@ mod tests {
         let why = || "x".to_owned();
         let unknown = of(ClientError::Unknown { why: why() });
         assert_eq!(unknown, Ok(CommandOutcome::Unknown { why: why() }));
-        let over = |certainty| ClientError::SessionOver {
-            why: why(),
-            certainty,
-        };
+        let over = |certainty| ClientError::SessionOver { why: why(), certainty };
         let maybe = of(over(Certainty::Unknown));
         assert_eq!(maybe, Ok(CommandOutcome::Unknown { why: why() }));
         assert!(of(over(Certainty::NotApplied)).is_err());
         assert!(of(ClientError::Deadline { why: why() }).is_err());
-        assert_eq!(
-            of(ClientError::AnswerNotKept),
-            Ok(CommandOutcome::AppliedBefore {})
-        );
+        assert_eq!(of(ClientError::AnswerNotKept), Ok(CommandOutcome::AppliedBefore {}));
         let refused = Rejected::default();
         let outcome = of(ClientError::Rejected(refused.clone()));
         assert_eq!(outcome, Ok(CommandOutcome::Rejected(refused)));
@@ -562,10 +519,7 @@ mod tests {
             certainty: 2,
             message: "lower".into(),
         });
-        let line = output::json(&Line {
-            place: Place::at_line(3),
-            outcome: &outcome,
-        });
+        let line = output::json(&Line { place: Place::at_line(3), outcome: &outcome });
         let line: serde_json::Value = serde_json::from_str(&line.expect("json")).expect("json");
         assert_eq!(line["outcome"], "rejected");
         assert_eq!((&line["line"], &line["index"]), (&3.into(), &7.into()));

@@ -45,9 +45,7 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
         if error.is_data() {
             return Failure::new(format!("the query is ambiguous: {error}"));
         }
-        Failure::new(format!(
-            "the query is not JSON: {error}; a string needs its quotes, as in '\"colour\"'"
-        ))
+        Failure::new(format!("the query is not JSON: {error}; a string needs its quotes, as in '\"colour\"'"))
     })?;
     let query = msgpack::from_json(query).map_err(Failure::new)?;
     let consistency = match (args.at_least, args.consistency) {
@@ -60,9 +58,7 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
     let read = client.cluster.query_from_json(query, consistency).await;
     let read = read.map_err(explain)?;
     let answer = msgpack::to_json(&read.answer).map_err(|why| {
-        Failure::new(format!(
-            "the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"
-        ))
+        Failure::new(format!("the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"))
     })?;
     if client.json {
         let index = read.at.unwrap_or_default().index;
@@ -76,12 +72,10 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
 
 fn explain(error: ClientError) -> Failure {
     match error {
-        ClientError::Refused(status) if status.code() == Code::Unimplemented => {
-            Failure::new(format!(
-                "{}; a service needs `typed_queries` for this command, and Conveyor's router is read with `state`",
-                unread(&status)
-            ))
-        }
+        ClientError::Refused(status) if status.code() == Code::Unimplemented => Failure::new(format!(
+            "{}; a service needs `typed_queries` for this command, and Conveyor's router is read with `state`",
+            unread(&status)
+        )),
         error => unanswered(error),
     }
 }

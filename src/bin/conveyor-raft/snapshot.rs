@@ -52,11 +52,7 @@ pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), 
         }
     };
     let show = |endpoint: &str, taken: &TriggerSnapshotResponse| {
-        say!(
-            "{endpoint}: snapshot of entry {}.{}",
-            taken.term,
-            taken.index
-        );
+        say!("{endpoint}: snapshot of entry {}.{}", taken.term, taken.index);
     };
     client.ask_each("snapshot", ask, show).await?;
     warn_of_balancers(&client).await;
@@ -72,10 +68,7 @@ async fn until_hopeless(client: &Client, node: Channel) -> Failure {
             Ok(status) => status,
             Err(failure) => break format!("the node no longer answers: {failure}"),
         };
-        if let Some(advice) = status
-            .advice
-            .filter(|advice| advice.contains(NO_SNAPSHOT_ADVICE))
-        {
+        if let Some(advice) = status.advice.filter(|advice| advice.contains(NO_SNAPSHOT_ADVICE)) {
             break advice;
         }
         if status.applied_index == 0 {

@@ -29,9 +29,7 @@ pub(crate) async fn check_endpoints(client: &Client) -> Result<(), Failure> {
 /// Fails if the only endpoint is a balancer before separate clusters with one id. Does nothing if there are several.
 pub(crate) async fn check_single_endpoint(client: &Client) -> Result<(), Failure> {
     match client.endpoints() {
-        [only] if !only.starts_with("unix:") => {
-            check_at(client, &vec![only.clone(); CONNECTIONS]).await
-        }
+        [only] if !only.starts_with("unix:") => check_at(client, &vec![only.clone(); CONNECTIONS]).await,
         _ => Ok(()),
     }
 }

@@ -58,16 +58,10 @@ pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
     };
     let (at_least_index, consistency) = (args.at_least.unwrap_or_default(), consistency as i32);
     if args.full {
-        let request = GetStateRequest {
-            at_least_index,
-            consistency,
-        };
+        let request = GetStateRequest { at_least_index, consistency };
         return full(&client, &mut router, request).await;
     }
-    let request = SummaryRequest {
-        at_least_index,
-        consistency,
-    };
+    let request = SummaryRequest { at_least_index, consistency };
     let summary = read(router.summary(client.request(request)).await)?;
     client.print(&summary, print)
 }
@@ -97,17 +91,10 @@ async fn full(
 }
 
 fn print(summary: &SummaryResponse) {
-    say!(
-        "state at index {}, term {}",
-        output::count(summary.index),
-        summary.term
-    );
+    say!("state at index {}, term {}", output::count(summary.index), summary.term);
     say!("  digest              {}", summary.digest);
     for (name, count) in &summary.counts {
         say!("  {name:<19} {}", output::count(*count));
     }
-    say!(
-        "  rejected so far     {}",
-        output::count(summary.rejections)
-    );
+    say!("  rejected so far     {}", output::count(summary.rejections));
 }

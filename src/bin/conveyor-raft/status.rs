@@ -37,8 +37,7 @@ pub(crate) struct StatusArgs {
 pub(crate) async fn run(args: StatusArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     if args.all {
-        let (shown, split) =
-            tokio::join!(of_all(&client, args.links), split::check_endpoints(&client));
+        let (shown, split) = tokio::join!(of_all(&client, args.links), split::check_endpoints(&client));
         return split.and(shown);
     }
     of_endpoints(&client, args.links).await
@@ -66,10 +65,7 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
     for (member, copy_progress) in all.nodes.into_iter().zip(progress) {
         match member.status {
             Ok(status) => {
-                let full = FullStatus {
-                    status: *status,
-                    copy_progress,
-                };
+                let full = FullStatus { status: *status, copy_progress };
                 client.print(&full, |full| print(&member.endpoint, full, links))?
             }
             Err(why) => {
@@ -93,8 +89,7 @@ async fn copy_progress(client: &Client, member: &MemberStatus) -> Option<String>
     }
     let channel = client.channel(&member.endpoint).await.ok()?;
     let full = client.full_status(channel).await.ok()?;
-    full.copy_progress
-        .filter(|_| full.status.node_id == member.node_id)
+    full.copy_progress.filter(|_| full.status.node_id == member.node_id)
 }
 
 /// Whether no member answers at an address of its own. One that several members publish is a balancer's.
@@ -102,20 +97,17 @@ async fn copy_progress(client: &Client, member: &MemberStatus) -> Option<String>
 /// If any member does, a silent client port is a fault of its member, which a relayed status would hide.
 fn are_out_of_reach(members: &[MemberStatus]) -> bool {
     let is_shared = |member: &MemberStatus| {
-        (members.iter())
-            .any(|other| other.node_id != member.node_id && other.endpoint == member.endpoint)
+        (members.iter()).any(|other| other.node_id != member.node_id && other.endpoint == member.endpoint)
     };
     // The client has relayed the statuses without an endpoint already.
-    (members.iter())
-        .all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
+    (members.iter()).all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
 }
 
 /// Has an endpoint ask the members that did not answer. If it cannot be asked, they keep their errors.
 async fn relay(client: &Client, members: &mut [MemberStatus]) {
     // With several endpoints, the operator expects each of those to answer by itself.
-    let is_expected = |member: &MemberStatus| {
-        client.endpoints().len() > 1 && client.endpoints().contains(&member.endpoint)
-    };
+    let is_expected =
+        |member: &MemberStatus| client.endpoints().len() > 1 && client.endpoints().contains(&member.endpoint);
     let is_missing = |member: &MemberStatus| member.status.is_err() && !is_expected(member);
     if !members.iter().any(is_missing) {
         return;
@@ -174,21 +166,12 @@ fn connection(peer: &PeerStatus) -> String {
 }
 
 fn print_peer(peer: &PeerStatus, links: bool) {
-    let link = if peer.connected {
-        "connected"
-    } else {
-        "not connected"
-    };
+    let link = if peer.connected { "connected" } else { "not connected" };
     let contact = match peer.last_contact_ms {
         Some(ms) => format!(", heard {ms} ms ago, equal up to {}", peer.match_index),
         None => String::new(),
     };
-    say!(
-        "  peer {}      {} {link}{}{contact}",
-        peer.node_id,
-        peer.address,
-        connection(peer)
-    );
+    say!("  peer {}      {} {link}{}{contact}", peer.node_id, peer.address, connection(peer));
     if links {
         say!("{}", show_links(peer));
     }
@@ -201,17 +184,9 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         id => node_at(id, &status.leader_endpoint),
     };
     say!("{}", node_at(status.node_id, endpoint));
-    say!(
-        "  role        {}, term {}",
-        status.role().word(),
-        status.term
-    );
+    say!("  role        {}, term {}", status.role().word(), status.term);
     say!("  leader      {leader}");
-    say!(
-        "  last entry  {} (term {})",
-        status.last_index,
-        status.last_term
-    );
+    say!("  last entry  {} (term {})", status.last_index, status.last_term);
     say!("  log start   {}", status.log_start_index);
     match status.snapshot_index {
         0 => say!("  snapshot    none"),
@@ -304,9 +279,7 @@ fn show_links(peer: &PeerStatus) -> String {
 /// Reasons with their counts.
 fn counted(reasons: &[ReasonCount]) -> String {
     let each = reasons.iter();
-    let each: Vec<_> = each
-        .map(|of| format!("{} {}", count(of.count), of.reason))
-        .collect();
+    let each: Vec<_> = each.map(|of| format!("{} {}", count(of.count), of.reason)).collect();
     each.join(", ")
 }
 
@@ -342,10 +315,7 @@ mod tests {
 
     #[test]
     fn a_closed_connection_has_no_statistics_but_reasons() {
-        let of = |reason: &str, count| ReasonCount {
-            reason: reason.to_owned(),
-            count,
-        };
+        let of = |reason: &str, count| ReasonCount { reason: reason.to_owned(), count };
         let down = PeerLink {
             class: "data".to_owned(),
             dialled: true,
@@ -361,21 +331,10 @@ mod tests {
             oldest_unanswered_ms: Some(3),
             ..PeerLink::default()
         };
-        let frames = vec![FrameCount {
-            kind: "heartbeat".to_owned(),
-            sent: 7,
-            received: 1000,
-        }];
-        let peer = PeerStatus {
-            links: vec![down, up],
-            frames,
-            ..PeerStatus::default()
-        };
+        let frames = vec![FrameCount { kind: "heartbeat".to_owned(), sent: 7, received: 1000 }];
+        let peer = PeerStatus { links: vec![down, up], frames, ..PeerStatus::default() };
         let text = show_links(&peer);
-        let lines: Vec<Vec<_>> = text
-            .lines()
-            .map(|line| line.split_whitespace().collect())
-            .collect();
+        let lines: Vec<Vec<_>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(lines[1][..5], ["data", "us", "dialling", "-", "-"]);
         assert_eq!(lines[1][lines[1].len() - 2..], ["1", "0"]);
         assert_eq!(lines[2][..4], ["control", "them", "up", "56"]);

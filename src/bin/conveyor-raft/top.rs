@@ -73,9 +73,7 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
             if args.once && !client.json && view.leader().is_some() {
                 let _ = line.changed().await;
             }
-            client.print(&view.rows(), |_| {
-                say!("{}{}", view.table(args.wide), *line.borrow())
-            })?;
+            client.print(&view.rows(), |_| say!("{}{}", view.table(args.wide), *line.borrow()))?;
             if args.once {
                 return view.complete(client.endpoints());
             }
@@ -91,19 +89,12 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
 }
 
 /// Keeps the line about pipelines current. The read needs a leader, so the table of nodes does not wait for it.
-async fn count_pipelines(
-    client: &Client,
-    every: Duration,
-    line: watch::Sender<String>,
-) -> Infallible {
+async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<String>) -> Infallible {
     loop {
         let began = Instant::now();
         let (text, pause) = match pipelines::summary(client).await {
             // A large fleet is counted less often, so that `top` does not keep a node busy.
-            Ok(text) => (
-                format!("\n{}", note_lines(&text)),
-                (10 * began.elapsed()).clamp(every, 10 * every),
-            ),
+            Ok(text) => (format!("\n{}", note_lines(&text)), (10 * began.elapsed()).clamp(every, 10 * every)),
             // The table shows a missing leader, and other state machines have no pipelines.
             Err(_) => (String::new(), every),
         };
@@ -170,8 +161,7 @@ impl View {
         let known = given.iter().chain(self.nodes.keys()).cloned().collect();
         self.ask_all(client, known).await;
         if let Some(mut others) = self.other_members(given) {
-            self.nodes
-                .retain(|endpoint, _| others.remove(endpoint) || given.contains(endpoint));
+            self.nodes.retain(|endpoint, _| others.remove(endpoint) || given.contains(endpoint));
             self.ask_all(client, others).await;
         }
         if given.len() > 1 {
@@ -203,22 +193,10 @@ impl View {
 
     /// The endpoints of the members that answer at none of those `given`, by the node with the newest log.
     fn other_members(&self, given: &[String]) -> Option<BTreeSet<String>> {
-        let answers = self
-            .nodes
-            .iter()
-            .filter_map(|(at, node)| Some((at, &node.now.as_ref()?.status)));
-        let (at, newest) = answers
-            .clone()
-            .max_by_key(|(_, it)| (it.last_term, it.last_index))?;
-        let is_given = |id| {
-            answers
-                .clone()
-                .any(|(at, it)| it.node_id == id && given.contains(at))
-        };
-        let peers = newest
-            .peers
-            .iter()
-            .map(|peer| (peer.node_id, &peer.client_endpoint));
+        let answers = self.nodes.iter().filter_map(|(at, node)| Some((at, &node.now.as_ref()?.status)));
+        let (at, newest) = answers.clone().max_by_key(|(_, it)| (it.last_term, it.last_index))?;
+        let is_given = |id| answers.clone().any(|(at, it)| it.node_id == id && given.contains(at));
+        let peers = newest.peers.iter().map(|peer| (peer.node_id, &peer.client_endpoint));
         let members = peers.chain([(newest.node_id, at)]);
         let others = members.filter(|(id, at)| !at.is_empty() && !is_given(*id));
         Some(others.map(|(_, at)| at.clone()).collect())
@@ -227,10 +205,7 @@ impl View {
     async fn ask_all(&mut self, client: &Client, endpoints: BTreeSet<String>) {
         let mut asking = JoinSet::new();
         for endpoint in &endpoints {
-            let channel = self
-                .nodes
-                .get(endpoint)
-                .and_then(|node| node.channel.clone());
+            let channel = self.nodes.get(endpoint).and_then(|node| node.channel.clone());
             asking.spawn(ask(client.clone(), endpoint.clone(), channel));
         }
         for (endpoint, answer) in asking.join_all().await {
@@ -246,10 +221,7 @@ impl View {
                 }
                 Err(failure) => {
                     let silent = Some(failure.to_string());
-                    *node = Node {
-                        silent,
-                        ..Node::default()
-                    };
+                    *node = Node { silent, ..Node::default() };
                 }
             }
         }
@@ -276,10 +248,9 @@ impl View {
     fn table(&self, wide: bool) -> String {
         let mut text = match (&self.split, self.leader()) {
             (Some(split), _) => note_lines(&split.to_string()) + "\n",
-            (None, Some(leader)) => format!(
-                "cluster {}, node {} leads in term {}\n\n",
-                leader.cluster_id, leader.node_id, leader.term
-            ),
+            (None, Some(leader)) => {
+                format!("cluster {}, node {} leads in term {}\n\n", leader.cluster_id, leader.node_id, leader.term)
+            }
             (None, None) => "none of these nodes is the leader\n\n".to_owned(),
         };
         let rows = self.rows();
@@ -304,18 +275,12 @@ impl View {
         if let Some(split) = &self.split {
             return Err(split.clone());
         }
-        let silent = self
-            .nodes
-            .iter()
-            .filter(|(at, node)| node.silent.is_some() && given.contains(at));
+        let silent = self.nodes.iter().filter(|(at, node)| node.silent.is_some() && given.contains(at));
         let silent: Vec<_> = silent.map(|(endpoint, _)| endpoint.as_str()).collect();
         if silent.is_empty() {
             Ok(())
         } else {
-            Err(
-                Failure::new(format!("no answer from {}", silent.join(", ")))
-                    .with(Exit::Unavailable),
-            )
+            Err(Failure::new(format!("no answer from {}", silent.join(", "))).with(Exit::Unavailable))
         }
     }
 }
@@ -339,16 +304,12 @@ fn table(rows: &[Row], wide: bool) -> String {
         ];
         return output::table(titles, &cells.collect::<Vec<_>>());
     }
-    let titles = [
-        "NODE", "ROLE", "TERM", "APPLIED", "BEHIND", "PER S", "HEARD", "ENDPOINT",
-    ];
+    let titles = ["NODE", "ROLE", "TERM", "APPLIED", "BEHIND", "PER S", "HEARD", "ENDPOINT"];
     let cells = cells.map(|[node, role, term, applied, behind, rate, heard, .., at]| {
         [node, role, term, applied, behind, rate, heard, at]
     });
     let table = output::table(titles, &cells.collect::<Vec<_>>());
-    let lines = table
-        .lines()
-        .map(|line| output::shortened(line, COLUMNS) + "\n");
+    let lines = table.lines().map(|line| output::shortened(line, COLUMNS) + "\n");
     lines.collect()
 }
 
@@ -361,9 +322,7 @@ fn versions(rows: &[Row]) -> String {
             nodes.entry(version).or_default().push(node);
         }
     }
-    (nodes.iter())
-        .map(|(version, nodes)| note_lines(&format!("version {version}: {}", nodes.join(", "))))
-        .collect()
+    (nodes.iter()).map(|(version, nodes)| note_lines(&format!("version {version}: {}", nodes.join(", ")))).collect()
 }
 
 /// The lines of a note below or above the table.
@@ -391,18 +350,8 @@ async fn ask(
 
 fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
     let endpoint = endpoint.to_owned();
-    let Some(Seen {
-        status,
-        copy_progress,
-        at,
-    }) = &node.now
-    else {
-        return Row {
-            endpoint,
-            role: "silent".to_owned(),
-            note: node.silent.clone(),
-            ..Row::default()
-        };
+    let Some(Seen { status, copy_progress, at }) = &node.now else {
+        return Row { endpoint, role: "silent".to_owned(), note: node.silent.clone(), ..Row::default() };
     };
     let leads = leader.is_some_and(|leader| leader.node_id == status.node_id);
     let mut peers = leader.iter().flat_map(|leader| &leader.peers);
@@ -413,16 +362,10 @@ fn row(endpoint: &str, node: &Node, leader: Option<&StatusResponse>) -> Row {
         None => leader.last_index.saturating_sub(status.last_index),
     });
     let rate = node.before.as_ref().map(|before| {
-        let entries = status
-            .applied_index
-            .saturating_sub(before.status.applied_index);
+        let entries = status.applied_index.saturating_sub(before.status.applied_index);
         entries as f64 / (*at - before.at).as_secs_f64()
     });
-    let notes = [
-        status.failure.clone(),
-        status.advice.clone(),
-        status.stopping.then(|| "stopping".to_owned()),
-    ];
+    let notes = [status.failure.clone(), status.advice.clone(), status.stopping.then(|| "stopping".to_owned())];
     Row {
         endpoint,
         node: status.node_id,
@@ -454,8 +397,7 @@ impl Row {
             number(self.applied_index),
             number(self.not_applied),
             some(self.applied_per_second.map(|rate| rate.round() as u64)),
-            self.heard_ms
-                .map_or_else(|| some(None), |ms| format!("{ms}ms")),
+            self.heard_ms.map_or_else(|| some(None), |ms| format!("{ms}ms")),
             number(self.last_index),
             number(self.commit_index),
             some(self.log_behind),

@@ -57,11 +57,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         Failure::new(why).with(Exit::Unavailable)
     };
     let report = client.at_any(async |node| {
-        let mut status = client
-            .status(node.clone())
-            .await?
-            .upgrade
-            .ok_or_else(too_old)?;
+        let mut status = client.status(node.clone()).await?.upgrade.ok_or_else(too_old)?;
         // This comes first, because finalising ends the advice about a held upgrade.
         let all = client.status_of_all(node.clone()).await;
         let all = all.inspect_err(|why| note!("the members' advice is not known: {why}"));
@@ -70,13 +66,9 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         if finalizes {
             let request = client.request(FinalizeRequest {});
             let done = answer(UpgradeClient::new(node).finalize(request).await);
-            status =
-                done.inspect_err(|_| advice.iter().for_each(|it| note!("{}", printable(it))))?;
+            status = done.inspect_err(|_| advice.iter().for_each(|it| note!("{}", printable(it))))?;
         } else if status.pending.is_some() {
-            status.pending = members
-                .iter()
-                .find_map(pending_at_leader)
-                .or(status.pending);
+            status.pending = members.iter().find_map(pending_at_leader).or(status.pending);
         }
         Ok(Report { status, advice })
     });
@@ -86,9 +78,9 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
 fn advice_of(member: &MemberStatus) -> Vec<String> {
     let node = member.node_id;
     match &member.answer {
-        Some(Answer::Status(it)) => (it.failure.iter().chain(&it.advice))
-            .map(|text| format!("node {node}: {text}"))
-            .collect(),
+        Some(Answer::Status(it)) => {
+            (it.failure.iter().chain(&it.advice)).map(|text| format!("node {node}: {text}")).collect()
+        }
         Some(Answer::Unreachable(why)) => {
             vec![format!("node {node}: its advice is not known: {why}")]
         }
@@ -99,9 +91,7 @@ fn advice_of(member: &MemberStatus) -> Vec<String> {
 /// Only the leader knows whose state machine an upgrade waits for.
 fn pending_at_leader(member: &MemberStatus) -> Option<String> {
     match &member.answer {
-        Some(Answer::Status(it)) if it.leader_id == it.node_id => {
-            it.upgrade.as_ref()?.pending.clone()
-        }
+        Some(Answer::Status(it)) if it.leader_id == it.node_id => it.upgrade.as_ref()?.pending.clone(),
         _ => None,
     }
 }
@@ -118,11 +108,7 @@ fn print(Report { status, advice }: &Report) {
     say!("in use: {}", in_use(status));
     let rows = status.members.iter().map(|it| {
         let known = |text: String| {
-            if it.feature_level > 0 {
-                text
-            } else {
-                "-".to_owned()
-            }
+            if it.feature_level > 0 { text } else { "-".to_owned() }
         };
         [
             it.node_id.to_string(),
@@ -133,10 +119,7 @@ fn print(Report { status, advice }: &Report) {
     });
     let titles = ["NODE", "NEWEST LEVEL", "NEWEST VERSION", "HOLDS"];
     say!("{}", table(titles, &rows.collect::<Vec<_>>()).trim_end());
-    say!(
-        "{}",
-        status.pending.as_deref().unwrap_or("no upgrade is pending")
-    );
+    say!("{}", status.pending.as_deref().unwrap_or("no upgrade is pending"));
     for line in advice {
         say!("{}", printable(line));
     }
@@ -150,22 +133,11 @@ mod tests {
 
     #[test]
     fn a_members_failure_advice_and_silence_are_all_shown() {
-        let lines = |answer| {
-            advice_of(&MemberStatus {
-                node_id: 2,
-                answer: Some(answer),
-            })
-        };
+        let lines = |answer| advice_of(&MemberStatus { node_id: 2, answer: Some(answer) });
         let mut status = StatusResponse::default();
         assert!(lines(Answer::Status(status.clone())).is_empty());
         (status.failure, status.advice) = (Some("stopped".into()), Some("digests differ".into()));
-        assert_eq!(
-            lines(Answer::Status(status)),
-            ["node 2: stopped", "node 2: digests differ"]
-        );
-        assert_eq!(
-            lines(Answer::Unreachable("down".into())),
-            ["node 2: its advice is not known: down"]
-        );
+        assert_eq!(lines(Answer::Status(status)), ["node 2: stopped", "node 2: digests differ"]);
+        assert_eq!(lines(Answer::Unreachable("down".into())), ["node 2: its advice is not known: down"]);
     }
 }

@@ -10,8 +10,8 @@ use conveyor_raft::node::{IN_MEMORY_FILE, decode_command};
 use conveyor_raft::server::units::Unit;
 use conveyor_raft::snapshot::{self, VerifyError};
 use conveyor_raft::wal::{
-    BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium,
-    MetaItem, OpenError, RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
+    BatchItem, DirReader, EntryItem, HeaderItem, Item, LogEnd, LogOptions, MappedDir, Medium, MetaItem, OpenError,
+    RepairPlan, StopItem, Verified, inspect, plan_repair, repair, verify,
 };
 use conveyor_raft::{LogId, RouterCommand, RouterStateMachine};
 use jiff::Timestamp;
@@ -55,12 +55,7 @@ struct WalDumpArgs {
     dir: PathBuf,
 
     /// First index to show
-    #[arg(
-        long,
-        value_name = "INDEX",
-        default_value_t = 0,
-        hide_default_value = true
-    )]
+    #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true)]
     from: u64,
 
     /// Last index to show
@@ -149,16 +144,8 @@ fn dump(args: &WalDumpArgs) -> Result<(), Failure> {
     note_use(&files);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut each = |item: Item<'_>| {
-        let line = if args.format.json() {
-            json_line(&item, args)
-        } else {
-            text_line(&item, args)
-        };
-        if output::written(writeln!(out, "{line}")) {
-            ControlFlow::Continue(())
-        } else {
-            ControlFlow::Break(())
-        }
+        let line = if args.format.json() { json_line(&item, args) } else { text_line(&item, args) };
+        if output::written(writeln!(out, "{line}")) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     inspect(&files, args.from..=args.to, &mut each)?;
     output::written(out.flush());
@@ -214,11 +201,7 @@ fn text_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
             "HINT  durable {}, committed {}{}",
             hint.durable,
             hint.commit,
-            if hint.failed {
-                ", the log had failed"
-            } else {
-                ""
-            }
+            if hint.failed { ", the log had failed" } else { "" }
         ),
         Item::Segment(segment) => {
             let header = segment.header.as_ref().map_or(String::new(), header_text);
@@ -266,15 +249,9 @@ fn header_text(header: &HeaderItem) -> String {
     let follows = match (header.reset, header.prev_segment) {
         (true, _) => format!("a new log after {}.{}", header.prev_term, header.prev_index),
         (false, 0) => "the first".to_owned(),
-        (false, _) => format!(
-            "follows {} and entry {}.{}",
-            header.prev_end, header.prev_term, header.prev_index
-        ),
+        (false, _) => format!("follows {} and entry {}.{}", header.prev_end, header.prev_term, header.prev_index),
     };
-    format!(
-        ", number {:x}, unit {}, {follows}, synced up to {}",
-        header.segment, header.unit, header.synced_upto
-    )
+    format!(", number {:x}, unit {}, {follows}, synced up to {}", header.segment, header.unit, header.synced_upto)
 }
 
 fn batch_text(batch: &BatchItem) -> String {
@@ -285,11 +262,7 @@ fn batch_text(batch: &BatchItem) -> String {
         (false, 0) => String::new(),
         (false, _) => format!("{}..={last}", batch.first_index),
     };
-    let behind = if batch.behind_damage {
-        ", behind damage"
-    } else {
-        ""
-    };
+    let behind = if batch.behind_damage { ", behind damage" } else { "" };
     format!(
         "  {:>10}  batch {} {} {what}  {} bytes, synced up to {}, committed {}{behind}",
         batch.offset,
@@ -331,10 +304,7 @@ fn stop_text(stop: &StopItem) -> String {
         Some(next) => format!("intact batches continue at {next}"),
         None => "no intact batch follows".to_owned(),
     };
-    format!(
-        "  {:>10}  stop in {}: {}{claims}; {next}",
-        stop.offset, stop.file, stop.what
-    )
+    format!("  {:>10}  stop in {}: {}{claims}; {next}", stop.offset, stop.file, stop.what)
 }
 
 fn preview(payload: &[u8], form: PayloadForm, limit: usize) -> String {
@@ -348,11 +318,7 @@ fn preview(payload: &[u8], form: PayloadForm, limit: usize) -> String {
             text
         }),
     };
-    if payload.len() > limit {
-        format!("{text}...")
-    } else {
-        text
-    }
+    if payload.len() > limit { format!("{text}...") } else { text }
 }
 
 fn shown_char(char: char) -> String {
@@ -397,18 +363,13 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Optio
         _ => "put the file back from a copy, or move this directory away and replace the node",
     };
     match snapshot::verify(dir) {
-        Err(damage @ VerifyError::Damaged { .. }) => {
-            Err(Failure::new(format!("{damage}; {advice}")))
-        }
+        Err(damage @ VerifyError::Damaged { .. }) => Err(Failure::new(format!("{damage}; {advice}"))),
         Ok(None) if start > 0 => {
-            let missing =
-                format!("the log begins after entry {start}, and no snapshot covers that entry");
+            let missing = format!("the log begins after entry {start}, and no snapshot covers that entry");
             if dir.join(IN_MEMORY_FILE).exists() || is_of_router(files) {
                 return Err(Failure::new(format!("{missing}; {advice}")));
             }
-            note!(
-                "warning: {missing}; the node starts only if its state machine has a store on disk"
-            );
+            note!("warning: {missing}; the node starts only if its state machine has a store on disk");
             Ok(None)
         }
         found => Ok(found?),
@@ -465,9 +426,7 @@ fn verdict_json(verified: &Result<Verified, OpenError>, live: bool) -> serde_jso
 fn print_verified(log: &Verified, snapshot: Option<LogId>, live: bool) {
     let verdict = match (&log.end, live) {
         (LogEnd::Clean, _) => "clean: it was closed, and everything in it is whole".to_owned(),
-        (LogEnd::Unclean { torn_bytes: 0, .. }, true) => {
-            "in use: everything in it is whole".to_owned()
-        }
+        (LogEnd::Unclean { torn_bytes: 0, .. }, true) => "in use: everything in it is whole".to_owned(),
         (LogEnd::Unclean { torn_bytes: 0, .. }, false) => {
             "unclean: it was not closed, and everything in it is whole".to_owned()
         }
@@ -563,24 +522,14 @@ fn print_plan(plan: &RepairPlan) {
         Some((first, last)) => {
             say!("lost   entries {first}..={last}, as far as headers name them")
         }
-        None => say!(
-            "lost   from entry {} on; their number is unknown",
-            plan.kept.index + 1
-        ),
+        None => say!("lost   from entry {} on; their number is unknown", plan.kept.index + 1),
     }
     if let Some((low, high)) = plan.lost_terms {
         let (entries, bytes) = plan.readable;
-        say!(
-            "       {} of them, {} bytes, can still be read, terms {low}..={high}",
-            count(entries),
-            count(bytes)
-        );
+        say!("       {} of them, {} bytes, can still be read, terms {low}..={high}", count(entries), count(bytes));
     }
     if plan.loses_committed() {
-        say!(
-            "       COMMITTED ENTRIES ARE AMONG THEM, at least up to {}",
-            plan.commit
-        )
+        say!("       COMMITTED ENTRIES ARE AMONG THEM, at least up to {}", plan.commit)
     } else {
         say!("       none is known to be committed, but any may be")
     }

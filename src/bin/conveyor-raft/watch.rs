@@ -8,9 +8,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
-use conveyor_raft::client::{
-    ClientError, MachineNews, MachineWatcher, WatchFailure, WatchNews, Watcher,
-};
+use conveyor_raft::client::{ClientError, MachineNews, MachineWatcher, WatchFailure, WatchNews, Watcher};
 use conveyor_raft::node::{WatchFrom, WatchOptions};
 use conveyor_raft::proto::{WatchCause, WatchedValue};
 use serde_json::{Value, json};
@@ -136,11 +134,7 @@ async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
         has_shown = true;
         let mut out = io::stdout().lock();
         for event in shown.events {
-            let line = if client.json {
-                output::document(event).to_string() + "\n"
-            } else {
-                columns(&event)
-            };
+            let line = if client.json { output::document(event).to_string() + "\n" } else { columns(&event) };
             if !output::written(out.write_all(line.as_bytes())) {
                 return Ok(());
             }
@@ -154,9 +148,7 @@ async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
 /// Names each endpoint with its last error.
 fn timed_out(client: &Client, mut errors: BTreeMap<String, String>) -> Failure {
     for endpoint in client.endpoints() {
-        errors
-            .entry(endpoint.clone())
-            .or_insert("no answer yet".into());
+        errors.entry(endpoint.clone()).or_insert("no answer yet".into());
     }
     let mut why = "no node has served the watch within the timeout".to_owned();
     for (endpoint, error) in errors {
@@ -212,9 +204,9 @@ fn is_unimplemented(failed: &WatchFailure) -> bool {
 
 fn over(failed: WatchFailure) -> Failure {
     match failed {
-        WatchFailure::Compacted { .. } => Failure::new(format!(
-            "{failed}: watch without --from to begin with the state"
-        )),
+        WatchFailure::Compacted { .. } => {
+            Failure::new(format!("{failed}: watch without --from to begin with the state"))
+        }
         WatchFailure::Refused(error) => unanswered(error),
     }
 }
@@ -231,10 +223,7 @@ fn word(cause: WatchCause) -> &'static str {
 /// A record of the router without its kind, which is part of the key.
 fn router_value(value: &WatchedValue) -> Result<Value, Failure> {
     Ok(match serde_json::to_value(&value.value)? {
-        Value::Object(kinds) => kinds
-            .into_iter()
-            .next()
-            .map_or(Value::Null, |(_, record)| record),
+        Value::Object(kinds) => kinds.into_iter().next().map_or(Value::Null, |(_, record)| record),
         other => other,
     })
 }
@@ -248,9 +237,7 @@ fn machine_value(key: &str, bytes: &[u8], raw: bool) -> Result<Value, Failure> {
         });
     }
     msgpack::to_json(bytes).map_err(|why| {
-        Failure::new(format!(
-            "the value of {key:?} cannot be shown as JSON: {why}; --raw shows it as it is"
-        ))
+        Failure::new(format!("the value of {key:?} cannot be shown as JSON: {why}; --raw shows it as it is"))
     })
 }
 
@@ -258,12 +245,7 @@ fn router_events(news: WatchNews) -> Result<Shown, Failure> {
     let value = |value: &Option<WatchedValue>| value.as_ref().map(router_value).transpose();
     let mut events = Vec::new();
     Ok(match news {
-        WatchNews::State {
-            index,
-            records,
-            complete,
-            ..
-        } => {
+        WatchNews::State { index, records, complete, .. } => {
             for record in records {
                 let value = value(&record.value)?.unwrap_or_default();
                 events.push(output::prune(state_event(index, &record.key, value)));
@@ -273,13 +255,7 @@ fn router_events(news: WatchNews) -> Result<Shown, Failure> {
         WatchNews::Changes(entry) => {
             for change in entry.changes {
                 let value = value(&change.value)?;
-                let event = change_event(
-                    entry.index,
-                    entry.time_ms,
-                    change.cause(),
-                    &change.key,
-                    value,
-                );
+                let event = change_event(entry.index, entry.time_ms, change.cause(), &change.key, value);
                 events.push(output::prune(event));
             }
             Shown::changes(events)
@@ -302,16 +278,8 @@ fn machine_events(news: MachineNews, raw: bool) -> Result<Shown, Failure> {
         MachineNews::Changes(entry) => {
             for change in entry.changes {
                 let bytes = change.value.as_deref();
-                let value = bytes
-                    .map(|bytes| machine_value(&change.key, bytes, raw))
-                    .transpose()?;
-                events.push(change_event(
-                    entry.index,
-                    entry.time_ms,
-                    change.cause(),
-                    &change.key,
-                    value,
-                ));
+                let value = bytes.map(|bytes| machine_value(&change.key, bytes, raw)).transpose()?;
+                events.push(change_event(entry.index, entry.time_ms, change.cause(), &change.key, value));
             }
             Shown::changes(events)
         }
@@ -326,13 +294,7 @@ fn state_event(index: u64, key: &str, value: Value) -> Value {
 }
 
 /// Without a value, the record was deleted.
-fn change_event(
-    index: u64,
-    time_ms: u64,
-    cause: WatchCause,
-    key: &str,
-    value: Option<Value>,
-) -> Value {
+fn change_event(index: u64, time_ms: u64, cause: WatchCause, key: &str, value: Option<Value>) -> Value {
     let mut event = json!({
         "index": index,
         "time_ms": time_ms,
@@ -351,24 +313,15 @@ impl Shown {
         if complete {
             records.extend(Self::progress(index).events);
         }
-        Self {
-            events: records,
-            is_up_to_date: complete,
-        }
+        Self { events: records, is_up_to_date: complete }
     }
 
     fn changes(events: Vec<Value>) -> Self {
-        Self {
-            events,
-            is_up_to_date: false,
-        }
+        Self { events, is_up_to_date: false }
     }
 
     fn progress(index: u64) -> Self {
-        Self {
-            events: vec![json!({ "index": index, "event": "progress" })],
-            is_up_to_date: true,
-        }
+        Self { events: vec![json!({ "index": index, "event": "progress" })], is_up_to_date: true }
     }
 
     fn reset(index: u64) -> Self {
@@ -407,10 +360,7 @@ mod tests {
 
         let refused = machine_value("/a", b"text", false).expect_err("no MessagePack");
         let refused = refused.to_string();
-        assert!(
-            refused.contains("/a") && refused.contains("--raw"),
-            "{refused}"
-        );
+        assert!(refused.contains("/a") && refused.contains("--raw"), "{refused}");
         assert_eq!(machine_value("/a", b"text", true).ok(), Some(json!("text")));
         let binary = machine_value("/a", &[0, 255], true).ok();
         assert_eq!(binary, Some(json!({ "$bytes": "AP8=" })));

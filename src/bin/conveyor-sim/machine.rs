@@ -2,8 +2,8 @@
 
 use clap::ValueEnum;
 use conveyor_raft::sim::{
-    DiskLedgerWorkload, Failure, FaultKind, LedgerWorkload, Plan, RegisterWorkload, Report,
-    RouterWorkload, shrink, simulate_plan,
+    DiskLedgerWorkload, Failure, FaultKind, LedgerWorkload, Plan, RegisterWorkload, Report, RouterWorkload, shrink,
+    simulate_plan,
 };
 
 /// A replicated state machine.

@@ -102,10 +102,7 @@ fn run_script(options: &Options, path: &Path) -> ExitCode {
 
 fn run_seeds(options: &Options) -> ExitCode {
     let first = options.seed.unwrap_or_else(drawn);
-    println!(
-        "seeds {first} to {}",
-        first.saturating_add(options.seeds - options.seeds.min(1))
-    );
+    println!("seeds {first} to {}", first.saturating_add(options.seeds - options.seeds.min(1)));
     let worker = Worker {
         options,
         first,
@@ -235,10 +232,7 @@ impl Worker<'_> {
     fn show_small(&self, first: &Failure, small: &Failure) {
         let machine = self.options.machine.name();
         let (before, after) = (first.plan.strikes(), small.plan.strikes());
-        println!(
-            "shrunk to {after} of {before} faults, fails with: {}",
-            small.what
-        );
+        println!("shrunk to {after} of {before} faults, fails with: {}", small.what);
         println!("----- script: conveyor-sim --machine {machine} --script FILE");
         print!("# {}\n{}", small.what, small.plan);
         println!("-----");

@@ -43,12 +43,7 @@ impl Totals {
     }
 
     /// Prints the totals and, as the last line, the verdict.
-    pub(crate) fn summary(
-        &self,
-        machine: Machine,
-        coverage_wanted: bool,
-        took: Duration,
-    ) -> ExitCode {
+    pub(crate) fn summary(&self, machine: Machine, coverage_wanted: bool, took: Duration) -> ExitCode {
         let report = &self.report;
         println!("faults: {}", faults(&report.faults));
         print!("{}", pairs(&report.faults));
@@ -73,9 +68,8 @@ impl Totals {
             report.elections,
             report.truths
         );
-        let forwarded = ForwardResult::ALL
-            .iter()
-            .map(|result| format!("{} {}", result.name(), report.forwarded(*result)));
+        let forwarded =
+            ForwardResult::ALL.iter().map(|result| format!("{} {}", result.name(), report.forwarded(*result)));
         println!("forwarded: {}", Vec::from_iter(forwarded).join(", "));
         let mut missing = report.faults.not_injected();
         missing.retain(|fault| machine.can_meet(*fault));
@@ -88,18 +82,9 @@ impl Totals {
             ("session expired", report.sessions_expired),
             ("command of a session sent again", report.session_repeats),
             ("rejoin after a repair", report.rejoined),
-            (
-                "forwarded command applied",
-                report.forwarded(ForwardResult::Applied),
-            ),
-            (
-                "forwarded command lost",
-                report.forwarded(ForwardResult::Lost),
-            ),
-            (
-                "forwarded command refused",
-                report.forwarded(ForwardResult::NotLeader),
-            ),
+            ("forwarded command applied", report.forwarded(ForwardResult::Applied)),
+            ("forwarded command lost", report.forwarded(ForwardResult::Lost)),
+            ("forwarded command refused", report.forwarded(ForwardResult::NotLeader)),
         ];
         missing.extend(rare.iter().filter(|it| it.1 == 0).map(|it| it.0));
         let coverage_wanted = coverage_wanted || self.seeds >= COVERAGE_FROM;
@@ -120,19 +105,13 @@ impl Totals {
             report.virtual_us as f64 / 3.6e9,
             took.as_secs_f64()
         );
-        if failed.is_empty() && !uncovered {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::FAILURE
-        }
+        if failed.is_empty() && !uncovered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
     }
 }
 
 fn faults(counts: &FaultCounts) -> String {
     let all = FaultKind::ALL.iter();
-    let each: Vec<_> = all
-        .map(|fault| format!("{} {}", fault.name(), counts.of(*fault)))
-        .collect();
+    let each: Vec<_> = all.map(|fault| format!("{} {}", fault.name(), counts.of(*fault))).collect();
     each.join(", ")
 }
 
@@ -145,17 +124,11 @@ fn pairs(counts: &FaultCounts) -> String {
         text.push('\n');
     };
     let states = NodeState::ALL.iter().copied();
-    row(
-        "struck",
-        &mut states.clone().map(|state| state.name().to_owned()),
-    );
+    row("struck", &mut states.clone().map(|state| state.name().to_owned()));
     for fault in FaultKind::ALL {
         let of = |state| counts.of_pair(*fault, state);
         if states.clone().any(|state| of(state) > 0) {
-            row(
-                fault.name(),
-                &mut states.clone().map(|state| of(state).to_string()),
-            );
+            row(fault.name(), &mut states.clone().map(|state| of(state).to_string()));
         }
     }
     text

@@ -72,14 +72,8 @@ impl Drop for Slot<'_> {
 
 impl Default for CallLimit {
     fn default() -> Self {
-        let state = State {
-            slots: MAX_SLOTS,
-            ..State::default()
-        };
-        Self {
-            free: Semaphore::new(MAX_SLOTS),
-            state: Mutex::new(state),
-        }
+        let state = State { slots: MAX_SLOTS, ..State::default() };
+        Self { free: Semaphore::new(MAX_SLOTS), state: Mutex::new(state) }
     }
 }
 
@@ -92,11 +86,7 @@ impl CallLimit {
     pub(in crate::client) fn ticket(&self) -> Ticket {
         let mut state = lock(&self.state);
         state.last_ticket += 1;
-        Ticket {
-            number: state.last_ticket,
-            second_round: state.last_served + state.slots as u64,
-            fastest: None,
-        }
+        Ticket { number: state.last_ticket, second_round: state.last_served + state.slots as u64, fastest: None }
     }
 
     /// Waits for a slot, in the order of arrival.
@@ -134,11 +124,7 @@ impl CallLimit {
     /// A reader for a new connection, which may lead to a node with other settings.
     pub(in crate::client) fn reader(self: &Arc<Self>) -> SettingsReader {
         lock(&self.state).highest = 0;
-        SettingsReader {
-            limit: Arc::clone(self),
-            frames: Frames::default(),
-            setting: Vec::new(),
-        }
+        SettingsReader { limit: Arc::clone(self), frames: Frames::default(), setting: Vec::new() }
     }
 
     fn set(&self, limit: u32) {
@@ -176,10 +162,7 @@ impl SettingsReader {
     pub(in crate::client) fn read(&mut self, bytes: &[u8]) {
         let mut offset = 0;
         while let Some(piece) = self.frames.next(bytes, &mut offset) {
-            if let Piece::Payload {
-                kind: SETTINGS, at, ..
-            } = piece
-            {
+            if let Piece::Payload { kind: SETTINGS, at, .. } = piece {
                 bytes[at].iter().for_each(|byte| self.push(*byte));
             }
         }

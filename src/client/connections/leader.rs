@@ -106,10 +106,7 @@ impl Leader {
     }
 
     /// The current connection, or a new one.
-    pub(in crate::client) async fn connection(
-        &self,
-        until: Instant,
-    ) -> Result<Arc<Connection>, ClientError> {
+    pub(in crate::client) async fn connection(&self, until: Instant) -> Result<Arc<Connection>, ClientError> {
         // A timeout alone would return an open connection at any time.
         if Instant::now() >= until {
             return Err(self.deadline_error());
@@ -139,15 +136,10 @@ impl Leader {
         }
     }
 
-    async fn new_stream(
-        &self,
-        until: Instant,
-    ) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
+    async fn new_stream(&self, until: Instant) -> Result<(Arc<Connection>, ProposeStream), ClientError> {
         loop {
             let connection = self.connection(until).await?;
-            let open = connection
-                .stream
-                .get_or_try_init(|| self.open_propose_stream(connection.channel()));
+            let open = connection.stream.get_or_try_init(|| self.open_propose_stream(connection.channel()));
             let end = match connection.link.is_throttled() {
                 // Another try would begin at the end of the connection's queue.
                 true => until,
@@ -168,8 +160,7 @@ impl Leader {
     }
 
     async fn open_propose_stream(&self, channel: Channel) -> Result<ProposeStream, Status> {
-        let (stream, refusal) =
-            CallStream::open(channel, PROPOSE_STREAM, RouterOutcomes, &self.in_use);
+        let (stream, refusal) = CallStream::open(channel, PROPOSE_STREAM, RouterOutcomes, &self.in_use);
         refusal.await.ok().map_or(Ok(stream), Err)
     }
 
@@ -177,9 +168,7 @@ impl Leader {
     fn current_connection(&self) -> Option<Arc<Connection>> {
         let state = self.state.try_lock().ok()?;
         let current = state.current.as_ref();
-        current
-            .filter(|connection| connection.begin_call(&self.nodes))
-            .cloned()
+        current.filter(|connection| connection.begin_call(&self.nodes)).cloned()
     }
 
     fn current_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
@@ -226,27 +215,18 @@ impl Leader {
     }
 
     /// Gives up a connection to a node that does not lead or refuses commands; `hint` may name the leader's endpoint.
-    pub(in crate::client) async fn leave(
-        &self,
-        connection: &Arc<Connection>,
-        hint: &str,
-        why: &str,
-    ) {
+    pub(in crate::client) async fn leave(&self, connection: &Arc<Connection>, hint: &str, why: &str) {
         let Ok(mut state) = tokio::time::timeout(LOCK_TIMEOUT, self.state.lock()).await else {
             connection.left.store(true, Ordering::Relaxed);
             return;
         };
-        let is_current = state
-            .current
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, connection));
+        let is_current = state.current.as_ref().is_some_and(|current| Arc::ptr_eq(current, connection));
         // Many commands may find out at the same time.
         if !is_current {
             return;
         }
         state.current = None;
-        state.hint =
-            Some(hint.to_owned()).filter(|hint| self.follow_hints && self.nodes.may_follow(hint));
+        state.hint = Some(hint.to_owned()).filter(|hint| self.follow_hints && self.nodes.may_follow(hint));
         if state.hint.is_none() {
             // Another member may know the leader, or be able to forward.
             self.nodes.members.note_failure();
@@ -277,11 +257,7 @@ impl Leader {
             return Ok(Attempt::elsewhere(why));
         }
         let details = refusal.details().to_vec().into();
-        Err(ClientError::Refused(Box::new(Status::with_details(
-            refusal.code(),
-            why,
-            details,
-        ))))
+        Err(ClientError::Refused(Box::new(Status::with_details(refusal.code(), why, details))))
     }
 
     /// Gives up a connection that seems broken, unless the node only [makes calls wait](Link::is_throttled).
@@ -355,14 +331,8 @@ mod tests {
     #[test]
     fn pauses_grow_and_only_the_first_hint_is_followed_at_once() {
         let ms = |failures, hinted| pause(failures, hinted).as_millis();
-        assert_eq!(
-            [0, 1, 2, 3].map(|failures| ms(failures, true)),
-            [0, 0, 10, 20]
-        );
-        assert_eq!(
-            [0, 1, 2, 3].map(|failures| ms(failures, false)),
-            [0, 5, 10, 20]
-        );
+        assert_eq!([0, 1, 2, 3].map(|failures| ms(failures, true)), [0, 0, 10, 20]);
+        assert_eq!([0, 1, 2, 3].map(|failures| ms(failures, false)), [0, 5, 10, 20]);
         assert_eq!(ms(u32::MAX, false), 160);
     }
 
@@ -374,10 +344,7 @@ mod tests {
         let open = leader.connection(Instant::now() + Duration::from_secs(5));
         open.await.expect("it is open");
         let late = leader.connection(Instant::now()).await.map(drop);
-        assert!(
-            matches!(late, Err(ClientError::Deadline { .. })),
-            "{late:?}"
-        );
+        assert!(matches!(late, Err(ClientError::Deadline { .. })), "{late:?}");
     }
 
     /// A connection that is never made.
@@ -410,32 +377,16 @@ mod tests {
         let gone = Arc::new(unused(&endpoint));
         let begun = Instant::now();
         leader.lost(&gone, "it is silent").await;
-        assert!(
-            begun.elapsed() < Duration::from_secs(1),
-            "{:?}",
-            begun.elapsed()
-        );
+        assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
         assert!(!gone.is_open(), "it is not used again");
         search.abort();
     }
 
     #[test]
     fn only_refusals_of_the_caller_or_the_request_are_final() {
-        use tonic::Code::{
-            self, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented,
-        };
+        use tonic::Code::{self, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
         let codes = (0..=16).map(Code::from_i32);
-        let found: Vec<_> = codes
-            .filter(|code| is_final(&Status::new(*code, "")))
-            .collect();
-        assert_eq!(
-            found,
-            [
-                InvalidArgument,
-                PermissionDenied,
-                Unimplemented,
-                Unauthenticated
-            ]
-        );
+        let found: Vec<_> = codes.filter(|code| is_final(&Status::new(*code, ""))).collect();
+        assert_eq!(found, [InvalidArgument, PermissionDenied, Unimplemented, Unauthenticated]);
     }
 }

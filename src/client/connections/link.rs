@@ -23,10 +23,7 @@ use super::ping_limit::{GoAwayReader, PingLimit};
 use crate::client::streams::machine::Lane;
 use crate::concurrency::lock;
 use crate::grpc::frames::{Frames, HEADERS, Piece};
-use crate::grpc::{
-    ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, READ_STREAM, SUBMIT_STREAM, Stream,
-    connect_with,
-};
+use crate::grpc::{ConnectError, EdgeIdentity, KEEPALIVE_INTERVAL, READ_STREAM, SUBMIT_STREAM, Stream, connect_with};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{MembershipRequest, MembershipResponse};
 
@@ -96,11 +93,7 @@ impl Link {
         ping_limit: PingLimit,
         call_window: Option<u32>,
     ) -> Result<Self, ConnectError> {
-        let activity = Arc::new(Activity {
-            pings_seldom: ping_limit.is_known(),
-            ping_limit,
-            ..Activity::default()
-        });
+        let activity = Arc::new(Activity { pings_seldom: ping_limit.is_known(), ping_limit, ..Activity::default() });
         let interval = match activity.pings_seldom {
             true => KEEPALIVE_INTERVAL,
             false => PING_INTERVAL,
@@ -195,13 +188,8 @@ impl Link {
         let mut cluster = ClusterClient::new(self.channel());
         let answer = cluster.membership(MembershipRequest {}).await?.into_inner();
         // A connection delivers its bytes in order.
-        self.activity
-            .delivered
-            .fetch_max(written, Ordering::Relaxed);
-        let last = self
-            .activity
-            .last_node
-            .swap(answer.node_id, Ordering::Relaxed);
+        self.activity.delivered.fetch_max(written, Ordering::Relaxed);
+        let last = self.activity.last_node.swap(answer.node_id, Ordering::Relaxed);
         if last != 0 && last != answer.node_id {
             self.activity.is_balanced.store(true, Ordering::Relaxed);
         }
@@ -237,8 +225,7 @@ impl Link {
     /// Notes that a call begins. Returns false if the node [ignores calls](Self::ignores_calls).
     pub(in crate::client) fn begin_call(&self) -> bool {
         let now = Instant::now();
-        self.activity.pings_seldom
-            || now < *lock(&self.activity.times).called.get_or_insert(now) + NODE_TIMEOUT
+        self.activity.pings_seldom || now < *lock(&self.activity.times).called.get_or_insert(now) + NODE_TIMEOUT
     }
 
     /// Whether a call began at least [`NODE_TIMEOUT`] ago, and the node has sent nothing since. This also holds if the
@@ -258,11 +245,7 @@ impl Link {
     }
 
     /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`NODE_TIMEOUT`].
-    pub(in crate::client) async fn unless_silent<T>(
-        &self,
-        since: Instant,
-        call: impl Future<Output = T>,
-    ) -> Option<T> {
+    pub(in crate::client) async fn unless_silent<T>(&self, since: Instant, call: impl Future<Output = T>) -> Option<T> {
         let mut call = pin!(call);
         let quiet_since = || self.heard().map_or(since, |heard| heard.max(since));
         loop {
@@ -373,11 +356,7 @@ impl AsyncRead for ObservedStream {
 }
 
 impl AsyncWrite for ObservedStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let len = ready!(Pin::new(&mut self.stream).poll_write(context, bytes))?;
         self.count_sent(&[io::IoSlice::new(bytes)], len);
         Poll::Ready(Ok(len))

@@ -152,10 +152,7 @@ impl Learned {
 
 impl Members {
     pub(in crate::client) fn new(given: Vec<String>) -> Self {
-        Self {
-            given,
-            learned: OnceLock::new(),
-        }
+        Self { given, learned: OnceLock::new() }
     }
 
     pub(in crate::client) fn start_following(&self) {
@@ -178,8 +175,7 @@ impl Members {
         let mut endpoints = learned.all_endpoints(&self.given);
         // A learned endpoint counts once a member has answered there, since the client may have no route to it.
         endpoints.retain(|endpoint| {
-            !learned.excludes(endpoint)
-                && (self.is_given(endpoint) || learned.last_seen.contains_key(endpoint))
+            !learned.excludes(endpoint) && (self.is_given(endpoint) || learned.last_seen.contains_key(endpoint))
         });
         if !learned.answering.is_empty() {
             endpoints.retain(|endpoint| learned.answering.contains(endpoint));
@@ -217,8 +213,7 @@ impl Members {
     /// was not given, and it is trusted as any client trusts it.
     pub(in crate::client) fn recognises(&self, answer: &MembershipResponse) -> bool {
         self.learned().is_none_or(|learned| {
-            learned.roster.is_none()
-                || Roster::of(answer).is_some_and(|reported| learned.is_own(&reported))
+            learned.roster.is_none() || Roster::of(answer).is_some_and(|reported| learned.is_own(&reported))
         })
     }
 
@@ -234,10 +229,8 @@ impl Members {
         let Some(mut learned) = self.learned() else {
             return;
         };
-        let reports: Vec<(&String, Roster)> = answers
-            .iter()
-            .filter_map(|(endpoint, answer)| Some((endpoint, Roster::of(answer)?)))
-            .collect();
+        let reports: Vec<(&String, Roster)> =
+            answers.iter().filter_map(|(endpoint, answer)| Some((endpoint, Roster::of(answer)?))).collect();
 
         // The given endpoints say which cluster is meant: at the start, and again after a restore. They cannot take the
         // client away from a cluster that works, and neither can an address that this cluster has given up.

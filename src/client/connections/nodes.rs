@@ -54,11 +54,7 @@ pub(in crate::client) struct Nodes {
 
 impl Nodes {
     pub(in crate::client) fn new(endpoints: Vec<String>, identity: Option<EdgeIdentity>) -> Self {
-        Self {
-            members: Arc::new(Members::new(endpoints)),
-            identity,
-            ..Self::default()
-        }
+        Self { members: Arc::new(Members::new(endpoints)), identity, ..Self::default() }
     }
 
     /// The same nodes with links of their own, for calls that must not share a connection with the others.
@@ -88,9 +84,7 @@ impl Nodes {
 
     /// Number of endpoints, at least 1.
     pub(in crate::client) fn count(&self) -> u32 {
-        u32::try_from(self.endpoints().len())
-            .unwrap_or(u32::MAX)
-            .max(1)
+        u32::try_from(self.endpoints().len()).unwrap_or(u32::MAX).max(1)
     }
 
     /// Whether `some` includes every endpoint.
@@ -115,11 +109,7 @@ impl Nodes {
     }
 
     /// The endpoint for the next attempt of a read, which is still open at the endpoints in `busy`.
-    pub(in crate::client) fn next_for_read(
-        self: &Arc<Self>,
-        is_first: bool,
-        busy: &[&str],
-    ) -> Option<String> {
+    pub(in crate::client) fn next_for_read(self: &Arc<Self>, is_first: bool, busy: &[&str]) -> Option<String> {
         // Nearly every read finds all endpoints equal, and need not rank them.
         if busy.is_empty() && self.avoids_none() {
             let endpoints = self.endpoints();
@@ -127,8 +117,7 @@ impl Nodes {
         }
         self.nth_best(self.turn(), |endpoint| {
             let overtaken = lock(&self.overtaken).get(endpoint).copied();
-            let is_behind =
-                is_first && overtaken.is_some_and(|time| time.elapsed() < OVERTAKEN_FOR);
+            let is_behind = is_first && overtaken.is_some_and(|time| time.elapsed() < OVERTAKEN_FOR);
             (!busy.contains(&endpoint)).then(|| (self.avoids(endpoint), is_behind))
         })
     }
@@ -140,11 +129,7 @@ impl Nodes {
     }
 
     /// Chooses round-robin among the endpoints with the lowest rank. Those without a rank are left out.
-    fn nth_best<R: Ord + Copy>(
-        &self,
-        nth: usize,
-        rank: impl Fn(&str) -> Option<R>,
-    ) -> Option<String> {
+    fn nth_best<R: Ord + Copy>(&self, nth: usize, rank: impl Fn(&str) -> Option<R>) -> Option<String> {
         let endpoints = self.endpoints();
         let ranked = (endpoints.iter()).filter_map(|endpoint| Some((rank(endpoint)?, endpoint)));
         let mut ranked: Vec<_> = ranked.collect();
@@ -171,9 +156,7 @@ impl Nodes {
         self.members.note_failure();
         lock(&self.links).remove(endpoint);
         let mut silent = lock(&self.silent);
-        silent
-            .entry(endpoint.to_owned())
-            .or_insert_with(Instant::now);
+        silent.entry(endpoint.to_owned()).or_insert_with(Instant::now);
     }
 
     /// Notes that a node which was asked later has answered a read before this one.
@@ -214,10 +197,7 @@ impl Nodes {
         if let Some(link) = self.usable_link(endpoint) {
             return Ok(link);
         }
-        if self
-            .current_link(endpoint)
-            .is_some_and(|link| link.ignores_calls())
-        {
+        if self.current_link(endpoint).is_some_and(|link| link.ignores_calls()) {
             self.note_silent(endpoint);
             return Err(no_answer(endpoint));
         }
@@ -269,10 +249,7 @@ impl Nodes {
 
     /// Connects, and checks the cluster of an endpoint that a client which follows the members was not given.
     async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
-        let ping_limit = (lock(&self.ping_limits)
-            .entry(endpoint.to_owned())
-            .or_default())
-        .clone();
+        let ping_limit = (lock(&self.ping_limits).entry(endpoint.to_owned()).or_default()).clone();
         let renewed = self.renewal.identity(endpoint);
         let identity = renewed.as_ref().or(self.identity.as_ref());
         let link = Link::open(endpoint, identity, ping_limit, self.call_window).await?;
@@ -326,9 +303,7 @@ impl Nodes {
         let has_silent = endpoints.iter().any(is_silent);
         let noted = lock(&self.not_accepted);
         let all = noted.0 >= self.count() && !has_silent;
-        all.then(|| ClientError::Certificate {
-            why: noted.1.clone(),
-        })
+        all.then(|| ClientError::Certificate { why: noted.1.clone() })
     }
 
     /// Drops the link to `endpoint` after a failure, unless the node only [makes calls wait](Link::is_throttled).
@@ -394,10 +369,7 @@ mod tests {
     }
 
     fn refused() -> Result<Result<(), ConnectError>, ()> {
-        Ok(Err(ConnectError::Certificate {
-            endpoint: "a:1".to_owned(),
-            why: "expired".to_owned(),
-        }))
+        Ok(Err(ConnectError::Certificate { endpoint: "a:1".to_owned(), why: "expired".to_owned() }))
     }
 
     #[tokio::test]
@@ -417,10 +389,7 @@ mod tests {
         assert!(nodes.not_accepted().is_none(), "the other one may do");
         nodes.note_dial_result(&Err::<Result<(), _>, ()>(()));
         nodes.note_dial_result(&refused());
-        assert!(
-            nodes.not_accepted().is_none(),
-            "the other one may come back"
-        );
+        assert!(nodes.not_accepted().is_none(), "the other one may come back");
         nodes.note_dial_result(&refused());
         let error = nodes.not_accepted().expect("both");
         assert!(error.to_string().contains("expired"), "{error}");

@@ -23,12 +23,7 @@ impl PingLimit {
 
     /// A reader for one connection.
     pub(in crate::client) fn reader(&self) -> GoAwayReader {
-        GoAwayReader {
-            limit: self.clone(),
-            frames: Frames::default(),
-            payload: Vec::new(),
-            has_seen_any: false,
-        }
+        GoAwayReader { limit: self.clone(), frames: Frames::default(), payload: Vec::new(), has_seen_any: false }
     }
 }
 
@@ -46,12 +41,7 @@ impl GoAwayReader {
     pub(in crate::client) fn read(&mut self, bytes: &[u8]) {
         let mut offset = 0;
         while let Some(piece) = self.frames.next(bytes, &mut offset) {
-            let Piece::Payload {
-                kind: GOAWAY,
-                at,
-                ends,
-            } = piece
-            else {
+            let Piece::Payload { kind: GOAWAY, at, ends } = piece else {
                 continue;
             };
             self.has_seen_any = true;
@@ -75,11 +65,7 @@ mod tests {
 
     #[test]
     fn only_a_goaway_for_too_many_pings_counts_at_any_split() {
-        let others = [
-            frame(0, 11, "too_many_pings"),
-            frame(GOAWAY, 0, ""),
-            frame(GOAWAY, 11, "too_many_resets"),
-        ];
+        let others = [frame(0, 11, "too_many_pings"), frame(GOAWAY, 0, ""), frame(GOAWAY, 11, "too_many_resets")];
         for split in 1..100 {
             let limit = PingLimit::default();
             let mut reader = limit.reader();

@@ -23,8 +23,7 @@ use crate::proto::machine_streams_client::MachineStreamsClient;
 use crate::proto::propose_outcome::Outcome;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{
-    self, Certainty, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse,
-    SubmitItem, SubmitItems,
+    self, Certainty, InSession, MachineProposeResponse, ProposeBatchRequest, ProposeResponse, SubmitItem, SubmitItems,
 };
 use crate::router::RouterCommand;
 
@@ -109,8 +108,7 @@ impl Session {
         while let Some(open) = batch.first_open() {
             let commands = &batch.commands[open..];
             let open_attempts = OpenAttempts::default();
-            let attempt =
-                || self.batch_attempt(commands, first + open as u64, &open_attempts, until);
+            let attempt = || self.batch_attempt(commands, first + open as u64, &open_attempts, until);
             let mut unknown = None;
             let answered = retry(until, true, &mut unknown, attempt).await;
             if unknown.is_some() {
@@ -176,9 +174,7 @@ impl Session {
             }
             Ok(Attempt::Answered((to, replies)))
         };
-        leader
-            .attempt_repeatable(&connection, open_attempts, Box::pin(attempt))
-            .await
+        leader.attempt_repeatable(&connection, open_attempts, Box::pin(attempt)).await
     }
 
     /// Sends each command without a result once the one before has its result. Each has a deadline of its own.
@@ -187,14 +183,12 @@ impl Session {
             let position = self.position(first + open as u64);
             let unknown = &mut batch.unknown[open];
             let until = self.client.until();
-            let sent =
-                batch.commands[open].replicate(&self.client, Some(&position), until, unknown);
+            let sent = batch.commands[open].replicate(&self.client, Some(&position), until, unknown);
             let result = sent.await;
             let is_settled = match &result {
                 Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
                 Err(ClientError::Refused(status)) => {
-                    status.code() == Code::PermissionDenied
-                        && certainty(status) == Certainty::NotApplied
+                    status.code() == Code::PermissionDenied && certainty(status) == Certainty::NotApplied
                 }
                 Err(_) => false,
             };
@@ -265,9 +259,7 @@ impl Batched for EncodedCommand {
                     break status.message().to_owned();
                 }
                 // A lone command above the node's limit for a message is invalid, and later ones may still follow.
-                Err(status)
-                    if replies.len() == 1 && detail::<proto::Invalid>(&status).is_some() =>
-                {
+                Err(status) if replies.len() == 1 && detail::<proto::Invalid>(&status).is_some() => {
                     return Ok(vec![CommandReply::of_status(status)]);
                 }
                 Err(status) => return Err(status),
@@ -286,8 +278,7 @@ impl Batched for EncodedCommand {
                 });
             }
         };
-        let or_unknown =
-            |reply: Option<_>| reply.unwrap_or_else(|| CommandReply::Unknown(why.clone()));
+        let or_unknown = |reply: Option<_>| reply.unwrap_or_else(|| CommandReply::Unknown(why.clone()));
         Ok(replies.into_iter().map(or_unknown).collect())
     }
 }
@@ -299,10 +290,7 @@ impl Sending<EncodedCommand> {
         let items = (0..).zip(self.commands).map(|(id, command)| SubmitItem {
             id,
             command: command.bytes,
-            session: Some(InSession {
-                seq: self.first.seq + id,
-                ..self.first
-            }),
+            session: Some(InSession { seq: self.first.seq + id, ..self.first }),
             timeout_ms,
             forward: self.forward,
             version: command.version.into(),
@@ -316,10 +304,7 @@ impl Sending<EncodedCommand> {
                 Some(message) if bytes <= MAX_LARGE_COMMAND => message.items.push(item),
                 _ => {
                     bytes = item.command.len();
-                    messages.push(SubmitItems {
-                        items: vec![item],
-                        cancelled: Vec::new(),
-                    });
+                    messages.push(SubmitItems { items: vec![item], cancelled: Vec::new() });
                 }
             }
         }
@@ -382,8 +367,7 @@ impl<C: Batched> Batch<C> {
                 }
                 CommandReply::Final(result) if self.results[at].is_none() => {
                     let unknown = self.unknown[at].as_deref();
-                    self.results[at] =
-                        Some(result.map_err(|error| error_after_attempts(unknown, error)));
+                    self.results[at] = Some(result.map_err(|error| error_after_attempts(unknown, error)));
                 }
                 CommandReply::Final(_) => {}
             }
@@ -394,9 +378,7 @@ impl<C: Batched> Batch<C> {
     /// Ends all commands without a result.
     fn give_up(&mut self, error: &ClientError) {
         for (result, unknown) in self.results.iter_mut().zip(&self.unknown) {
-            result.get_or_insert_with(|| {
-                Err(error_after_attempts(unknown.as_deref(), error.clone()))
-            });
+            result.get_or_insert_with(|| Err(error_after_attempts(unknown.as_deref(), error.clone())));
         }
     }
 }
@@ -407,12 +389,7 @@ mod tests {
 
     #[test]
     fn a_batch_continues_from_its_first_open_command() {
-        let response = |index| {
-            CommandReply::Final(Ok(ProposeResponse {
-                index,
-                ..ProposeResponse::default()
-            }))
-        };
+        let response = |index| CommandReply::Final(Ok(ProposeResponse { index, ..ProposeResponse::default() }));
         let unknown = || CommandReply::of_failure(Some(Outcome::Unknown(Default::default())));
         let lost = || CommandReply::of_failure(Some(Outcome::NotLeader(Default::default())));
         let commands = vec![proto::RouterCommand::default(); 4];

@@ -61,10 +61,7 @@ impl Client {
         let open = |forward| OpenSessionRequest { forward };
         let opening = self.session_call("OpenSession", open, None, until, on_overload);
         let opened: Response<OpenSessionResponse> = opening.await?;
-        Ok(SessionId {
-            index: opened.get_ref().session,
-            founding: founding::read(opened.metadata()),
-        })
+        Ok(SessionId { index: opened.get_ref().session, founding: founding::read(opened.metadata()) })
     }
 
     /// `message` is told whether to ask for forwarding.
@@ -104,27 +101,20 @@ impl Client {
         let (older, on_overload) = (call.older.clone(), call.on_overload);
         let attempt = async move {
             let services = client.inner.session_services();
-            let answer =
-                call_either_service(to.channel(), services, method, message, founding, until);
+            let answer = call_either_service(to.channel(), services, method, message, founding, until);
             let leader = &client.inner.leader;
             match answer_by(until, answer).await {
                 Ok(answer) => {
                     leader.served();
                     Ok(Attempt::Answered(answer))
                 }
-                Err(status) if status.code() == Code::Unimplemented => {
-                    leader.go_around(&to, &older, &status).await
-                }
-                Err(status) if ends_call(&status, on_overload) => {
-                    Err(ClientError::Refused(Box::new(status)))
-                }
+                Err(status) if status.code() == Code::Unimplemented => leader.go_around(&to, &older, &status).await,
+                Err(status) if ends_call(&status, on_overload) => Err(ClientError::Refused(Box::new(status))),
                 Err(status) => leader.after_failure(&to, status).await,
             }
         };
         let leader = &self.inner.leader;
-        leader
-            .attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt))
-            .await
+        leader.attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt)).await
     }
 }
 
@@ -163,9 +153,7 @@ async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
     request: Request<Q>,
 ) -> Result<Response<A>, Status> {
     let path = format!("/conveyor.raft.v1.{service}/{method}");
-    let path = path
-        .try_into()
-        .expect("names of methods are valid in a path");
+    let path = path.try_into().expect("names of methods are valid in a path");
     let mut grpc = tonic::client::Grpc::new(channel);
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;

@@ -5,12 +5,7 @@ use std::sync::Arc;
 use crate::concurrency::modelled as sync;
 use sync::{block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    unreachable_pub,
-    reason = "the client's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, unreachable_pub, reason = "the client's own, with loom's primitives")]
 #[path = "numbers.rs"]
 mod numbers;
 

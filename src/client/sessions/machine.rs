@@ -24,10 +24,7 @@ impl Session {
     /// # Errors
     /// As [`Client::propose_to`](crate::client::Client::propose_to). The outcome is `Unknown` only if no attempt could tell it
     /// before the deadline. Use [`number_to`](Self::number_to) to continue beyond that.
-    pub async fn propose_to<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<S::Response, ClientError> {
+    pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         Ok(self.number_to::<S>(command).await?.send().await?.1)
     }
 

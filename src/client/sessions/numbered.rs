@@ -23,28 +23,17 @@ pub(in crate::client) struct SequencedCommand<'a, C> {
 }
 
 impl<'a, C: Command> SequencedCommand<'a, C> {
-    pub(in crate::client) async fn new(
-        session: &'a Session,
-        command: C,
-    ) -> Result<Self, ClientError> {
-        Ok(Self {
-            session,
-            command,
-            reserved: session.reserve(1, session.client.until()).await?,
-            maybe_applied: false,
-        })
+    pub(in crate::client) async fn new(session: &'a Session, command: C) -> Result<Self, ClientError> {
+        Ok(Self { session, command, reserved: session.reserve(1, session.client.until()).await?, maybe_applied: false })
     }
 
     pub(in crate::client) async fn send(&mut self) -> Result<C::Response, ClientError> {
         // Set before the first await, because a cancelled call may leave its command in flight.
         let earlier = std::mem::replace(&mut self.maybe_applied, true);
-        let mut unknown =
-            earlier.then(|| "an earlier call may have applied the command".to_owned());
+        let mut unknown = earlier.then(|| "an earlier call may have applied the command".to_owned());
         let (client, command) = (&self.session.client, &self.command);
         let position = self.session.position(self.reserved.first);
-        let result = command
-            .replicate(client, Some(&position), client.until(), &mut unknown)
-            .await;
+        let result = command.replicate(client, Some(&position), client.until(), &mut unknown).await;
         self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
         result
     }

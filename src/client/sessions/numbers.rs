@@ -27,10 +27,7 @@ struct SequenceState {
 impl Default for SequenceNumbers {
     fn default() -> Self {
         let open = BTreeSet::new();
-        Self {
-            state: Mutex::new(SequenceState { next: 1, open }),
-            freed: Notify::new(),
-        }
+        Self { state: Mutex::new(SequenceState { next: 1, open }), freed: Notify::new() }
     }
 }
 
@@ -66,11 +63,7 @@ impl SequenceNumbers {
             // Subscribed before the check, so that no release is missed.
             let freed = self.freed.notified();
             if let Some(first) = self.try_take(count) {
-                return Reservation {
-                    numbers: Arc::clone(self),
-                    first,
-                    count,
-                };
+                return Reservation { numbers: Arc::clone(self), first, count };
             }
             freed.await;
         }

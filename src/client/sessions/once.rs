@@ -14,9 +14,7 @@ use crate::client::retry::pause;
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
 use crate::node::handle::session_pool::PooledSession;
-use crate::proto::{
-    Certainty, CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse,
-};
+use crate::proto::{Certainty, CloseSessionRequest, CloseSessionResponse, Overloaded, ProposeResponse};
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
 
@@ -34,10 +32,7 @@ impl Client {
     /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
     /// outcome; another call would then be another command. [`Session::number`](crate::client::Session::number) lets you go on
     /// asking.
-    pub async fn propose_once(
-        &self,
-        command: RouterCommand,
-    ) -> Result<ProposeResponse, ClientError> {
+    pub async fn propose_once(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         self.in_pooled_session(&command).await
     }
 
@@ -54,10 +49,7 @@ impl Client {
     /// # Errors
     /// As `propose_once` and [`propose_to`](Self::propose_to). If a response of more than 16 KiB is lost on its way, the
     /// error is [`ClientError::AnswerNotKept`]. The call is refused if every endpoint runs a release before 0.1.4.
-    pub async fn propose_once_to<S: StateMachine>(
-        &self,
-        command: &S::Command,
-    ) -> Result<S::Response, ClientError> {
+    pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);
         Ok(decode::<S>(self.in_pooled_session(&command).await?)?.1)
@@ -71,14 +63,8 @@ impl Client {
                 // Only a call that has to wait needs a timer.
                 None => Box::pin(self.pooled_session(until)).await?,
             };
-            let position = Position {
-                session: session.id(),
-                seq: session.at().seq,
-                numbers: None,
-            };
-            let result = command
-                .replicate(self, Some(&position), until, &mut None)
-                .await;
+            let position = Position { session: session.id(), seq: session.at().seq, numbers: None };
+            let result = command.replicate(self, Some(&position), until, &mut None).await;
             match &result {
                 Ok(_) => session.renew(),
                 Err(ClientError::SessionOver { certainty, .. }) => {
@@ -110,9 +96,7 @@ impl Client {
         };
         let taken = timeout_at(until, self.inner.sessions.take(open, pause_after)).await;
         match (taken, overload) {
-            (Err(_) | Ok(Err(ClientError::Deadline { .. })), Some(why)) => {
-                Err(ClientError::Deadline { why })
-            }
+            (Err(_) | Ok(Err(ClientError::Deadline { .. })), Some(why)) => Err(ClientError::Deadline { why }),
             (Err(_), None) => Err(self.inner.leader.deadline_error()),
             (Ok(taken), _) => taken,
         }

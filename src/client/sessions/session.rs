@@ -16,8 +16,7 @@ use crate::config::limits;
 use crate::grpc::detail;
 use crate::node::handle::session_pool::SessionId;
 use crate::proto::{
-    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
-    ProposeResponse, SessionRefused,
+    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, ProposeResponse, SessionRefused,
 };
 use crate::router::RouterCommand;
 
@@ -67,12 +66,7 @@ impl Client {
             let task = self.clone().keep_alive(id, every, Arc::clone(&numbers));
             KeepAliveTask(tokio::spawn(task).abort_handle())
         });
-        Ok(Session {
-            client: self.clone(),
-            id,
-            numbers,
-            _keeper: keep_alive,
-        })
+        Ok(Session { client: self.clone(), id, numbers, _keeper: keep_alive })
     }
 
     /// Sends a keep-alive when the session had no command for `every`, until the session is over.
@@ -86,13 +80,7 @@ impl Client {
             }
             let keep = |forward| KeepAliveRequest { session, forward };
             let kept = self
-                .session_call::<_, KeepAliveResponse>(
-                    "KeepAlive",
-                    keep,
-                    id.founding,
-                    self.until(),
-                    OnOverload::Wait,
-                )
+                .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), OnOverload::Wait)
                 .await;
             // The next command gets the refusal. Other errors are retried at the next check.
             if matches!(kept, Err(ClientError::Refused(it)) if it.code() != Code::Unimplemented) {
@@ -131,35 +119,20 @@ impl Session {
         let (session, founding) = (self.id.index, self.id.founding);
         let close = |forward| CloseSessionRequest { session, forward };
         let (client, until) = (&self.client, self.client.until());
-        match client
-            .session_call("CloseSession", close, founding, until, OnOverload::Wait)
-            .await
-        {
+        match client.session_call("CloseSession", close, founding, until, OnOverload::Wait).await {
             // Closed by an earlier attempt, or expired.
-            Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => {
-                Ok(())
-            }
+            Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
             closed => closed.map(|_: Response<CloseSessionResponse>| ()),
         }
     }
 
-    pub(in crate::client) async fn reserve(
-        &self,
-        count: u64,
-        until: Instant,
-    ) -> Result<Reservation, ClientError> {
+    pub(in crate::client) async fn reserve(&self, count: u64, until: Instant) -> Result<Reservation, ClientError> {
         let reserved = tokio::time::timeout_at(until, self.numbers.take(count)).await;
-        reserved.map_err(|_| ClientError::Deadline {
-            why: "too many commands of the session are in flight".to_owned(),
-        })
+        reserved.map_err(|_| ClientError::Deadline { why: "too many commands of the session are in flight".to_owned() })
     }
 
     pub(in crate::client) fn position(&self, seq: u64) -> Position<'_> {
-        Position {
-            session: self.id,
-            seq,
-            numbers: Some(&self.numbers),
-        }
+        Position { session: self.id, seq, numbers: Some(&self.numbers) }
     }
 }
 

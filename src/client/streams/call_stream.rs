@@ -218,16 +218,9 @@ impl<T: Send + 'static> CallStream<T> {
         until: Instant,
     ) -> SentCall<T> {
         let (reply, outcome) = oneshot::channel();
-        let waiter = Waiter {
-            reply,
-            overdue,
-            until,
-        };
+        let waiter = Waiter { reply, overdue, until };
         let id = self.shared().submit(write, waiter);
-        SentCall {
-            outcome,
-            waits_at: id.map(|id| (Arc::clone(self.shared()), id)),
-        }
+        SentCall { outcome, waits_at: id.map(|id| (Arc::clone(self.shared()), id)) }
     }
 }
 
@@ -421,10 +414,7 @@ impl<T> Shared<T> {
         for (id, waiter) in &mut state.waiting {
             if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
                 let (reply, outcome) = oneshot::channel();
-                let later = SentCall {
-                    outcome,
-                    waits_at: Some((Arc::clone(self), *id)),
-                };
+                let later = SentCall { outcome, waits_at: Some((Arc::clone(self), *id)) };
                 overdue.push((std::mem::replace(&mut waiter.reply, reply), later));
             }
         }
@@ -446,13 +436,11 @@ impl<T> Shared<T> {
         state.outgoing.clear();
         let sent_count = state.sent_count;
         for (id, waiter) in state.waiting.drain() {
-            let _ = waiter
-                .reply
-                .send(if id < sent_count && sent != Certainty::NotApplied {
-                    StreamOutcome::Lost(why.to_owned())
-                } else {
-                    StreamOutcome::NotStarted(why.to_owned())
-                });
+            let _ = waiter.reply.send(if id < sent_count && sent != Certainty::NotApplied {
+                StreamOutcome::Lost(why.to_owned())
+            } else {
+                StreamOutcome::NotStarted(why.to_owned())
+            });
         }
         drop(state);
         self.wake();
@@ -527,14 +515,7 @@ mod tests {
 
     fn send(shared: &Shared, until: Instant) -> oneshot::Receiver<StreamOutcome> {
         let (reply, outcome) = oneshot::channel();
-        shared.submit(
-            |_| {},
-            Waiter {
-                reply,
-                overdue: None,
-                until,
-            },
-        );
+        shared.submit(|_| {}, Waiter { reply, overdue: None, until });
         outcome
     }
 
@@ -552,8 +533,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wake_up_is_kept_for_the_task_that_checks_deadlines() {
         let shared = Shared::new(false);
-        let is_woken =
-            async || tokio::time::timeout(SWEEP_INTERVAL, shared.sweeper_wakeup.notified()).await;
+        let is_woken = async || tokio::time::timeout(SWEEP_INTERVAL, shared.sweeper_wakeup.notified()).await;
         shared.state().sweeper_sleeps = true;
         assert!(is_woken().await.is_err());
         let _outcome = send(&shared, Instant::now());
@@ -588,11 +568,7 @@ mod tests {
         let mut late = send(&shared, begun + 9 * SWEEP_INTERVAL);
         let outcome = (&mut soon).await.expect("an outcome");
         assert!(matches!(outcome, StreamOutcome::Lost(why) if why == NO_ANSWER));
-        assert!(
-            begun.elapsed() <= 2 * SWEEP_INTERVAL + SWEEP_INTERVAL / 2,
-            "{:?}",
-            begun.elapsed()
-        );
+        assert!(begun.elapsed() <= 2 * SWEEP_INTERVAL + SWEEP_INTERVAL / 2, "{:?}", begun.elapsed());
         assert!(now(&mut late).is_none(), "its time is not over");
         let outcome = (&mut late).await.expect("an outcome");
         assert!(matches!(outcome, StreamOutcome::Lost(_)));

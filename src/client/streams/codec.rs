@@ -33,11 +33,7 @@ pub(in crate::client) struct Items {
 impl Items {
     /// An empty message whose first item gets the id `first`, with capacity for `bytes`.
     pub(in crate::client) fn new(first: u64, bytes: usize) -> Self {
-        Self {
-            message: Vec::with_capacity(bytes),
-            first,
-            count: 0,
-        }
+        Self { message: Vec::with_capacity(bytes), first, count: 0 }
     }
 
     /// Adds an item, whose fields after the id `write` writes. Returns that id.

@@ -24,11 +24,7 @@ pub(in crate::client) struct CommandFields {
 
 impl CommandFields {
     /// Writes a [`ProposeItem`](crate::proto::ProposeItem).
-    pub(in crate::client) fn write_router(
-        self,
-        item: &mut FieldWriter<'_>,
-        command: &RouterCommand,
-    ) {
+    pub(in crate::client) fn write_router(self, item: &mut FieldWriter<'_>, command: &RouterCommand) {
         item.message(2, |fields| command.write(fields.0));
         self.write(item);
     }
@@ -155,8 +151,7 @@ impl OutcomeReader for MachineOutcomes {
                 return None;
             }
             // The code is that with which tonic refuses the response of a unary call.
-            let too_large =
-                || Status::out_of_range("the answer is larger than the limit of 256 MiB");
+            let too_large = || Status::out_of_range("the answer is larger than the limit of 256 MiB");
             let reply = data.ok_or_else(too_large).map(|data| MachineAnswer {
                 data: has_data.then_some(data),
                 at: outcome.at.unwrap_or_default(),
@@ -171,35 +166,22 @@ impl OutcomeReader for MachineOutcomes {
 mod tests {
     use super::*;
     use crate::client::streams::codec::Items;
-    use crate::proto::{
-        CallOutcome, ProposeItem, ProposeStreamRequest, ReadItem, ReadItems, SubmitItem,
-        SubmitItems,
-    };
+    use crate::proto::{CallOutcome, ProposeItem, ProposeStreamRequest, ReadItem, ReadItems, SubmitItem, SubmitItems};
 
-    const SESSION: Option<InSession> = Some(InSession {
-        session: 1 << 40,
-        seq: 300,
-        floor: 299,
-    });
+    const SESSION: Option<InSession> = Some(InSession { session: 1 << 40, seq: 300, floor: 299 });
 
     #[test]
     fn the_routers_items_are_decoded_by_prost_with_every_field() {
         let commands = [
             RouterCommand::Noop,
             RouterCommand::register_sidecar("a", "a:1", ["orders"]),
-            RouterCommand::RenewLease {
-                service_id: "long".repeat(50),
-            },
+            RouterCommand::RenewLease { service_id: "long".repeat(50) },
         ];
         let mut items = Items::new(127, 0);
         let mut expected = Vec::new();
         for command in &commands {
             for (session, timeout_ms, forward) in [(None, 1, false), (SESSION, 5000, true)] {
-                let fields = CommandFields {
-                    session,
-                    timeout_ms,
-                    forward,
-                };
+                let fields = CommandFields { session, timeout_ms, forward };
                 expected.push(ProposeItem {
                     id: items.push(|item| fields.write_router(item, command)),
                     command: Some(command.clone().into()),
@@ -217,11 +199,7 @@ mod tests {
     #[test]
     fn commands_and_queries_are_decoded_by_prost_with_every_field() {
         let founding = Some(Incarnation([7; 16]));
-        let fields = CommandFields {
-            session: SESSION,
-            timeout_ms: 5000,
-            forward: true,
-        };
+        let fields = CommandFields { session: SESSION, timeout_ms: 5000, forward: true };
         let mut items = Items::new(5, 0);
         items.push(|item| fields.write_machine(item, &[9; 200], 3, founding));
         let command = SubmitItem {
@@ -236,19 +214,11 @@ mod tests {
         };
         assert_eq!(items.decode::<SubmitItems>().items, [command]);
 
-        let options = ReadOptions {
-            at_least_index: 8,
-            consistency: 2,
-        };
+        let options = ReadOptions { at_least_index: 8, consistency: 2 };
         let mut items = Items::new(6, 0);
         items.push(|item| write_query(item, b"colour", options, 20, founding));
-        let query = ReadItem {
-            id: 6,
-            query: b"colour".into(),
-            read: Some(options),
-            timeout_ms: 20,
-            founding: vec![7; 16],
-        };
+        let query =
+            ReadItem { id: 6, query: b"colour".into(), read: Some(options), timeout_ms: 20, founding: vec![7; 16] };
         assert_eq!(items.decode::<ReadItems>().items, [query]);
     }
 
@@ -256,28 +226,12 @@ mod tests {
     fn an_answer_beyond_the_limit_fails_alone() {
         let mut reader = MachineOutcomes::default();
         reader.partial.insert(1, Some(vec![0; MAX_ANSWER]));
-        let part = |id, more| CallOutcome {
-            id,
-            data: Some(vec![id as u8]),
-            more,
-            ..Default::default()
-        };
+        let part = |id, more| CallOutcome { id, data: Some(vec![id as u8]), more, ..Default::default() };
         let outcomes = vec![part(1, true), part(2, true), part(1, false), part(2, false)];
         let read = reader.read(CallOutcomes { outcomes }, None);
-        let read: Vec<_> = read
-            .map(|(id, reply)| {
-                (
-                    id,
-                    reply
-                        .map(|reply| reply.data)
-                        .map_err(|status| status.code()),
-                )
-            })
-            .collect();
-        assert_eq!(
-            read,
-            [(1, Err(tonic::Code::OutOfRange)), (2, Ok(Some(vec![2, 2])))]
-        );
+        let read: Vec<_> =
+            read.map(|(id, reply)| (id, reply.map(|reply| reply.data).map_err(|status| status.code()))).collect();
+        assert_eq!(read, [(1, Err(tonic::Code::OutOfRange)), (2, Ok(Some(vec![2, 2])))]);
         assert!(reader.partial.is_empty());
     }
 }

@@ -104,12 +104,7 @@ pub(in crate::client) enum Route {
 impl Lane {
     /// Call it on the runtime that serves the link's connection.
     pub(in crate::client) fn new(path: &'static str, call_limit: &Arc<CallLimit>) -> Arc<Self> {
-        Arc::new(Self {
-            path,
-            runtime: Handle::current(),
-            call_limit: Arc::clone(call_limit),
-            state: Mutex::default(),
-        })
+        Arc::new(Self { path, runtime: Handle::current(), call_limit: Arc::clone(call_limit), state: Mutex::default() })
     }
 
     /// Sends a call on a stream if there should be one. `write` writes its item.
@@ -162,12 +157,7 @@ impl Lane {
         let reader = MachineOutcomes::default();
         let (stream, _) = CallStream::open(call.channel.clone(), self.path, reader, call.in_use);
         let ends = Instant::now() + LIFETIME;
-        state.current = Some(Current {
-            stream,
-            ends,
-            calls: 0,
-            bytes: 0,
-        });
+        state.current = Some(Current { stream, ends, calls: 0, bytes: 0 });
         // The timer must not keep the stream of a link that was dropped.
         let lane = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -193,13 +183,8 @@ mod tests {
     }
 
     fn route_a_call(link: &Link, lane: &Arc<Lane>, in_use: &InUse) -> Route {
-        let call = NewCall {
-            channel: &link.channel,
-            in_use,
-            payload: 1,
-            overdue: None,
-            until: Instant::now() + LIFETIME,
-        };
+        let call =
+            NewCall { channel: &link.channel, in_use, payload: 1, overdue: None, until: Instant::now() + LIFETIME };
         lane.route(call, |_| {})
     }
 

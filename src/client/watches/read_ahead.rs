@@ -23,10 +23,7 @@ pub(in crate::client) struct ReadAhead {
 
 impl ReadAhead {
     pub(in crate::client) fn of_state() -> Self {
-        Self {
-            messages: VecDeque::new(),
-            room: MAX_BYTES,
-        }
+        Self { messages: VecDeque::new(), room: MAX_BYTES }
     }
 
     pub(in crate::client) fn push(&mut self, message: MachineWatchResponse) {
@@ -55,15 +52,8 @@ mod tests {
     use crate::proto::MachineRecords;
 
     fn part(bytes: usize, complete: bool) -> MachineWatchResponse {
-        let record = MachineRecord {
-            key: "/a".into(),
-            value: vec![0; bytes],
-        };
-        let event = Some(Event::State(MachineRecords {
-            records: vec![record],
-            complete,
-            ..MachineRecords::default()
-        }));
+        let record = MachineRecord { key: "/a".into(), value: vec![0; bytes] };
+        let event = Some(Event::State(MachineRecords { records: vec![record], complete, ..MachineRecords::default() }));
         MachineWatchResponse { event }
     }
 

@@ -26,10 +26,7 @@ pub(in crate::client) const NARROW_WINDOW: u32 = 65_535;
 pub(super) const LONG_ROUND_TRIP: Duration = Duration::from_millis(5);
 
 /// A link to `endpoint`, and room on it for one watch.
-pub(super) async fn link_with_room(
-    nodes: &Arc<Nodes>,
-    endpoint: &str,
-) -> Result<(Link, Arc<()>), String> {
+pub(super) async fn link_with_room(nodes: &Arc<Nodes>, endpoint: &str) -> Result<(Link, Arc<()>), String> {
     loop {
         let link = nodes.link(endpoint).await?;
         if let Some(room) = link.watch_room(WATCHES_PER_LINK) {

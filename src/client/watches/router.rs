@@ -7,9 +7,7 @@ use prost::Message;
 use super::watcher::{MachineNews, MachineWatcher, WatchFailure};
 use crate::client::Client;
 use crate::node::WatchOptions;
-use crate::proto::{
-    MachineChange, MachineRecord, WatchedChange, WatchedEntry, WatchedRecord, WatchedValue,
-};
+use crate::proto::{MachineChange, MachineRecord, WatchedChange, WatchedEntry, WatchedRecord, WatchedValue};
 
 const ROUTER_WATCH: &str = "/conveyor.raft.v1.Router/Watch";
 
@@ -101,18 +99,11 @@ impl Watcher {
 }
 
 fn decode_record(record: MachineRecord) -> WatchedRecord {
-    WatchedRecord {
-        value: Some(decode_value(&record.value)),
-        key: record.key,
-    }
+    WatchedRecord { value: Some(decode_value(&record.value)), key: record.key }
 }
 
 fn decode_change(change: MachineChange) -> WatchedChange {
-    WatchedChange {
-        value: change.value.as_deref().map(decode_value),
-        key: change.key,
-        cause: change.cause,
-    }
+    WatchedChange { value: change.value.as_deref().map(decode_value), key: change.key, cause: change.cause }
 }
 
 /// A value that this release cannot read has no kind, like one of a kind that it does not know.

@@ -25,9 +25,7 @@ use crate::grpc::details::is_final;
 use crate::grpc::{WATCH_STREAM, at_least, detail, founding};
 use crate::node::{WatchFrom, WatchOptions};
 use crate::proto::machine_watch_response::Event;
-use crate::proto::{
-    Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchEndReason, WatchRequest,
-};
+use crate::proto::{Compacted, MachineEntry, MachineRecords, MachineWatchResponse, WatchEndReason, WatchRequest};
 use crate::types::{Backoff, Incarnation};
 
 /// Longest wait for a message from a node that answers pings. It reports its progress every 5 s.
@@ -196,11 +194,7 @@ impl Client {
 
 impl MachineWatcher {
     /// A watcher that calls `method`, whose messages must have the encoding of [`MachineWatchResponse`].
-    pub(in crate::client) fn new(
-        client: &Client,
-        method: &'static str,
-        options: WatchOptions,
-    ) -> Self {
+    pub(in crate::client) fn new(client: &Client, method: &'static str, options: WatchOptions) -> Self {
         let seen = match options.from {
             WatchFrom::State => None,
             WatchFrom::After(index) => Some(index),
@@ -331,8 +325,7 @@ impl MachineWatcher {
         self.nodes = self.links(permit.is_some());
         let failures = self.failures;
         let count = self.nodes.count();
-        let pause = (failures > 0 && failures.is_multiple_of(count))
-            .then(|| BACKOFF.duration(failures / count - 1));
+        let pause = (failures > 0 && failures.is_multiple_of(count)).then(|| BACKOFF.duration(failures / count - 1));
         self.endpoint = self.nodes.nth(self.turn);
         self.turn = self.turn.wrapping_add(1);
         self.connect(permit.is_some(), permit, pause);
@@ -342,21 +335,12 @@ impl MachineWatcher {
         Arc::clone(&self.client.inner.watches[usize::from(is_wide)])
     }
 
-    fn connect(
-        &mut self,
-        is_wide: bool,
-        permit: Option<OwnedSemaphorePermit>,
-        pause: Option<Duration>,
-    ) {
+    fn connect(&mut self, is_wide: bool, permit: Option<OwnedSemaphorePermit>, pause: Option<Duration>) {
         let request = self.request();
         let nodes = self.links(is_wide);
         let endpoint = self.endpoint.clone();
         let method = self.method;
-        let ahead = if self.was_too_slow {
-            ReadAhead::of_state()
-        } else {
-            ReadAhead::default()
-        };
+        let ahead = if self.was_too_slow { ReadAhead::of_state() } else { ReadAhead::default() };
         self.attempt.spawn(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
@@ -520,8 +504,7 @@ async fn call_watch(
     let ready = grpc.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(method);
-    grpc.server_streaming(request, path, ProstCodec::default())
-        .await
+    grpc.server_streaming(request, path, ProstCodec::default()).await
 }
 
 /// Awaits what has been expected from a node `since` then, unless the node falls silent or takes too long.

@@ -39,9 +39,7 @@ pub(crate) fn begin(origin: &Origin, command: &RouterCommand) -> Option<Box<Audi
         | C::SpreadPartitions { .. }
         | C::MovePartitions { .. }
         | C::DeleteUnusedGroups { .. } => Some(with_fields(origin, command)),
-        _ => command
-            .needs_operator()
-            .then(|| with_fields(origin, command)),
+        _ => command.needs_operator().then(|| with_fields(origin, command)),
     }
 }
 
@@ -62,23 +60,13 @@ pub(crate) fn settle(audit: Option<&mut Audit>, result: &Result<RouterResponse, 
         }
         Ok(_) => audit.unchanged(),
         // Thousands of sidecars repeat their commands while there is no leader or no room.
-        Err(status)
-            if matches!(
-                certainty(status),
-                Certainty::NotApplied | Certainty::NoEffect
-            ) =>
-        {
-            audit.unchanged()
-        }
+        Err(status) if matches!(certainty(status), Certainty::NotApplied | Certainty::NoEffect) => audit.unchanged(),
         Err(status) => audit.failed(status),
     }
 }
 
 /// Settles the line of a command of a stream or batch, and returns the command's result.
-pub(super) fn settled(
-    line: Option<Box<Audit>>,
-    outcome: IndexedOutcome,
-) -> Result<RouterResponse, ProposeError> {
+pub(super) fn settled(line: Option<Box<Audit>>, outcome: IndexedOutcome) -> Result<RouterResponse, ProposeError> {
     let result = outcome.map(|(_, response)| response.into_typed::<RouterResponse>());
     if let Some(mut line) = line {
         settle(Some(&mut line), &result.clone().map_err(Status::from));

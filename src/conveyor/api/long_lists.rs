@@ -76,9 +76,7 @@ impl Effort {
     /// Collects the records of an answer, and counts each by its size.
     #[cfg(feature = "conveyor")]
     pub(crate) fn collect<T: Message>(&self, records: impl Iterator<Item = T>) -> Vec<T> {
-        records
-            .take_while(|record| self.copy(record.encoded_len()))
-            .collect()
+        records.take_while(|record| self.copy(record.encoded_len())).collect()
     }
 }
 
@@ -110,10 +108,7 @@ type LongList = Arc<Thread>;
 
 impl Lists {
     pub(crate) fn new(in_use: &InUse) -> Self {
-        Self {
-            threads: in_use.semaphore("threads of long lists", THREADS),
-            took: Arc::default(),
-        }
+        Self { threads: in_use.semaphore("threads of long lists", THREADS), took: Arc::default() }
     }
 
     /// How long a list with this much `time` can wait. It also has to be sent, and may take longer than the others.
@@ -123,11 +118,7 @@ impl Lists {
         took.sort_unstable();
         // Only lists that are still slow shorten the wait to under half.
         let certain = latest.min(took[THREADS]);
-        if certain > time / 2 {
-            time.saturating_sub(certain * 5 / 4)
-        } else {
-            time - (2 * took[THREADS]).min(time / 2)
-        }
+        if certain > time / 2 { time.saturating_sub(certain * 5 / 4) } else { time - (2 * took[THREADS]).min(time / 2) }
     }
 
     async fn thread(&self, deadline: Option<Instant>) -> Result<Thread, Status> {
@@ -235,10 +226,7 @@ impl http_body::Body for EncodedBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Poll::Ready(self.0.next().map(Ok))
     }
 }
@@ -255,8 +243,7 @@ mod tests {
     /// Answers with `bytes` zeros, up to the point where the response would be sent.
     async fn long_body(lists: &Lists, bytes: usize) -> Body {
         let zeros = move |effort: &Effort| vec![0_u8; if effort.copy(bytes) { bytes } else { 0 }];
-        let (_, message, mut extensions) =
-            lists.answer(None, zeros).await.expect("built").into_parts();
+        let (_, message, mut extensions) = lists.answer(None, zeros).await.expect("built").into_parts();
         let long = extensions.remove().expect("the list is long");
         let encoder = ProstEncoder::new(Default::default());
         let source = tokio_stream::once(Ok(message));
@@ -282,11 +269,7 @@ mod tests {
                 let is_worker = thread::current().id() == worker;
                 format!("{visited} {}", if is_worker { "worker" } else { "thread" })
             };
-            let answer = lists
-                .answer(None, search)
-                .await
-                .expect("built")
-                .into_inner();
+            let answer = lists.answer(None, search).await.expect("built").into_inner();
             assert_eq!(answer, format!("{records} {place}"));
         }
         assert_eq!(lists.threads.available_permits(), THREADS);
@@ -345,10 +328,7 @@ mod tests {
         let callers = (0..90).map(async |_| {
             for _ in 0..3 {
                 let deadline = Instant::now() + Duration::from_secs(5);
-                let _thread = lists
-                    .thread(Some(deadline.into_std()))
-                    .await
-                    .expect("served");
+                let _thread = lists.thread(Some(deadline.into_std())).await.expect("served");
                 sleep(Duration::from_millis(100)).await;
                 assert!(Instant::now() < deadline);
             }

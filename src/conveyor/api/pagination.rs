@@ -51,11 +51,7 @@ impl Position {
 
     pub(super) fn number(id: impl Into<String>, number: u32) -> Self {
         let (section, id) = (0, id.into());
-        Self {
-            section,
-            id,
-            number,
-        }
+        Self { section, id, number }
     }
 }
 
@@ -109,23 +105,12 @@ pub(super) struct Page<'e> {
 }
 
 impl<'e> Page<'e> {
-    pub(super) fn new(
-        request: Option<&PageRequest>,
-        token: Option<&Token>,
-        effort: &'e Effort,
-    ) -> Self {
+    pub(super) fn new(request: Option<&PageRequest>, token: Option<&Token>, effort: &'e Effort) -> Self {
         let left = match request.map_or(0, |page| page.size) {
             0 => DEFAULT_SIZE,
             size => size.min(MAX_SIZE),
         };
-        Self {
-            effort,
-            after: token.and_then(|token| token.after.clone()),
-            last: None,
-            left,
-            bytes: 0,
-            more: false,
-        }
+        Self { effort, after: token.and_then(|token| token.after.clone()), last: None, left, bytes: 0, more: false }
     }
 
     /// The position after which the page begins.
@@ -139,10 +124,7 @@ impl<'e> Page<'e> {
     }
 
     /// Takes as many `records` as fit. Records with the same position stay together.
-    pub(super) fn fill<T: Message>(
-        &mut self,
-        records: impl Iterator<Item = (Position, T)>,
-    ) -> Vec<T> {
+    pub(super) fn fill<T: Message>(&mut self, records: impl Iterator<Item = (Position, T)>) -> Vec<T> {
         let mut filled = Vec::new();
         if self.more {
             return filled;
@@ -170,11 +152,7 @@ impl<'e> Page<'e> {
         if !self.more {
             return None;
         }
-        let token = Token {
-            index,
-            asked: asked(request),
-            after: self.last,
-        };
+        let token = Token { index, asked: asked(request), after: self.last };
         Some(URL_SAFE_NO_PAD.encode(token.encode_to_vec()))
     }
 }
@@ -221,10 +199,7 @@ impl PinnedStates {
             table.states.push((Instant::now(), Arc::clone(&state)));
             return Ok(state);
         }
-        let detail = Compacted {
-            oldest: now.id.index,
-            certainty: Certainty::NotApplied as i32,
-        };
+        let detail = Compacted { oldest: now.id.index, certainty: Certainty::NotApplied as i32 };
         let text = format!(
             "the state at index {index}, from which this list is read, is not kept here; ask the node that \
              returned the first page, or begin again"
@@ -235,10 +210,7 @@ impl PinnedStates {
 
 impl PinTable {
     fn take(&mut self, index: LogIndex) -> Option<AppliedState> {
-        let at = self
-            .states
-            .iter()
-            .position(|(_, it)| it.id.index == index)?;
+        let at = self.states.iter().position(|(_, it)| it.id.index == index)?;
         Some(self.states.remove(at).1)
     }
 
@@ -270,13 +242,7 @@ mod tests {
     use crate::types::LogId;
 
     fn state(index: LogIndex) -> AppliedState {
-        Arc::new(Applied {
-            id: LogId { term: 1, index },
-            time_us: 0,
-            digest: 0,
-            state_digest: 0,
-            view: Arc::default(),
-        })
+        Arc::new(Applied { id: LogId { term: 1, index }, time_us: 0, digest: 0, state_digest: 0, view: Arc::default() })
     }
 
     #[tokio::test(start_paused = true)]
@@ -317,20 +283,13 @@ mod tests {
         let records = |count: u32, source: &str| {
             let source_id = source.to_owned();
             (0..count).map(move |partition| {
-                let record = OffsetRecord {
-                    source_id: source_id.clone(),
-                    partition,
-                    ..OffsetRecord::default()
-                };
+                let record = OffsetRecord { source_id: source_id.clone(), partition, ..OffsetRecord::default() };
                 // Three records at each position.
                 (Position::number("s", partition / 3), record)
             })
         };
         let fill = |size, count, source: &str| {
-            let request = PageRequest {
-                size,
-                token: String::new(),
-            };
+            let request = PageRequest { size, token: String::new() };
             let effort = Effort::unlimited();
             let mut page = Page::new(Some(&request), None, &effort);
             let filled = page.fill(records(count, source)).len();
@@ -349,10 +308,7 @@ mod tests {
         let effort = Effort::unlimited();
         let mut page = Page::new(None, None, &effort);
         (page.last, page.more) = (Some(Position::id("a")), true);
-        let mut request = ListServicesRequest {
-            service_name: Some("n".to_owned()),
-            ..ListServicesRequest::default()
-        };
+        let mut request = ListServicesRequest { service_name: Some("n".to_owned()), ..ListServicesRequest::default() };
         let given = page.next(&request, 7).expect("more");
         let with = |token: &str, size| {
             let token = token.to_owned();
@@ -364,10 +320,7 @@ mod tests {
         let refused = |status: Status| status.code() == Code::InvalidArgument;
         request.service_name = None;
         assert!(token(&mut request).is_err_and(refused));
-        let mut other = ListGroupsRequest {
-            page: with(&given, 0),
-            ..ListGroupsRequest::default()
-        };
+        let mut other = ListGroupsRequest { page: with(&given, 0), ..ListGroupsRequest::default() };
         assert!(token(&mut other).is_err_and(refused));
         for wrong in ["!", "AAAA", &given[..given.len() - 4]] {
             request.page = with(wrong, 0);

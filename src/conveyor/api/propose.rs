@@ -12,9 +12,7 @@ use crate::node::proposal::proposer::Proposer;
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::propose_outcome::Outcome as Item;
 use crate::proto::{self, Certainty, ProposeOutcome, ProposeResponse};
-use crate::router::{
-    FrequentCommand, RouterCommand, RouterResponse, RouterStateMachine, encode_frequent,
-};
+use crate::router::{FrequentCommand, RouterCommand, RouterResponse, RouterStateMachine, encode_frequent};
 use crate::state_machine::{CommandError as ShapeError, StateMachine};
 
 use super::audit;
@@ -49,9 +47,7 @@ impl Command<'_> {
     pub(super) fn needs_operator(&self) -> bool {
         use FrequentCommand::{CommitGroupOffset, CommitSourceOffset};
         match self {
-            Self::Frequent(
-                CommitSourceOffset { rewind, .. } | CommitGroupOffset { rewind, .. },
-            ) => *rewind,
+            Self::Frequent(CommitSourceOffset { rewind, .. } | CommitGroupOffset { rewind, .. }) => *rewind,
             Self::Frequent(_) => false,
             Self::Other(command) => command.needs_operator(),
         }
@@ -59,9 +55,7 @@ impl Command<'_> {
 
     pub(super) fn audit(&self, origin: &Origin) -> Option<Box<Audit>> {
         match self {
-            Self::Frequent(command) => self
-                .needs_operator()
-                .then(|| audit::with_fields(origin, command)),
+            Self::Frequent(command) => self.needs_operator().then(|| audit::with_fields(origin, command)),
             Self::Other(command) => audit::begin(origin, command),
         }
     }
@@ -136,10 +130,7 @@ pub(crate) fn is_heartbeat(command: &RouterCommand) -> bool {
     use RouterCommand as C;
     matches!(
         command,
-        C::RenewLease { .. }
-            | C::RenewService { .. }
-            | C::RenewRegistration { .. }
-            | C::UpdateSidecarHeartbeat { .. }
+        C::RenewLease { .. } | C::RenewService { .. } | C::RenewRegistration { .. } | C::UpdateSidecarHeartbeat { .. }
     )
 }
 
@@ -171,10 +162,7 @@ fn reports_progress(command: &RouterCommand) -> bool {
 }
 
 /// Refuses look-alike names, except for records that exist.
-pub(crate) async fn check_names(
-    node: &RaftNode,
-    command: &RouterCommand,
-) -> Result<(), ShapeError> {
+pub(crate) async fn check_names(node: &RaftNode, command: &RouterCommand) -> Result<(), ShapeError> {
     match command.validate_names() {
         Err(_) if node.state().await.has_record_of(command) => Ok(()),
         checked => checked,
@@ -189,18 +177,13 @@ pub(super) async fn command(
     command: Option<proto::RouterCommand>,
 ) -> Result<RouterCommand, CommandError> {
     let command = read(command)?;
-    allow(role, command.needs_operator(), || {
-        audit::begin(origin, &command)
-    })?;
+    allow(role, command.needs_operator(), || audit::begin(origin, &command))?;
     check_names(node, &command).await?;
     Ok(command)
 }
 
 pub(super) fn read(command: Option<proto::RouterCommand>) -> Result<RouterCommand, CommandError> {
-    let command = command.ok_or_else(|| ShapeError {
-        field: "command".to_owned(),
-        why: "is missing".to_owned(),
-    })?;
+    let command = command.ok_or_else(|| ShapeError { field: "command".to_owned(), why: "is missing".to_owned() })?;
     Ok(RouterCommand::try_from(command)?)
 }
 
@@ -226,11 +209,7 @@ pub(super) fn in_session(at: Option<proto::InSession>) -> Result<Option<InSessio
 }
 
 /// The outcome of item `item`.
-pub(super) fn outcome(
-    node: &RaftNode,
-    item: u32,
-    result: Result<RouterResponse, ProposeError>,
-) -> ProposeOutcome {
+pub(super) fn outcome(node: &RaftNode, item: u32, result: Result<RouterResponse, ProposeError>) -> ProposeOutcome {
     let outcome = match result {
         Ok(response) => match answer(response) {
             Ok(response) => Item::Response(response),
@@ -238,9 +217,7 @@ pub(super) fn outcome(
         },
         Err(error) => of_item(item, failure_at(node, error)),
     };
-    ProposeOutcome {
-        outcome: Some(outcome),
-    }
+    ProposeOutcome { outcome: Some(outcome) }
 }
 
 /// Why a command was not proposed.
@@ -267,17 +244,9 @@ impl CommandError {
     pub(super) fn item(self, item: u32) -> Item {
         let (field, why) = match self {
             Self::Shape(error) => (error.field, error.why),
-            Self::Role(has) => (
-                "rewind".to_owned(),
-                format!("needs the role operator, the caller has {has}"),
-            ),
+            Self::Role(has) => ("rewind".to_owned(), format!("needs the role operator, the caller has {has}")),
         };
-        let invalid = proto::Invalid {
-            field,
-            why,
-            item: None,
-            certainty: Certainty::NotApplied as i32,
-        };
+        let invalid = proto::Invalid { field, why, item: None, certainty: Certainty::NotApplied as i32 };
         of_item(item, Item::Invalid(invalid))
     }
 }

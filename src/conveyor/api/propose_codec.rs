@@ -43,16 +43,11 @@ impl<'a> Item<'a> {
             id: fields.number(1)?,
             // Commands of a later feature level go the way on which the level is checked.
             command: Ok(Command::Frequent(
-                FrequentCommand::read(fields.message(2)??.0)
-                    .filter(FrequentCommand::is_of_level1)?,
+                FrequentCommand::read(fields.message(2)??.0).filter(FrequentCommand::is_of_level1)?,
             )),
             session: match fields.message(3)? {
                 Some(mut at) => {
-                    let session = InSession {
-                        session: at.number(1)?,
-                        seq: at.number(2)?,
-                        floor: at.number(3)?,
-                    };
+                    let session = InSession { session: at.number(1)?, seq: at.number(2)?, floor: at.number(3)? };
                     Some(at.end(session)?)
                 }
                 None => None,
@@ -99,9 +94,7 @@ fn write_applied(item: &mut FieldWriter<'_>, id: u64, at: &RouterResponse, of: &
     item.number(1, id).message(2, |outcome| {
         outcome.message(1, |response| {
             response.number(1, at.index).number(2, at.term);
-            response
-                .number(3, at.time_ms)
-                .number(4, at.duplicate.into());
+            response.number(3, at.time_ms).number(4, at.duplicate.into());
             response.number(5, unchanged.into());
             response.message(6, |answer| of.write(answer.0));
         });
@@ -131,11 +124,7 @@ mod tests {
         ProposeItem {
             id,
             command: Some(command.into()),
-            session: (id.is_multiple_of(2)).then_some(InSession {
-                session: 1 << 40,
-                seq: id,
-                floor: 0,
-            }),
+            session: (id.is_multiple_of(2)).then_some(InSession { session: 1 << 40, seq: id, floor: 0 }),
             timeout_ms: 300 * id as u32,
             unordered: id.is_multiple_of(3),
             forward: id.is_multiple_of(5),
@@ -143,9 +132,7 @@ mod tests {
     }
 
     fn items() -> Vec<ProposeItem> {
-        let renew = |id: &str| RouterCommand::RenewLease {
-            service_id: id.to_owned(),
-        };
+        let renew = |id: &str| RouterCommand::RenewLease { service_id: id.to_owned() };
         let commands = [
             renew("a"),
             RouterCommand::Noop,
@@ -153,16 +140,11 @@ mod tests {
             RouterCommand::register_sidecar("a", "a:1", ["orders"]),
         ];
         let all = commands.into_iter().cycle().take(40);
-        (0..)
-            .zip(all)
-            .map(|(id, command)| item(id, command))
-            .collect()
+        (0..).zip(all).map(|(id, command)| item(id, command)).collect()
     }
 
     /// The frequent command, or the other one.
-    fn known<'a>(
-        item: &'a Item<'_>,
-    ) -> Option<(Option<FrequentCommand<'a>>, Option<&'a RouterCommand>)> {
+    fn known<'a>(item: &'a Item<'_>) -> Option<(Option<FrequentCommand<'a>>, Option<&'a RouterCommand>)> {
         let command = item.command.as_ref().ok()?;
         let other = match command {
             Command::Other(other) if other.frequent().is_none() => Some(other),
@@ -205,10 +187,7 @@ mod tests {
                     assert_eq!(items.len(), expected.len());
                     for (item, expected) in items.iter().zip(expected) {
                         // The length is that of the received encoding, which may not be the shortest.
-                        let expected = Item {
-                            bytes: item.bytes,
-                            ..expected
-                        };
+                        let expected = Item { bytes: item.bytes, ..expected };
                         assert!(same(item, &expected), "{item:?}, {expected:?}");
                     }
                 }
@@ -224,37 +203,19 @@ mod tests {
         let answer = CommandOutput::Offset { current: 1 << 40 };
         let mut answers = Vec::new();
         let mut expected = Vec::new();
-        for (id, outcome) in [
-            (1 << 20, Outcome::Unchanged(answer.clone())),
-            (3, Outcome::Applied(answer.clone())),
-        ] {
-            let response = RouterResponse {
-                index: 300,
-                term: 2,
-                time_ms: 1 << 41,
-                duplicate: id == 3,
-                outcome,
-            };
-            FieldWriter(&mut answers)
-                .message(ENTRIES, |item| write_applied(item, id, &response, &answer));
+        for (id, outcome) in [(1 << 20, Outcome::Unchanged(answer.clone())), (3, Outcome::Applied(answer.clone()))] {
+            let response = RouterResponse { index: 300, term: 2, time_ms: 1 << 41, duplicate: id == 3, outcome };
+            FieldWriter(&mut answers).message(ENTRIES, |item| write_applied(item, id, &response, &answer));
             let applied = propose::answer(response).expect("it is one");
             let outcome = Some(Detail::Response(applied));
             expected.push((id, ProposeOutcome { outcome }));
         }
-        let overloaded = Detail::Overloaded(crate::proto::Overloaded {
-            budget: "b".repeat(200),
-            ..Default::default()
-        });
-        let refused = ProposeOutcome {
-            outcome: Some(overloaded),
-        };
+        let overloaded = Detail::Overloaded(crate::proto::Overloaded { budget: "b".repeat(200), ..Default::default() });
+        let refused = ProposeOutcome { outcome: Some(overloaded) };
         FieldWriter(&mut answers).message(ENTRIES, |item| write_outcome(item, 7, refused.clone()));
         let read = ProposeStreamResponse::decode(&answers[..]).expect("prost reads it");
         expected.push((7, refused));
-        let expected = expected.into_iter().map(|(id, outcome)| ItemOutcome {
-            id,
-            outcome: Some(outcome),
-        });
+        let expected = expected.into_iter().map(|(id, outcome)| ItemOutcome { id, outcome: Some(outcome) });
         assert_eq!(read.outcomes, expected.collect::<Vec<_>>());
     }
 }

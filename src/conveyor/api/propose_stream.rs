@@ -33,33 +33,20 @@ struct Call {
 
 impl ProposalStream {
     pub(super) fn new(node: RaftNode, role: Role, origin: Origin, proposer: Proposer) -> Self {
-        Self {
-            proposals: Proposals::new(node.untyped(), proposer),
-            node,
-            role,
-            origin,
-        }
+        Self { proposals: Proposals::new(node.untyped(), proposer), node, role, origin }
     }
 
     async fn submit(&mut self, item: Item<'_>) -> Result<(), CommandError> {
         let session = in_session(item.session)?;
         let command = item.command?;
-        allow(self.role, command.needs_operator(), || {
-            command.audit(&self.origin)
-        })?;
+        allow(self.role, command.needs_operator(), || command.audit(&self.origin))?;
         command.check_names(&self.node).await?;
-        let call = Call {
-            id: item.id,
-            audit: command.audit(&self.origin),
-        };
+        let call = Call { id: item.id, audit: command.audit(&self.origin) };
         let proposal = Proposal {
             encoded: command.encode(session),
             session,
             unordered: item.unordered,
-            options: ProposeOptions {
-                deadline: Some(item_timeout(item.timeout_ms)),
-                forward: item.forward,
-            },
+            options: ProposeOptions { deadline: Some(item_timeout(item.timeout_ms)), forward: item.forward },
             awaits_local_apply: command.awaits_local_apply(),
             bytes: item.bytes,
         };

@@ -7,8 +7,8 @@ use prost::Message;
 use crate::node::Applied;
 use crate::proto::{self, ListRequest, ReadRequest, StatePart, SummaryResponse};
 use crate::router::{
-    GroupState, Lease, Location, LocationKey, PipelineFilter, RouterState, ServiceFilter,
-    ServiceState, SidecarFilter, SidecarState, SourcePartition,
+    GroupState, Lease, Location, LocationKey, PipelineFilter, RouterState, ServiceFilter, ServiceState, SidecarFilter,
+    SidecarState, SourcePartition,
 };
 
 use super::pagination::{Page, Position};
@@ -38,23 +38,14 @@ pub(super) fn summary(state: &Applied<RouterState>) -> SummaryResponse {
         time_ms: state.time_us / 1000,
         digest: format!("{:032x}", state.digest),
         rejections: summary.rejections,
-        counts: counts
-            .map(|(name, count)| (name.to_owned(), count))
-            .collect(),
+        counts: counts.map(|(name, count)| (name.to_owned(), count)).collect(),
     }
 }
 
 /// Passes the whole state in parts to `send`, until it returns false.
-pub(super) fn state_parts(
-    state: &Arc<Applied<RouterState>>,
-    mut send: impl FnMut(StatePart) -> bool,
-) {
-    let empty = || StatePart {
-        index: state.id.index,
-        term: state.id.term,
-        time_ms: state.time_us / 1000,
-        records: Vec::new(),
-    };
+pub(super) fn state_parts(state: &Arc<Applied<RouterState>>, mut send: impl FnMut(StatePart) -> bool) {
+    let empty =
+        || StatePart { index: state.id.index, term: state.id.term, time_ms: state.time_us / 1000, records: Vec::new() };
     let (mut part, mut bytes) = (empty(), 0);
     for (_, _, records) in state.view.sections() {
         for record in records {
@@ -74,26 +65,16 @@ pub(super) fn state_parts(
 
 /// A record's lease, with the expiry of the lease that it depends on.
 fn lease(own: Lease, lives_by: &Lease) -> Option<proto::Lease> {
-    Some(proto::Lease {
-        expires_at_ms: lives_by.expires_at_ms(),
-        ..own.into()
-    })
+    Some(proto::Lease { expires_at_ms: lives_by.expires_at_ms(), ..own.into() })
 }
 
 fn service(state: &RouterState, service: &ServiceState) -> proto::ServiceRecord {
-    proto::ServiceRecord {
-        lease: lease(service.lease, state.lease_of(service)),
-        ..service.into()
-    }
+    proto::ServiceRecord { lease: lease(service.lease, state.lease_of(service)), ..service.into() }
 }
 
 /// Omits the assignments, which may exceed the size of a message.
 fn sidecar(sidecar: &SidecarState) -> proto::SidecarRecord {
-    proto::SidecarRecord {
-        timestamp: sidecar.timestamp,
-        lease: lease(sidecar.lease, &sidecar.lease),
-        ..sidecar.into()
-    }
+    proto::SidecarRecord { timestamp: sidecar.timestamp, lease: lease(sidecar.lease, &sidecar.lease), ..sidecar.into() }
 }
 
 fn location(state: &RouterState, location: Location) -> proto::ServiceLocation {
@@ -116,40 +97,28 @@ fn location(state: &RouterState, location: Location) -> proto::ServiceLocation {
 impl Single for proto::GetServiceRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
         let found = state.services.get(self.service_id.as_str());
-        proto::GetServiceResponse {
-            at: None,
-            service: found.map(|found| service(state, found)),
-        }
+        proto::GetServiceResponse { at: None, service: found.map(|found| service(state, found)) }
     }
 }
 
 impl Single for proto::GetPipelineRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
         let found = state.pipelines.get(self.pipeline_id.as_str());
-        proto::GetPipelineResponse {
-            at: None,
-            pipeline: found.map(|found| found.as_ref().into()),
-        }
+        proto::GetPipelineResponse { at: None, pipeline: found.map(|found| found.as_ref().into()) }
     }
 }
 
 impl Single for proto::GetSidecarRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
         let found = state.sidecars.get(self.sidecar_id.as_str());
-        proto::GetSidecarResponse {
-            at: None,
-            sidecar: found.map(|found| sidecar(found)),
-        }
+        proto::GetSidecarResponse { at: None, sidecar: found.map(|found| sidecar(found)) }
     }
 }
 
 impl Single for proto::GetGroupRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
         let found = state.groups.get(self.group_id.as_str());
-        proto::GetGroupResponse {
-            at: None,
-            group: found.map(|found| found.as_ref().into()),
-        }
+        proto::GetGroupResponse { at: None, group: found.map(|found| found.as_ref().into()) }
     }
 }
 
@@ -171,10 +140,7 @@ impl Single for proto::GetServiceCheckpointRequest {
     fn answer(self, state: &RouterState) -> Self::Answer {
         let newest = &state.checkpoints.service_checkpoints;
         let found = newest.get(self.service_id.as_str());
-        proto::GetServiceCheckpointResponse {
-            at: None,
-            checkpoint: found.map(|found| found.as_ref().into()),
-        }
+        proto::GetServiceCheckpointResponse { at: None, checkpoint: found.map(|found| found.as_ref().into()) }
     }
 }
 
@@ -191,43 +157,29 @@ impl List for proto::ListServicesRequest {
         let candidates = page.effort.visit(state.service_candidates(&filter));
         let found = candidates.filter(|service| filter.matches(service));
         let found = found.map(|it| (Position::id(&it.service_id), service(state, it)));
-        proto::ListServicesResponse {
-            services: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::ListServicesResponse { services: page.fill(found), ..Self::Answer::default() }
     }
 }
 
 impl List for proto::ListPipelinesRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
-        let filter = PipelineFilter {
-            after: page.after_id(self.after.as_deref()).map(str::to_owned),
-            enabled_only: false,
-        };
+        let filter =
+            PipelineFilter { after: page.after_id(self.after.as_deref()).map(str::to_owned), enabled_only: false };
         let all = page.effort.visit(state.list_pipelines(&filter));
         let found = all.filter(|pipeline| pipeline.enabled || !self.enabled_only);
         let found = found.map(|it| (Position::id(&it.pipeline_id), it.as_ref().into()));
-        proto::ListPipelinesResponse {
-            pipelines: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::ListPipelinesResponse { pipelines: page.fill(found), ..Self::Answer::default() }
     }
 }
 
 impl List for proto::ListSidecarsRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
-        let filter = SidecarFilter {
-            after: page.after_id(self.after.as_deref()).map(str::to_owned),
-            namespace: None,
-        };
+        let filter = SidecarFilter { after: page.after_id(self.after.as_deref()).map(str::to_owned), namespace: None };
         let all = page.effort.visit(state.list_sidecars(&filter));
         let namespace = self.namespace.as_deref();
         let found = all.filter(|one| namespace.is_none_or(|wanted| *one.namespace == *wanted));
         let found = found.map(|it| (Position::id(&it.sidecar_id), sidecar(it)));
-        proto::ListSidecarsResponse {
-            sidecars: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::ListSidecarsResponse { sidecars: page.fill(found), ..Self::Answer::default() }
     }
 }
 
@@ -256,17 +208,11 @@ impl List for proto::LocateServiceRequest {
                 LocationKey::Sidecar(id) => (0, id),
                 LocationKey::Service(id) => (1, id),
             };
-            Position {
-                section,
-                ..Position::id(id)
-            }
+            Position { section, ..Position::id(id) }
         };
         let found = state.locations_after(&self.service_name, after.as_ref());
         let found = found.map(|(key, it)| (place(&key), location(state, it)));
-        proto::LocateServiceResponse {
-            locations: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::LocateServiceResponse { locations: page.fill(found), ..Self::Answer::default() }
     }
 }
 
@@ -275,10 +221,7 @@ impl List for proto::ListGroupsRequest {
         let after = page.after_id(self.after.as_deref()).map(str::to_owned);
         let found = state.list_groups(after.as_deref());
         let found = found.map(|it| (Position::id(&it.group_id), it.as_ref().into()));
-        proto::ListGroupsResponse {
-            groups: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::ListGroupsResponse { groups: page.fill(found), ..Self::Answer::default() }
     }
 }
 
@@ -296,10 +239,7 @@ impl List for proto::GetSourceOffsetsRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let found = state.source_offsets_in(&self.source_id, range(page, self.partition));
         let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
-        proto::GetSourceOffsetsResponse {
-            offsets: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::GetSourceOffsetsResponse { offsets: page.fill(found), ..Self::Answer::default() }
     }
 }
 
@@ -308,9 +248,7 @@ impl List for proto::GetWatermarksRequest {
         let source = &self.source_id;
         let found = state.watermarks_in(source, range(page, self.partition));
         let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
-        let slowest = state
-            .global_watermark(source)
-            .map(|slowest| slowest.partition);
+        let slowest = state.global_watermark(source).map(|slowest| slowest.partition);
         let slowest = slowest.and_then(|nth| state.watermarks_in(source, nth..=nth).next());
         proto::GetWatermarksResponse {
             watermarks: page.fill(found),
@@ -323,15 +261,10 @@ impl List for proto::GetWatermarksRequest {
 impl List for proto::GetGroupOffsetsRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let after = page.after().cloned();
-        let after = after
-            .as_ref()
-            .map(|place| (place.id.as_str(), place.number));
+        let after = after.as_ref().map(|place| (place.id.as_str(), place.number));
         let found = state.group_offsets_after(&self.group_id, self.source_id.as_deref(), after);
         let found = found.map(|it| (Position::number(&it.0.source_id, it.0.partition), it.into()));
-        proto::GetGroupOffsetsResponse {
-            offsets: page.fill(found),
-            ..Self::Answer::default()
-        }
+        proto::GetGroupOffsetsResponse { offsets: page.fill(found), ..Self::Answer::default() }
     }
 }
 
@@ -343,19 +276,15 @@ impl List for proto::GetPipelineCheckpointsRequest {
         let found = state.pipeline_checkpoints(&self.pipeline_id);
         let after = page.after().cloned();
         let is_behind = |place: &Position| after.as_ref().is_none_or(|after| place > after);
-        let in_section = |section, key: &SourcePartition| Position {
-            section,
-            ..Position::number(&key.source_id, key.partition)
-        };
+        let in_section =
+            |section, key: &SourcePartition| Position { section, ..Position::number(&key.source_id, key.partition) };
         // The data of earlier pages' checkpoints is not copied.
         let checkpoints = (page.effort.visit(found.checkpoints.iter()))
             .map(|checkpoint| (Position::id(&checkpoint.service_id), checkpoint))
             .filter(|(place, _)| is_behind(place))
             .map(|(place, checkpoint)| (place, checkpoint.as_ref().into()));
-        let offsets =
-            (page.effort.visit(found.offsets())).map(|it| (in_section(1, it.0), it.into()));
-        let watermarks =
-            (page.effort.visit(found.watermarks())).map(|it| (in_section(2, it.0), it.into()));
+        let offsets = (page.effort.visit(found.offsets())).map(|it| (in_section(1, it.0), it.into()));
+        let watermarks = (page.effort.visit(found.watermarks())).map(|it| (in_section(2, it.0), it.into()));
         proto::GetPipelineCheckpointsResponse {
             checkpoints: page.fill(checkpoints),
             source_offsets: page.fill(offsets.filter(|(place, _)| is_behind(place))),

@@ -35,11 +35,7 @@ impl RouterWithCodec {
     /// `max_message`: largest request message, bytes.
     pub(crate) fn new(service: Arc<RouterService>, max_message: usize) -> Self {
         let others = Generated::from_arc(Arc::clone(&service));
-        Self {
-            service,
-            others: accepting!(others, max_message),
-            max_message,
-        }
+        Self { service, others: accepting!(others, max_message), max_message }
     }
 }
 
@@ -60,12 +56,8 @@ impl Service<http::Request<Body>> for RouterWithCodec {
         let service = Arc::clone(&self.service);
         let mut grpc = accepting!(Grpc::new(RawCodec), self.max_message);
         match request.uri().path() {
-            PROPOSE_STREAM => {
-                Box::pin(async move { Ok(grpc.streaming(ProposeStream(service), request).await) })
-            }
-            WATCH => {
-                Box::pin(async move { Ok(grpc.server_streaming(Watch(service), request).await) })
-            }
+            PROPOSE_STREAM => Box::pin(async move { Ok(grpc.streaming(ProposeStream(service), request).await) }),
+            WATCH => Box::pin(async move { Ok(grpc.server_streaming(Watch(service), request).await) }),
             _ => self.others.call(request),
         }
     }

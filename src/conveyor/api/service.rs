@@ -14,20 +14,17 @@ use crate::node::handle::intake::Intake;
 use crate::node::{ProposeOptions, RaftNode};
 use crate::proto::router_server::Router;
 use crate::proto::{
-    self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest,
-    KeepAliveResponse, ListAnswer, OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest,
-    ProposeBatchResponse, ProposeOutcome, ProposeRequest, ProposeResponse, ProposeStreamRequest,
-    ProposeStreamResponse, ReadAnswer, ReadOptions, ReadRequest, StatePart, SummaryRequest,
-    SummaryResponse, WatchRequest, WatchResponse,
+    self, CloseSessionRequest, CloseSessionResponse, GetStateRequest, KeepAliveRequest, KeepAliveResponse, ListAnswer,
+    OpenSessionRequest, OpenSessionResponse, ProposeBatchRequest, ProposeBatchResponse, ProposeOutcome, ProposeRequest,
+    ProposeResponse, ProposeStreamRequest, ProposeStreamResponse, ReadAnswer, ReadOptions, ReadRequest, StatePart,
+    SummaryRequest, SummaryResponse, WatchRequest, WatchResponse,
 };
 use crate::router::RouterStateMachine;
 
 use super::audit;
 use super::long_lists::Lists;
 use super::pagination::{self, AppliedState, Page, PinnedStates};
-use super::propose::{
-    self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session,
-};
+use super::propose::{self, CommandError, MAX_BATCH, answer, awaits_local_apply, command, in_session};
 use super::propose_stream::ProposalStream;
 use super::reads::{self, List, Single};
 use crate::grpc::EdgeLimits;
@@ -139,10 +136,7 @@ impl RouterService {
     }
 
     /// Handles a call of `ProposeStream`.
-    pub(crate) fn proposals(
-        &self,
-        request: Request<Streaming<Bytes>>,
-    ) -> Result<Response<OutcomeMessages>, Status> {
+    pub(crate) fn proposals(&self, request: Request<Streaming<Bytes>>) -> Result<Response<OutcomeMessages>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         sessions::check_founding(&self.node, request.metadata())?;
         let proposer = Deadline::of(&request).proposer();
@@ -151,10 +145,7 @@ impl RouterService {
     }
 
     /// Handles a call of `Watch`.
-    pub(crate) async fn changes(
-        &self,
-        request: Request<Bytes>,
-    ) -> Result<Response<EncodedMessages>, Status> {
+    pub(crate) async fn changes(&self, request: Request<Bytes>) -> Result<Response<EncodedMessages>, Status> {
         self.watches.open(&self.node, request).await
     }
 
@@ -210,10 +201,7 @@ impl RouterService {
 }
 
 fn options(deadline: Deadline, forward: bool) -> ProposeOptions {
-    ProposeOptions {
-        deadline: Some(deadline.left()),
-        forward,
-    }
+    ProposeOptions { deadline: Some(deadline.left()), forward }
 }
 
 /// Methods of [`Router`] that `single` or `list` answers, as `async_trait` would write them.
@@ -234,10 +222,7 @@ macro_rules! reads {
 
 #[tonic::async_trait]
 impl Router for RouterService {
-    async fn propose(
-        &self,
-        request: Request<ProposeRequest>,
-    ) -> Result<Response<ProposeResponse>, Status> {
+    async fn propose(&self, request: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
         let role = self.roles.require(&request, Role::Writer)?;
         let deadline = Deadline::of(&request);
         if request.get_ref().session.is_some() {
@@ -253,9 +238,7 @@ impl Router for RouterService {
         let proposed = propose::propose_one(&self.intake, proposer, at, &command, options).await;
         let response = proposed.map_err(|error| self.failure(error, deadline));
         audit::settle(audit.as_deref_mut(), &response);
-        answer(response?)
-            .map(Response::new)
-            .map_err(|refusal| rejected(&refusal))
+        answer(response?).map(Response::new).map_err(|refusal| rejected(&refusal))
     }
 
     async fn propose_batch(
@@ -296,10 +279,7 @@ impl Router for RouterService {
         sessions::open(&self.node, request).await
     }
 
-    async fn keep_alive(
-        &self,
-        request: Request<KeepAliveRequest>,
-    ) -> Result<Response<KeepAliveResponse>, Status> {
+    async fn keep_alive(&self, request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
         self.roles.require(&request, Role::Writer)?;
         sessions::keep_alive(&self.node, request).await
     }
@@ -314,10 +294,7 @@ impl Router for RouterService {
 
     type GetStateStream = ReceiverStream<Result<StatePart, Status>>;
 
-    async fn get_state(
-        &self,
-        request: Request<GetStateRequest>,
-    ) -> Result<Response<Self::GetStateStream>, Status> {
+    async fn get_state(&self, request: Request<GetStateRequest>) -> Result<Response<Self::GetStateStream>, Status> {
         self.roles.require(&request, Role::Reader)?;
         let options = ReadOptions {
             at_least_index: request.get_ref().at_least_index,
@@ -343,16 +320,10 @@ impl Router for RouterService {
             });
             drop(permit);
         });
-        Ok(founding::response(
-            ReceiverStream::new(receive),
-            self.node.founding(),
-        ))
+        Ok(founding::response(ReceiverStream::new(receive), self.node.founding()))
     }
 
-    async fn summary(
-        &self,
-        request: Request<SummaryRequest>,
-    ) -> Result<Response<SummaryResponse>, Status> {
+    async fn summary(&self, request: Request<SummaryRequest>) -> Result<Response<SummaryResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
         let options = ReadOptions {
             at_least_index: request.get_ref().at_least_index,
@@ -360,10 +331,7 @@ impl Router for RouterService {
         };
         let wanted = Wanted::of(&request, Some(options));
         let state = wanted.read(&self.node).await?;
-        Ok(founding::response(
-            reads::summary(&state),
-            self.node.founding(),
-        ))
+        Ok(founding::response(reads::summary(&state), self.node.founding()))
     }
 
     type WatchStream = Empty<Result<WatchResponse, Status>>;

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::state::{Clock, GroupKey, Level2, Placed, PoolMember};
 use super::{
-    Assignment, EventTime, GroupState, Lease, Offset, PipelineState, Rejection, RouterState,
-    ServiceCheckpoint, ServiceState, SidecarState, Watermark,
+    Assignment, EventTime, GroupState, Lease, Offset, PipelineState, Rejection, RouterState, ServiceCheckpoint,
+    ServiceState, SidecarState, Watermark,
 };
 use crate::proto;
 use crate::proto::fields::FieldWriter;
@@ -277,8 +277,7 @@ impl RecordHasher {
         self.start(Section::Clock).int(clock.index).int(clock.term);
         self.int(clock.time_us).int(clock.leaderless_us);
         self.int(clock.rejections);
-        self.0
-            .extend_from_slice(&clock.rejection_digest.to_le_bytes());
+        self.0.extend_from_slice(&clock.rejection_digest.to_le_bytes());
         self.hash()
     }
 }
@@ -294,9 +293,7 @@ impl RecordHasher {
     }
 
     pub(crate) fn placement(&mut self, pipeline: &str, placed: &Placed) -> u128 {
-        self.start(Section::Placement)
-            .text(pipeline)
-            .int(placed.revision);
+        self.start(Section::Placement).text(pipeline).int(placed.revision);
         proto::Placement::from(&placed.placement).encode_raw(&mut self.0);
         self.hash()
     }
@@ -310,10 +307,7 @@ impl RecordHasher {
     }
 
     pub(crate) fn delivery_term(&mut self, sidecar: &str, term: u64) -> u128 {
-        self.start(Section::DeliveryTerm)
-            .text(sidecar)
-            .int(term)
-            .hash()
+        self.start(Section::DeliveryTerm).text(sidecar).int(term).hash()
     }
 
     pub(crate) fn delivery(&mut self, sidecar: &str, pipeline: &str, heartbeats: u8) -> u128 {
@@ -334,17 +328,11 @@ impl RecordHasher {
     }
 
     pub(crate) fn checkpoint_name(&mut self, service: &str, name: &str) -> u128 {
-        self.start(Section::CheckpointName)
-            .text(service)
-            .text(name)
-            .hash()
+        self.start(Section::CheckpointName).text(service).text(name).hash()
     }
 
     pub(crate) fn checkpoint_namespace(&mut self, service: &str, namespace: &str) -> u128 {
-        self.start(Section::CheckpointNamespace)
-            .text(service)
-            .text(namespace)
-            .hash()
+        self.start(Section::CheckpointNamespace).text(service).text(namespace).hash()
     }
 
     pub(crate) fn endpoint_holder(&mut self, address: &str, sidecar: &str) -> u128 {
@@ -353,9 +341,7 @@ impl RecordHasher {
     }
 
     pub(crate) fn retired(&mut self, bucket: u32, generation: u64) -> u128 {
-        self.start(Section::Retired)
-            .ints([bucket.into(), generation])
-            .hash()
+        self.start(Section::Retired).ints([bucket.into(), generation]).hash()
     }
 }
 
@@ -382,13 +368,7 @@ impl KeyDigest {
     pub(crate) fn watermark(self, value: &Watermark) -> u128 {
         let time = value.event_time;
         let EventTime { seconds, nanos } = time.unwrap_or_default();
-        self.value([
-            value.position,
-            time.is_some().into(),
-            seconds as u64,
-            nanos as u64,
-            value.revision,
-        ])
+        self.value([value.position, time.is_some().into(), seconds as u64, nanos as u64, value.revision])
     }
 
     pub(crate) fn lease(self, lease: &Lease) -> u128 {

@@ -10,8 +10,7 @@ use super::response::{CommandOutput, Outcome, RouterResponse};
 use super::state::RouterState;
 use super::{snapshot, watch};
 use crate::state_machine::{
-    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, ResponseKind, RestoreError,
-    StateMachine,
+    ApplyContext, Changes, CommandError, Frozen, RecordVisitor, ResponseKind, RestoreError, StateMachine,
 };
 use crate::types::Micros;
 
@@ -71,13 +70,7 @@ impl RouterStateMachine {
             clock.rejection_digest = clock.rejection_digest.wrapping_add(hash);
             Outcome::Rejected(rejection)
         });
-        RouterResponse {
-            index: context.index,
-            term: context.term,
-            time_ms,
-            duplicate: false,
-            outcome,
-        }
+        RouterResponse { index: context.index, term: context.term, time_ms, duplicate: false, outcome }
     }
 
     /// Whether everything that is derived from the records equals what they give from scratch.
@@ -125,9 +118,7 @@ impl StateMachine for RouterStateMachine {
         changes: &mut Changes,
     ) -> RouterResponse {
         let check = command.check();
-        self.apply_with(context, changes, |store| {
-            check.and_then(|()| store.apply(command))
-        })
+        self.apply_with(context, changes, |store| check.and_then(|()| store.apply(command)))
     }
 
     fn apply_payload(
@@ -141,9 +132,7 @@ impl StateMachine for RouterStateMachine {
             return Ok(self.apply_and_tell(context, command, changes));
         };
         let check = command.check();
-        Ok(self.apply_with(context, changes, |store| {
-            check.and_then(|()| store.apply_frequent(&command))
-        }))
+        Ok(self.apply_with(context, changes, |store| check.and_then(|()| store.apply_frequent(&command))))
     }
 
     fn scan(view: &RouterState, prefix: &str, after: Option<&str>, found: &mut RecordVisitor<'_>) {
@@ -177,10 +166,7 @@ impl StateMachine for RouterStateMachine {
     }
 
     fn count_records(view: &RouterState, section: &str) -> u64 {
-        let found = view
-            .sections()
-            .into_iter()
-            .find(|(name, ..)| *name == section);
+        let found = view.sections().into_iter().find(|(name, ..)| *name == section);
         found.map_or(0, |(_, count, _)| count as u64)
     }
 
@@ -206,9 +192,7 @@ impl StateMachine for RouterStateMachine {
 
     fn due(&self, time_us: Micros) -> Option<RouterCommand> {
         let clock = &self.state.clock;
-        let active_us = time_us
-            .max(clock.time_us)
-            .saturating_sub(clock.leaderless_us);
+        let active_us = time_us.max(clock.time_us).saturating_sub(clock.leaderless_us);
         let search = self.expiry_search.lock();
         let mut search = search.unwrap_or_else(PoisonError::into_inner);
         search.expire_command(&self.state, active_us)
@@ -237,9 +221,7 @@ impl StateMachine for RouterStateMachine {
         let (mut state, digest) = snapshot::read(reader)?;
         state.derive();
         if state.digest() != digest {
-            return Err(RestoreError::Invalid(
-                "its records do not give the digest that it states".into(),
-            ));
+            return Err(RestoreError::Invalid("its records do not give the digest that it states".into()));
         }
         let hash_indexes = HashIndexes::rebuild(&state).map_err(RestoreError::Invalid)?;
         self.expiry_search = Mutex::default();

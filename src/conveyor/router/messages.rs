@@ -97,16 +97,12 @@ fn by_pipeline(assignment: Assignment) -> (Id, Arc<Assignment>) {
 
 fn map_to_proto<K: Ord + Clone, T: ToProto<P>, P>(map: &BTreeMap<K, T>) -> BTreeMap<K, P> {
     let each = map.iter();
-    each.map(|(key, value)| (key.clone(), value.to_proto()))
-        .collect()
+    each.map(|(key, value)| (key.clone(), value.to_proto())).collect()
 }
 
-fn map_from_proto<K: Ord, T: FromProto<P>, P>(
-    map: BTreeMap<K, P>,
-) -> Result<BTreeMap<K, T>, String> {
+fn map_from_proto<K: Ord, T: FromProto<P>, P>(map: BTreeMap<K, P>) -> Result<BTreeMap<K, T>, String> {
     let each = map.into_iter();
-    each.map(|(key, value)| Ok((key, T::from_proto(value)?)))
-        .collect()
+    each.map(|(key, value)| Ok((key, T::from_proto(value)?))).collect()
 }
 
 impl<P, T: ToProto<P>> ToProto<Option<P>> for Option<T> {
@@ -287,11 +283,7 @@ impl From<Lease> for proto::Lease {
 
 impl From<proto::Lease> for Lease {
     fn from(lease: proto::Lease) -> Self {
-        Self {
-            lease_ms: lease.lease_ms,
-            last_heartbeat_ms: lease.last_heartbeat_ms,
-            renewed_us: lease.renewed_us,
-        }
+        Self { lease_ms: lease.lease_ms, last_heartbeat_ms: lease.last_heartbeat_ms, renewed_us: lease.renewed_us }
     }
 }
 
@@ -331,13 +323,7 @@ impl From<StageAssignment> for proto::StageAssignment {
     fn from(StageAssignment { stage_id, target }: StageAssignment) -> Self {
         let target = Some(match target {
             StageTarget::Local { endpoint } => Target::Local(Local { endpoint }),
-            StageTarget::Remote {
-                sidecar_id,
-                endpoint,
-            } => Target::Remote(Remote {
-                sidecar_id,
-                endpoint,
-            }),
+            StageTarget::Remote { sidecar_id, endpoint } => Target::Remote(Remote { sidecar_id, endpoint }),
         });
         let target = Some(proto::StageTarget { target });
         Self { stage_id, target }
@@ -349,13 +335,7 @@ impl From<proto::StageAssignment> for StageAssignment {
         let target = match target.and_then(|target| target.target) {
             None => StageTarget::default(),
             Some(Target::Local(Local { endpoint })) => StageTarget::Local { endpoint },
-            Some(Target::Remote(Remote {
-                sidecar_id,
-                endpoint,
-            })) => StageTarget::Remote {
-                sidecar_id,
-                endpoint,
-            },
+            Some(Target::Remote(Remote { sidecar_id, endpoint })) => StageTarget::Remote { sidecar_id, endpoint },
         };
         Self { stage_id, target }
     }

@@ -20,20 +20,17 @@ mod watch;
 
 pub use collections::{GrowOnlyMap, OrderedMap};
 pub use command::{
-    EventTime, LocalService, PlacedSource, PlacedStage, Placement, Replica, RouterCommand, Runner,
-    RunnerState, SourceWatermark, StageAssignment, StageTarget, Wait, limits,
+    EventTime, LocalService, PlacedSource, PlacedStage, Placement, Replica, RouterCommand, Runner, RunnerState,
+    SourceWatermark, StageAssignment, StageTarget, Wait, limits,
 };
 #[cfg(feature = "grpc")]
 pub(crate) use command::{FrequentCommand, encode_frequent};
 pub use machine::RouterStateMachine;
-pub use response::{
-    Behind, CommandOutput, Deregistered, Outcome, Rejection, RouterResponse, SidecarPipeline,
-};
+pub use response::{Behind, CommandOutput, Deregistered, Outcome, Rejection, RouterResponse, SidecarPipeline};
 pub use state::{
-    Assignment, Checkpoints, GlobalWatermark, GroupPartition, GroupState, Health, Id, Lease,
-    Location, LocationKey, Offset, PipelineCheckpoints, PipelineFilter, PipelineState, RouterState,
-    ServiceCheckpoint, ServiceFilter, ServiceState, SidecarFilter, SidecarService, SidecarState,
-    SourcePartition, Summary, Watermark,
+    Assignment, Checkpoints, GlobalWatermark, GroupPartition, GroupState, Health, Id, Lease, Location, LocationKey,
+    Offset, PipelineCheckpoints, PipelineFilter, PipelineState, RouterState, ServiceCheckpoint, ServiceFilter,
+    ServiceState, SidecarFilter, SidecarService, SidecarState, SourcePartition, Summary, Watermark,
 };
 #[cfg(feature = "conveyor")]
 pub(crate) use state::{

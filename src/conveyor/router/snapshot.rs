@@ -20,10 +20,7 @@ use prost::Message;
 use super::command::limits::{FEATURE_LEVEL, MAX_CHECKPOINT, MAX_COMMAND};
 use super::messages::FromProto;
 use super::state::{Clock, RouterState};
-use super::{
-    GroupState, GrowOnlyMap, Id, OrderedMap, PipelineState, ServiceCheckpoint, ServiceState,
-    SidecarState,
-};
+use super::{GroupState, GrowOnlyMap, Id, OrderedMap, PipelineState, ServiceCheckpoint, ServiceState, SidecarState};
 use crate::proto;
 use crate::proto::state_record::Record as Proto;
 use crate::state_machine::{Frozen, RestoreError};
@@ -78,11 +75,7 @@ struct ChunkWriter<'a> {
 impl<'a> ChunkWriter<'a> {
     fn new(out: &'a mut dyn Write) -> io::Result<Self> {
         out.write_all(&MAGIC)?;
-        Ok(Self {
-            out,
-            body: Vec::with_capacity(CHUNK),
-            all: crc32fast::Hasher::new(),
-        })
+        Ok(Self { out, body: Vec::with_capacity(CHUNK), all: crc32fast::Hasher::new() })
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
@@ -101,12 +94,7 @@ impl<'a> ChunkWriter<'a> {
         self.write(&message.encode_length_delimited_to_vec())
     }
 
-    fn section(
-        &mut self,
-        number: u8,
-        count: usize,
-        records: impl IntoIterator<Item = impl Message>,
-    ) -> io::Result<()> {
+    fn section(&mut self, number: u8, count: usize, records: impl IntoIterator<Item = impl Message>) -> io::Result<()> {
         self.write(&[number])?;
         self.write(&(count as u64).to_le_bytes())?;
         records.into_iter().try_for_each(|it| self.message(&it))
@@ -211,9 +199,7 @@ impl ChunkReader<'_> {
             }
         }
         if len > MAX_RECORD {
-            return Err(invalid(format!(
-                "a record of {len} bytes is over {MAX_RECORD}"
-            )));
+            return Err(invalid(format!("a record of {len} bytes is over {MAX_RECORD}")));
         }
         let mut bytes = Vec::new();
         while bytes.len() < len {
@@ -250,21 +236,10 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
     }
     if magic != MAGIC {
         let (version, own) = (magic[7], MAGIC[7]);
-        let what = if version > own {
-            "upgrade this node"
-        } else {
-            "only the release that wrote it does"
-        };
-        return Err(invalid(format!(
-            "it has format version {version}, and this release reads {own}: {what}"
-        )));
+        let what = if version > own { "upgrade this node" } else { "only the release that wrote it does" };
+        return Err(invalid(format!("it has format version {version}, and this release reads {own}: {what}")));
     }
-    let mut chunks = ChunkReader {
-        input,
-        body: Vec::new(),
-        at: 0,
-        all: crc32fast::Hasher::new(),
-    };
+    let mut chunks = ChunkReader { input, body: Vec::new(), at: 0, all: crc32fast::Hasher::new() };
     let mut state = RouterState::default();
     let digest = read_header(&mut state, chunks.message()?)?;
     let sections = state.sections().len();
@@ -289,10 +264,7 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
     Ok((state, digest))
 }
 
-fn read_header(
-    state: &mut RouterState,
-    header: proto::SnapshotHeader,
-) -> Result<u128, RestoreError> {
+fn read_header(state: &mut RouterState, header: proto::SnapshotHeader) -> Result<u128, RestoreError> {
     if !(1..=FEATURE_LEVEL).contains(&header.feature_level) {
         return Err(invalid(format!(
             "it has feature level {}, and this release reads up to {FEATURE_LEVEL}: upgrade this node",
@@ -377,11 +349,7 @@ fn add<T>(map: &mut OrderedMap<Id, Arc<T>>, id: Id, record: T) -> Result<(), Str
     Ok(())
 }
 
-fn add_value<K: Ord + Clone, V: Copy + Default>(
-    map: &mut GrowOnlyMap<K, V>,
-    key: K,
-    value: V,
-) -> Result<(), String> {
+fn add_value<K: Ord + Clone, V: Copy + Default>(map: &mut GrowOnlyMap<K, V>, key: K, value: V) -> Result<(), String> {
     ordered(map.iter(), &key)?;
     map.insert(key, value);
     Ok(())

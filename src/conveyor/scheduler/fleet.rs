@@ -43,10 +43,7 @@ pub(super) struct Match {
 
 impl Match {
     /// The match of a stage that only silent sidecars run.
-    pub(super) const NONE: Self = Self {
-        offers: Vec::new(),
-        worst: Standing::Fresh,
-    };
+    pub(super) const NONE: Self = Self { offers: Vec::new(), worst: Standing::Fresh };
 }
 
 #[derive(Debug, Default)]
@@ -106,11 +103,7 @@ impl Fleet {
 
     pub(super) fn add_load(&mut self, id: &Id, change: isize) {
         self.list(id, false);
-        let load = self
-            .loads
-            .remove(id)
-            .unwrap_or(0)
-            .saturating_add_signed(change);
+        let load = self.loads.remove(id).unwrap_or(0).saturating_add_signed(change);
         if load > 0 {
             self.loads.insert(id.clone(), load);
         }
@@ -123,10 +116,7 @@ impl Fleet {
         };
         for offer in member.offers.keys() {
             if is_listed {
-                self.ranks
-                    .entry(offer.clone())
-                    .or_default()
-                    .insert(rank.clone());
+                self.ranks.entry(offer.clone()).or_default().insert(rank.clone());
             } else if let Some(ranks) = self.ranks.get_mut(offer)
                 && ranks.remove(&rank)
                 && ranks.is_empty()
@@ -157,9 +147,7 @@ impl Fleet {
         let lists = found.offers.iter().filter_map(|it| self.ranks.get(it));
         let mut lists: Vec<_> = lists.map(|ranks| ranks.iter().peekable()).collect();
         let merged = std::iter::from_fn(move || {
-            let heads = lists
-                .iter_mut()
-                .filter_map(|list| Some((*list.peek()?, list)));
+            let heads = lists.iter_mut().filter_map(|list| Some((*list.peek()?, list)));
             heads.min_by_key(|(head, _)| *head)?.1.next()
         });
         merged.take_while(|rank| rank.standing <= found.worst)
@@ -167,10 +155,7 @@ impl Fleet {
 
     /// The local endpoint by which a sidecar runs a stage, if it is one of its candidates.
     pub(super) fn endpoint(&self, id: &str, found: &Match) -> Option<&Id> {
-        let member = self
-            .members
-            .get(id)
-            .filter(|it| it.standing <= found.worst)?;
+        let member = self.members.get(id).filter(|it| it.standing <= found.worst)?;
         found.offers.iter().find_map(|it| member.offers.get(it))
     }
 
@@ -183,11 +168,7 @@ impl Fleet {
     /// Returns the busiest fresh sidecar that ranks before `before` under a key, if another has two pipelines fewer.
     pub(super) fn overloaded(&self, offer: &Offer, before: Option<&Rank>) -> Option<Rank> {
         let ranks = self.ranks.get(offer)?;
-        let overdue = Rank {
-            standing: Standing::Overdue,
-            load: 0,
-            id: "".into(),
-        };
+        let overdue = Rank { standing: Standing::Overdue, load: 0, id: "".into() };
         let mut fresh = ranks.range(..before.unwrap_or(&overdue));
         let (idlest, busiest) = (fresh.next()?, fresh.next_back()?);
         (busiest.load >= idlest.load + 2).then(|| busiest.clone())
@@ -195,11 +176,6 @@ impl Fleet {
 
     /// The sum of the loads under a key.
     pub(super) fn load(&self, offer: &Offer) -> usize {
-        self.ranks
-            .get(offer)
-            .into_iter()
-            .flatten()
-            .map(|it| it.load)
-            .sum()
+        self.ranks.get(offer).into_iter().flatten().map(|it| it.load).sum()
     }
 }

@@ -40,10 +40,7 @@ pub(super) struct Groups {
 
 impl Groups {
     pub(super) fn new(assigns: bool) -> Self {
-        Self {
-            assigns,
-            ..Self::default()
-        }
+        Self { assigns, ..Self::default() }
     }
 
     pub(super) fn note_group(&mut self, state: &RouterState, id: Id, tick: u64) {
@@ -101,8 +98,7 @@ impl Groups {
         let revoking = state.level2.revocations.keys();
         let revoking = revoking.filter_map(|id| state.groups.get(id));
         let released = revoking.filter(|group| has_released(state, group));
-        self.dirty
-            .extend(released.map(|group| group.group_id.clone()));
+        self.dirty.extend(released.map(|group| group.group_id.clone()));
         // At feature level 2 a partition can be revoked only for another member, so a surplus stays.
         if state.level2.uses_level3 {
             for (id, ticks) in &mut self.surplus {
@@ -129,9 +125,7 @@ impl Groups {
         }
         for groups in std::mem::take(&mut self.due).chunks(MAX_EXPIRED) {
             // One that has got offsets meanwhile changes no record of a group, and would be named for ever.
-            groups
-                .iter()
-                .for_each(|id| _ = self.unused.remove(id.as_str()));
+            groups.iter().for_each(|id| _ = self.unused.remove(id.as_str()));
             let groups = groups.to_vec();
             commands.push(RouterCommand::DeleteUnusedGroups { groups });
         }
@@ -143,43 +137,25 @@ impl Groups {
         let members = group.members.keys().map(|it| state.service_namespace(it));
         let mut inside: BTreeSet<_> = members.chain([namespace_of(&group.group_id)]).collect();
         inside.insert("");
-        let asked = self
-            .asked
-            .get(&group.stage_id)
-            .into_iter()
-            .flat_map(|it| it.values().flatten());
-        let asked = asked
-            .map(|(namespace, count)| (inside.len() == 1 || inside.contains(&**namespace), *count));
+        let asked = self.asked.get(&group.stage_id).into_iter().flat_map(|it| it.values().flatten());
+        let asked = asked.map(|(namespace, count)| (inside.len() == 1 || inside.contains(&**namespace), *count));
         let asked = asked.max().map(|(_, count)| count);
         asked.unwrap_or(1).clamp(1, MAX_PARTITIONS as u32)
     }
 
     /// The command that spreads the partitions of a group, if there is anything to move.
-    fn assign(
-        &mut self,
-        state: &RouterState,
-        group: &GroupState,
-        surplus_ticks: u64,
-    ) -> Option<RouterCommand> {
+    fn assign(&mut self, state: &RouterState, group: &GroupState, surplus_ticks: u64) -> Option<RouterCommand> {
         let id = &group.group_id;
         let parallelism = self.parallelism(state, group);
         let owned = || group.owners.keys().copied().max().unwrap_or(0);
         let highest = self.highest.entry(id.clone()).or_insert_with(owned);
         *highest = (*highest).max(parallelism - 1);
         let highest = *highest;
-        let known = state
-            .group_offsets(id, None)
-            .map(|(_, partition, _)| partition);
+        let known = state.group_offsets(id, None).map(|(_, partition, _)| partition);
         let mut partitions: BTreeSet<u32> = (0..parallelism).chain(known).collect();
-        let revoked = state
-            .level2
-            .revocations
-            .get(id)
-            .filter(|_| state.level2.uses_level3);
+        let revoked = state.level2.revocations.get(id).filter(|_| state.level2.uses_level3);
         let mut surplus: Vec<u32> = group.owners.keys().copied().collect();
-        surplus.retain(|it| {
-            !partitions.contains(it) && revoked.is_none_or(|all| !all.contains_key(it))
-        });
+        surplus.retain(|it| !partitions.contains(it) && revoked.is_none_or(|all| !all.contains_key(it)));
         if !surplus.is_empty() {
             self.surplus.insert(id.clone(), surplus_ticks);
             let due_after = |it: u32| if it > highest { FIRST_OFFSET_TICKS } else { 1 };
@@ -199,26 +175,14 @@ fn has_released(state: &RouterState, group: &GroupState) -> bool {
 }
 
 /// The command that spreads these partitions over the members of a group.
-pub(crate) fn spread_command(
-    state: &RouterState,
-    group: &GroupState,
-    partitions: &BTreeSet<u32>,
-) -> RouterCommand {
+pub(crate) fn spread_command(state: &RouterState, group: &GroupState, partitions: &BTreeSet<u32>) -> RouterCommand {
     let revoked = state.level2.revocations.get(&group.group_id);
     let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
     let (group_id, generation) = ((&group.group_id).into(), group.generation + 1);
     let assignments = spread(group, partitions, is_revoked);
     if state.level2.uses_level3 {
-        RouterCommand::MovePartitions {
-            group_id,
-            assignments,
-            generation,
-        }
+        RouterCommand::MovePartitions { group_id, assignments, generation }
     } else {
-        RouterCommand::SpreadPartitions {
-            group_id,
-            assignments,
-            generation,
-        }
+        RouterCommand::SpreadPartitions { group_id, assignments, generation }
     }
 }

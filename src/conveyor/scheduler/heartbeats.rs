@@ -49,10 +49,7 @@ pub(super) struct Heartbeats {
 
 impl Heartbeats {
     pub(super) fn new(lost_us: Micros) -> Self {
-        Self {
-            lost_us,
-            ..Self::default()
-        }
+        Self { lost_us, ..Self::default() }
     }
 
     /// Records a sidecar's present state. One that is gone counts as lost, and is forgotten.
@@ -61,10 +58,7 @@ impl Heartbeats {
         let Some(sidecar) = state.sidecars.get(id) else {
             return Heard::Lost;
         };
-        let (heard, at_us) = (
-            Heard::of(state, sidecar, self.lost_us),
-            sidecar.lease.renewed_us,
-        );
+        let (heard, at_us) = (Heard::of(state, sidecar, self.lost_us), sidecar.lease.renewed_us);
         if heard != Heard::Lately {
             let is_long = is_long_lost(state, sidecar, self.lost_us);
             self.silent.insert(id.clone(), (heard, is_long));
@@ -108,13 +102,8 @@ impl Heartbeats {
 
     /// The active time before which no sidecar becomes overdue or lost.
     pub(super) fn next_loss(&self) -> Option<Micros> {
-        let overdue = self
-            .queue
-            .first()
-            .map(|(at_us, _)| at_us.saturating_add(overdue_us(self.lost_us)));
-        let lost = self
-            .longest_overdue
-            .map(|at_us| at_us.saturating_add(self.lost_us));
+        let overdue = self.queue.first().map(|(at_us, _)| at_us.saturating_add(overdue_us(self.lost_us)));
+        let lost = self.longest_overdue.map(|at_us| at_us.saturating_add(self.lost_us));
         overdue.into_iter().chain(lost).min()
     }
 

@@ -26,14 +26,7 @@ impl<'a> Known<'a> {
             Some(placed) => (Cow::Borrowed(&placed.placement), placed.revision),
             None => (Cow::Owned(adopted(state, pipeline)), 0),
         };
-        Self {
-            state,
-            pipeline,
-            placement,
-            revision,
-            settled: Vec::new(),
-            has_one_version: false,
-        }
+        Self { state, pipeline, placement, revision, settled: Vec::new(), has_one_version: false }
     }
 
     /// Whether a sidecar has received the last change of its table.
@@ -58,10 +51,7 @@ impl<'a> Known<'a> {
                 && !self.conflicts(&it.sidecar_id, entry, stages)
         });
         let rank = |it: &Runner| {
-            let heartbeats = self
-                .state
-                .level2
-                .heartbeats_since(&it.sidecar_id, self.pipeline);
+            let heartbeats = self.state.level2.heartbeats_since(&it.sidecar_id, self.pipeline);
             (heartbeats == Some(0), !it.state.is_routed())
         };
         let best = silent.clone().map(rank).min();
@@ -74,20 +64,13 @@ impl<'a> Known<'a> {
         let sources = self.placement.sources.iter();
         let sources = sources.filter(|it| stages.iter().all(|stage| it.stages.contains(stage)));
         let pools = sources.filter_map(|it| self.state.level2.pools.get(&it.pool_id));
-        pools
-            .flat_map(|it| it.keys())
-            .any(|id| fleet.silent(id).is_some())
+        pools.flat_map(|it| it.keys()).any(|id| fleet.silent(id).is_some())
     }
 
     /// Whether a silent sidecar runs a stage.
     pub(super) fn has_silent(&self, fleet: &Fleet, stage: &Id) -> bool {
-        let mut routed = self
-            .placement
-            .runners
-            .iter()
-            .filter(|it| it.state.is_routed());
-        routed.any(|it| it.stages.contains(stage) && fleet.is_only_silent(it))
-            || self.has_silent_entry(fleet, &[stage])
+        let mut routed = self.placement.runners.iter().filter(|it| it.state.is_routed());
+        routed.any(|it| it.stages.contains(stage) && fleet.is_only_silent(it)) || self.has_silent_entry(fleet, &[stage])
     }
 
     /// The number of members of the largest pool, silent ones included.
@@ -113,9 +96,7 @@ impl<'a> Known<'a> {
         predecessors(&self.placement, sidecar).find(|other| {
             let differs = entry || other.stages != stages;
             let own = self.placement.runner(id);
-            if own.is_some_and(|it| {
-                it.state != RunnerState::Revoked && it.endpoint == sidecar.endpoint
-            }) {
+            if own.is_some_and(|it| it.state != RunnerState::Revoked && it.endpoint == sidecar.endpoint) {
                 // Two sidecars that an earlier release let share an address must not revoke each other in turns.
                 differs && other.state == RunnerState::Revoked
             } else {
@@ -128,11 +109,7 @@ impl<'a> Known<'a> {
 /// The assignments of a pipeline without a placement, as runners that are to lose them. They stem from feature level 1
 /// or from another program, so routes may lead to any of these sidecars, unless none has a route.
 fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
-    let holders = || {
-        state
-            .sidecars_of(pipeline)
-            .filter_map(|id| state.sidecars.get(id))
-    };
+    let holders = || state.sidecars_of(pipeline).filter_map(|id| state.sidecars.get(id));
     let tables = holders().filter_map(|it| it.assignments.get(pipeline));
     let mut routes = tables.flat_map(|table| &table.stages);
     let entry = routes.all(|it| matches!(it.target, StageTarget::Local { .. }));
@@ -144,10 +121,7 @@ fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
         stages: Vec::new(),
         local_endpoints: Vec::new(),
     });
-    Placement {
-        runners: runners.collect(),
-        ..Placement::default()
-    }
+    Placement { runners: runners.collect(), ..Placement::default() }
 }
 
 /// Whether a placement has an entry, and a sidecar for every stage behind it.
@@ -156,13 +130,10 @@ pub(super) fn takes_records(state: &RouterState, placement: &Placement) -> bool 
     let sources = || placement.sources.iter();
     let has_members = sources().any(|it| state.level2.pools.contains_key(&it.pool_id));
     let is_run = |stage: &Id| {
-        let mut parts = sources()
-            .map(|it| &it.stages)
-            .chain(routed().map(|it| &it.stages));
+        let mut parts = sources().map(|it| &it.stages).chain(routed().map(|it| &it.stages));
         parts.any(|stages| stages.contains(stage))
     };
-    (has_members || routed().any(|it| it.entry))
-        && placement.stages.iter().all(|it| is_run(&it.stage_id))
+    (has_members || routed().any(|it| it.entry)) && placement.stages.iter().all(|it| is_run(&it.stage_id))
 }
 
 /// The version of a pipeline that takes records; 0 if none does.

@@ -49,11 +49,7 @@ pub(super) fn wait(stage: &PlacedStage, reason: String) -> Wait {
 
 impl<'a> Layout<'a> {
     /// Chooses sidecars for all stages, or says which have none.
-    pub(super) fn choose(
-        fleet: &'a Fleet,
-        known: &'a Known<'a>,
-        stages: &'a [PlacedStage],
-    ) -> Result<Self, Vec<Wait>> {
+    pub(super) fn choose(fleet: &'a Fleet, known: &'a Known<'a>, stages: &'a [PlacedStage]) -> Result<Self, Vec<Wait>> {
         let namespace = namespace_of(known.pipeline);
         let needs: Vec<_> = stages.iter().map(|it| Need::new(it, namespace)).collect();
         let (mut matches, mut waits) = (Vec::new(), Vec::new());
@@ -61,9 +57,7 @@ impl<'a> Layout<'a> {
         for (stage, need) in stages.iter().zip(&needs) {
             match fleet.find(need) {
                 Some(found) => matches.push(found),
-                None if is_placed && known.has_silent(fleet, &stage.stage_id) => {
-                    matches.push(Match::NONE)
-                }
+                None if is_placed && known.has_silent(fleet, &stage.stage_id) => matches.push(Match::NONE),
                 None => waits.push(wait(stage, looked_for(stage, namespace))),
             }
         }
@@ -84,8 +78,7 @@ impl<'a> Layout<'a> {
             is_placed,
         };
         layout.cut().map_err(|stage| {
-            let reason =
-                "a sidecar of its own: those that offer it run stages which get other records";
+            let reason = "a sidecar of its own: those that offer it run stages which get other records";
             vec![wait(&stages[stage], reason.to_owned())]
         })?;
         layout.add_replicas();
@@ -104,9 +97,7 @@ impl<'a> Layout<'a> {
             let stages = entry.and_then(|it| self.positions(it, &left));
             let stages = stages.filter(|stages| stages[0] == 0);
             if !stages.is_some_and(|stages| self.add_part(true, stages, &mut left)) {
-                self.add_part(true, vec![0], &mut left)
-                    .then_some(())
-                    .ok_or(0_usize)?;
+                self.add_part(true, vec![0], &mut left).then_some(()).ok_or(0_usize)?;
             }
         }
         for runner in earlier.iter().filter(|runner| !runner.entry) {
@@ -129,11 +120,7 @@ impl<'a> Layout<'a> {
 
     /// The stages of a runner, if they are all `left` and get the same records.
     fn positions(&self, runner: &Runner, left: &BTreeSet<usize>) -> Option<Vec<usize>> {
-        let position = |id: &Id| {
-            left.iter()
-                .copied()
-                .find(|it| self.stages[*it].stage_id == *id)
-        };
+        let position = |id: &Id| left.iter().copied().find(|it| self.stages[*it].stage_id == *id);
         let mut stages: Vec<usize> = runner.stages.iter().map(position).collect::<Option<_>>()?;
         stages.sort_unstable();
         let first = *stages.first()?;
@@ -142,12 +129,7 @@ impl<'a> Layout<'a> {
     }
 
     fn add_part(&mut self, entry: bool, stages: Vec<usize>, left: &mut BTreeSet<usize>) -> bool {
-        let mut part = Part {
-            entry,
-            stages,
-            sidecars: Vec::new(),
-            rests: false,
-        };
+        let mut part = Part { entry, stages, sidecars: Vec::new(), rests: false };
         let holder = self.holders(&part).into_iter().next();
         // A pod that is replaced says no goodbye, so a missed heartbeat is the first sign of it.
         let is_overdue = |it: &Rank| !entry && it.standing == Standing::Overdue;
@@ -158,8 +140,7 @@ impl<'a> Layout<'a> {
         let has_live = match &found {
             Some(sidecar) => is_heard(sidecar),
             // Live sidecars may take the stages in other parts.
-            None => (part.stages.iter())
-                .all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
+            None => (part.stages.iter()).all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
         };
         if !has_live && self.rest(entry, &part.stages, left) {
             return true;
@@ -177,9 +158,7 @@ impl<'a> Layout<'a> {
 
     /// Leaves stages with the silent sidecars that run them, if there are any.
     fn rest(&mut self, entry: bool, stages: &[usize], left: &mut BTreeSet<usize>) -> bool {
-        let mut sidecars = self
-            .known
-            .silent_runners(self.fleet, entry, &self.ids(stages));
+        let mut sidecars = self.known.silent_runners(self.fleet, entry, &self.ids(stages));
         sidecars.retain(|id| !self.used.contains(id) && !self.is_source(id));
         if !self.is_placed || sidecars.is_empty() {
             return false;
@@ -187,12 +166,7 @@ impl<'a> Layout<'a> {
         self.is_short = true;
         left.retain(|stage| !stages.contains(stage));
         self.used.extend(sidecars.iter().cloned());
-        self.parts.push(Part {
-            entry,
-            stages: stages.to_vec(),
-            sidecars,
-            rests: true,
-        });
+        self.parts.push(Part { entry, stages: stages.to_vec(), sidecars, rests: true });
         true
     }
 
@@ -203,9 +177,7 @@ impl<'a> Layout<'a> {
                 && self.can_run(&part.sidecars[0], stage)
                 && self.stages[part.stages[0]].fed_by == self.stages[stage].fed_by
         });
-        found
-            .inspect(|nth| self.add_stage(first + nth, stage))
-            .is_some()
+        found.inspect(|nth| self.add_stage(first + nth, stage)).is_some()
     }
 
     fn add_stage(&mut self, part: usize, stage: usize) {
@@ -220,8 +192,7 @@ impl<'a> Layout<'a> {
             return can.then(|| self.add_stage(0, stage)).is_some();
         }
         let fed_by = &self.stages[stage].fed_by;
-        let feeds =
-            |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
+        let feeds = |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
         let can = self.sources.iter().filter(|own| feeds(own)).all(|own| {
             let mut replicas = self.replicas(own).peekable();
             let both = [own[0], stage].map(|it| &self.stages[it].stage_id);
@@ -236,19 +207,14 @@ impl<'a> Layout<'a> {
             // A sidecar of its own for this stage would let the other replicas take records too.
             self.is_short |= !by_all;
             let sources = self.sources.iter_mut();
-            sources
-                .filter(|own| feeds(own))
-                .for_each(|own| own.push(stage));
+            sources.filter(|own| feeds(own)).for_each(|own| own.push(stage));
         }
         can
     }
 
     /// The replicas of a source that can run all of these stages, the first of which is the source.
     fn replicas<'s>(&'s self, own: &'s [usize]) -> impl Iterator<Item = &'s Id> {
-        let all = self
-            .fleet
-            .candidates(&self.matches[own[0]])
-            .map(|it| &it.id);
+        let all = self.fleet.candidates(&self.matches[own[0]]).map(|it| &it.id);
         all.filter(|id| own[1..].iter().all(|stage| self.can_run(id, *stage)))
     }
 
@@ -260,30 +226,17 @@ impl<'a> Layout<'a> {
                 continue;
             }
             let stages = self.parts[nth].stages.iter();
-            let most = stages
-                .map(|it| self.stages[*it].replicas)
-                .max()
-                .unwrap_or(1);
-            let counts = self
-                .sources
-                .iter()
-                .map(|own| self.replicas(own).take(most as usize).count());
+            let most = stages.map(|it| self.stages[*it].replicas).max().unwrap_or(1);
+            let counts = self.sources.iter().map(|own| self.replicas(own).take(most as usize).count());
             let mut holders = self.holders(&self.parts[nth]);
             if self.fleet.is_heard(&self.parts[nth].sidecars[0]) {
                 holders.retain(|it| self.fleet.is_heard(&it.id));
             }
-            let kept = self
-                .known
-                .entries()
-                .min(most as usize)
-                .min(1 + holders.len());
+            let kept = self.known.entries().min(most as usize).min(1 + holders.len());
             let wanted = counts.max().map_or(1, |live| live.max(kept));
             let mut holders = holders.into_iter();
             while self.parts[nth].sidecars.len() < wanted {
-                let Some(next) = holders
-                    .next()
-                    .or_else(|| self.idlest(&self.parts[nth], usize::MAX))
-                else {
+                let Some(next) = holders.next().or_else(|| self.idlest(&self.parts[nth], usize::MAX)) else {
                     self.is_short = true;
                     break;
                 };
@@ -295,11 +248,7 @@ impl<'a> Layout<'a> {
 
     /// Moves a sidecar's part to one that has at least two pipelines less, if there is one.
     pub(super) fn relieve(&mut self, from: &Rank) -> bool {
-        let Some(nth) = self
-            .parts
-            .iter()
-            .position(|it| it.sidecars.contains(&from.id))
-        else {
+        let Some(nth) = self.parts.iter().position(|it| it.sidecars.contains(&from.id)) else {
             return false;
         };
         let Some(to) = self.idlest(&self.parts[nth], from.load - 2) else {
@@ -322,18 +271,12 @@ impl<'a> Layout<'a> {
 
     fn fits(&self, sidecar: &Id, part: &Part) -> bool {
         !self.used.contains(sidecar)
-            && part
-                .stages
-                .iter()
-                .all(|stage| self.can_run(sidecar, *stage))
+            && part.stages.iter().all(|stage| self.can_run(sidecar, *stage))
             && !self.is_source(sidecar)
     }
 
     fn ids(&self, stages: &[usize]) -> Vec<Id> {
-        stages
-            .iter()
-            .map(|it| self.stages[*it].stage_id.clone())
-            .collect()
+        stages.iter().map(|it| self.stages[*it].stage_id.clone()).collect()
     }
 
     /// The runners in one of these states that could run a part without a pause, by their rank.
@@ -341,13 +284,9 @@ impl<'a> Layout<'a> {
         let stages = self.ids(&part.stages);
         let runners = self.known.placement.runners.iter().filter(|runner| {
             let id = &runner.sidecar_id;
-            states.contains(&runner.state)
-                && !self.known.conflicts(id, part.entry, &stages)
-                && self.fits(id, part)
+            states.contains(&runner.state) && !self.known.conflicts(id, part.entry, &stages) && self.fits(id, part)
         });
-        let mut ranks: Vec<_> = runners
-            .filter_map(|it| self.fleet.rank(&it.sidecar_id))
-            .collect();
+        let mut ranks: Vec<_> = runners.filter_map(|it| self.fleet.rank(&it.sidecar_id)).collect();
         ranks.sort_unstable();
         ranks
     }
@@ -367,21 +306,15 @@ impl<'a> Layout<'a> {
         let former = self.runners(part, &RunnerState::ALL);
         let free = fitting().find(|it| !self.known.conflicts(&it.id, part.entry, &stages));
         let choices = [former.first(), free, fitting().next()];
-        choices
-            .into_iter()
-            .flatten()
-            .min_by_key(|it| it.standing)
-            .cloned()
+        choices.into_iter().flatten().min_by_key(|it| it.standing).cloned()
     }
 
     /// The fresh sidecar with the least load, at most `load`, that could run a part without a pause.
     fn idlest(&self, part: &Part, load: usize) -> Option<Rank> {
         let stages = self.ids(&part.stages);
         let candidates = self.fleet.candidates(&self.matches[part.stages[0]]);
-        let mut idle =
-            candidates.take_while(|it| it.standing == Standing::Fresh && it.load <= load);
-        let is_free =
-            |id: &Id| self.fits(id, part) && !self.known.conflicts(id, part.entry, &stages);
+        let mut idle = candidates.take_while(|it| it.standing == Standing::Fresh && it.load <= load);
+        let is_free = |id: &Id| self.fits(id, part) && !self.known.conflicts(id, part.entry, &stages);
         idle.find(|it| is_free(&it.id)).cloned()
     }
 
@@ -390,13 +323,9 @@ impl<'a> Layout<'a> {
         let runners = self.parts.iter().flat_map(|part| {
             part.sidecars.iter().filter_map(|id| {
                 if part.rests {
-                    return Some(Runner {
-                        state: RunnerState::Active,
-                        ..self.known.placement.runner(id)?.clone()
-                    });
+                    return Some(Runner { state: RunnerState::Active, ..self.known.placement.runner(id)?.clone() });
                 }
-                let endpoint =
-                    |stage: &usize| self.fleet.endpoint(id, &self.matches[*stage]).cloned();
+                let endpoint = |stage: &usize| self.fleet.endpoint(id, &self.matches[*stage]).cloned();
                 Some(Runner {
                     sidecar_id: id.clone(),
                     endpoint: self.fleet.member(id)?.endpoint.clone(),
@@ -407,10 +336,7 @@ impl<'a> Layout<'a> {
                 })
             })
         });
-        let source = |own: &Vec<usize>| PlacedSource {
-            pool_id: self.pool_id(own),
-            stages: self.ids(own),
-        };
+        let source = |own: &Vec<usize>| PlacedSource { pool_id: self.pool_id(own), stages: self.ids(own) };
         // A sidecar with several sources has one table for all of them, so such sidecars form a pool of their own.
         let mut all = self.sources.concat();
         all.sort_unstable_by_key(|stage| (!self.stages[*stage].is_source(), *stage));
@@ -429,11 +355,7 @@ impl<'a> Layout<'a> {
     fn pool_id(&self, own: &[usize]) -> Id {
         let mut key = namespace_of(self.known.pipeline).to_owned();
         let sources = self.sources.iter().map(|it| &it[0]);
-        for (mark, stage) in own
-            .iter()
-            .map(|it| ("\0", it))
-            .chain(sources.map(|it| ("\n", it)))
-        {
+        for (mark, stage) in own.iter().map(|it| ("\0", it)).chain(sources.map(|it| ("\n", it))) {
             let stage = &self.stages[*stage];
             key.extend([mark, &stage.service, mark, &stage.service_type]);
         }

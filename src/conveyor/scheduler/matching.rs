@@ -30,19 +30,11 @@ pub(super) struct Offer {
 
 impl Offer {
     fn new(rule: Rule, name: &Id, service_type: Option<&Id>) -> Self {
-        Self {
-            rule,
-            name: name.clone(),
-            service_type: service_type.cloned(),
-            namespace: None,
-        }
+        Self { rule, name: name.clone(), service_type: service_type.cloned(), namespace: None }
     }
 
     fn within(&self, namespace: Id) -> Self {
-        Self {
-            namespace: Some(namespace),
-            ..self.clone()
-        }
+        Self { namespace: Some(namespace), ..self.clone() }
     }
 }
 
@@ -56,20 +48,12 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
     };
     let (services, pod) = (&sidecar.services, &*sidecar.pod_name);
     let names = workloads(pod).map(|it| (Rule::Workload, Id::from(it)));
-    let names: Vec<_> = names
-        .chain(cut_pod(pod).map(|it| (Rule::CutWorkload, it.into())))
-        .collect();
+    let names: Vec<_> = names.chain(cut_pod(pod).map(|it| (Rule::CutWorkload, it.into()))).collect();
     for service in services.iter().filter(|it| it.health != Health::Unhealthy) {
         let (kind, endpoint) = (&service.service_type, &service.local_endpoint);
-        add(
-            Offer::new(Rule::Offered, &service.service_name, None),
-            endpoint,
-        );
+        add(Offer::new(Rule::Offered, &service.service_name, None), endpoint);
         // The pod's name says nothing about which of several services is meant.
-        let alike = services
-            .iter()
-            .filter(|it| it.service_type == *kind)
-            .count();
+        let alike = services.iter().filter(|it| it.service_type == *kind).count();
         for (rule, name) in &names {
             if alike == 1 {
                 add(Offer::new(*rule, name, Some(kind)), endpoint);
@@ -87,10 +71,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
     let bound = bound.filter_map(|id| state.services.get(id));
     let registered = state.list_services(&filter).chain(bound);
     for service in registered.filter(|it| it.health != Health::Unhealthy) {
-        add(
-            Offer::new(Rule::Registered, &service.service_name, None),
-            &service.endpoint,
-        );
+        add(Offer::new(Rule::Registered, &service.service_name, None), &service.endpoint);
     }
     offers
 }
@@ -104,23 +85,16 @@ impl Need {
     pub(super) fn new(stage: &PlacedStage, namespace: &str) -> Self {
         let selector = Selector::parse(&stage.service);
         let scopes = selector.scopes(namespace).into_iter();
-        let mut scopes: Vec<_> = scopes
-            .map(|(name, it)| (Id::from(name), (!it.is_empty()).then(|| Id::from(it))))
-            .collect();
+        let mut scopes: Vec<_> =
+            scopes.map(|(name, it)| (Id::from(name), (!it.is_empty()).then(|| Id::from(it)))).collect();
         if !namespace.is_empty() {
             scopes.push((selector.name.into(), Some("".into())));
         }
         // Any rule in the pipeline's own namespace comes before those in a kept one.
-        let kept = selector
-            .kept_scopes()
-            .map(|(name, it)| (name.into(), Some(it.into())));
+        let kept = selector.kept_scopes().map(|(name, it)| (name.into(), Some(it.into())));
         let kind = Some(&stage.service_type).filter(|it| !it.is_empty());
-        let rules = [
-            (Rule::Offered, None),
-            (Rule::Registered, None),
-            (Rule::Workload, kind),
-            (Rule::CutWorkload, kind),
-        ];
+        let rules =
+            [(Rule::Offered, None), (Rule::Registered, None), (Rule::Workload, kind), (Rule::CutWorkload, kind)];
         let tiers = [scopes, kept.collect()].into_iter().flat_map(|scopes| {
             rules.map(|(rule, kind)| {
                 let offers = scopes.iter().filter_map(|(name, namespace)| {
@@ -128,10 +102,7 @@ impl Need {
                         Rule::CutWorkload => &Id::from(cut_workload(name)?),
                         _ => name,
                     };
-                    Some(Offer {
-                        namespace: namespace.clone(),
-                        ..Offer::new(rule, name, kind)
-                    })
+                    Some(Offer { namespace: namespace.clone(), ..Offer::new(rule, name, kind) })
                 });
                 Vec::from_iter(offers)
             })
@@ -148,21 +119,10 @@ impl Need {
 pub(super) fn looked_for(stage: &PlacedStage, namespace: &str) -> String {
     let selector = Selector::parse(&stage.service);
     let (name, namespace) = selector.target(namespace);
-    let kept: String = selector
-        .kept
-        .iter()
-        .map(|it| format!(" or {it:?}"))
-        .collect();
-    let service = if stage.service_type.is_empty() {
-        "a single service".to_owned()
-    } else {
-        format!("a {}", stage.service_type)
-    };
-    let place = if namespace.is_empty() {
-        String::new()
-    } else {
-        format!(" in the namespace {namespace:?}{kept}")
-    };
+    let kept: String = selector.kept.iter().map(|it| format!(" or {it:?}")).collect();
+    let service =
+        if stage.service_type.is_empty() { "a single service".to_owned() } else { format!("a {}", stage.service_type) };
+    let place = if namespace.is_empty() { String::new() } else { format!(" in the namespace {namespace:?}{kept}") };
     format!(
         "a live sidecar with a healthy service {name:?}, offered or registered, or with {service} in a pod of the \
          workload {name:?}{place}"

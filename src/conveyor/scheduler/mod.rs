@@ -23,9 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::description::{self, SIDECAR_LABEL, namespace_of};
-use crate::router::{
-    Id, PlacedStage, Placement, RouterCommand, RouterState, RunnerState, StateKey,
-};
+use crate::router::{Id, PlacedStage, Placement, RouterCommand, RouterState, RunnerState, StateKey};
 use crate::types::Micros;
 use fleet::{Fleet, Member, Rank, Standing};
 use groups::Groups;
@@ -93,10 +91,7 @@ struct Pipeline {
 impl Pipeline {
     /// A runner that records do not pass may belong to another version, if there was one since it last had none such.
     fn note_versions(&mut self, placement: &Placement) {
-        let is_wanted = self
-            .wanted
-            .as_ref()
-            .is_some_and(|it| it.0 == placement.version);
+        let is_wanted = self.wanted.as_ref().is_some_and(|it| it.0 == placement.version);
         let is_steady = placement.runners.iter().all(|it| it.state.is_routed());
         self.has_one_version = is_wanted && (self.has_one_version || is_steady);
     }
@@ -160,9 +155,7 @@ impl Scheduler {
                 }
                 Some(StateKey::Service(id)) => self.note_service(state, Id::from(&*id)),
                 Some(StateKey::Pipeline(id)) => self.note_pipeline(state, &Id::from(&*id)),
-                Some(StateKey::Group(id)) => {
-                    self.groups.note_group(state, Id::from(&*id), self.ticks)
-                }
+                Some(StateKey::Group(id)) => self.groups.note_group(state, Id::from(&*id), self.ticks),
                 _ => {}
             }
         }
@@ -207,8 +200,9 @@ impl Scheduler {
                 _ = self.settling.insert(pipeline_id.into())
             }
             RouterCommand::UpdatePool { pool_id, .. } => self.pools.failed(pool_id.into()),
-            RouterCommand::SpreadPartitions { group_id, .. }
-            | RouterCommand::MovePartitions { group_id, .. } => self.groups.failed(group_id.into()),
+            RouterCommand::SpreadPartitions { group_id, .. } | RouterCommand::MovePartitions { group_id, .. } => {
+                self.groups.failed(group_id.into())
+            }
             RouterCommand::DeleteUnusedGroups { groups } => {
                 for id in groups {
                     self.groups.note_group(state, id.into(), self.ticks);
@@ -221,8 +215,7 @@ impl Scheduler {
     /// Adds the next pipeline that has changed to a plan. Returns whether there was one.
     pub(super) fn consider(&mut self, state: &RouterState, plan: &mut Plan) -> bool {
         let next = self.dirty.pop_first();
-        next.inspect(|id| self.place_pipeline(state, id, None, plan))
-            .is_some()
+        next.inspect(|id| self.place_pipeline(state, id, None, plan)).is_some()
     }
 
     /// Completes a plan with all commands that the changes since the last one call for.
@@ -240,8 +233,7 @@ impl Scheduler {
             if let RouterCommand::UpdatePool { pool_id, left, .. } = command
                 && !left.is_empty()
             {
-                self.settling
-                    .extend(state.level2.indexes.pool_users.of(pool_id).cloned());
+                self.settling.extend(state.level2.indexes.pool_users.of(pool_id).cloned());
             }
         }
         plan.commands.splice(..0, used);
@@ -288,14 +280,11 @@ impl Scheduler {
         }
         let offers = old.into_iter().chain(&new).flat_map(|it| it.offers.keys());
         let offers = offers.filter(|it| self.users.contains_key(it));
-        let offers: BTreeMap<_, _> = offers
-            .map(|it| (it.clone(), self.fleet.supply(it)))
-            .collect();
+        let offers: BTreeMap<_, _> = offers.map(|it| (it.clone(), self.fleet.supply(it))).collect();
         self.fleet.set(id, new);
         for (offer, supply) in offers {
             let users = &self.users[&offer];
-            let woken =
-                [&users.eager, &users.all][usize::from(self.fleet.supply(&offer) != supply)];
+            let woken = [&users.eager, &users.all][usize::from(self.fleet.supply(&offer) != supply)];
             self.dirty.extend(woken.iter().cloned());
             self.pools.note_sidecar(id, &offer);
             self.uneven.insert(offer);
@@ -321,9 +310,7 @@ impl Scheduler {
     fn note_service(&mut self, state: &RouterState, id: Id) {
         let sidecar = state.services.get(&id).and_then(|service| {
             let labelled = service.labels.get(SIDECAR_LABEL);
-            labelled
-                .map(|it| it.as_str().into())
-                .or(service.sidecar_id.clone())
+            labelled.map(|it| it.as_str().into()).or(service.sidecar_id.clone())
         });
         let before = match &sidecar {
             Some(sidecar) => self.services.insert(id, sidecar.clone()),
@@ -342,23 +329,15 @@ impl Scheduler {
             return;
         }
         let enabled = record.zip(config).filter(|(record, _)| record.enabled);
-        self.groups
-            .note_pipeline(id, enabled.as_ref().map(|(_, config)| config));
+        self.groups.note_pipeline(id, enabled.as_ref().map(|(_, config)| config));
         let for_sidecars = enabled.filter(|(_, config)| !config.is_run_by_host());
-        let wanted =
-            for_sidecars.map(|(record, config)| (record.version, description::stages(&config)));
+        let wanted = for_sidecars.map(|(record, config)| (record.version, description::stages(&config)));
         self.pipelines.entry(id.clone()).or_default().wanted = wanted;
         self.dirty.insert(id.clone());
     }
 
     /// Plans a pipeline's next step. With `relieved`, only if that moves a part away from this sidecar.
-    fn place_pipeline(
-        &mut self,
-        state: &RouterState,
-        id: &Id,
-        relieved: Option<&Rank>,
-        plan: &mut Plan,
-    ) {
+    fn place_pipeline(&mut self, state: &RouterState, id: &Id, relieved: Option<&Rank>, plan: &mut Plan) {
         let mut known = Known::new(state, id);
         if self.unadopted.remove(id) {
             kept::adopt(&mut known);
@@ -397,10 +376,7 @@ impl Scheduler {
             self.retiring.remove(id)
         };
         plan.pipelines.push(id.clone());
-        if state
-            .placement(id)
-            .map_or(!is_empty, |now| *now != next.placement)
-        {
+        if state.placement(id).map_or(!is_empty, |now| *now != next.placement) {
             plan.placed.insert(id.clone());
             plan.commands.push(RouterCommand::PlacePipeline {
                 pipeline_id: id.into(),
@@ -429,11 +405,7 @@ impl Scheduler {
                 self.place_pipeline(state, id, Some(&from), plan);
                 plan.placed.contains(id)
             });
-            if has_moved {
-                moves -= 1
-            } else {
-                stuck = Some(from)
-            }
+            if has_moved { moves -= 1 } else { stuck = Some(from) }
         }
     }
 
@@ -443,20 +415,11 @@ impl Scheduler {
         for sidecar in pipeline.sidecars.symmetric_difference(&sidecars) {
             let change = if sidecars.contains(sidecar) { 1 } else { -1 };
             self.fleet.add_load(sidecar, change);
-            let offers = self
-                .fleet
-                .member(sidecar)
-                .into_iter()
-                .flat_map(|it| it.offers.keys());
+            let offers = self.fleet.member(sidecar).into_iter().flat_map(|it| it.offers.keys());
             self.uneven.extend(offers.cloned());
         }
         let new = sidecars.difference(&pipeline.sidecars).count();
-        let replaced = pipeline
-            .sidecars
-            .difference(&sidecars)
-            .take(new)
-            .cloned()
-            .collect();
+        let replaced = pipeline.sidecars.difference(&sidecars).take(new).cloned().collect();
         pipeline.sidecars = sidecars;
         replaced
     }
@@ -507,18 +470,14 @@ fn next(
 ) -> Option<Next> {
     let (step, running) = (Step::new(known, fleet), &*known.placement);
     let mut waits = Vec::new();
-    let kept =
-        wanted.and_then(|(version, it)| Some((*version, kept::inherited(known, fleet, it)?)));
+    let kept = wanted.and_then(|(version, it)| Some((*version, kept::inherited(known, fleet, it)?)));
     let chosen = kept.as_ref().or(wanted).and_then(|(version, stages)| {
         match Layout::choose(fleet, known, stages) {
             Ok(layout) => Some((*version, layout)),
             // An update that cannot be placed leaves the old version running.
             Err(missing) => {
                 waits = missing;
-                Some((
-                    running.version,
-                    Layout::choose(fleet, known, &running.stages).ok()?,
-                ))
+                Some((running.version, Layout::choose(fleet, known, &running.stages).ok()?))
             }
         }
     });
@@ -543,11 +502,7 @@ fn next(
         return None;
     }
     let goal = layout.goal(version);
-    let sidecars: BTreeSet<Id> = goal
-        .runners
-        .iter()
-        .map(|it| it.sidecar_id.clone())
-        .collect();
+    let sidecars: BTreeSet<Id> = goal.runners.iter().map(|it| it.sidecar_id.clone()).collect();
     let sources = goal.sources.clone();
     let mut placement = step.towards(goal, |id| layout.is_source(id));
     let states = || placement.runners.iter().map(|it| it.state);
@@ -560,13 +515,7 @@ fn next(
     let is_retiring = states().any(|it| it >= RunnerState::Leaving);
     let is_short = layout.is_short || !waits.is_empty();
     placement.waits.splice(..0, waits);
-    Some(Next {
-        placement,
-        sidecars,
-        is_short,
-        is_settling,
-        is_retiring,
-    })
+    Some(Next { placement, sidecars, is_short, is_settling, is_retiring })
 }
 
 /// The keys that concern a pipeline, in its wanted and its placed version, and whether it is eager there.

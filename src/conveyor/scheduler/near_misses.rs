@@ -13,12 +13,7 @@ use crate::types::Micros;
 const MOST_NAMED: usize = 3;
 
 /// Describes the closest sidecars, unless one matches. This looks at all sidecars, so it is done only on request.
-pub(crate) fn near_misses(
-    state: &RouterState,
-    pipeline: &str,
-    stage: &PlacedStage,
-    lost_us: Micros,
-) -> Option<String> {
+pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedStage, lost_us: Micros) -> Option<String> {
     let (selector, own) = (Selector::parse(&stage.service), namespace_of(pipeline));
     let ((name, namespace), need) = (selector.target(own), Need::new(stage, own));
     let (mut misses, mut registered) = (Vec::new(), BTreeSet::new());
@@ -27,13 +22,7 @@ pub(crate) fn near_misses(
         let labelled = service.labels.get(SIDECAR_LABEL).map(String::as_str);
         match labelled.or(service.sidecar_id.as_deref()) {
             Some(sidecar) if state.sidecars.contains_key(sidecar) => _ = registered.insert(sidecar),
-            _ => misses.push((
-                1,
-                format!(
-                    "the service {} is registered without a known sidecar",
-                    service.service_id
-                ),
-            )),
+            _ => misses.push((1, format!("the service {} is registered without a known sidecar", service.service_id))),
         }
     }
     for (id, sidecar) in &state.sidecars {
@@ -52,28 +41,19 @@ pub(crate) fn near_misses(
         } else if !is_inside {
             let how = match theirs {
                 "" => "has no namespace".to_owned(),
-                _ => format!(
-                    "is in the namespace {theirs:?}, which a stage reaches by naming {theirs}/{name}"
-                ),
+                _ => format!("is in the namespace {theirs:?}, which a stage reaches by naming {theirs}/{name}"),
             };
             misses.extend((!is_lost).then(|| (2, format!("{id} {how}"))));
         } else if is_lost {
             misses.push((3, format!("{id} is lost")));
-        } else if offers(state, sidecar)
-            .keys()
-            .any(|it| need.offers().any(|needed| needed == it))
-        {
+        } else if offers(state, sidecar).keys().any(|it| need.offers().any(|needed| needed == it)) {
             return None;
         } else {
             misses.push((0, format!("{id} {}", lack(sidecar, stage, has_service))));
         }
     }
     misses.sort_unstable();
-    let mut named: Vec<_> = misses
-        .iter()
-        .take(MOST_NAMED)
-        .map(|(_, it)| it.clone())
-        .collect();
+    let mut named: Vec<_> = misses.iter().take(MOST_NAMED).map(|(_, it)| it.clone()).collect();
     if misses.len() > MOST_NAMED {
         named.push(format!("and {} more", misses.len() - MOST_NAMED));
     }
@@ -83,16 +63,8 @@ pub(crate) fn near_misses(
 /// Why a live sidecar with the right name and namespace does not match.
 fn lack(sidecar: &SidecarState, stage: &PlacedStage, has_service: bool) -> String {
     let kind = &stage.service_type;
-    let kinds: Vec<_> = sidecar
-        .services
-        .iter()
-        .map(|it| &*it.service_type)
-        .collect();
-    match kinds
-        .iter()
-        .filter(|it| kind.is_empty() || **it == kind.as_str())
-        .count()
-    {
+    let kinds: Vec<_> = sidecar.services.iter().map(|it| &*it.service_type).collect();
+    match kinds.iter().filter(|it| kind.is_empty() || **it == kind.as_str()).count() {
         count if has_service || count == 1 => "reports the service as unhealthy".to_owned(),
         0 if kinds.is_empty() => "has no services".to_owned(),
         0 => format!("has a {}, but no {kind}", kinds.join(" and a ")),
@@ -104,13 +76,11 @@ fn lack(sidecar: &SidecarState, stage: &PlacedStage, has_service: bool) -> Strin
 fn is_similar(one: &str, other: &str) -> bool {
     let (one, other) = (one.to_lowercase(), other.to_lowercase());
     let extends = |long: &str, short: &str| {
-        long.strip_prefix(short)
-            .is_some_and(|it| it.starts_with('-'))
+        long.strip_prefix(short).is_some_and(|it| it.starts_with('-'))
             || long.strip_suffix(short).is_some_and(|it| it.ends_with('-'))
     };
     let errors = if other.len() < 8 { 1 } else { 2 };
     extends(&one, &other)
         || extends(&other, &one)
-        || (one.len().abs_diff(other.len()) <= errors
-            && strsim::osa_distance(&one, &other) <= errors)
+        || (one.len().abs_diff(other.len()) <= errors && strsim::osa_distance(&one, &other) <= errors)
 }

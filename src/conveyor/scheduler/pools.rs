@@ -42,11 +42,8 @@ impl Pool {
     /// The local endpoints of a live replica.
     fn endpoints(&self, fleet: &Fleet, sidecar: &str) -> Option<Vec<Id>> {
         let matches = self.matches.as_ref();
-        let each = matches
-            .filter(|_| !self.is_excluded(fleet, sidecar))?
-            .iter();
-        each.map(|it| fleet.endpoint(sidecar, it).cloned())
-            .collect()
+        let each = matches.filter(|_| !self.is_excluded(fleet, sidecar))?.iter();
+        each.map(|it| fleet.endpoint(sidecar, it).cloned()).collect()
     }
 
     /// The sidecars that can run the source.
@@ -61,8 +58,7 @@ impl Pool {
         let is_live = |id: &Id| fleet.is_heard(id) && self.endpoints(fleet, id).is_some();
         fleet.silent(sidecar).is_some_and(|it| {
             let seems_dead = it.is_long_lost || self.newest_ms > it.succeeded_after_ms;
-            !(self.is_excluded(fleet, sidecar)
-                || (seems_dead && self.candidates(fleet).any(is_live)))
+            !(self.is_excluded(fleet, sidecar) || (seems_dead && self.candidates(fleet).any(is_live)))
         })
     }
 
@@ -85,9 +81,7 @@ impl Pool {
         }
         let members = state.level2.pools.get(pool);
         let staying = wanted.extract_if(.., |(id, endpoints)| {
-            endpoints.is_none()
-                && members.is_some_and(|it| it.contains_key(&*id))
-                && self.keeps(fleet, id)
+            endpoints.is_none() && members.is_some_and(|it| it.contains_key(&*id)) && self.keeps(fleet, id)
         });
         self.silent = staying.map(|(id, _)| id).collect();
         wanted
@@ -96,26 +90,15 @@ impl Pool {
 
 impl Pools {
     pub(super) fn new(state: &RouterState) -> Self {
-        Self {
-            touched: state.level2.pools.keys().cloned().collect(),
-            ..Self::default()
-        }
+        Self { touched: state.level2.pools.keys().cloned().collect(), ..Self::default() }
     }
 
     pub(super) fn note_sidecar(&mut self, id: &Id, offer: &Offer) {
-        self.changed
-            .entry(offer.clone())
-            .or_default()
-            .push(id.clone());
+        self.changed.entry(offer.clone()).or_default().push(id.clone());
     }
 
     /// Notes that a pipeline uses the pools of this placement in place of those `before`, and returns them.
-    pub(super) fn note_pipeline(
-        &mut self,
-        id: &Id,
-        before: Vec<Id>,
-        placement: &Placement,
-    ) -> Vec<Id> {
+    pub(super) fn note_pipeline(&mut self, id: &Id, before: Vec<Id>, placement: &Placement) -> Vec<Id> {
         for pool_id in before {
             if let Some(pool) = self.pools.get_mut(&pool_id) {
                 pool.users.remove(id);
@@ -126,27 +109,19 @@ impl Pools {
             let stage = |own: &Id| placement.stages.iter().find(|it| it.stage_id == *own);
             let stages = source.stages.iter().filter_map(stage);
             let others = placement.stages.iter();
-            let others =
-                others.filter(|it| it.is_source() && !source.stages.contains(&it.stage_id));
-            let pool = self
-                .pools
-                .entry(source.pool_id.clone())
-                .or_insert_with(|| Pool {
-                    needs: stages.map(|it| Need::new(it, namespace_of(id))).collect(),
-                    excluded: others.map(|it| Need::new(it, namespace_of(id))).collect(),
-                    matches: None,
-                    users: BTreeSet::new(),
-                    silent: BTreeSet::new(),
-                    newest_ms: 0,
-                });
+            let others = others.filter(|it| it.is_source() && !source.stages.contains(&it.stage_id));
+            let pool = self.pools.entry(source.pool_id.clone()).or_insert_with(|| Pool {
+                needs: stages.map(|it| Need::new(it, namespace_of(id))).collect(),
+                excluded: others.map(|it| Need::new(it, namespace_of(id))).collect(),
+                matches: None,
+                users: BTreeSet::new(),
+                silent: BTreeSet::new(),
+                newest_ms: 0,
+            });
             pool.users.insert(id.clone());
             self.touched.insert(source.pool_id.clone());
         }
-        placement
-            .sources
-            .iter()
-            .map(|it| it.pool_id.clone())
-            .collect()
+        placement.sources.iter().map(|it| it.pool_id.clone()).collect()
     }
 
     /// Compares a whole pool again, since a command for it has failed.
@@ -162,36 +137,19 @@ impl Pools {
         let (mut used, mut unused) = (Vec::new(), Vec::new());
         let changed = std::mem::take(&mut self.changed);
         for id in std::mem::take(&mut self.touched) {
-            let members = state
-                .level2
-                .pools
-                .get(&id)
-                .into_iter()
-                .flat_map(|it| it.keys());
+            let members = state.level2.pools.get(&id).into_iter().flat_map(|it| it.keys());
             let Some(pool) = self.pools.get_mut(&id).filter(|it| !it.users.is_empty()) else {
                 self.pools.remove(&id);
-                update(
-                    state,
-                    &id,
-                    members.map(|it| (it.clone(), None)),
-                    &mut unused,
-                );
+                update(state, &id, members.map(|it| (it.clone(), None)), &mut unused);
                 continue;
             };
             let matches = pool.needs.iter().map(|it| fleet.find(it)).collect();
             let before = std::mem::replace(&mut pool.matches, matches);
             let sidecars = if before.is_some() && before == pool.matches {
                 let offers = pool.needs.iter().take(1).flat_map(Need::offers);
-                offers
-                    .filter_map(|it| changed.get(it))
-                    .flatten()
-                    .cloned()
-                    .collect()
+                offers.filter_map(|it| changed.get(it)).flatten().cloned().collect()
             } else {
-                pool.candidates(fleet)
-                    .cloned()
-                    .chain(members.cloned())
-                    .collect()
+                pool.candidates(fleet).cloned().chain(members.cloned()).collect()
             };
             let wanted = pool.wanted(state, fleet, &id, sidecars);
             update(state, &id, wanted.into_iter(), &mut used);
@@ -209,24 +167,15 @@ fn update(
 ) {
     let members = state.level2.pools.get(pool);
     let has = |id: &Id| Some(&*members?.get(id)?.local_endpoints);
-    let changes: Vec<_> = sidecars
-        .filter(|(id, wanted)| has(id) != wanted.as_deref())
-        .collect();
+    let changes: Vec<_> = sidecars.filter(|(id, wanted)| has(id) != wanted.as_deref()).collect();
     for chunk in changes.chunks(CHUNK) {
         let (mut joined, mut left) = (Vec::new(), Vec::new());
         for (id, wanted) in chunk {
             match wanted.clone() {
-                Some(local_endpoints) => joined.push(Replica {
-                    sidecar_id: id.clone(),
-                    local_endpoints,
-                }),
+                Some(local_endpoints) => joined.push(Replica { sidecar_id: id.clone(), local_endpoints }),
                 None => left.push(String::from(id)),
             }
         }
-        commands.push(RouterCommand::UpdatePool {
-            pool_id: pool.into(),
-            joined,
-            left,
-        });
+        commands.push(RouterCommand::UpdatePool { pool_id: pool.into(), joined, left });
     }
 }

@@ -22,12 +22,7 @@ pub(super) struct Retiring(Vec<(Runner, Vec<Id>)>);
 impl Retiring {
     /// Returns the runners whose last step every live sidecar has heard of, and that no silent entry needs. It must see
     /// each placement before the next one is planned.
-    pub(super) fn settled(
-        &mut self,
-        state: &RouterState,
-        fleet: &Fleet,
-        pipeline: &str,
-    ) -> Vec<Id> {
+    pub(super) fn settled(&mut self, state: &RouterState, fleet: &Fleet, pipeline: &str) -> Vec<Id> {
         let Some(placement) = state.placement(pipeline) else {
             self.0.clear();
             return Vec::new();
@@ -37,8 +32,7 @@ impl Retiring {
         for runner in runners.iter().filter(|it| it.state >= RunnerState::Leaving) {
             if !self.0.iter().any(|(known, _)| known == runner) {
                 let unconfirmed = state.level2.indexes.unconfirmed.of(pipeline);
-                self.0
-                    .push((runner.clone(), unconfirmed.cloned().collect()));
+                self.0.push((runner.clone(), unconfirmed.cloned().collect()));
             }
         }
         let mut settled = Vec::new();

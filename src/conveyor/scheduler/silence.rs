@@ -33,10 +33,7 @@ impl Silent {
         is_silent.then(|| Self {
             endpoint: sidecar.endpoint.clone(),
             pools: state.level2.indexes.pools_of.of(id).cloned().collect(),
-            has_source: sidecar
-                .services
-                .iter()
-                .any(|it| it.service_type == "source"),
+            has_source: sidecar.services.iter().any(|it| it.service_type == "source"),
             is_long_lost: is_long_lost(state, sidecar, lost_us),
             succeeded_after_ms: started_ms.clamp(last_ms.saturating_sub(margin_ms), last_ms),
         })
@@ -55,16 +52,11 @@ pub(crate) fn rests_on(state: &RouterState, pipeline: &str, lost_us: Micros) -> 
     };
     for stage in placement.stages.iter().map(|it| &it.stage_id) {
         let sidecars = || {
-            let pools = placement
-                .sources
-                .iter()
-                .filter(|it| it.stages.contains(stage));
+            let pools = placement.sources.iter().filter(|it| it.stages.contains(stage));
             let pools = pools.filter_map(|it| state.level2.pools.get(&it.pool_id));
             let runners = placement.runners.iter();
             let runners = runners.filter(|it| it.state.is_routed() && it.stages.contains(stage));
-            pools
-                .flat_map(|it| it.keys())
-                .chain(runners.map(|it| &it.sidecar_id))
+            pools.flat_map(|it| it.keys()).chain(runners.map(|it| &it.sidecar_id))
         };
         if sidecars().all(is_lost) {
             lost.extend(sidecars().cloned());

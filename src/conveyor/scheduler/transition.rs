@@ -33,8 +33,7 @@ impl<'a> Step<'a> {
     pub(super) fn new(known: &'a Known<'a>, fleet: &'a Fleet) -> Self {
         let mut next = Placement::clone(&known.placement);
         next.waits.clear();
-        next.runners
-            .retain(|it| known.revision == 0 || *it != barred(&it.sidecar_id));
+        next.runners.retain(|it| known.revision == 0 || *it != barred(&it.sidecar_id));
         Self { known, fleet, next }
     }
 
@@ -46,18 +45,12 @@ impl<'a> Step<'a> {
             (self.next.version, self.next.stages) = (0, Vec::new());
         }
         let (state, fleet) = (self.known.state, self.fleet);
-        self.finish(|id| {
-            may_resume && fleet.member(id).is_none() && state.sidecars.contains_key(id)
-        });
+        self.finish(|id| may_resume && fleet.member(id).is_none() && state.sidecars.contains_key(id));
         self.next
     }
 
     /// Moves towards `goal`. `is_source` says whether a sidecar is a replica of one of its sources.
-    pub(super) fn towards(
-        mut self,
-        goal: Placement,
-        is_source: impl Fn(&str) -> bool,
-    ) -> Placement {
+    pub(super) fn towards(mut self, goal: Placement, is_source: impl Fn(&str) -> bool) -> Placement {
         let mut lost = Vec::new();
         for nth in 0..self.next.runners.len() {
             let runner = &self.next.runners[nth];
@@ -84,21 +77,15 @@ impl<'a> Step<'a> {
     fn bar_sources(&mut self, is_source: impl Fn(&str) -> bool) {
         let state = self.known.state;
         let former = self.next.runners.iter().filter(|it| it.state == Revoked);
-        let newcomers: BTreeSet<&Id> = former
-            .flat_map(|it| state.sidecars_at(&it.endpoint))
-            .collect();
+        let newcomers: BTreeSet<&Id> = former.flat_map(|it| state.sidecars_at(&it.endpoint)).collect();
         for id in newcomers {
             if is_source(id)
                 && self.next.runner(id).is_none()
-                && predecessors(&self.next, &state.sidecars[id])
-                    .next()
-                    .is_some()
+                && predecessors(&self.next, &state.sidecars[id]).next().is_some()
             {
                 self.next.runners.push(barred(id));
                 let source = self.next.stages.iter().find(|it| it.is_source());
-                self.next
-                    .waits
-                    .extend(source.map(|it| wait(it, reused_address(id))));
+                self.next.waits.extend(source.map(|it| wait(it, reused_address(id))));
             }
         }
     }
@@ -110,11 +97,8 @@ impl<'a> Step<'a> {
         }
         let (id, namespace) = (&runner.sidecar_id, namespace_of(self.known.pipeline));
         let own = self.next.stages.iter();
-        let mut own =
-            own.filter(|it| runner.state.is_routed() && runner.stages.contains(&it.stage_id));
-        self.fleet
-            .member(id)
-            .is_some_and(|member| member.endpoint == runner.endpoint)
+        let mut own = own.filter(|it| runner.state.is_routed() && runner.stages.contains(&it.stage_id));
+        self.fleet.member(id).is_some_and(|member| member.endpoint == runner.endpoint)
             && own.all(|stage| self.fleet.satisfies(id, &Need::new(stage, namespace)))
     }
 
@@ -132,17 +116,10 @@ impl<'a> Step<'a> {
             }
             let reason = match self.known.predecessor(id, wanted.entry, &wanted.stages) {
                 Some(_) => reused_address(id),
-                None => format!(
-                    "the heartbeats which show that the earlier table of {id:?} is no longer used"
-                ),
+                None => format!("the heartbeats which show that the earlier table of {id:?} is no longer used"),
             };
-            let stages = goal
-                .stages
-                .iter()
-                .filter(|it| wanted.stages.contains(&it.stage_id));
-            self.next
-                .waits
-                .extend(stages.map(|stage| wait(stage, reason.clone())));
+            let stages = goal.stages.iter().filter(|it| wanted.stages.contains(&it.stage_id));
+            self.next.waits.extend(stages.map(|stage| wait(stage, reason.clone())));
         }
         !self.next.waits.is_empty()
     }
@@ -155,19 +132,14 @@ impl<'a> Step<'a> {
         let is_ready = |wanted: &Runner| {
             let id = &wanted.sidecar_id;
             let has_table = self.next.runner(id).is_some_and(|it| it.state != Revoked);
-            wanted.entry
-                || (has_table && (self.known.has_confirmed(id) || self.fleet.member(id).is_none()))
+            wanted.entry || (has_table && (self.known.has_confirmed(id) || self.fleet.member(id).is_none()))
         };
         // Other parts begin all at once: an entry cannot route to some of the old and some of the new ones.
-        let switches =
-            is_same || !takes_records(state, &self.next) || goal.runners.iter().all(is_ready);
+        let switches = is_same || !takes_records(state, &self.next) || goal.runners.iter().all(is_ready);
         let mut wanted = goal.runners;
         wanted.retain(|runner| switches || !runner.entry);
         for runner in &mut wanted {
-            let routed = self
-                .next
-                .runner(&runner.sidecar_id)
-                .filter(|it| it.state.is_routed());
+            let routed = self.next.runner(&runner.sidecar_id).filter(|it| it.state.is_routed());
             let mut fills_a_gap = || {
                 let gap = lost.iter().position(|stages| *stages == runner.stages);
                 gap.map(|nth| lost.swap_remove(nth)).is_some()
@@ -199,9 +171,7 @@ impl<'a> Step<'a> {
                 replacement.map(|nth| joining.swap_remove(nth)).is_some()
             };
             let is_deserted = !self.fleet.is_heard(&runner.sidecar_id)
-                && wanted
-                    .iter()
-                    .any(|it| it.state == Active && it.stages == runner.stages);
+                && wanted.iter().any(|it| it.state == Active && it.stages == runner.stages);
             runner.state = match runner.state {
                 Joining => Revoked,
                 Active | Replaced if runner.entry => [Active, Revoked][usize::from(switches)],
@@ -217,10 +187,7 @@ impl<'a> Step<'a> {
         let mut taken: BTreeSet<Id> = wanted.iter().map(|it| it.sidecar_id.clone()).collect();
         let runners = &mut self.next.runners;
         for new in wanted {
-            if let Some(old) = runners
-                .iter_mut()
-                .find(|it| it.sidecar_id == new.sidecar_id)
-            {
+            if let Some(old) = runners.iter_mut().find(|it| it.sidecar_id == new.sidecar_id) {
                 let has_moved = !old.entry && old.endpoint != new.endpoint;
                 let old = std::mem::replace(old, new);
                 runners.extend(has_moved.then(|| vacated(old, self.known.revision)));
@@ -254,9 +221,7 @@ impl<'a> Step<'a> {
 }
 
 fn reused_address(sidecar: &Id) -> String {
-    format!(
-        "the heartbeats which show that batches for an earlier sidecar no longer go to the address of {sidecar:?}"
-    )
+    format!("the heartbeats which show that batches for an earlier sidecar no longer go to the address of {sidecar:?}")
 }
 
 /// A runner whose only effect is that this sidecar gets no table.
@@ -274,11 +239,7 @@ fn barred(sidecar: &Id) -> Runner {
 /// Stands for the address that a target has left. A placement names each sidecar once, so it needs an id of its own.
 fn vacated(old: Runner, revision: u64) -> Runner {
     let hash = xxhash_rust::xxh3::xxh3_64(old.sidecar_id.as_bytes());
-    Runner {
-        sidecar_id: format!("vacated-{revision}-{hash:x}").into(),
-        state: Revoked,
-        ..old
-    }
+    Runner { sidecar_id: format!("vacated-{revision}-{hash:x}").into(), state: Revoked, ..old }
 }
 
 /// Whether two placements differ only in the sidecars that run their parts.

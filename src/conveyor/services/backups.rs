@@ -15,10 +15,9 @@ use crate::router::RouterStateMachine;
 
 use crate::proto::conveyor_etl::backup::backup_service_server::BackupService;
 use crate::proto::conveyor_etl::backup::{
-    CreateSnapshotRequest, CreateSnapshotResponse, DataChunk, DeleteSnapshotRequest,
-    DeleteSnapshotResponse, GetStateMetadataRequest, ListSnapshotsRequest, ListSnapshotsResponse,
-    RestoreSnapshotRequest, RestoreSnapshotResponse, SnapshotInfo, StateMetadata,
-    StreamSnapshotRequest, UploadSnapshotResponse,
+    CreateSnapshotRequest, CreateSnapshotResponse, DataChunk, DeleteSnapshotRequest, DeleteSnapshotResponse,
+    GetStateMetadataRequest, ListSnapshotsRequest, ListSnapshotsResponse, RestoreSnapshotRequest,
+    RestoreSnapshotResponse, SnapshotInfo, StateMetadata, StreamSnapshotRequest, UploadSnapshotResponse,
 };
 
 #[derive(Debug)]
@@ -30,13 +29,9 @@ impl BackupService for Backups {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
-        let request = request.map(|request| own::CreateSnapshotRequest {
-            snapshot_id: request.snapshot_id,
-            compression: String::new(),
-        });
-        let made = Backup::create_snapshot(&self.0, request)
-            .await
-            .map_err(in_words)?;
+        let request = request
+            .map(|request| own::CreateSnapshotRequest { snapshot_id: request.snapshot_id, compression: String::new() });
+        let made = Backup::create_snapshot(&self.0, request).await.map_err(in_words)?;
         Ok(made.map(|made| CreateSnapshotResponse {
             snapshot_id: made.snapshot_id,
             size_bytes: made.size_bytes,
@@ -52,18 +47,10 @@ impl BackupService for Backups {
         &self,
         request: Request<StreamSnapshotRequest>,
     ) -> Result<Response<Self::StreamSnapshotStream>, Status> {
-        let request = request.map(|request| own::StreamSnapshotRequest {
-            snapshot_id: request.snapshot_id,
-            offset: 0,
-        });
-        let chunks = Backup::stream_snapshot(&self.0, request)
-            .await
-            .map_err(in_words)?;
-        let chunk = |chunk: own::SnapshotChunk| DataChunk {
-            data: chunk.data,
-            offset: chunk.offset,
-            is_last: chunk.is_last,
-        };
+        let request = request.map(|request| own::StreamSnapshotRequest { snapshot_id: request.snapshot_id, offset: 0 });
+        let chunks = Backup::stream_snapshot(&self.0, request).await.map_err(in_words)?;
+        let chunk =
+            |chunk: own::SnapshotChunk| DataChunk { data: chunk.data, offset: chunk.offset, is_last: chunk.is_last };
         Ok(chunks.map(|chunks| Box::pin(chunks.map(move |next| next.map(chunk))) as _))
     }
 
@@ -71,9 +58,7 @@ impl BackupService for Backups {
         &self,
         request: Request<DeleteSnapshotRequest>,
     ) -> Result<Response<DeleteSnapshotResponse>, Status> {
-        let request = request.map(|request| own::DeleteSnapshotRequest {
-            snapshot_id: request.snapshot_id,
-        });
+        let request = request.map(|request| own::DeleteSnapshotRequest { snapshot_id: request.snapshot_id });
         match Backup::delete_snapshot(&self.0, request).await {
             Err(error) if error.code() != Code::NotFound => Err(in_words(error)),
             _ => Ok(Response::new(DeleteSnapshotResponse { success: true })),
@@ -89,10 +74,7 @@ impl BackupService for Backups {
         let pieces = request.into_inner().map(|chunk| {
             let chunk = chunk?;
             if chunk.offset != at {
-                return Err(invalid(
-                    "offset",
-                    format!("is {}, expected {at}", chunk.offset),
-                ));
+                return Err(invalid("offset", format!("is {}, expected {at}", chunk.offset)));
             }
             at += chunk.data.len() as u64;
             Ok(chunk.data)
@@ -101,10 +83,7 @@ impl BackupService for Backups {
         let taken = self.0.receive_unannounced_upload(pieces).await;
         let taken = taken.inspect(|taken| audit.set_object(taken.id.as_str()));
         let taken = audit.end(taken).map_err(in_words)?;
-        Ok(Response::new(UploadSnapshotResponse {
-            success: true,
-            snapshot_id: taken.id.to_string(),
-        }))
+        Ok(Response::new(UploadSnapshotResponse { success: true, snapshot_id: taken.id.to_string() }))
     }
 
     async fn restore_snapshot(
@@ -117,16 +96,10 @@ impl BackupService for Backups {
             validate_only: request.validate_only,
             target_cluster_id: cluster,
         });
-        let restored = Backup::restore_snapshot(&self.0, request)
-            .await
-            .map_err(in_words)?
-            .into_inner();
+        let restored = Backup::restore_snapshot(&self.0, request).await.map_err(in_words)?.into_inner();
         let of = restored.snapshot.unwrap_or_default();
-        let message = if restored.restored {
-            "restored: the node restarts with this state"
-        } else {
-            "the snapshot is valid"
-        };
+        let message =
+            if restored.restored { "restored: the node restarts with this state" } else { "the snapshot is valid" };
         Ok(Response::new(RestoreSnapshotResponse {
             success: true,
             message: message.to_owned(),
@@ -140,10 +113,7 @@ impl BackupService for Backups {
         }))
     }
 
-    async fn get_state_metadata(
-        &self,
-        _: Request<GetStateMetadataRequest>,
-    ) -> Result<Response<StateMetadata>, Status> {
+    async fn get_state_metadata(&self, _: Request<GetStateMetadataRequest>) -> Result<Response<StateMetadata>, Status> {
         let summary = self.0.state::<RouterStateMachine>().await.summary();
         let counted = |name| count(summary.counts.get(name).copied().unwrap_or(0));
         Ok(Response::new(StateMetadata {
@@ -160,9 +130,7 @@ impl BackupService for Backups {
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
         let request = request.map(|_| own::ListSnapshotsRequest {});
-        let listed = Backup::list_snapshots(&self.0, request)
-            .await
-            .map_err(in_words)?;
+        let listed = Backup::list_snapshots(&self.0, request).await.map_err(in_words)?;
         let mut snapshots = listed.into_inner().snapshots;
         snapshots.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.timestamp));
         let info = |snapshot: SnapshotMetadata| SnapshotInfo {
@@ -172,9 +140,7 @@ impl BackupService for Backups {
             term: snapshot.term,
             created_at: snapshot.timestamp,
         };
-        Ok(Response::new(ListSnapshotsResponse {
-            snapshots: snapshots.into_iter().map(info).collect(),
-        }))
+        Ok(Response::new(ListSnapshotsResponse { snapshots: snapshots.into_iter().map(info).collect() }))
     }
 }
 

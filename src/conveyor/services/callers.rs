@@ -35,8 +35,7 @@ pub(super) fn call_of<T>(request: &Request<T>) -> Call {
 impl Callers {
     pub(super) fn get(&mut self, state: &RouterState, id: &Id) -> &mut Caller {
         if self.sidecars.len() > 2 * state.sidecars.len() {
-            self.sidecars
-                .retain(|id, _| state.sidecars.contains_key(id));
+            self.sidecars.retain(|id, _| state.sidecars.contains_key(id));
         }
         self.sidecars.entry(id.clone()).or_default()
     }

@@ -20,14 +20,10 @@ use crate::grpc::details::made_uncertain;
 use crate::grpc::server::audit::{Audit, Origin};
 use crate::grpc::server::overload::Overload;
 use crate::grpc::services::watch::{end_stalled, refused as watch_refused, reserve};
-use crate::grpc::status::{
-    BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread,
-};
+use crate::grpc::status::{BEHIND, deadline_passed, failure_at, gone, invalid, overloaded, rejected, status, unread};
 use crate::node::handle::intake::{self, Intake};
 use crate::node::{Applied, ProposeOptions, RaftNode, ReadConsistency, ReadOptions, Stale};
-use crate::router::{
-    CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine,
-};
+use crate::router::{CommandOutput, Rejection, RouterCommand, RouterResponse, RouterState, RouterStateMachine};
 use crate::types::LogIndex;
 
 use crate::conveyor::watched::Watched;
@@ -89,20 +85,13 @@ impl Calls {
 
     /// Proposes a command, at the leader if need be. Waits for an election, since Conveyor's programs repeat no call: a
     /// sidecar exits if its registration fails.
-    pub(super) async fn respond(
-        &self,
-        command: RouterCommand,
-        deadline: Deadline,
-    ) -> Result<RouterResponse, Status> {
+    pub(super) async fn respond(&self, command: RouterCommand, deadline: Deadline) -> Result<RouterResponse, Status> {
         let valid = check_names(&self.node, &command).await;
         valid.map_err(|error| invalid(&error.field, error.why))?;
         // The error of an attempt that may have taken effect, about which later refusals say nothing.
         let mut in_doubt = None;
         let error = loop {
-            let options = ProposeOptions {
-                deadline: Some(deadline.left()),
-                forward: true,
-            };
+            let options = ProposeOptions { deadline: Some(deadline.left()), forward: true };
             let known = self.node.term_and_leader();
             let proposer = deadline.proposer();
             let error = match propose_one(&self.intake, proposer, None, &command, options).await {
@@ -243,22 +232,14 @@ impl Calls {
     }
 
     /// [`propose`](Self::propose) for calls that fail if the command is rejected.
-    pub(super) async fn apply(
-        &self,
-        command: RouterCommand,
-        deadline: Deadline,
-    ) -> Result<CommandOutput, Status> {
+    pub(super) async fn apply(&self, command: RouterCommand, deadline: Deadline) -> Result<CommandOutput, Status> {
         let output = self.propose(command, deadline).await?;
         output.map_err(|rejection| refused(&rejection))
     }
 
     /// The state with everything that was acknowledged to any client before this call.
-    pub(super) async fn read<T>(
-        &self,
-        request: &Request<T>,
-    ) -> Result<Arc<Applied<RouterState>>, Status> {
-        self.read_as(ReadConsistency::Linearizable, Deadline::of(request))
-            .await
+    pub(super) async fn read<T>(&self, request: &Request<T>) -> Result<Arc<Applied<RouterState>>, Status> {
+        self.read_as(ReadConsistency::Linearizable, Deadline::of(request)).await
     }
 
     /// Answers a linearizable read whose answer may be a long list. `build` may run twice.
@@ -291,11 +272,7 @@ impl Calls {
 
     /// Waits until the local state has all that this node answered before its last start.
     pub(super) async fn confirmed<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        if self.node.is_confirmed() {
-            Ok(())
-        } else {
-            self.read(request).await.map(drop)
-        }
+        if self.node.is_confirmed() { Ok(()) } else { self.read(request).await.map(drop) }
     }
 
     pub(super) async fn read_as(
@@ -303,10 +280,7 @@ impl Calls {
         consistency: ReadConsistency,
         deadline: Deadline,
     ) -> Result<Arc<Applied<RouterState>>, Status> {
-        let options = ReadOptions {
-            consistency,
-            deadline: Some(deadline.left()),
-        };
+        let options = ReadOptions { consistency, deadline: Some(deadline.left()) };
         let read = self.node.read_with(options).await;
         read.map_err(|error| unread(&error, &self.node))
     }
@@ -371,24 +345,11 @@ mod tests {
     #[test]
     fn a_command_that_may_be_in_the_log_is_repeated_only_if_that_does_no_harm() {
         let (service_id, pipeline_id) = ("s".to_owned(), "p".to_owned());
-        let overloaded = ProposeError::Overloaded {
-            budget: "queue",
-            retry_after_ms: 1,
-        };
+        let overloaded = ProposeError::Overloaded { budget: "queue", retry_after_ms: 1 };
         let id = || "a".to_owned();
-        let join = RouterCommand::EnterGroup {
-            service_id: id(),
-            group_id: id(),
-            stage_id: id(),
-        };
-        let leave = RouterCommand::LeaveGroup {
-            service_id: id(),
-            group_id: id(),
-        };
-        let end = RouterCommand::EndRegistration {
-            service_id: id(),
-            registration_id: id(),
-        };
+        let join = RouterCommand::EnterGroup { service_id: id(), group_id: id(), stage_id: id() };
+        let leave = RouterCommand::LeaveGroup { service_id: id(), group_id: id() };
+        let end = RouterCommand::EndRegistration { service_id: id(), registration_id: id() };
         let checkpoint = RouterCommand::SaveServiceCheckpoint {
             service_id: id(),
             checkpoint_id: id(),
@@ -409,21 +370,11 @@ mod tests {
             for (error, expected) in [
                 (ProposeError::NotLeader(Default::default()), true),
                 (overloaded.clone(), true),
-                (
-                    ProposeError::Overloaded {
-                        budget: intake::BUDGET,
-                        retry_after_ms: 1,
-                    },
-                    false,
-                ),
+                (ProposeError::Overloaded { budget: intake::BUDGET, retry_after_ms: 1 }, false),
                 (ProposeError::Unknown { index: 7, term: 1 }, is_harmless),
                 (ProposeError::ShuttingDown, false),
             ] {
-                assert_eq!(
-                    may_repeat(&command, &error),
-                    expected,
-                    "{command:?}: {error}"
-                );
+                assert_eq!(may_repeat(&command, &error), expected, "{command:?}: {error}");
             }
         }
     }

@@ -13,9 +13,7 @@ use crate::conveyor::scheduler::{placed_stages, spread_command};
 use crate::conveyor::selector::Selector;
 use crate::grpc::deadline::Deadline;
 use crate::grpc::status::invalid;
-use crate::router::{
-    CommandOutput, GroupState, Id, PlacedStage, Rejection, RouterCommand, RouterState,
-};
+use crate::router::{CommandOutput, GroupState, Id, PlacedStage, Rejection, RouterCommand, RouterState};
 
 use super::calls::{Calls, refused};
 use super::convert::{event_time, timestamp, watermark};
@@ -23,11 +21,10 @@ use crate::conveyor::partitions::{extended, is_ours};
 use crate::proto::conveyor_etl::checkpoint::checkpoint_service_server::CheckpointService;
 use crate::proto::conveyor_etl::checkpoint::{
     CommitGroupOffsetRequest, CommitGroupOffsetResponse, CommitOffsetRequest, CommitOffsetResponse,
-    GetCheckpointRequest, GetCheckpointResponse, GetGroupOffsetsRequest, GetGroupOffsetsResponse,
-    GetOffsetRequest, GetOffsetResponse, GetPipelineCheckpointsRequest,
-    GetPipelineCheckpointsResponse, GetWatermarkRequest, GetWatermarkResponse, PartitionOffsets,
-    SaveCheckpointRequest, SaveCheckpointResponse, ServiceCheckpoint, WatermarkRequest,
-    WatermarkResponse,
+    GetCheckpointRequest, GetCheckpointResponse, GetGroupOffsetsRequest, GetGroupOffsetsResponse, GetOffsetRequest,
+    GetOffsetResponse, GetPipelineCheckpointsRequest, GetPipelineCheckpointsResponse, GetWatermarkRequest,
+    GetWatermarkResponse, PartitionOffsets, SaveCheckpointRequest, SaveCheckpointResponse, ServiceCheckpoint,
+    WatermarkRequest, WatermarkResponse,
 };
 
 #[derive(Debug)]
@@ -48,21 +45,14 @@ pub(super) struct Unowned {
 
 type ByPartition = BTreeMap<u32, u64>;
 
-fn to_proto(
-    offsets: impl IntoIterator<Item = (String, ByPartition)>,
-) -> BTreeMap<String, PartitionOffsets> {
+fn to_proto(offsets: impl IntoIterator<Item = (String, ByPartition)>) -> BTreeMap<String, PartitionOffsets> {
     let offsets = offsets.into_iter();
-    offsets
-        .map(|(source, offsets)| (source, PartitionOffsets { offsets }))
-        .collect()
+    offsets.map(|(source, offsets)| (source, PartitionOffsets { offsets })).collect()
 }
 
 /// The stages of a pipeline, in its running and its current version.
 fn all_stages(state: &RouterState, pipeline: &str) -> Vec<PlacedStage> {
-    let config = state
-        .pipelines
-        .get(pipeline)
-        .and_then(|it| it.description());
+    let config = state.pipelines.get(pipeline).and_then(|it| it.description());
     let mut stages = placed_stages(state, pipeline);
     stages.extend(config.iter().flat_map(description::stages));
     stages
@@ -73,17 +63,8 @@ fn names_of<'a>(stages: &'a [PlacedStage], own: &'a str) -> BTreeSet<(&'a str, &
     let mut names = BTreeSet::new();
     for stage in stages {
         let selector = Selector::parse(&stage.service);
-        names.extend(
-            selector
-                .scopes(own)
-                .into_iter()
-                .chain(selector.kept_scopes()),
-        );
-        let namespaces = selector
-            .kept
-            .iter()
-            .copied()
-            .chain([selector.target(own).1]);
+        names.extend(selector.scopes(own).into_iter().chain(selector.kept_scopes()));
+        let namespaces = selector.kept.iter().copied().chain([selector.target(own).1]);
         names.extend(namespaces.map(|it| (&*stage.stage_id, it)));
     }
     names
@@ -94,41 +75,25 @@ fn unregistered<'a>(state: &'a RouterState, namespace: &str, name: &str) -> Vec<
     let mut found = Vec::new();
     for scope in [String::new(), format!("{namespace}/")] {
         let prefix = Id::from(format!("{scope}{}", cut_workload(name).unwrap_or(name)));
-        let ids = state
-            .checkpoints
-            .service_checkpoints
-            .range(prefix.clone()..);
-        let ids = ids
-            .map(|(id, _)| id.as_str())
-            .take_while(|id| id.starts_with(&*prefix));
+        let ids = state.checkpoints.service_checkpoints.range(prefix.clone()..);
+        let ids = ids.map(|(id, _)| id.as_str()).take_while(|id| id.starts_with(&*prefix));
         found.extend(ids.filter(|id| {
-            let is_named =
-                state.services.contains_key(*id) || state.level2.checkpoint_names.contains_key(*id);
+            let is_named = state.services.contains_key(*id) || state.level2.checkpoint_names.contains_key(*id);
             !is_named && belongs_to(&id[scope.len()..], name)
         }));
     }
     found
 }
 
-fn source_offsets(
-    state: &RouterState,
-    request: &GetOffsetRequest,
-    effort: &Effort,
-) -> GetOffsetResponse {
+fn source_offsets(state: &RouterState, request: &GetOffsetRequest, effort: &Effort) -> GetOffsetResponse {
     let offsets = effort.visit(state.source_offsets(&request.source_id, request.partition));
     GetOffsetResponse {
-        offsets: offsets
-            .map(|(partition, offset)| (partition, offset.offset))
-            .collect(),
+        offsets: offsets.map(|(partition, offset)| (partition, offset.offset)).collect(),
         timestamps: BTreeMap::new(),
     }
 }
 
-fn watermarks(
-    state: &RouterState,
-    request: &GetWatermarkRequest,
-    effort: &Effort,
-) -> GetWatermarkResponse {
+fn watermarks(state: &RouterState, request: &GetWatermarkRequest, effort: &Effort) -> GetWatermarkResponse {
     let source = request.source_id.as_str();
     let all = state.watermarks(source, request.partition);
     let global = state.global_watermark(source);
@@ -138,20 +103,14 @@ fn watermarks(
     }
 }
 
-fn group_offsets(
-    state: &RouterState,
-    request: &GetGroupOffsetsRequest,
-    effort: &Effort,
-) -> GetGroupOffsetsResponse {
+fn group_offsets(state: &RouterState, request: &GetGroupOffsetsRequest, effort: &Effort) -> GetGroupOffsetsResponse {
     let mut offsets = BTreeMap::<String, ByPartition>::new();
     let found = state.group_offsets(&request.group_id, request.source_id.as_deref());
     for (source, partition, offset) in effort.visit(found) {
         let own = offsets.entry(source.into()).or_default();
         own.insert(partition, offset.offset);
     }
-    GetGroupOffsetsResponse {
-        source_offsets: to_proto(offsets),
-    }
+    GetGroupOffsetsResponse { source_offsets: to_proto(offsets) }
 }
 
 fn pipeline_checkpoints(
@@ -195,11 +154,7 @@ fn pipeline_checkpoints(
 impl Checkpoints {
     /// Commits an offset for the member that owns the partition: Conveyor's callers do not say who they are. A partition
     /// that no member has yet is assigned first.
-    async fn commit_for_group(
-        &self,
-        request: &CommitGroupOffsetRequest,
-        deadline: Deadline,
-    ) -> Result<(), Status> {
+    async fn commit_for_group(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
         if self.calls.level2(deadline).await? {
             let commit = RouterCommand::CommitPartitionOffset {
                 group_id: request.group_id.clone(),
@@ -216,8 +171,7 @@ impl Checkpoints {
             };
             let state = self.calls.read_at(index, deadline).await?;
             let gets_owner = |group: &Arc<GroupState>| {
-                group.owners.contains_key(&request.partition)
-                    || (self.assign_partitions && is_ours(&state.view, group))
+                group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
             };
             if !(state.view.groups.get(request.group_id.as_str())).is_some_and(gets_owner) {
                 return Err(refused(&unowned));
@@ -228,11 +182,7 @@ impl Checkpoints {
     }
 
     /// The same with a view of the state, for a partition without an owner and for clusters at feature level 1.
-    async fn commit_by_state(
-        &self,
-        request: &CommitGroupOffsetRequest,
-        deadline: Deadline,
-    ) -> Result<(), Status> {
+    async fn commit_by_state(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
         let (id, partition) = (request.group_id.as_str(), request.partition);
         while !deadline.passed() {
             let state = self.calls.node.state().await;
@@ -270,9 +220,7 @@ impl Checkpoints {
                 return Err(refused(&rejection));
             }
         }
-        Err(Status::deadline_exceeded(
-            "the deadline passed while the group's assignment was changing: try again",
-        ))
+        Err(Status::deadline_exceeded("the deadline passed while the group's assignment was changing: try again"))
     }
 
     /// Tries once to give a partition an owner; the local state then shows the result.
@@ -406,11 +354,7 @@ impl CheckpointService for Checkpoints {
             CommandOutput::CheckpointSaved { created_at_ms, .. } => Some(timestamp(created_at_ms)),
             _ => None,
         };
-        Ok(Response::new(SaveCheckpointResponse {
-            success: true,
-            checkpoint_id: request.checkpoint_id,
-            created_at,
-        }))
+        Ok(Response::new(SaveCheckpointResponse { success: true, checkpoint_id: request.checkpoint_id, created_at }))
     }
 
     async fn get_checkpoint(

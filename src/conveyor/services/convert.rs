@@ -6,13 +6,9 @@ use std::time::Duration;
 use prost_types::Timestamp;
 
 use crate::conveyor::description::WEIGHT_LABEL;
-use crate::router::{
-    EventTime, GlobalWatermark, Health, RouterState, ServiceState, StageAssignment, StageTarget,
-};
+use crate::router::{EventTime, GlobalWatermark, Health, RouterState, ServiceState, StageAssignment, StageTarget};
 
-use crate::proto::conveyor_etl::common::{
-    Endpoint, HealthStatus, ServiceIdentity, ServiceType, Watermark,
-};
+use crate::proto::conveyor_etl::common::{Endpoint, HealthStatus, ServiceIdentity, ServiceType, Watermark};
 use crate::proto::conveyor_etl::registry::{RegisteredService, ServiceHealth, ServiceMetadata};
 use crate::proto::conveyor_etl::sidecar::stage_assignment::Target;
 use crate::proto::conveyor_etl::sidecar::{self, RemoteSidecar};
@@ -30,17 +26,11 @@ const DEFAULT_WEIGHT: u32 = 100;
 const DEFAULT_REQUESTS: u32 = 100;
 
 pub(super) fn timestamp(ms: u64) -> Timestamp {
-    Timestamp {
-        seconds: (ms / 1000) as i64,
-        nanos: (ms % 1000) as i32 * 1_000_000,
-    }
+    Timestamp { seconds: (ms / 1000) as i64, nanos: (ms % 1000) as i32 * 1_000_000 }
 }
 
 pub(super) fn duration(ms: u32) -> prost_types::Duration {
-    prost_types::Duration {
-        seconds: i64::from(ms / 1000),
-        nanos: (ms % 1000) as i32 * 1_000_000,
-    }
+    prost_types::Duration { seconds: i64::from(ms / 1000), nanos: (ms % 1000) as i32 * 1_000_000 }
 }
 
 /// Whole milliseconds; `None` for none and for negative ones.
@@ -50,10 +40,7 @@ pub(super) fn milliseconds(duration: Option<prost_types::Duration>) -> Option<u6
 }
 
 pub(super) fn event_time(timestamp: Option<Timestamp>) -> Option<EventTime> {
-    timestamp.map(|it| EventTime {
-        seconds: it.seconds,
-        nanos: it.nanos,
-    })
+    timestamp.map(|it| EventTime { seconds: it.seconds, nanos: it.nanos })
 }
 
 pub(super) fn watermark(source: &str, watermark: GlobalWatermark) -> Watermark {
@@ -61,10 +48,7 @@ pub(super) fn watermark(source: &str, watermark: GlobalWatermark) -> Watermark {
         source_id: source.to_owned(),
         partition: watermark.partition,
         position: watermark.position,
-        timestamp: watermark.event_time.map(|it| Timestamp {
-            seconds: it.seconds,
-            nanos: it.nanos,
-        }),
+        timestamp: watermark.event_time.map(|it| Timestamp { seconds: it.seconds, nanos: it.nanos }),
     }
 }
 
@@ -110,22 +94,12 @@ pub(super) fn health_status(health: Health) -> HealthStatus {
 /// `HOST:PORT`, with brackets around an IPv6 address.
 pub(super) fn address(endpoint: &Endpoint) -> String {
     let (host, port) = (&endpoint.host, endpoint.port);
-    if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }
+    if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 fn endpoint(service: &ServiceState) -> Endpoint {
-    let (host, port) = service
-        .endpoint
-        .rsplit_once(':')
-        .unwrap_or((&service.endpoint, ""));
-    let host = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'))
-        .unwrap_or(host);
+    let (host, port) = service.endpoint.rsplit_once(':').unwrap_or((&service.endpoint, ""));
+    let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     Endpoint {
         host: host.to_owned(),
         port: port.parse().unwrap_or_default(),
@@ -144,19 +118,9 @@ pub(in crate::conveyor) fn labels(
         (VERSION, identity.version.clone()),
         (CAPABILITIES, identity.capabilities.join(",")),
         (RECORD_TYPES, metadata.record_types_handled.join(",")),
-        (
-            MAX_REQUESTS,
-            or(metadata.max_concurrent_requests, DEFAULT_REQUESTS),
-        ),
+        (MAX_REQUESTS, or(metadata.max_concurrent_requests, DEFAULT_REQUESTS)),
         (WEIGHT_LABEL, or(metadata.weight, DEFAULT_WEIGHT)),
-        (
-            TLS,
-            if endpoint.use_tls {
-                "true".to_owned()
-            } else {
-                String::new()
-            },
-        ),
+        (TLS, if endpoint.use_tls { "true".to_owned() } else { String::new() }),
     ];
     let more = more.into_iter().filter(|(_, value)| !value.is_empty());
     let mut labels = metadata.labels;
@@ -166,9 +130,7 @@ pub(in crate::conveyor) fn labels(
 
 fn list(service: &ServiceState, label: &str) -> Vec<String> {
     let all = service.labels.get(label).into_iter();
-    all.flat_map(|all| all.split(','))
-        .map(str::to_owned)
-        .collect()
+    all.flat_map(|all| all.split(',')).map(str::to_owned).collect()
 }
 
 fn number(service: &ServiceState, label: &str) -> Option<u32> {
@@ -180,10 +142,7 @@ pub(super) fn weight(service: &ServiceState) -> u32 {
 }
 
 pub(super) fn registered(state: &RouterState, service: &ServiceState) -> RegisteredService {
-    let labels = service
-        .labels
-        .iter()
-        .filter(|(key, _)| !key.starts_with(RESERVED));
+    let labels = service.labels.iter().filter(|(key, _)| !key.starts_with(RESERVED));
     let heartbeat = state.lease_of(service).last_heartbeat_ms;
     RegisteredService {
         identity: Some(ServiceIdentity {
@@ -192,25 +151,16 @@ pub(super) fn registered(state: &RouterState, service: &ServiceState) -> Registe
             name: (&service.service_name).into(),
             version: service.labels.get(VERSION).cloned().unwrap_or_default(),
             capabilities: list(service, CAPABILITIES),
-            group_id: service
-                .group_id
-                .as_ref()
-                .map(Into::into)
-                .unwrap_or_default(),
+            group_id: service.group_id.as_ref().map(Into::into).unwrap_or_default(),
         }),
         endpoint: Some(endpoint(service)),
         metadata: Some(ServiceMetadata {
-            labels: labels
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect(),
+            labels: labels.map(|(key, value)| (key.clone(), value.clone())).collect(),
             record_types_handled: list(service, RECORD_TYPES),
             max_concurrent_requests: number(service, MAX_REQUESTS).unwrap_or_default(),
             weight: weight(service),
         }),
-        health: Some(ServiceHealth {
-            status: health_status(service.health) as i32,
-            ..ServiceHealth::default()
-        }),
+        health: Some(ServiceHealth { status: health_status(service.health) as i32, ..ServiceHealth::default() }),
         registered_at: Some(timestamp(service.registered_at_ms)),
         last_heartbeat: Some(timestamp(heartbeat)),
         assigned_partitions: partitions(state, &service.service_id),
@@ -228,11 +178,7 @@ pub(super) fn partitions(state: &RouterState, service: &str) -> Vec<u32> {
 }
 
 /// An assignment as a sidecar is told of it; `None` if it is revoked.
-pub(super) fn assignment(
-    state: &RouterState,
-    sidecar: &str,
-    pipeline: &str,
-) -> Option<sidecar::PipelineAssignment> {
+pub(super) fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> Option<sidecar::PipelineAssignment> {
     let assignment = state.sidecars.get(sidecar)?.assignments.get(pipeline)?;
     let stages = &assignment.stages;
     let is_local = |stage: &StageAssignment| matches!(stage.target, StageTarget::Local { .. });
@@ -241,10 +187,7 @@ pub(super) fn assignment(
         Some(placement) if placement.runner(sidecar).is_some_and(|it| !it.entry) => Some(0),
         Some(placement) => Some(placement.stages.len()),
         None => {
-            let config = state
-                .pipelines
-                .get(pipeline)
-                .and_then(|it| it.description());
+            let config = state.pipelines.get(pipeline).and_then(|it| it.description());
             config.map(|config| config.stages.len())
         }
     };
@@ -259,18 +202,11 @@ pub(super) fn assignment(
 fn stage(stage: &StageAssignment) -> sidecar::StageAssignment {
     let target = match &stage.target {
         StageTarget::Local { endpoint } => Target::LocalEndpoint(endpoint.clone()),
-        StageTarget::Remote {
-            sidecar_id,
-            endpoint,
-        } => Target::RemoteSidecar(RemoteSidecar {
-            sidecar_id: sidecar_id.clone(),
-            endpoint: endpoint.clone(),
-        }),
+        StageTarget::Remote { sidecar_id, endpoint } => {
+            Target::RemoteSidecar(RemoteSidecar { sidecar_id: sidecar_id.clone(), endpoint: endpoint.clone() })
+        }
     };
-    sidecar::StageAssignment {
-        stage_id: stage.stage_id.clone(),
-        target: Some(target),
-    }
+    sidecar::StageAssignment { stage_id: stage.stage_id.clone(), target: Some(target) }
 }
 
 #[cfg(test)]
@@ -284,18 +220,10 @@ mod tests {
             ("mask.shop.svc", 1, "mask.shop.svc:1"),
             ("fd00::7", 8081, "[fd00::7]:8081"),
         ] {
-            let given = Endpoint {
-                host: host.to_owned(),
-                port,
-                use_tls: true,
-            };
+            let given = Endpoint { host: host.to_owned(), port, use_tls: true };
             assert_eq!(address(&given), text);
             let mut service = crate::conveyor::tests::service("s", text);
-            let labels = labels(
-                &ServiceIdentity::default(),
-                &given,
-                ServiceMetadata::default(),
-            );
+            let labels = labels(&ServiceIdentity::default(), &given, ServiceMetadata::default());
             service.labels = labels.into();
             assert_eq!(endpoint(&service), given);
         }
@@ -304,9 +232,6 @@ mod tests {
     #[test]
     fn durations_below_zero_are_none() {
         let given = |seconds| milliseconds(Some(prost_types::Duration { seconds, nanos: 0 }));
-        assert_eq!(
-            (given(2), given(-2), milliseconds(None)),
-            (Some(2000), None, None)
-        );
+        assert_eq!((given(2), given(-2), milliseconds(None)), (Some(2000), None, None));
     }
 }

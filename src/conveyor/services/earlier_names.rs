@@ -44,10 +44,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<B>) -> S::Future {
-        let path = request
-            .uri()
-            .path()
-            .replacen("/conveyor.", "/conveyor_etl.", 1);
+        let path = request.uri().path().replacen("/conveyor.", "/conveyor_etl.", 1);
         // The router has matched the path, so that the new one is a URI too.
         if let Ok(uri) = path.parse() {
             *request.uri_mut() = uri;

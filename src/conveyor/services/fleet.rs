@@ -19,12 +19,10 @@ use crate::grpc::status::{overloaded, unread};
 use crate::node::{RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::fleet_server::Fleet;
 use crate::proto::{
-    DescribeRequest, PipelineDescription, SidecarDescription, SidecarRecord, StageDescription,
-    StageSidecar, Wait,
+    DescribeRequest, PipelineDescription, SidecarDescription, SidecarRecord, StageDescription, StageSidecar, Wait,
 };
 use crate::router::{
-    CONFIRMED, Id, OrderedMap, PipelineState, PlacedStage, RouterState, RunnerState, SidecarState,
-    StageTarget,
+    CONFIRMED, Id, OrderedMap, PipelineState, PlacedStage, RouterState, RunnerState, SidecarState, StageTarget,
 };
 use crate::types::Micros;
 
@@ -42,14 +40,8 @@ pub(super) struct FleetService {
 
 impl FleetService {
     pub(super) fn new(node: RaftNode, lost_us: Micros) -> Self {
-        let lists = node
-            .budgets_in_use()
-            .semaphore("descriptions of the fleet", LISTS);
-        Self {
-            node,
-            lost_us,
-            lists,
-        }
+        let lists = node.budgets_in_use().semaphore("descriptions of the fleet", LISTS);
+        Self { node, lost_us, lists }
     }
 
     /// Streams the description of the requested record, or of all `records`.
@@ -60,12 +52,9 @@ impl FleetService {
         describe: impl Fn(&RouterState, &R) -> D + Send + 'static,
     ) -> Result<Response<Descriptions<D>>, Status> {
         let permit = Arc::clone(&self.lists).try_acquire_owned();
-        let permit =
-            permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
-        let options = ReadOptions {
-            consistency: ReadConsistency::Linearizable,
-            deadline: Some(Deadline::of(&request).left()),
-        };
+        let permit = permit.map_err(|_| overloaded("the count of descriptions being sent", 1000))?;
+        let options =
+            ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(Deadline::of(&request).left()) };
         let state = self.node.read_with(options).await;
         let state = state.map_err(|error| unread(&error, &self.node))?;
         let (all, id) = (records(&state.view), request.into_inner().id);
@@ -130,44 +119,28 @@ pub(super) fn describe_pipeline(
     let id = &pipeline.pipeline_id;
     let placement = state.placement(id);
     let mut sidecars = BTreeMap::<&str, Vec<_>>::new();
-    for sidecar in state
-        .sidecars_of(id)
-        .filter_map(|it| state.sidecars.get(it))
-    {
+    for sidecar in state.sidecars_of(id).filter_map(|it| state.sidecars.get(it)) {
         let runner = placement.and_then(|it| it.runner(&sidecar.sidecar_id));
         let word = match runner.map(|runner| runner.state) {
             Some(RunnerState::Joining) => "joining",
             Some(RunnerState::Replaced | RunnerState::Leaving) => "leaving",
             _ => "active",
         };
-        let routes = sidecar
-            .assignments
-            .get(id)
-            .into_iter()
-            .flat_map(|it| &it.stages);
+        let routes = sidecar.assignments.get(id).into_iter().flat_map(|it| &it.stages);
         for own in routes.filter(|it| matches!(it.target, StageTarget::Local { .. })) {
             sidecars
                 .entry(&own.stage_id)
                 .or_default()
-                .push(StageSidecar {
-                    sidecar_id: (&sidecar.sidecar_id).into(),
-                    state: word.to_owned(),
-                });
+                .push(StageSidecar { sidecar_id: (&sidecar.sidecar_id).into(), state: word.to_owned() });
         }
     }
-    let stages = placed_stages(state, id)
-        .into_iter()
-        .map(|stage| StageDescription {
-            sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
-            stage_id: (&stage.stage_id).into(),
-            service: Selector::parse(&stage.service).name.into(),
-            kept_in: Selector::parse(&stage.service)
-                .kept
-                .into_iter()
-                .map(Into::into)
-                .collect(),
-            service_type: (&stage.service_type).into(),
-        });
+    let stages = placed_stages(state, id).into_iter().map(|stage| StageDescription {
+        sidecars: sidecars.remove(&*stage.stage_id).unwrap_or_default(),
+        stage_id: (&stage.stage_id).into(),
+        service: Selector::parse(&stage.service).name.into(),
+        kept_in: Selector::parse(&stage.service).kept.into_iter().map(Into::into).collect(),
+        service_type: (&stage.service_type).into(),
+    });
     let stages: Vec<_> = stages.collect();
     let waits = match placement {
         Some(placement) => placement.waits.iter().map(Into::into).collect(),
@@ -194,24 +167,16 @@ fn mark_silent(state: &RouterState, stages: &mut [StageDescription], lost_us: Mi
     }
 }
 
-fn add_near_misses(
-    state: &RouterState,
-    pipeline: &PipelineState,
-    waits: &mut [Wait],
-    lost_us: Micros,
-) {
+fn add_near_misses(state: &RouterState, pipeline: &PipelineState, waits: &mut [Wait], lost_us: Micros) {
     let id = &pipeline.pipeline_id;
     let placed = state.placement(id).map_or(&[][..], |it| &it.stages);
     for wanted in pipeline.description().iter().flat_map(description::stages) {
         let is_same = |it: &&PlacedStage| {
-            wanted.service == Selector::parse(&it.service).name
-                && wanted.service_type == it.service_type
+            wanted.service == Selector::parse(&it.service).name && wanted.service_type == it.service_type
         };
         // The placed stage knows the namespaces that it keeps.
         let stage = placed.iter().find(is_same).unwrap_or(&wanted);
-        if let Some(wait) = waits
-            .iter_mut()
-            .find(|it| it.stage_id == wanted.stage_id.as_str())
+        if let Some(wait) = waits.iter_mut().find(|it| it.stage_id == wanted.stage_id.as_str())
             && let Some(misses) = near_misses(state, id, stage, lost_us)
         {
             wait.reason += &format!(". Near misses: {misses}");
@@ -220,20 +185,12 @@ fn add_near_misses(
 }
 
 /// The stages without a sidecar, or all stages if the pipeline has changed since it was assigned.
-fn waits_at_level1(
-    state: &RouterState,
-    pipeline: &PipelineState,
-    stages: &[StageDescription],
-) -> Vec<Wait> {
+fn waits_at_level1(state: &RouterState, pipeline: &PipelineState, stages: &[StageDescription]) -> Vec<Wait> {
     let id = &pipeline.pipeline_id;
-    let holders = state
-        .sidecars_of(id)
-        .filter_map(|it| state.sidecars.get(it));
+    let holders = state.sidecars_of(id).filter_map(|it| state.sidecars.get(it));
     let mut tables = holders.filter_map(|it| it.assignments.get(id));
     let has_changed = tables.all(|it| it.revision < pipeline.revision);
-    let waiting = stages
-        .iter()
-        .filter(|it| has_changed || it.sidecars.is_empty());
+    let waiting = stages.iter().filter(|it| has_changed || it.sidecars.is_empty());
     let wait = |stage: &StageDescription| Wait {
         stage_id: stage.stage_id.clone(),
         service: stage.service.clone(),
@@ -242,18 +199,9 @@ fn waits_at_level1(
     waiting.map(wait).collect()
 }
 
-fn describe_sidecar(
-    state: &RouterState,
-    sidecar: &SidecarState,
-    lost_us: Micros,
-) -> SidecarDescription {
+fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> SidecarDescription {
     let id = &sidecar.sidecar_id;
-    let told = state
-        .level2
-        .deliveries
-        .get(id)
-        .into_iter()
-        .flat_map(|it| &it.pipelines);
+    let told = state.level2.deliveries.get(id).into_iter().flat_map(|it| &it.pipelines);
     let unconfirmed = told.filter(|(_, heartbeats)| **heartbeats < CONFIRMED);
     SidecarDescription {
         sidecar: Some(SidecarRecord {
@@ -264,10 +212,7 @@ fn describe_sidecar(
         workload: workload(&sidecar.pod_name).to_owned(),
         silent_ms: state.active_us().saturating_sub(sidecar.lease.renewed_us) / 1000,
         lost: Heard::of(state, sidecar, lost_us) == Heard::Lost,
-        displaced_by: state
-            .displaced_by(sidecar)
-            .map(Into::into)
-            .unwrap_or_default(),
+        displaced_by: state.displaced_by(sidecar).map(Into::into).unwrap_or_default(),
         draining: state.level2.draining.contains_key(id),
         pipelines: sidecar.assignments.keys().map(Into::into).collect(),
         unconfirmed: unconfirmed.map(|(pipeline, _)| pipeline.into()).collect(),
@@ -290,14 +235,11 @@ mod tests {
             name: String::new(),
             config: pipeline("p", &["read", "mask"]).encode_to_vec(),
         });
-        replica.apply(RouterCommand::EnablePipeline {
-            pipeline_id: "p".into(),
-        });
+        replica.apply(RouterCommand::EnablePipeline { pipeline_id: "p".into() });
         replica.apply(RouterCommand::register_sidecar("a", "a:1", ["read"]));
         replica.apply(RouterCommand::assign_pipeline("p", "a", ["read"]));
         let state = replica.state();
-        let [one, two] =
-            [1, 2].map(|level| describe_pipeline(state, &state.pipelines["p"], level).waits);
+        let [one, two] = [1, 2].map(|level| describe_pipeline(state, &state.pipelines["p"], level).waits);
         let said: Vec<_> = one.iter().map(|it| (&*it.stage_id, &*it.reason)).collect();
         assert_eq!(said, [("mask", LEVEL_2)]);
         assert!(two.is_empty());

@@ -21,9 +21,7 @@ use crate::grpc::server::overload::Flow;
 use crate::grpc::server::overload::turns::Class;
 use crate::node::{RaftNode, ReadConsistency};
 use crate::proto::conveyor_etl::registry::router_command::Command;
-use crate::proto::conveyor_etl::registry::{
-    HeartbeatRequest, HeartbeatResponse, RouterCommand as ServiceCommand,
-};
+use crate::proto::conveyor_etl::registry::{HeartbeatRequest, HeartbeatResponse, RouterCommand as ServiceCommand};
 use crate::router::limits::DEFAULT_LEASE_MS;
 use crate::router::{CommandOutput, Health, Outcome, Rejection, RouterCommand, StateKey};
 use crate::types::LogIndex;
@@ -103,13 +101,7 @@ pub(super) struct HeartbeatStream {
 
 impl HeartbeatStream {
     pub(super) fn new(calls: Calls, listeners: Arc<Listeners>) -> Self {
-        Self {
-            calls,
-            listeners,
-            revoked: Arc::default(),
-            services: HashMap::new(),
-            renewed: 0,
-        }
+        Self { calls, listeners, revoked: Arc::default(), services: HashMap::new(), renewed: 0 }
     }
 
     /// Answers each heartbeat, and sends revocations in between, until the stream ends.
@@ -119,12 +111,7 @@ impl HeartbeatStream {
     ) -> ReceiverStream<Result<HeartbeatResponse, Status>> {
         let (send, receive) = mpsc::channel(AHEAD);
         let overload = self.calls.overload.clone();
-        let mut pace = Pace {
-            flow: overload
-                .as_ref()
-                .map(|overload| Flow::new(overload, Class::Urgent)),
-            last: None,
-        };
+        let mut pace = Pace { flow: overload.as_ref().map(|overload| Flow::new(overload, Class::Urgent)), last: None };
         let answering = async move {
             let mut end = pin!(self.calls.streams_end());
             // A heartbeat that arrived before the last commands were sent, and so says nothing of them.
@@ -217,9 +204,7 @@ impl HeartbeatStream {
         }
         // The commands of earlier levels name no registration. The local state may not have a new one yet.
         if told.registration.is_some() && !told.is_registered(&*calls.node.state().await, id) {
-            let state = calls
-                .read_as(ReadConsistency::Linearizable, deadline)
-                .await?;
+            let state = calls.read_as(ReadConsistency::Linearizable, deadline).await?;
             if !told.is_registered(&state.view, id) {
                 return Ok(None);
             }
@@ -246,18 +231,13 @@ impl HeartbeatStream {
         let said = request.health.map(|said| health(said.status()));
         let said = said.filter(|said| *said != Health::Unknown);
         // Before the state is read, so that no revocation falls between the two.
-        self.listen(id)
-            .set_registration(id, request.registration_id);
+        self.listen(id).set_registration(id, request.registration_id);
         let Some(renew) = self.renewal(id, said, deadline).await? else {
             return Ok(self.unacknowledged(id).await);
         };
         let response = self.calls.respond(renew, deadline).await?;
         self.renewed = response.index;
-        if let Outcome::Applied(CommandOutput::ServiceRenewed {
-            lease_ms,
-            groups,
-            revision,
-        }) = &response.outcome
+        if let Outcome::Applied(CommandOutput::ServiceRenewed { lease_ms, groups, revision }) = &response.outcome
             && self.services[id].knows(groups, *revision)
         {
             // Nothing has changed, and a view of the state would make the applier copy.
@@ -274,10 +254,8 @@ impl HeartbeatStream {
         let commands = self.listen(id).changes(&state.view, id);
         let known = state.view.services.get(id).map(|service| service.health);
         if let Some(said) = unreported.filter(|said| Some(*said) != known) {
-            let update = RouterCommand::UpdateServiceHealth {
-                service_id: id.to_owned(),
-                health: said.as_str().to_owned(),
-            };
+            let update =
+                RouterCommand::UpdateServiceHealth { service_id: id.to_owned(), health: said.as_str().to_owned() };
             // It may have been removed since; the next heartbeat tells.
             let _ = self.calls.propose(update, deadline).await?;
         }
@@ -287,9 +265,7 @@ impl HeartbeatStream {
 
 /// A heartbeat is acknowledged if it has renewed a lease.
 fn answer(lease_ms: Option<u32>, commands: Vec<Command>) -> HeartbeatResponse {
-    let commands = commands
-        .into_iter()
-        .map(|it| ServiceCommand { command: Some(it) });
+    let commands = commands.into_iter().map(|it| ServiceCommand { command: Some(it) });
     HeartbeatResponse {
         acknowledged: lease_ms.is_some(),
         next_heartbeat_deadline: lease_ms.map(duration),
@@ -315,10 +291,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_heartbeat_without_a_pause_at_an_overloaded_edge_waits_for_a_turn() {
         let overload = Overload::for_tests();
-        let new_stream = || Pace {
-            flow: Some(Flow::new(&overload, Class::Urgent)),
-            last: None,
-        };
+        let new_stream = || Pace { flow: Some(Flow::new(&overload, Class::Urgent)), last: None };
         let passes = |pace: &mut Pace| pace.admit().now_or_never().is_some();
         let mut pace = new_stream();
         assert!((0..100).all(|_| passes(&mut pace)));

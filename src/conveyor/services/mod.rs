@@ -79,10 +79,7 @@ impl Services {
         let limits = EdgeLimits::default();
         Self {
             node,
-            planner: leader::Options {
-                assign_partitions: true,
-                lost_after: Duration::from_secs(30),
-            },
+            planner: leader::Options { assign_partitions: true, lost_after: Duration::from_secs(30) },
             max_message_bytes: limits.max_message_bytes,
             max_watches: limits.max_watches,
             pod_ordinals: false,
@@ -105,10 +102,7 @@ impl Services {
 
     /// Largest request message, bytes. Default 4 MiB.
     pub fn max_message_bytes(self, max_message_bytes: usize) -> Self {
-        Self {
-            max_message_bytes,
-            ..self
-        }
+        Self { max_message_bytes, ..self }
     }
 
     /// Concurrent watches of assignments and services. Default 20,000.
@@ -136,12 +130,7 @@ impl Services {
     /// services, use [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) instead.
     pub fn routes(self) -> Routes {
         let intake = Intake::new(self.node.clone());
-        self.add_to(
-            (Routes::default(), &mut DirectMethods::default()),
-            intake,
-            None,
-            Ok,
-        )
+        self.add_to((Routes::default(), &mut DirectMethods::default()), intake, None, Ok)
     }
 
     /// Adds `BackupService` behind a check of its callers.
@@ -151,20 +140,11 @@ impl Services {
         service: BackupServiceImpl<Untyped>,
         check: impl Interceptor + Clone + Send + Sync + 'static,
     ) -> Routes {
-        add!(
-            routes,
-            BackupServiceServer::new(Backups(service)),
-            self.max_message_bytes,
-            check
-        )
+        add!(routes, BackupServiceServer::new(Backups(service)), self.max_message_bytes, check)
     }
 
     /// Adds `Fleet` behind a check of its callers.
-    pub(super) fn add_fleet(
-        &self,
-        routes: Routes,
-        check: impl Interceptor + Clone + Send + Sync + 'static,
-    ) -> Routes {
+    pub(super) fn add_fleet(&self, routes: Routes, check: impl Interceptor + Clone + Send + Sync + 'static) -> Routes {
         let server = FleetServer::new(FleetService::new(self.node.clone(), self.planner.lost_us()));
         let server = accepting!(server, self.max_message_bytes);
         routes.add_service(InterceptedService::new(server, check))
@@ -183,11 +163,7 @@ impl Services {
         let woken = heartbeats::wake_owners(self.node.clone(), Arc::clone(&listeners));
         let planner = planner.instrument(self.node.labels().span());
         let limits = capacity::watch_limits(self.node.clone());
-        let background = [
-            tokio::spawn(planner),
-            tokio::spawn(woken),
-            tokio::spawn(limits),
-        ];
+        let background = [tokio::spawn(planner), tokio::spawn(woken), tokio::spawn(limits)];
         let in_use = self.node.budgets_in_use();
         let calls = Calls {
             watches: in_use.semaphore("watches of Conveyor's programs", self.max_watches),
@@ -200,74 +176,34 @@ impl Services {
             _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
         };
         let sidecars = Sidecars::new(calls.clone(), self.planner.lost_us());
-        let registry = Registry {
-            listeners,
-            calls: calls.clone(),
-            assign_partitions: self.planner.assign_partitions,
-        };
+        let registry = Registry { listeners, calls: calls.clone(), assign_partitions: self.planner.assign_partitions };
         let checkpoints = Checkpoints {
             unowned: Default::default(),
             calls: calls.clone(),
             assign_partitions: self.planner.assign_partitions,
         };
-        let pipelines = Pipelines {
-            calls,
-            pod_ordinals: self.pod_ordinals,
-        };
+        let pipelines = Pipelines { calls, pod_ordinals: self.pod_ordinals };
         let (sidecars, checkpoints) = (Arc::new(sidecars), Arc::new(checkpoints));
         add_direct(direct, &sidecars, &checkpoints);
         let max = self.max_message_bytes;
-        let routes = add!(
-            routes,
-            SidecarCoordinatorServer::from_arc(sidecars),
-            max,
-            check
-        );
+        let routes = add!(routes, SidecarCoordinatorServer::from_arc(sidecars), max, check);
         let routes = add!(routes, ServiceRegistryServer::new(registry), max, check);
-        let routes = add!(
-            routes,
-            CheckpointServiceServer::from_arc(checkpoints),
-            max,
-            check
-        );
+        let routes = add!(routes, CheckpointServiceServer::from_arc(checkpoints), max, check);
         add!(routes, RouterAdminServer::new(pipelines), max, check)
     }
 }
 
 /// Gives the calls that a fleet makes all day the fast path.
-fn add_direct(
-    direct: &mut DirectMethods,
-    sidecars: &Arc<Sidecars>,
-    checkpoints: &Arc<Checkpoints>,
-) {
+fn add_direct(direct: &mut DirectMethods, sidecars: &Arc<Sidecars>, checkpoints: &Arc<Checkpoints>) {
     let path = format!("/{}/Heartbeat", sidecar_coordinator_server::SERVICE_NAME);
-    direct.add(Role::Writer, path, sidecars, |service, request| {
-        service.heartbeat(request)
-    });
+    direct.add(Role::Writer, path, sidecars, |service, request| service.heartbeat(request));
     let path = |method| format!("/{}/{method}", checkpoint_service_server::SERVICE_NAME);
-    direct.add(
-        Role::Writer,
-        path("CommitOffset"),
-        checkpoints,
-        |service, request| service.commit_offset(request),
-    );
-    direct.add(
-        Role::Writer,
-        path("CommitGroupOffset"),
-        checkpoints,
-        |service, request| service.commit_group_offset(request),
-    );
-    direct.add(
-        Role::Writer,
-        path("ReportWatermark"),
-        checkpoints,
-        |service, request| service.report_watermark(request),
-    );
-    direct.add(
-        Role::Writer,
-        path("SaveCheckpoint"),
-        checkpoints,
-        |service, request| service.save_checkpoint(request),
-    );
+    direct.add(Role::Writer, path("CommitOffset"), checkpoints, |service, request| service.commit_offset(request));
+    direct.add(Role::Writer, path("CommitGroupOffset"), checkpoints, |service, request| {
+        service.commit_group_offset(request)
+    });
+    direct
+        .add(Role::Writer, path("ReportWatermark"), checkpoints, |service, request| service.report_watermark(request));
+    direct.add(Role::Writer, path("SaveCheckpoint"), checkpoints, |service, request| service.save_checkpoint(request));
     direct.add_aliases(earlier_names::earlier_path);
 }

@@ -23,12 +23,11 @@ use crate::conveyor::description::service_of;
 use crate::node::ReadConsistency;
 use crate::proto::conveyor_etl::router::router_admin_server::RouterAdmin;
 use crate::proto::conveyor_etl::router::{
-    ClusterHealth, CreatePipelineRequest, CreatePipelineResponse, DeletePipelineRequest,
-    DeletePipelineResponse, DisablePipelineRequest, DisablePipelineResponse, EnablePipelineRequest,
-    EnablePipelineResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetMetricsRequest,
-    GetMetricsResponse, GetPipelineRequest, GetPipelineResponse, ListPipelinesRequest,
-    ListPipelinesResponse, NodeRole, NodeStatus, PipelineConfig, PipelineStatus, Stage,
-    StageStatus, UpdatePipelineRequest, UpdatePipelineResponse,
+    ClusterHealth, CreatePipelineRequest, CreatePipelineResponse, DeletePipelineRequest, DeletePipelineResponse,
+    DisablePipelineRequest, DisablePipelineResponse, EnablePipelineRequest, EnablePipelineResponse,
+    GetClusterStatusRequest, GetClusterStatusResponse, GetMetricsRequest, GetMetricsResponse, GetPipelineRequest,
+    GetPipelineResponse, ListPipelinesRequest, ListPipelinesResponse, NodeRole, NodeStatus, PipelineConfig,
+    PipelineStatus, Stage, StageStatus, UpdatePipelineRequest, UpdatePipelineResponse,
 };
 
 /// How long other members have to answer.
@@ -43,10 +42,7 @@ pub(super) struct Pipelines {
 
 /// The bytes that are kept of a description. Whether it is enabled is a field of its own there.
 fn encoded(config: PipelineConfig) -> Vec<u8> {
-    let kept = PipelineConfig {
-        enabled: false,
-        ..config
-    };
+    let kept = PipelineConfig { enabled: false, ..config };
     kept.encode_to_vec()
 }
 
@@ -61,16 +57,10 @@ fn config(pipeline: &PipelineState) -> PipelineConfig {
     pipeline.description().unwrap_or_else(other)
 }
 
-fn pipelines(
-    state: &RouterState,
-    request: &ListPipelinesRequest,
-    effort: &Effort,
-) -> ListPipelinesResponse {
+fn pipelines(state: &RouterState, request: &ListPipelinesRequest, effort: &Effort) -> ListPipelinesResponse {
     let all = effort.visit(state.pipelines.values());
     let found = all.filter(|pipeline| pipeline.enabled || request.include_disabled);
-    ListPipelinesResponse {
-        pipelines: effort.collect(found.map(|pipeline| config(pipeline))),
-    }
+    ListPipelinesResponse { pipelines: effort.collect(found.map(|pipeline| config(pipeline))) }
 }
 
 /// Refuses stages that could not be assigned, as `CreatePipeline` and `UpdatePipeline` do.
@@ -92,9 +82,7 @@ pub fn check_stages(stages: &[Stage]) -> Result<(), Status> {
             // What the assignment could not carry would leave the pipeline without sidecars.
             let assign = RouterCommand::assign_pipeline("pipeline", "sidecar", [name]);
             let valid = assign.validate_names().and_then(|()| assign.validate());
-            valid.map_err(|error| {
-                invalid("stages", format!("an id or service name: {}", error.why))
-            })?;
+            valid.map_err(|error| invalid("stages", format!("an id or service name: {}", error.why)))?;
         }
         if !seen.insert(&stage.id) {
             return Err(invalid("stages", format!("two have the id {:?}", stage.id)));
@@ -116,10 +104,7 @@ impl Pipelines {
         commands: impl IntoIterator<Item = RouterCommand>,
         deadline: Deadline,
     ) -> Result<Result<Option<u64>, Rejection>, Status> {
-        let outputs = self
-            .calls
-            .propose_audited(origin, commands, deadline)
-            .await?;
+        let outputs = self.calls.propose_audited(origin, commands, deadline).await?;
         let version = |output| match output {
             CommandOutput::Pipeline { version } => Some(version),
             _ => None,
@@ -129,17 +114,10 @@ impl Pipelines {
 
     /// The record of a pipeline, by a linearizable read. Conveyor's operator repeats its calls three times a second,
     /// so only those that would change this record reach the log.
-    async fn current(
-        &self,
-        id: &str,
-        deadline: Deadline,
-    ) -> Result<Option<Arc<PipelineState>>, Status> {
+    async fn current(&self, id: &str, deadline: Deadline) -> Result<Option<Arc<PipelineState>>, Status> {
         let valid = switch(id.to_owned(), true).validate();
         valid.map_err(|error| invalid(&error.field, error.why))?;
-        let state = self
-            .calls
-            .read_as(ReadConsistency::Linearizable, deadline)
-            .await?;
+        let state = self.calls.read_as(ReadConsistency::Linearizable, deadline).await?;
         Ok(state.view.pipelines.get(id).cloned())
     }
 
@@ -170,16 +148,11 @@ impl Pipelines {
             let was_enabled = old.as_ref().is_some_and(|old| old.enabled);
             let switched = (enabled != was_enabled).then(|| switch(id.clone(), enabled));
             // A version that is to be disabled never runs, not even between two commands.
-            let commands = if enabled {
-                [change, switched]
-            } else {
-                [switched, change]
-            };
+            let commands = if enabled { [change, switched] } else { [switched, change] };
             let commands = commands.into_iter().flatten();
             match self.all(origin, commands, deadline).await? {
                 // Another caller came between the read and the command.
-                Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. })
-                    if !deadline.passed() => {}
+                Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. }) if !deadline.passed() => {}
                 done => return Ok(done.map(|new| new.or(old.map(|it| it.version)).unwrap_or(0))),
             }
         }
@@ -194,15 +167,9 @@ impl Pipelines {
         deadline: Deadline,
     ) -> Result<String, Status> {
         let rejection = match self.current(&id, deadline).await? {
-            None => Some(Rejection::NotFound {
-                kind: "pipeline",
-                id,
-            }),
+            None => Some(Rejection::NotFound { kind: "pipeline", id }),
             Some(old) if old.enabled == enabled => None,
-            Some(_) => self
-                .all(origin, [switch(id, enabled)], deadline)
-                .await?
-                .err(),
+            Some(_) => self.all(origin, [switch(id, enabled)], deadline).await?.err(),
         };
         Ok(text(rejection))
     }
@@ -234,11 +201,7 @@ fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> 
 }
 
 fn switch(pipeline_id: String, enabled: bool) -> RouterCommand {
-    if enabled {
-        RouterCommand::EnablePipeline { pipeline_id }
-    } else {
-        RouterCommand::DisablePipeline { pipeline_id }
-    }
+    if enabled { RouterCommand::EnablePipeline { pipeline_id } } else { RouterCommand::DisablePipeline { pipeline_id } }
 }
 
 #[tonic::async_trait]
@@ -252,11 +215,7 @@ impl RouterAdmin for Pipelines {
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
         let done = self.put_pipeline(&origin, config, deadline).await?;
-        Ok(Response::new(CreatePipelineResponse {
-            success: done.is_ok(),
-            pipeline_id,
-            error: text(done.err()),
-        }))
+        Ok(Response::new(CreatePipelineResponse { success: done.is_ok(), pipeline_id, error: text(done.err()) }))
     }
 
     async fn update_pipeline(
@@ -264,15 +223,9 @@ impl RouterAdmin for Pipelines {
         request: Request<UpdatePipelineRequest>,
     ) -> Result<Response<UpdatePipelineResponse>, Status> {
         let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
-        let UpdatePipelineRequest {
-            pipeline_id,
-            config,
-        } = request.into_inner();
+        let UpdatePipelineRequest { pipeline_id, config } = request.into_inner();
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
-        let config = PipelineConfig {
-            id: pipeline_id,
-            ..config
-        };
+        let config = PipelineConfig { id: pipeline_id, ..config };
         let done = self.put_pipeline(&origin, config, deadline).await?;
         Ok(Response::new(UpdatePipelineResponse {
             success: done.is_ok(),
@@ -293,20 +246,13 @@ impl RouterAdmin for Pipelines {
             Some(pipeline) if pipeline.enabled && !force => {
                 "the pipeline is enabled: disable it first, or set force".to_owned()
             }
-            None if !pipeline_id.is_empty()
-                && state.view.sidecars_of(&pipeline_id).next().is_none() =>
-            {
-                String::new()
-            }
+            None if !pipeline_id.is_empty() && state.view.sidecars_of(&pipeline_id).next().is_none() => String::new(),
             _ => {
                 let delete = RouterCommand::DeletePipeline { pipeline_id };
                 text(self.all(&origin, [delete], deadline).await?.err())
             }
         };
-        Ok(Response::new(DeletePipelineResponse {
-            success: error.is_empty(),
-            error,
-        }))
+        Ok(Response::new(DeletePipelineResponse { success: error.is_empty(), error }))
     }
 
     async fn get_pipeline(
@@ -314,18 +260,11 @@ impl RouterAdmin for Pipelines {
         request: Request<GetPipelineRequest>,
     ) -> Result<Response<GetPipelineResponse>, Status> {
         let state = self.calls.read(&request).await?;
-        let pipeline = state
-            .view
-            .pipelines
-            .get(request.get_ref().pipeline_id.as_str());
+        let pipeline = state.view.pipelines.get(request.get_ref().pipeline_id.as_str());
         let found = pipeline.map(|pipeline| GetPipelineResponse {
             found: true,
             config: Some(config(pipeline)),
-            status: Some(status(
-                &state.view,
-                pipeline,
-                self.calls.node.committed_level(),
-            )),
+            status: Some(status(&state.view, pipeline, self.calls.node.committed_level())),
         });
         Ok(Response::new(found.unwrap_or_default()))
     }
@@ -342,13 +281,8 @@ impl RouterAdmin for Pipelines {
         request: Request<EnablePipelineRequest>,
     ) -> Result<Response<EnablePipelineResponse>, Status> {
         let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
-        let error = self
-            .set_enabled(&origin, request.into_inner().pipeline_id, true, deadline)
-            .await?;
-        Ok(Response::new(EnablePipelineResponse {
-            success: error.is_empty(),
-            error,
-        }))
+        let error = self.set_enabled(&origin, request.into_inner().pipeline_id, true, deadline).await?;
+        Ok(Response::new(EnablePipelineResponse { success: error.is_empty(), error }))
     }
 
     async fn disable_pipeline(
@@ -356,14 +290,8 @@ impl RouterAdmin for Pipelines {
         request: Request<DisablePipelineRequest>,
     ) -> Result<Response<DisablePipelineResponse>, Status> {
         let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
-        let error = self
-            .set_enabled(&origin, request.into_inner().pipeline_id, false, deadline)
-            .await?;
-        Ok(Response::new(DisablePipelineResponse {
-            success: error.is_empty(),
-            pending_records: 0,
-            error,
-        }))
+        let error = self.set_enabled(&origin, request.into_inner().pipeline_id, false, deadline).await?;
+        Ok(Response::new(DisablePipelineResponse { success: error.is_empty(), pending_records: 0, error }))
     }
 
     async fn get_cluster_status(
@@ -386,10 +314,7 @@ impl RouterAdmin for Pipelines {
             .map(|member| {
                 let id = member.node_id;
                 let address = addresses.get(&id).copied().unwrap_or_default();
-                NodeStatus {
-                    node_id: shown(id),
-                    ..described_node(member, address, learners.contains(&id))
-                }
+                NodeStatus { node_id: shown(id), ..described_node(member, address, learners.contains(&id)) }
             })
             .collect();
         let health = match (leader, nodes.iter().all(|node| node.healthy)) {
@@ -408,10 +333,7 @@ impl RouterAdmin for Pipelines {
         }))
     }
 
-    async fn get_metrics(
-        &self,
-        request: Request<GetMetricsRequest>,
-    ) -> Result<Response<GetMetricsResponse>, Status> {
+    async fn get_metrics(&self, request: Request<GetMetricsRequest>) -> Result<Response<GetMetricsResponse>, Status> {
         let names = request.into_inner().metric_names;
         let state = self.calls.node.state().await;
         let status = self.calls.node.status();
@@ -427,11 +349,7 @@ impl RouterAdmin for Pipelines {
         let of_node = of_node.map(|(name, value)| (name, value as f64));
         let all = counts.chain(of_node);
         let asked = all.filter(|(name, _)| names.is_empty() || names.iter().any(|it| it == name));
-        Ok(Response::new(GetMetricsResponse {
-            metrics: asked
-                .map(|(name, value)| (name.to_owned(), value))
-                .collect(),
-        }))
+        Ok(Response::new(GetMetricsResponse { metrics: asked.map(|(name, value)| (name.to_owned(), value)).collect() }))
     }
 }
 
@@ -451,9 +369,7 @@ fn described_node(member: MemberStatus, address: &str, learns: bool) -> NodeStat
         node_id: member.node_id,
         address: address.to_owned(),
         role: status.as_ref().map_or(NodeRole::Unspecified, role) as i32,
-        healthy: status
-            .as_ref()
-            .is_some_and(|status| status.failure.is_none()),
+        healthy: status.as_ref().is_some_and(|status| status.failure.is_none()),
         match_index: status.map_or(0, |status| status.durable_index),
         last_contact: None,
     }

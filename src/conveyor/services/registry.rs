@@ -8,8 +8,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::calls::{Calls, refused};
 use super::convert::{
-    address, duration, health_status, labels, milliseconds, partitions, registered, type_word,
-    weight,
+    address, duration, health_status, labels, milliseconds, partitions, registered, type_word, weight,
 };
 use super::heartbeats::{HeartbeatStream, Listeners};
 use crate::conveyor::api::long_lists::Effort;
@@ -25,15 +24,13 @@ use crate::proto::conveyor_etl::common::{ServiceIdentity, ServiceType};
 use crate::proto::conveyor_etl::registry::service_registry_server::ServiceRegistry;
 use crate::proto::conveyor_etl::registry::{
     DeregisterRequest, DeregisterResponse, EndpointInfo, EventType, GetServiceEndpointsRequest,
-    GetServiceEndpointsResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest,
-    JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, ListServicesRequest,
-    ListServicesResponse, RegisterRequest, RegisterResponse, RegisteredService, ServiceEvent,
-    WatchServicesRequest,
+    GetServiceEndpointsResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
+    LeaveGroupRequest, LeaveGroupResponse, ListServicesRequest, ListServicesResponse, RegisterRequest,
+    RegisterResponse, RegisteredService, ServiceEvent, WatchServicesRequest,
 };
 use crate::router::limits::{DEFAULT_LEASE_MS, MAX_LEASE_MS};
 use crate::router::{
-    CommandOutput, Health, Id, REGISTRATION_LABEL, RouterCommand, RouterState, ServiceFilter,
-    ServiceState, StateKey,
+    CommandOutput, Health, Id, REGISTRATION_LABEL, RouterCommand, RouterState, ServiceFilter, ServiceState, StateKey,
 };
 
 /// Records that a service may send before the first answer; it is told at its registration.
@@ -46,15 +43,8 @@ pub(super) struct Registry {
     pub(super) assign_partitions: bool,
 }
 
-fn filter(
-    service_type: ServiceType,
-    labels: std::collections::BTreeMap<String, String>,
-) -> ServiceFilter {
-    ServiceFilter {
-        service_type: named(service_type),
-        labels,
-        ..ServiceFilter::default()
-    }
+fn filter(service_type: ServiceType, labels: std::collections::BTreeMap<String, String>) -> ServiceFilter {
+    ServiceFilter { service_type: named(service_type), labels, ..ServiceFilter::default() }
 }
 
 /// The word to search for; none if any type will do.
@@ -63,19 +53,13 @@ fn named(service_type: ServiceType) -> Option<String> {
     wanted.map(str::to_owned)
 }
 
-fn services(
-    state: &RouterState,
-    request: &ListServicesRequest,
-    effort: &Effort,
-) -> ListServicesResponse {
+fn services(state: &RouterState, request: &ListServicesRequest, effort: &Effort) -> ListServicesResponse {
     let filter = filter(request.type_filter(), request.label_selector.clone());
     let found = effort
         .visit(state.service_candidates(&filter))
         .filter(|service| filter.matches(service))
         .filter(|service| request.include_unhealthy || service.health != Health::Unhealthy);
-    ListServicesResponse {
-        services: effort.collect(found.map(|service| registered(state, service))),
-    }
+    ListServicesResponse { services: effort.collect(found.map(|service| registered(state, service))) }
 }
 
 fn endpoints(
@@ -101,33 +85,21 @@ fn endpoints(
             assigned_partitions: shown.assigned_partitions,
         }
     });
-    GetServiceEndpointsResponse {
-        endpoints: effort.collect(found),
-    }
+    GetServiceEndpointsResponse { endpoints: effort.collect(found) }
 }
 
 #[tonic::async_trait]
 impl ServiceRegistry for Registry {
-    async fn register(
-        &self,
-        request: Request<RegisterRequest>,
-    ) -> Result<Response<RegisterResponse>, Status> {
+    async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let identity = request
-            .identity
-            .ok_or_else(|| invalid("identity", "is missing"))?;
-        let endpoint = request
-            .endpoint
-            .ok_or_else(|| invalid("endpoint", "is missing"))?;
-        let lease = milliseconds(request.heartbeat_interval)
-            .unwrap_or(0)
-            .saturating_mul(3);
+        let identity = request.identity.ok_or_else(|| invalid("identity", "is missing"))?;
+        let endpoint = request.endpoint.ok_or_else(|| invalid("endpoint", "is missing"))?;
+        let lease = milliseconds(request.heartbeat_interval).unwrap_or(0).saturating_mul(3);
         let lease = lease.clamp(DEFAULT_LEASE_MS.into(), MAX_LEASE_MS.into());
         self.calls.level3(deadline).await?;
         // A pod's successor has the same id, and may have the same address.
-        let registration_id =
-            getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
+        let registration_id = getrandom::u64().map_err(|error| Status::internal(error.to_string()))?;
         let mut labels = labels(&identity, &endpoint, request.metadata.unwrap_or_default());
         labels.insert(REGISTRATION_LABEL.to_owned(), registration_id.to_string());
         if !request.sidecar_id.is_empty() {
@@ -146,9 +118,7 @@ impl ServiceRegistry for Registry {
         };
         let output = self.calls.apply(command, deadline).await?;
         let (lease_ms, revision) = match output {
-            CommandOutput::ServiceRegistered {
-                lease_ms, revision, ..
-            } => (lease_ms, revision),
+            CommandOutput::ServiceRegistered { lease_ms, revision, .. } => (lease_ms, revision),
             _ => (DEFAULT_LEASE_MS, 0),
         };
         Ok(Response::new(RegisterResponse {
@@ -160,20 +130,14 @@ impl ServiceRegistry for Registry {
         }))
     }
 
-    async fn deregister(
-        &self,
-        request: Request<DeregisterRequest>,
-    ) -> Result<Response<DeregisterResponse>, Status> {
+    async fn deregister(&self, request: Request<DeregisterRequest>) -> Result<Response<DeregisterResponse>, Status> {
         let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
         let command = if is_any_registration(&service_id, &registration_id) {
             Some(RouterCommand::DeregisterService { service_id })
         } else if self.calls.level2(deadline).await? {
-            Some(RouterCommand::EndRegistration {
-                service_id,
-                registration_id,
-            })
+            Some(RouterCommand::EndRegistration { service_id, registration_id })
         } else {
             let state = self.calls.read(&request).await?;
             let is_current = state.view.has_registration(&service_id, &registration_id);
@@ -181,10 +145,7 @@ impl ServiceRegistry for Registry {
         };
         let done = self.calls.propose_audited(&origin, command, deadline);
         done.await?.map_err(|rejection| refused(&rejection))?;
-        Ok(Response::new(DeregisterResponse {
-            success: true,
-            pending_records: 0,
-        }))
+        Ok(Response::new(DeregisterResponse { success: true, pending_records: 0 }))
     }
 
     type HeartbeatStream = ReceiverStream<Result<HeartbeatResponse, Status>>;
@@ -215,9 +176,9 @@ impl ServiceRegistry for Registry {
         let filter = filter(request.type_filter(), request.label_selector);
         let prefixes = vec!["/services/".to_owned(), "/groups/".to_owned()];
         let mut known = Known::default();
-        let events = self.calls.watch(prefixes, move |state, keys| {
-            known.events(state, &filter, keys.iter().map(String::as_str))
-        });
+        let events = self
+            .calls
+            .watch(prefixes, move |state, keys| known.events(state, &filter, keys.iter().map(String::as_str)));
         events.map(Response::new)
     }
 
@@ -228,35 +189,19 @@ impl ServiceRegistry for Registry {
         self.calls.list(request, endpoints).await
     }
 
-    async fn join_group(
-        &self,
-        request: Request<JoinGroupRequest>,
-    ) -> Result<Response<JoinGroupResponse>, Status> {
+    async fn join_group(&self, request: Request<JoinGroupRequest>) -> Result<Response<JoinGroupResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let (service_id, group_id) = (request.service_id.clone(), request.group_id.clone());
         let stage_id = request.stage_id;
         let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
         let command = if is_level2 {
-            RouterCommand::EnterGroup {
-                service_id,
-                group_id,
-                stage_id,
-            }
+            RouterCommand::EnterGroup { service_id, group_id, stage_id }
         } else {
-            RouterCommand::JoinGroup {
-                service_id,
-                group_id,
-                stage_id,
-            }
+            RouterCommand::JoinGroup { service_id, group_id, stage_id }
         };
         let joined = self.calls.apply(command, deadline).await?;
-        let CommandOutput::GroupJoined {
-            generation,
-            partitions,
-            ..
-        } = joined
-        else {
+        let CommandOutput::GroupJoined { generation, partitions, .. } = joined else {
             return Err(Status::internal("a join was answered like another command"));
         };
         let (generation, assigned_partitions) = if self.assign_partitions && is_level2 {
@@ -268,23 +213,13 @@ impl ServiceRegistry for Registry {
         } else {
             (generation, partitions)
         };
-        Ok(Response::new(JoinGroupResponse {
-            success: true,
-            generation,
-            assigned_partitions,
-        }))
+        Ok(Response::new(JoinGroupResponse { success: true, generation, assigned_partitions }))
     }
 
-    async fn leave_group(
-        &self,
-        request: Request<LeaveGroupRequest>,
-    ) -> Result<Response<LeaveGroupResponse>, Status> {
+    async fn leave_group(&self, request: Request<LeaveGroupRequest>) -> Result<Response<LeaveGroupResponse>, Status> {
         let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
         let request = request.into_inner();
-        let command = RouterCommand::LeaveGroup {
-            service_id: request.service_id,
-            group_id: request.group_id,
-        };
+        let command = RouterCommand::LeaveGroup { service_id: request.service_id, group_id: request.group_id };
         let done = self.calls.propose_audited(&origin, [command], deadline);
         done.await?.map_err(|rejection| refused(&rejection))?;
         Ok(Response::new(LeaveGroupResponse { success: true }))
@@ -293,12 +228,7 @@ impl ServiceRegistry for Registry {
 
 /// Waits for the first assignment that knows of a join, if the leader makes one; returns the generation and the
 /// service's partitions. That assignment gives it those that are free, and does not wait for other members.
-async fn assigned(
-    node: &RaftNode,
-    service: &str,
-    group: &str,
-    joined: u64,
-) -> Option<(u64, Vec<u32>)> {
+async fn assigned(node: &RaftNode, service: &str, group: &str, joined: u64) -> Option<(u64, Vec<u32>)> {
     let key = StateKey::Group(group.into()).to_string();
     let mut watched = Watched::new(node.clone(), vec![key]).ok()?;
     loop {
@@ -351,26 +281,12 @@ impl Known {
         events
     }
 
-    fn service(
-        &mut self,
-        state: &RouterState,
-        filter: &ServiceFilter,
-        id: &str,
-    ) -> Option<ServiceEvent> {
-        let found = state
-            .services
-            .get(id)
-            .filter(|service| filter.matches(service));
+    fn service(&mut self, state: &RouterState, filter: &ServiceFilter, id: &str) -> Option<ServiceEvent> {
+        let found = state.services.get(id).filter(|service| filter.matches(service));
         let Some(service) = found else {
             self.services.remove(id)?;
-            let identity = ServiceIdentity {
-                service_id: id.to_owned(),
-                ..ServiceIdentity::default()
-            };
-            let gone = RegisteredService {
-                identity: Some(identity),
-                ..RegisteredService::default()
-            };
+            let identity = ServiceIdentity { service_id: id.to_owned(), ..ServiceIdentity::default() };
+            let gone = RegisteredService { identity: Some(identity), ..RegisteredService::default() };
             return Some(event(EventType::Removed, gone));
         };
         let Some((revision, health, _)) = self.services.get_mut(id) else {
@@ -397,20 +313,13 @@ impl Known {
         }
         let is_more = now.iter().any(|partition| !known.contains(partition));
         *known = now;
-        let happened = if is_more {
-            EventType::PartitionsAssigned
-        } else {
-            EventType::PartitionsRevoked
-        };
+        let happened = if is_more { EventType::PartitionsAssigned } else { EventType::PartitionsRevoked };
         Some(event(happened, registered(state, service)))
     }
 }
 
 fn event(event_type: EventType, service: RegisteredService) -> ServiceEvent {
-    ServiceEvent {
-        event_type: event_type as i32,
-        service: Some(service),
-    }
+    ServiceEvent { event_type: event_type as i32, service: Some(service) }
 }
 
 #[cfg(test)]
@@ -427,30 +336,20 @@ mod tests {
         };
         let (service, group) = (|| "s".to_owned(), || "g".to_owned());
         let alone = apply(RouterCommand::register_service("s", "sink", "e"));
-        apply(RouterCommand::JoinGroup {
-            service_id: service(),
-            group_id: group(),
-            stage_id: "mask".to_owned(),
-        });
+        apply(RouterCommand::JoinGroup { service_id: service(), group_id: group(), stage_id: "mask".to_owned() });
         let joined = apply(RouterCommand::AssignPartitions {
             group_id: group(),
             assignments: [(service(), vec![0, 1])].into(),
             generation: 2,
         });
-        let left = apply(RouterCommand::LeaveGroup {
-            service_id: service(),
-            group_id: group(),
-        });
+        let left = apply(RouterCommand::LeaveGroup { service_id: service(), group_id: group() });
         let (mut known, filter) = (Known::default(), ServiceFilter::default());
         let mut told = |state: &RouterState, keys: &[&str]| -> Vec<EventType> {
             let events = known.events(state, &filter, keys.iter().copied());
             events.iter().map(ServiceEvent::event_type).collect()
         };
         assert_eq!(told(&alone, &["/services/s"]), [EventType::Added]);
-        assert_eq!(
-            told(&joined, &["/groups/g", "/services/s"]),
-            [EventType::PartitionsAssigned]
-        );
+        assert_eq!(told(&joined, &["/groups/g", "/services/s"]), [EventType::PartitionsAssigned]);
         assert_eq!(told(&left, &["/groups/g"]), [EventType::PartitionsRevoked]);
         assert!(told(&left, &["/groups/g", "/services/s"]).is_empty());
     }

@@ -13,8 +13,8 @@ use crate::grpc::server::audit::Origin;
 use crate::grpc::services::watch::refused as watch_refused;
 use crate::node::Stale;
 use crate::router::{
-    CommandOutput, Health, LocalService, Outcome, Rejection, RouterCommand, RouterResponse,
-    RouterState, SidecarState, StateKey,
+    CommandOutput, Health, LocalService, Outcome, Rejection, RouterCommand, RouterResponse, RouterState, SidecarState,
+    StateKey,
 };
 
 use super::callers::{Callers, call_of};
@@ -32,8 +32,8 @@ use crate::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use crate::proto::conveyor_etl::sidecar::sidecar_coordinator_server::SidecarCoordinator;
 use crate::proto::conveyor_etl::sidecar::{
     EventType, HeartbeatResponse, PipelineAssignment, PipelineAssignmentEvent, PipelineRevocation,
-    RegisterSidecarRequest, RegisterSidecarResponse, ServiceType, SidecarCommand,
-    SidecarHeartbeatRequest, WatchAssignmentsRequest,
+    RegisterSidecarRequest, RegisterSidecarResponse, ServiceType, SidecarCommand, SidecarHeartbeatRequest,
+    WatchAssignmentsRequest,
 };
 use crate::types::{LogIndex, Micros};
 
@@ -119,13 +119,7 @@ impl Sidecars {
     }
 
     /// Completes the registration at `index`, and waits until the local state has all of it.
-    async fn admit(
-        &self,
-        origin: &Origin,
-        sidecar: &str,
-        index: LogIndex,
-        deadline: Deadline,
-    ) -> Result<(), Status> {
+    async fn admit(&self, origin: &Origin, sidecar: &str, index: LogIndex, deadline: Deadline) -> Result<(), Status> {
         let state = self.calls.read_at(index, deadline).await?;
         let commands = after_registration(&state.view, sidecar, self.lost_us);
         drop(state);
@@ -141,11 +135,7 @@ impl Sidecars {
 
     /// What a sidecar has to do. The leader assigns soon after a registration, so this waits for a moment if there is
     /// nothing yet.
-    async fn first_assignments(
-        &self,
-        sidecar: &str,
-        call: Call,
-    ) -> Result<Vec<PipelineAssignment>, Status> {
+    async fn first_assignments(&self, sidecar: &str, call: Call) -> Result<Vec<PipelineAssignment>, Status> {
         let watched = Watched::new(self.calls.node.clone(), assignments_of(sidecar));
         let mut watched = watched.map_err(|error| watch_refused(&error))?;
         // Without any in time the heartbeats bring them.
@@ -185,10 +175,7 @@ impl Sidecars {
     ) -> Result<Arc<RouterState>, Status> {
         // Below level 3 that revision does not show a move to an address at which tables are withheld.
         let is_current = |state: &Arc<RouterState>| {
-            let known = state
-                .sidecars
-                .get(sidecar)
-                .filter(|_| state.level2.uses_level3 || revision == 0);
+            let known = state.sidecars.get(sidecar).filter(|_| state.level2.uses_level3 || revision == 0);
             known.is_some_and(|it| it.assignments_revision == revision)
         };
         if let Some(state) = self.shared_state().await.filter(is_current) {
@@ -202,20 +189,12 @@ impl Sidecars {
     async fn last_heard(&self, sidecar: &str) -> Option<(Option<u64>, Heard)> {
         let state = self.shared_state().await?;
         let sidecar = state.sidecars.get(sidecar)?;
-        Some((
-            sidecar.lease.expires_at_ms(),
-            Heard::of(&state, sidecar, self.lost_us),
-        ))
+        Some((sidecar.lease.expires_at_ms(), Heard::of(&state, sidecar, self.lost_us)))
     }
 
     /// Gives the leader a moment to see that a sidecar is back. It would otherwise be told to drop tables that it gets
     /// again with its next heartbeat, and refuse records in between.
-    async fn after_return(
-        &self,
-        mut state: Arc<RouterState>,
-        sidecar: &str,
-        deadline: Deadline,
-    ) -> Arc<RouterState> {
+    async fn after_return(&self, mut state: Arc<RouterState>, sidecar: &str, deadline: Deadline) -> Arc<RouterState> {
         let interval = Duration::from_micros(self.lost_us / 3);
         let longest = RETURN.min(interval).min(deadline.left() / 2);
         let begun = Instant::now();
@@ -237,9 +216,7 @@ impl Sidecars {
             return shared;
         }
         // A clone of its own, so that other readers of the view do not prolong its use here.
-        let state = Arc::new(RouterState::clone(
-            &self.calls.node.applied_within(SHARED).await?.view,
-        ));
+        let state = Arc::new(RouterState::clone(&self.calls.node.applied_within(SHARED).await?.view));
         *lock(&self.shared) = Arc::downgrade(&state);
         let held = Arc::clone(&state);
         tokio::spawn(async move {
@@ -250,12 +227,7 @@ impl Sidecars {
     }
 
     /// The commands in the answer to a heartbeat, with the revocations first.
-    fn commands(
-        &self,
-        state: &RouterState,
-        sidecar: &SidecarState,
-        call: Call,
-    ) -> Vec<SidecarCommand> {
+    fn commands(&self, state: &RouterState, sidecar: &SidecarState, call: Call) -> Vec<SidecarCommand> {
         let id = &sidecar.sidecar_id;
         let named = {
             let mut callers = lock(&self.callers);
@@ -266,10 +238,7 @@ impl Sidecars {
         let commands = named.iter().map(|pipeline| SidecarCommand {
             command: Some(match assignment(state, id, pipeline) {
                 Some(assigned) => Command::Assign(assigned),
-                None => Command::Revoke(PipelineRevocation {
-                    pipeline_id: pipeline.into(),
-                    drain_first: true,
-                }),
+                None => Command::Revoke(PipelineRevocation { pipeline_id: pipeline.into(), drain_first: true }),
             }),
         });
         let mut commands: Vec<_> = commands.collect();
@@ -278,18 +247,10 @@ impl Sidecars {
     }
 
     /// Reports a displaced sidecar that is still alive. Once the other has left, returns the command that ends this.
-    fn check_endpoint(
-        &self,
-        state: &RouterState,
-        sidecar: &SidecarState,
-        second: u64,
-    ) -> Option<RouterCommand> {
+    fn check_endpoint(&self, state: &RouterState, sidecar: &SidecarState, second: u64) -> Option<RouterCommand> {
         let (id, holder) = (&sidecar.sidecar_id, state.displaced_by(sidecar)?);
         if !state.is_held(&sidecar.endpoint) {
-            return Some(RouterCommand::ClaimEndpoint {
-                sidecar_id: id.into(),
-                if_vacant: true,
-            });
+            return Some(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: true });
         }
         let mut callers = lock(&self.callers);
         let caller = callers.get(state, id);
@@ -307,10 +268,7 @@ fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> Option<Pipe
 }
 
 /// The pipelines whose changed or revoked table a sidecar is still told of.
-fn undelivered<'a>(
-    state: &'a RouterState,
-    sidecar: &str,
-) -> impl Iterator<Item = String> + use<'a> {
+fn undelivered<'a>(state: &'a RouterState, sidecar: &str) -> impl Iterator<Item = String> + use<'a> {
     let delivery = state.level2.deliveries.get(sidecar).into_iter();
     delivery.flat_map(|it| it.pipelines.keys().map(String::from))
 }
@@ -364,8 +322,7 @@ impl SidecarCoordinator for Sidecars {
                 }));
             }
         };
-        self.admit(&origin, &request.sidecar_id, index, deadline)
-            .await?;
+        self.admit(&origin, &request.sidecar_id, index, deadline).await?;
         Ok(Response::new(RegisterSidecarResponse {
             success: true,
             error: String::new(),
@@ -385,16 +342,9 @@ impl SidecarCoordinator for Sidecars {
         let sidecar_id = request.sidecar_id;
         let before = self.last_heard(&sidecar_id).await;
         // Comparing with the state first would make the applier copy parts of it for each heartbeat.
-        let named = request
-            .service_health
-            .into_iter()
-            .filter(|said| !said.service_name.is_empty());
+        let named = request.service_health.into_iter().filter(|said| !said.service_name.is_empty());
         let health = named.map(|said| {
-            let now = if said.healthy {
-                Health::Healthy
-            } else {
-                Health::Unhealthy
-            };
+            let now = if said.healthy { Health::Healthy } else { Health::Unhealthy };
             (said.service_name, now.as_str().to_owned())
         });
         let clock = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -406,16 +356,10 @@ impl SidecarCoordinator for Sidecars {
         };
         let response = self.calls.respond(command, deadline).await?;
         let index = response.index;
-        let Ok(CommandOutput::Heartbeat {
-            assignments_revision,
-            expires_at_ms,
-        }) = response.into_result()
-        else {
+        let Ok(CommandOutput::Heartbeat { assignments_revision, expires_at_ms }) = response.into_result() else {
             return Ok(Response::new(HeartbeatResponse::default()));
         };
-        let mut state = self
-            .state_for(&sidecar_id, index, assignments_revision, deadline)
-            .await?;
+        let mut state = self.state_for(&sidecar_id, index, assignments_revision, deadline).await?;
         if before.is_some_and(|(_, heard)| heard != Heard::Lately) {
             state = Box::pin(self.after_return(state, &sidecar_id, deadline)).await;
         }
@@ -433,10 +377,7 @@ impl SidecarCoordinator for Sidecars {
             // If this fails, the next heartbeat tries again.
             let _ = Box::pin(self.calls.respond(claim, deadline)).await;
         }
-        Ok(Response::new(HeartbeatResponse {
-            acknowledged: true,
-            commands,
-        }))
+        Ok(Response::new(HeartbeatResponse { acknowledged: true, commands }))
     }
 
     type WatchPipelineAssignmentsStream = ReceiverStream<Result<PipelineAssignmentEvent, Status>>;
@@ -450,20 +391,9 @@ impl SidecarCoordinator for Sidecars {
         let sidecar = request.into_inner().sidecar_id;
         let prefixes = assignments_of(&sidecar);
         let mut earlier = BTreeSet::from_iter(undelivered(&state.view, &sidecar));
-        earlier.extend(
-            state
-                .view
-                .assignments(&sidecar)
-                .map(|it| String::from(&it.pipeline_id)),
-        );
-        let mut watcher = Watcher {
-            earlier,
-            told: HashMap::new(),
-            sidecar,
-        };
-        let events = self
-            .calls
-            .watch(prefixes, move |state, keys| watcher.events(state, keys));
+        earlier.extend(state.view.assignments(&sidecar).map(|it| String::from(&it.pipeline_id)));
+        let mut watcher = Watcher { earlier, told: HashMap::new(), sidecar };
+        let events = self.calls.watch(prefixes, move |state, keys| watcher.events(state, keys));
         events.map(Response::new)
     }
 }
@@ -484,10 +414,7 @@ impl Watcher {
             assignment: Some(assignment),
         };
         let revoked = |pipeline_id| {
-            let empty = PipelineAssignment {
-                pipeline_id,
-                ..PipelineAssignment::default()
-            };
+            let empty = PipelineAssignment { pipeline_id, ..PipelineAssignment::default() };
             event(EventType::Revoked, empty)
         };
         let earlier = std::mem::take(&mut self.earlier).into_iter();
@@ -522,11 +449,8 @@ mod tests {
     fn a_watcher_hears_each_change_once_and_the_revocations_that_it_missed() {
         let mut replica = Replica::default();
         replica.apply(RouterCommand::register_sidecar("a", "a:1", ["mask"]));
-        let mut watcher = Watcher {
-            sidecar: "a".into(),
-            earlier: ["old".into(), "p".into()].into(),
-            told: HashMap::new(),
-        };
+        let mut watcher =
+            Watcher { sidecar: "a".into(), earlier: ["old".into(), "p".into()].into(), told: HashMap::new() };
         let mut told = |command| -> Vec<_> {
             replica.apply(command);
             let twice = ["/assignments/a/p"; 2].map(String::from);
@@ -534,15 +458,9 @@ mod tests {
             events.iter().map(|event| event.event_type()).collect()
         };
         let assign = |stage| RouterCommand::assign_pipeline("p", "a", [stage]);
-        assert_eq!(
-            told(assign("mask")),
-            [EventType::Revoked, EventType::Assigned]
-        );
+        assert_eq!(told(assign("mask")), [EventType::Revoked, EventType::Assigned]);
         assert_eq!(told(assign("sort")), [EventType::Updated]);
         assert_eq!(told(RouterCommand::Noop), []);
-        assert_eq!(
-            told(RouterCommand::revoke_pipeline("p", "a")),
-            [EventType::Revoked]
-        );
+        assert_eq!(told(RouterCommand::revoke_pipeline("p", "a")), [EventType::Revoked]);
     }
 }

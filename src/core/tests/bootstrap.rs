@@ -3,16 +3,14 @@
 use std::sync::Arc;
 
 use super::super::{
-    BootstrapMembers, Class, Configuration, EntrySummary, Event, Found, FoundReply, FoundStatus,
-    Input, Message, Output, PeerHello, RaftRole, Recovered,
+    BootstrapMembers, Class, Configuration, EntrySummary, Event, Found, FoundReply, FoundStatus, Input, Message,
+    Output, PeerHello, RaftRole, Recovered,
 };
 use super::election::led;
 use super::seeds::{Named, converged, heal, leader, recovers};
 use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
 use super::support::disk::mix;
-use super::support::script::{
-    Script, beat_reply, grant, heartbeat, image, replica, request, summary, voters,
-};
+use super::support::script::{Script, beat_reply, grant, heartbeat, image, replica, request, summary, voters};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
@@ -23,11 +21,7 @@ fn blank(node: NodeId) -> Script {
 }
 
 fn blank_with(node: NodeId, others: Vec<NodeId>, single: bool) -> Script {
-    let list = BootstrapMembers {
-        others,
-        single,
-        ..BootstrapMembers::default()
-    };
+    let list = BootstrapMembers { others, single, ..BootstrapMembers::default() };
     let recovered = Recovered::default();
     Script::start(node, recovered, list)
 }
@@ -41,19 +35,12 @@ fn greet(one: &mut Script, peer: ReplicaId, blank: bool) {
         peer,
         class: Class::Control,
         epoch: 7,
-        hello: PeerHello {
-            blank,
-            ..PeerHello::default()
-        },
+        hello: PeerHello { blank, ..PeerHello::default() },
     });
 }
 
 fn found_reply(from: ReplicaId, status: FoundStatus) -> Message {
-    Message::FoundReply(FoundReply {
-        term: 1,
-        incarnation: from.incarnation,
-        status,
-    })
+    Message::FoundReply(FoundReply { term: 1, incarnation: from.incarnation, status })
 }
 
 fn offers(one: &Script) -> Vec<NodeId> {
@@ -88,19 +75,12 @@ fn the_founder_campaigns_only_when_all_have_stored() {
     one.tell(2, found_reply(replica(2), FoundStatus::Stored));
     one.durable(1);
     assert_eq!(offers(&one), [3]);
-    one.tell_as(
-        other_life(3),
-        found_reply(other_life(3), FoundStatus::Stored),
-    );
+    one.tell_as(other_life(3), found_reply(other_life(3), FoundStatus::Stored));
     one.tell(3, found_reply(other_life(3), FoundStatus::Stored));
     for _ in 0..20 {
         one.time_out();
     }
-    assert_eq!(
-        one.core.role(),
-        RaftRole::Follower,
-        "two of three are not all"
-    );
+    assert_eq!(one.core.role(), RaftRole::Follower, "two of three are not all");
     assert_eq!(one.core.term(), 1);
     assert!(offers(&one).len() > 10, "it goes on offering");
     one.tell(3, found_reply(replica(3), FoundStatus::Stored));
@@ -118,10 +98,7 @@ fn a_refusal_that_arrives_after_the_founding_gives_no_advice() {
 fn a_founder_that_restarts_asks_all_again() {
     let mut image = super::support::script::image(3, &[1], 1);
     image.genesis = incarnation(1, 1);
-    let list = BootstrapMembers {
-        others: vec![2, 3],
-        ..BootstrapMembers::default()
-    };
+    let list = BootstrapMembers { others: vec![2, 3], ..BootstrapMembers::default() };
     let mut one = Script::start(1, image.recovered(), list);
     one.time_out();
     assert_eq!(offers(&one), [2, 3]);
@@ -147,11 +124,7 @@ fn a_listed_peer_that_is_not_blank_ends_the_attempt() {
 fn a_peer_that_left_again_is_not_here() {
     let mut one = blank(1);
     greet(&mut one, replica(2), true);
-    one.feed(Input::PeerDown {
-        node: 2,
-        class: Class::Control,
-        epoch: 7,
-    });
+    one.feed(Input::PeerDown { node: 2, class: Class::Control, epoch: 7 });
     greet(&mut one, replica(3), true);
     assert!(one.core.is_blank(), "a live hello from everyone is needed");
 }
@@ -165,10 +138,7 @@ fn a_recreated_member_ends_the_founding_with_advice() {
     let at_the_hello = one.events().pop();
     let mut one = founder();
     one.durable(1);
-    one.tell_as(
-        other_life(3),
-        found_reply(other_life(3), FoundStatus::Refused),
-    );
+    one.tell_as(other_life(3), found_reply(other_life(3), FoundStatus::Refused));
     assert_eq!(one.events().pop(), at_the_hello, "the founder is certain");
 }
 
@@ -180,10 +150,7 @@ fn offer(one: &mut Script, from: ReplicaId, voters_of: usize) -> FoundStatus {
         member.replica = from;
     }
     entries.configurations = vec![(1, Arc::new(configuration))];
-    let found = Found {
-        term: 1,
-        founder: from.incarnation,
-    };
+    let found = Found { term: 1, founder: from.incarnation };
     one.tell_with(from, Message::Found(found), entries);
     match one.sends().last() {
         Some((_, Message::FoundReply(reply), _)) => reply.status,
@@ -217,11 +184,7 @@ fn a_node_stores_one_first_entry_and_refuses_any_other() {
     for _ in 0..10 {
         one.time_out();
     }
-    assert_eq!(
-        one.core.role(),
-        RaftRole::Follower,
-        "only the founder begins"
-    );
+    assert_eq!(one.core.role(), RaftRole::Follower, "only the founder begins");
 }
 
 #[test]
@@ -235,11 +198,7 @@ fn a_first_entry_without_this_node_or_its_founder_is_refused() {
 
 #[test]
 fn a_first_entry_of_another_founder_or_term_is_refused() {
-    for (founder, term, blank_after) in [
-        (replica(1), 1, false),
-        (replica(1), 2, true),
-        (replica(3), 1, true),
-    ] {
+    for (founder, term, blank_after) in [(replica(1), 1, false), (replica(1), 2, true), (replica(3), 1, true)] {
         let mut one = blank(2);
         let mut entries: EntrySummary = summary(1, &[1]);
         entries.configurations = vec![(1, voters(3))];
@@ -252,12 +211,9 @@ fn a_first_entry_of_another_founder_or_term_is_refused() {
 
 #[test]
 fn a_first_entry_is_refused_without_room_under_repair_or_in_a_later_term() {
-    for (fits, repairing, term, stored) in [
-        (true, false, 1, true),
-        (false, false, 0, false),
-        (true, true, 0, false),
-        (true, false, 2, false),
-    ] {
+    for (fits, repairing, term, stored) in
+        [(true, false, 1, true), (false, false, 0, false), (true, true, 0, false), (true, false, 2, false)]
+    {
         let mut recovered = Recovered::default();
         recovered.hard_state.term = term;
         recovered.repairing = repairing.then(LogId::default);
@@ -278,10 +234,7 @@ fn a_blank_founder_that_has_heard_of_term_1_only_founds() {
     assert_eq!(one.core.term(), 1);
     greet(&mut one, replica(2), true);
     greet(&mut one, replica(3), true);
-    assert!(
-        !one.core.is_blank(),
-        "no term has begun before this founding"
-    );
+    assert!(!one.core.is_blank(), "no term has begun before this founding");
 }
 
 #[test]
@@ -298,11 +251,7 @@ fn a_founder_offers_nothing_once_a_term_has_begun_and_no_more_than_once() {
 
 #[test]
 fn advice_is_for_a_member_in_another_life_while_the_founding_is_open() {
-    for (peer, advises) in [
-        (replica(3), false),
-        (replica(9), false),
-        (other_life(3), true),
-    ] {
+    for (peer, advises) in [(replica(3), false), (replica(9), false), (other_life(3), true)] {
         let mut one = founder();
         one.durable(1);
         greet(&mut one, peer, false);
@@ -342,14 +291,7 @@ fn a_blank_node_that_knows_of_a_later_term_does_not_found() {
     assert!(one.core.is_blank() && advised(&one));
 }
 
-const ORDERS: [[NodeId; 3]; 6] = [
-    [1, 2, 3],
-    [1, 3, 2],
-    [2, 1, 3],
-    [2, 3, 1],
-    [3, 1, 2],
-    [3, 2, 1],
-];
+const ORDERS: [[NodeId; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
 #[test]
 fn every_order_of_starts_founds_one_cluster() {
@@ -361,11 +303,7 @@ fn every_order_of_starts_founds_one_cluster() {
                 cores.run_for(gap);
             }
             recovers(&mut cores);
-            assert_eq!(
-                cores.observer.elections(),
-                1,
-                "the founder needs one campaign"
-            );
+            assert_eq!(cores.observer.elections(), 1, "the founder needs one campaign");
         }
     }
 }
@@ -409,11 +347,7 @@ fn no_order_of_starts_crashes_and_wipes_creates_two_clusters() {
                 let pause = cores.rng.between(0, 6 * MS);
                 cores.run_for(pause);
             }
-            let ended = if ends_well(&mut cores, lost) {
-                &mut founded
-            } else {
-                &mut stuck
-            };
+            let ended = if ends_well(&mut cores, lost) { &mut founded } else { &mut stuck };
             *ended += 1;
         }
     }
@@ -464,18 +398,10 @@ fn a_wiped_voter_does_not_keep_a_leader_nor_get_entries() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.lead(2);
     for class in [Class::Control, Class::Data] {
-        one.feed(Input::PeerUp {
-            peer: other_life(2),
-            class,
-            epoch: 7,
-            hello: PeerHello::default(),
-        });
+        one.feed(Input::PeerUp { peer: other_life(2), class, epoch: 7, hello: PeerHello::default() });
     }
     one.settle();
-    assert!(
-        one.appends_to(2).is_empty(),
-        "it joins by a membership change"
-    );
+    assert!(one.appends_to(2).is_empty(), "it joins by a membership change");
     let start = one.now;
     while one.core.is_leader() && one.now < start + 3 * T_MAX {
         one.time_out();
@@ -531,11 +457,7 @@ fn amnesia_does_not_lose_a_committed_entry() {
         cores.start(away);
         let elections = cores.observer.elections();
         cores.run_for(10 * T_MAX);
-        assert_eq!(
-            cores.observer.elections(),
-            elections,
-            "{away} and an empty disk"
-        );
+        assert_eq!(cores.observer.elections(), elections, "{away} and an empty disk");
         cores.start(first);
         recovers(&mut cores);
         assert!(cores.observer.committed() > committed && converged(&cores));
@@ -545,8 +467,7 @@ fn amnesia_does_not_lose_a_committed_entry() {
 #[test]
 fn amnesia_does_not_vote_twice_in_a_term() {
     for seed in 0..20 {
-        let mut cores =
-            Cores::with_images(seed, vec![super::support::script::image(3, &[1], 2); 3]);
+        let mut cores = Cores::with_images(seed, vec![super::support::script::image(3, &[1], 2); 3]);
         cores.crash(3);
         assert!(cores.run_while(10 * T_MAX, |cores| leader(cores).is_some()));
         let first = leader(&cores).expect("just seen");
@@ -557,33 +478,22 @@ fn amnesia_does_not_vote_twice_in_a_term() {
         cores.start(3);
         let elections = cores.observer.elections();
         cores.run_for(10 * T_MAX);
-        assert_eq!(
-            cores.observer.elections(),
-            elections,
-            "its second vote counts nowhere"
-        );
+        assert_eq!(cores.observer.elections(), elections, "its second vote counts nowhere");
         recovers(&mut cores);
     }
 }
 
 #[test]
 fn a_seeded_node_leads_unless_its_founding_list_has_a_lower_id() {
-    for (others, single, leads) in [
-        (vec![], true, true),
-        (vec![], false, true),
-        (vec![3], false, true),
-        (vec![1, 3], false, false),
-    ] {
+    for (others, single, leads) in
+        [(vec![], true, true), (vec![], false, true), (vec![3], false, true), (vec![1, 3], false, false)]
+    {
         let mut alone = Configuration::clone(&voters(2));
         alone.incoming.remove(0);
         let mut seeded = image(2, &[1], 1);
         seeded.genesis = incarnation(2, 1);
         seeded.configurations = vec![(1, Arc::new(alone))];
-        let list = BootstrapMembers {
-            others,
-            single,
-            ..BootstrapMembers::default()
-        };
+        let list = BootstrapMembers { others, single, ..BootstrapMembers::default() };
         let mut two = Script::start(2, seeded.recovered(), list);
         for _ in 0..5 {
             two.time_out();

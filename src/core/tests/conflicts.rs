@@ -16,8 +16,7 @@ fn rounds(leader: &[Term], follower: &[Term], term: Term) -> usize {
     while one.core.match_of(2) < one.core.last().index {
         let append = *one.appends_to(2).get(seen).expect("the leader goes on");
         seen += 1;
-        let range =
-            append.prev.index as usize..(append.prev.index + u64::from(append.count)) as usize;
+        let range = append.prev.index as usize..(append.prev.index + u64::from(append.count)) as usize;
         let log = one.terms();
         two.append(1, term, append.prev, &log[range], 0);
         let (mut ack, _) = two.last_ack();
@@ -33,11 +32,7 @@ fn rounds(leader: &[Term], follower: &[Term], term: Term) -> usize {
 
 /// Terms of which the two logs hold different entries.
 fn divergent_terms(leader: &[Term], follower: &[Term]) -> usize {
-    let same = leader
-        .iter()
-        .zip(follower)
-        .take_while(|(a, b)| a == b)
-        .count();
+    let same = leader.iter().zip(follower).take_while(|(a, b)| a == b).count();
     let mut terms: Vec<_> = leader[same..].iter().chain(&follower[same..]).collect();
     terms.sort_unstable();
     terms.dedup();
@@ -76,10 +71,7 @@ fn conflicts_never_outnumber_the_divergent_terms() {
         for follower in all.iter().filter(|follower| may_meet(leader, follower)) {
             let needed = rounds(leader, follower, 5);
             let bound = divergent_terms(leader, follower);
-            assert!(
-                needed <= bound,
-                "{leader:?} {follower:?}: {needed} > {bound}"
-            );
+            assert!(needed <= bound, "{leader:?} {follower:?}: {needed} > {bound}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The core's contract with its driver and its peers, beyond the rules of the paper.
 
 use super::super::{
-    AppendEntries, AppendStatus, BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply,
-    FoundStatus, Input, Message, Output, RaftRole, Recovered, ReplicaState,
+    AppendEntries, AppendStatus, BootstrapMembers, Class, EntrySummary, Event, Found, FoundReply, FoundStatus, Input,
+    Message, Output, RaftRole, Recovered, ReplicaState,
 };
 use super::support::cores::{HEARTBEAT, T_MIN, incarnation, settings};
 use super::support::script::{
@@ -22,10 +22,8 @@ fn leading(terms: &[Term]) -> Script {
 
 /// A node without a configuration that lists two others.
 fn blank(node: u64) -> Script {
-    let list = BootstrapMembers {
-        others: (1..=3).filter(|other| *other != node).collect(),
-        ..BootstrapMembers::default()
-    };
+    let list =
+        BootstrapMembers { others: (1..=3).filter(|other| *other != node).collect(), ..BootstrapMembers::default() };
     Script::start(node, Recovered::default(), list)
 }
 
@@ -144,9 +142,7 @@ fn an_append_is_offered_no_more_bytes_than_its_window_has() {
         one.settle();
     }
     let offered = one.out.iter().filter_map(|output| match output {
-        Output::Replicate {
-            to: 2, max_bytes, ..
-        } => Some(*max_bytes),
+        Output::Replicate { to: 2, max_bytes, .. } => Some(*max_bytes),
         _ => None,
     });
     assert_eq!(offered.collect::<Vec<_>>(), [120, 120, 50]);
@@ -170,8 +166,7 @@ fn one_peer_after_the_other_gets_all_that_its_window_holds() {
     // Only one of the two entries fitted.
     let (to, seq) = (2, first.expect("entries 4 and 5"));
     let sent = Some((4, 100));
-    one.core
-        .step(one.now, Input::Replicated { to, seq, sent }, &mut out);
+    one.core.step(one.now, Input::Replicated { to, seq, sent }, &mut out);
     let next = out.iter().filter_map(|output| match output {
         Output::Replicate { to, append, .. } => Some((*to, append.prev.index)),
         _ => None,
@@ -232,19 +227,8 @@ fn a_blank_node_takes_no_entries_but_a_founding_and_says_what_it_is() {
 fn a_blank_node_that_joins_learns_the_founder_from_the_first_entry() {
     let mut four = blank(4);
     four.connect(1, 7);
-    let append = AppendEntries {
-        term: 3,
-        epoch: 1,
-        seq: 0,
-        prev: LogId::default(),
-        commit: 0,
-        sent_at: 0,
-        count: 2,
-    };
-    let entries = EntrySummary {
-        configurations: vec![(1, voters(3))],
-        ..summary(1, &[1, 2])
-    };
+    let append = AppendEntries { term: 3, epoch: 1, seq: 0, prev: LogId::default(), commit: 0, sent_at: 0, count: 2 };
+    let entries = EntrySummary { configurations: vec![(1, voters(3))], ..summary(1, &[1, 2]) };
     four.tell_with(replica(1), Message::Append(append), entries);
     let genesis = replica(1).incarnation;
     assert_eq!(four.core.genesis(), genesis, "the lowest first member");
@@ -289,11 +273,7 @@ fn what_a_snapshot_covers_agrees_by_itself() {
         let (ack, _) = one.last_ack();
         assert_eq!((ack.status, ack.match_index), (status, end), "{prev:?}");
         assert!(!one.core.failed());
-        assert!(
-            one.writes()
-                .iter()
-                .all(|write| write.truncate_from.is_none())
-        );
+        assert!(one.writes().iter().all(|write| write.truncate_from.is_none()));
     }
 }
 
@@ -363,14 +343,8 @@ fn a_failure_ends_a_leadership_and_nothing_else() {
     one.out.clear();
     one.feed(Input::Fail { reason: reason() });
     let why = "the replica failed";
-    assert_eq!(
-        one.events(),
-        [Event::SteppedDown { term: 3, why }, fatal.clone()]
-    );
-    assert_eq!(
-        (one.core.role(), one.core.leader()),
-        (RaftRole::Follower, None)
-    );
+    assert_eq!(one.events(), [Event::SteppedDown { term: 3, why }, fatal.clone()]);
+    assert_eq!((one.core.role(), one.core.leader()), (RaftRole::Follower, None));
     let mut one = Script::new(1, 3, &[1, 2], 2);
     assert!(!one.core.failed());
     one.feed(Input::Fail { reason: reason() });
@@ -448,37 +422,17 @@ fn replies_travel_in_the_class_of_their_requests() {
     let append = *leading(&[1, 2]).appends_to(2).last().expect("a probe");
     let (term, founder, incarnation) = (3, incarnation(1, 1), incarnation(2, 1));
     let status = FoundStatus::Stored;
-    let found = FoundReply {
-        term,
-        incarnation,
-        status,
-    };
+    let found = FoundReply { term, incarnation, status };
     let pairs = [
-        (
-            Message::Append(append),
-            Message::AppendAck(matched(2, append, 3)),
-        ),
-        (
-            Message::PreVote(asked),
-            Message::PreVoteReply(grant(2, asked)),
-        ),
+        (Message::Append(append), Message::AppendAck(matched(2, append, 3))),
+        (Message::PreVote(asked), Message::PreVoteReply(grant(2, asked))),
         (Message::Vote(asked), Message::VoteReply(grant(2, asked))),
-        (
-            Message::Heartbeat(heartbeat(3, 0)),
-            Message::HeartbeatReply(beat_reply(2, 3, 7)),
-        ),
-        (
-            Message::Found(Found { term, founder }),
-            Message::FoundReply(found),
-        ),
+        (Message::Heartbeat(heartbeat(3, 0)), Message::HeartbeatReply(beat_reply(2, 3, 7))),
+        (Message::Found(Found { term, founder }), Message::FoundReply(found)),
     ];
     for (nth, (request, reply)) in pairs.iter().enumerate() {
         assert_eq!((request.is_reply(), reply.is_reply()), (false, true));
-        let class = if nth == 0 {
-            Class::Data
-        } else {
-            Class::Control
-        };
+        let class = if nth == 0 { Class::Data } else { Class::Control };
         assert_eq!([request.class(), reply.class()], [class; 2]);
         assert_eq!((request.term(), reply.term()), (3, 3));
     }

@@ -273,8 +273,7 @@ fn a_leader_names_the_members_that_differ_in_an_upgrade_until_they_agree() {
     one.reports(3, 64, NEW | 6);
     assert_eq!(one.core.digests_differ_in_upgrade(), Some(vec![3]));
     let mut reported = Vec::new();
-    one.core
-        .report_disagreement(one.now + 2 * T_MAX, &mut reported);
+    one.core.report_disagreement(one.now + 2 * T_MAX, &mut reported);
     assert!(reported.is_empty(), "it advises no replacement");
     one.has(128, NEW | 7);
     one.reports(3, 128, NEW | 7);

@@ -3,9 +3,7 @@
 use super::super::{BootstrapMembers, Event, Input, Message, RaftRole, Recovered, VoteReason};
 use super::seeds::{leader, recovers};
 use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, T_MIN};
-use super::support::script::{
-    Script, beat_reply, grant, heartbeat, image, reject, replica, request,
-};
+use super::support::script::{Script, beat_reply, grant, heartbeat, image, reject, replica, request};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, NodeId, ReplicaId};
 
@@ -15,23 +13,11 @@ fn the_own_vote_counts_only_when_durable() {
     let write = one.campaign(2);
     let asked = one.last_request();
     let after: Vec<_> = one.sends().iter().rev().take(2).map(|s| s.2).collect();
-    assert_eq!(
-        after,
-        [Some(write); 2],
-        "no vote is requested before it is durable"
-    );
+    assert_eq!(after, [Some(write); 2], "no vote is requested before it is durable");
     one.tell(2, Message::VoteReply(grant(2, asked)));
-    assert_eq!(
-        one.core.role(),
-        RaftRole::Candidate,
-        "one durable vote of three"
-    );
+    assert_eq!(one.core.role(), RaftRole::Candidate, "one durable vote of three");
     one.durable(write - 1);
-    assert_eq!(
-        one.core.role(),
-        RaftRole::Candidate,
-        "an older write says nothing"
-    );
+    assert_eq!(one.core.role(), RaftRole::Candidate, "an older write says nothing");
     one.durable(write);
     assert!(one.core.is_leader());
 }
@@ -44,10 +30,7 @@ fn a_vote_leaves_after_its_write() {
     let write = one.writes().last().expect("the vote is written").clone();
     assert!(reply.granted);
     assert_eq!(after, Some(write.id));
-    assert_eq!(
-        write.hard_state.map(|hard| hard.voted_for),
-        Some(replica(2))
-    );
+    assert_eq!(write.hard_state.map(|hard| hard.voted_for), Some(replica(2)));
 }
 
 #[test]
@@ -62,10 +45,7 @@ fn same_term_step_down_keeps_the_vote() {
     one.now += T_MAX; // the leader was not heard for long enough
     one.tell(3, Message::Vote(request(3, 3, LogId::new(9, 9))));
     let (reply, _) = one.last_vote_reply();
-    assert_eq!(
-        (reply.granted, reply.reason),
-        (false, VoteReason::AlreadyVoted)
-    );
+    assert_eq!((reply.granted, reply.reason), (false, VoteReason::AlreadyVoted));
 }
 
 #[test]
@@ -91,10 +71,7 @@ fn one_vote_per_term_and_the_same_again_for_the_same_candidate() {
     let mut other_life = replica(2);
     other_life.incarnation = super::support::cores::incarnation(2, 9);
     one.tell_as(other_life, Message::Vote(request(2, 4, LogId::new(2, 2))));
-    assert!(
-        !one.last_vote_reply().0.granted,
-        "another incarnation is another candidate"
-    );
+    assert!(!one.last_vote_reply().0.granted, "another incarnation is another candidate");
 }
 
 #[test]
@@ -106,11 +83,7 @@ fn an_isolated_node_does_not_depose_the_leader() {
     for _ in 0..10 {
         cores.partition(&[lonely]);
         cores.run_for(5 * T_MAX);
-        assert_eq!(
-            cores.core(lonely).term(),
-            term,
-            "a pre-vote changes no term"
-        );
+        assert_eq!(cores.core(lonely).term(), term, "a pre-vote changes no term");
         cores.propose(leads, 3);
         cores.net.mend();
         cores.run_for(2 * T_MAX);
@@ -123,12 +96,7 @@ fn an_isolated_node_does_not_depose_the_leader() {
 fn a_pre_vote_has_no_side_effects_and_needs_silence_and_the_log() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     let before = one.core.hard_state();
-    for (last, granted) in [
-        ((2, 2), true),
-        ((2, 1), false),
-        ((1, 9), false),
-        ((3, 1), true),
-    ] {
+    for (last, granted) in [((2, 2), true), ((2, 1), false), ((1, 9), false), ((3, 1), true)] {
         let asked = request(2, 7, LogId::new(last.0, last.1));
         one.tell(2, Message::PreVote(asked));
         assert_eq!(one.last_vote_reply().0.granted, granted, "last {last:?}");
@@ -211,10 +179,7 @@ fn a_pre_candidate_that_votes_for_another_ends_its_own_round() {
     one.time_out();
     let asked = one.last_request();
     one.tell(3, Message::Vote(request(3, 2, LogId::new(2, 2))));
-    assert!(
-        one.last_vote_reply().0.granted,
-        "the vote was free in term 2"
-    );
+    assert!(one.last_vote_reply().0.granted, "the vote was free in term 2");
     one.tell(2, Message::PreVoteReply(grant(2, asked)));
     assert_eq!(one.core.role(), RaftRole::Follower);
     assert_eq!(one.core.term(), 2);
@@ -246,10 +211,7 @@ fn a_voter_that_just_started_refuses_for_an_election_timeout() {
 #[test]
 fn a_voters_promise_binds_its_own_vote_after_a_restart_with_shorter_timeouts() {
     let first_campaign = |voters, told_election_timeout| {
-        let recovered = Recovered {
-            told_election_timeout,
-            ..image(voters, &[1, 2], 2).recovered()
-        };
+        let recovered = Recovered { told_election_timeout, ..image(voters, &[1, 2], 2).recovered() };
         let mut one = Script::start(1, recovered, BootstrapMembers::default());
         one.now = 0;
         while one.core.role() == RaftRole::Follower {
@@ -285,9 +247,7 @@ fn a_leader_without_replies_steps_down() {
         }
         let stepped = cores.run_while(2 * T_MAX, |cores| !cores.core(leads).is_leader());
         assert!(stepped, "deaf {deaf}: it leads on");
-        let next = cores.run_while(10 * T_MAX, |cores| {
-            leader(cores).is_some_and(|new| new != leads)
-        });
+        let next = cores.run_while(10 * T_MAX, |cores| leader(cores).is_some_and(|new| new != leads));
         assert!(next, "deaf {deaf}: the others elect no leader");
         recovers(&mut cores);
     }
@@ -310,10 +270,7 @@ fn sends_alone_do_not_keep_a_leader() {
     let lasted = one.now - start;
     assert!(lasted > T_MAX && lasted < 2 * T_MAX, "it led for {lasted}");
     let why = "no quorum answers";
-    assert_eq!(
-        one.events().last(),
-        Some(&Event::SteppedDown { term: 3, why })
-    );
+    assert_eq!(one.events().last(), Some(&Event::SteppedDown { term: 3, why }));
 }
 
 #[test]
@@ -368,11 +325,7 @@ fn a_new_leader_comes_soon_on_many_seeds() {
     let mut times: Vec<_> = (0..by_tier(200, 1000)).map(time_to_leader).collect();
     times.sort_unstable();
     let (median, p99) = (times[times.len() / 2], times[times.len() * 99 / 100]);
-    eprintln!(
-        "time to leader: median {} ms, p99 {} ms",
-        median / MS,
-        p99 / MS
-    );
+    eprintln!("time to leader: median {} ms, p99 {} ms", median / MS, p99 / MS);
     assert!(median <= T_MAX, "median {median} us");
     assert!(p99 <= 2 * T_MAX, "p99 {p99} us");
 }
@@ -400,18 +353,10 @@ pub(super) fn led(seed: u64, count: usize) -> Cores {
 fn the_better_log_wins_the_vote() {
     let mut one = Script::new(1, 3, &[1, 2, 2], 2);
     let mut term = 2;
-    for (last, granted) in [
-        ((2, 2), false),
-        ((1, 9), false),
-        ((2, 3), true),
-        ((3, 1), true),
-    ] {
+    for (last, granted) in [((2, 2), false), ((1, 9), false), ((2, 3), true), ((3, 1), true)] {
         term += 1;
         let from: NodeId = 2 + term % 2;
-        one.tell(
-            from,
-            Message::Vote(request(from, term, LogId::new(last.0, last.1))),
-        );
+        one.tell(from, Message::Vote(request(from, term, LogId::new(last.0, last.1))));
         assert_eq!(one.last_vote_reply().0.granted, granted, "last {last:?}");
         assert_eq!(one.core.term(), term, "the term is adopted either way");
     }

@@ -1,8 +1,8 @@
 //! Feature levels.
 
 use super::super::{
-    AppendSource, Change, ChangeError, Class, Event, HeartbeatReply, Input, MemberInfo, Message,
-    PeerHello, ReplicaState, Support, Unproven, Versions,
+    AppendSource, Change, ChangeError, Class, Event, HeartbeatReply, Input, MemberInfo, Message, PeerHello,
+    ReplicaState, Support, Unproven, Versions,
 };
 use super::support::cores::T_MIN;
 use super::support::script::{Script, beat_reply, replica, voters};
@@ -26,11 +26,7 @@ impl Script {
     }
 
     fn replays(&mut self, node: NodeId, applied: LogIndex, state: ReplicaState) {
-        let reply = HeartbeatReply {
-            applied,
-            state,
-            ..beat_reply(node, self.core.term(), 8)
-        };
+        let reply = HeartbeatReply { applied, state, ..beat_reply(node, self.core.term(), 8) };
         self.tell(node, Message::HeartbeatReply(reply));
         self.settle();
     }
@@ -53,10 +49,7 @@ impl Script {
             peer: replica(node),
             class,
             epoch: 8,
-            hello: PeerHello {
-                knows_level,
-                ..PeerHello::default()
-            },
+            hello: PeerHello { knows_level, ..PeerHello::default() },
         });
         self.settle();
     }
@@ -114,15 +107,8 @@ fn a_member_whose_release_lacks_the_level_is_not_added() {
     one.sync();
     one.acked(2);
     assert_eq!((level, one.core.commit()), (2, 4));
-    let new = |features| MemberInfo {
-        replica: replica(4),
-        features,
-        ..MemberInfo::default()
-    };
-    let add = |features| Input::Change {
-        expected: None,
-        changes: vec![Change::AddLearner(new(features))],
-    };
+    let new = |features| MemberInfo { replica: replica(4), features, ..MemberInfo::default() };
+    let add = |features| Input::Change { expected: None, changes: vec![Change::AddLearner(new(features))] };
     one.feed(add((1, 1)));
     let refused = |event: &Event| {
         matches!(event, Event::ChangeRefused { why: ChangeError::Invalid(why) }
@@ -147,11 +133,7 @@ fn a_member_whose_release_lacks_the_level_is_not_added() {
 fn a_member_that_is_not_connected_holds_the_level_back() {
     let mut one = newer();
     one.knows(2, 2);
-    one.feed(Input::PeerDown {
-        node: 2,
-        class: Class::Control,
-        epoch: 8,
-    });
+    one.feed(Input::PeerDown { node: 2, class: Class::Control, epoch: 8 });
     one.knows(3, 2);
     assert!(one.levels().is_empty());
 }
@@ -160,11 +142,7 @@ fn a_member_that_is_not_connected_holds_the_level_back() {
 fn a_level_beyond_the_release_is_named() {
     let configuration = voters(3);
     assert_eq!(configuration.versions().check(Versions::unpack(1)), Ok(()));
-    let why = configuration
-        .versions()
-        .check(Versions::unpack(0))
-        .expect_err("beyond")
-        .to_string();
+    let why = configuration.versions().check(Versions::unpack(0)).expect_err("beyond").to_string();
     assert!(why.contains("level 1") && why.contains("up to 0"), "{why}");
 }
 
@@ -272,26 +250,10 @@ fn only_a_leader_that_may_change_the_configuration_finalises() {
         one.core.feature_level()
     };
     assert_eq!(level_after(|_| ()), 3);
-    assert_eq!(
-        level_after(|one| one.feed(Input::NoRoom(true))),
-        2,
-        "no room"
-    );
-    assert_eq!(
-        level_after(|one| one.feed(Input::HandOver { to: Some(2) })),
-        2,
-        "a transfer"
-    );
-    assert_eq!(
-        level_after(|one| one.core.step_down(one.now, "a test", &mut one.out)),
-        2,
-        "a follower"
-    );
-    assert_eq!(
-        level_after(|one| one.replays(3, 4, ReplicaState::Repairing)),
-        2,
-        "a repair"
-    );
+    assert_eq!(level_after(|one| one.feed(Input::NoRoom(true))), 2, "no room");
+    assert_eq!(level_after(|one| one.feed(Input::HandOver { to: Some(2) })), 2, "a transfer");
+    assert_eq!(level_after(|one| one.core.step_down(one.now, "a test", &mut one.out)), 2, "a follower");
+    assert_eq!(level_after(|one| one.replays(3, 4, ReplicaState::Repairing)), 2, "a repair");
 }
 
 #[test]

@@ -1,8 +1,7 @@
 //! A leader gives up the lead because its disk stalls, it imports, its log is full, or it is slow.
 
 use super::super::{
-    Event, Fitness, Input, Message, ReplicaState, SLOW_COOLDOWN, Slowness, TimeoutNow,
-    TimeoutNowReply,
+    Event, Fitness, Input, Message, ReplicaState, SLOW_COOLDOWN, Slowness, TimeoutNow, TimeoutNowReply,
 };
 use super::support::cores::{HEARTBEAT, T_MAX};
 use super::support::script::{Script, beat_reply, heartbeat, replica};
@@ -21,8 +20,7 @@ fn leading() -> Script {
 fn target(one: &Script) -> Option<NodeId> {
     let mut sends = one.sends().into_iter();
     let told = sends.rfind(|(_, message, _)| matches!(message, Message::TimeoutNow(_)));
-    told.filter(|_| one.core.is_transferring())
-        .map(|(to, ..)| to)
+    told.filter(|_| one.core.is_transferring()).map(|(to, ..)| to)
 }
 
 /// Nodes 2 and 3 report these applied indexes, and the time of a heartbeat passes.
@@ -47,11 +45,7 @@ fn next_target(one: &mut Script, time: Micros, applied: [LogIndex; 2]) -> Option
 
 fn refuse(one: &mut Script) {
     let node = target(one).expect("a transfer");
-    let reply = TimeoutNowReply {
-        term: 3,
-        incarnation: replica(node).incarnation,
-        accepted: false,
-    };
+    let reply = TimeoutNowReply { term: 3, incarnation: replica(node).incarnation, accepted: false };
     one.tell(node, Message::TimeoutNowReply(reply));
 }
 
@@ -86,10 +80,7 @@ fn a_stalled_leader_waits_one_unstretched_timeout_for_its_target() {
         beat(&mut one, [4, 4]);
     }
     let events = one.events();
-    let ended = matches!(
-        events[..],
-        [.., Event::HandOverFailed { .. }, Event::SteppedDown { .. }]
-    );
+    let ended = matches!(events[..], [.., Event::HandOverFailed { .. }, Event::SteppedDown { .. }]);
     assert!(ended, "{events:?}");
 }
 
@@ -153,11 +144,7 @@ fn an_importing_leader_leads_until_a_voter_has_applied_its_export() {
     assert!(one.core.is_leader());
     assert_eq!(next_target(&mut one, HEARTBEAT, [3, 2]), Some(2));
     refuse(&mut one);
-    assert_eq!(
-        next_target(&mut one, T_MAX, [3, 2]),
-        None,
-        "not again at once"
-    );
+    assert_eq!(next_target(&mut one, T_MAX, [3, 2]), None, "not again at once");
     assert_eq!(next_target(&mut one, HEARTBEAT, [3, 3]), Some(3));
 }
 
@@ -183,11 +170,7 @@ fn an_importing_follower_accepts_a_transfer() {
     let mut two = Script::new(2, 3, &[1, 2], 2);
     two.core.begin_import(two.now);
     two.tell(1, Message::Heartbeat(heartbeat(3, 0)));
-    let request = TimeoutNow {
-        term: 3,
-        target: replica(2).incarnation,
-        last: two.core.last(),
-    };
+    let request = TimeoutNow { term: 3, target: replica(2).incarnation, last: two.core.last() };
     two.tell(1, Message::TimeoutNow(request));
     assert_eq!(two.core.term(), 4);
 }
@@ -211,13 +194,9 @@ fn slow() -> Script {
 
 #[test]
 fn a_slow_leader_avoids_voters_that_decline_and_never_picks_a_slow_one() {
-    let [fit, declining, as_slow] = [(false, false), (true, false), (false, true)]
-        .map(|(declines, is_slow)| Fitness { declines, is_slow });
-    for (two, three, expected) in [
-        (fit, declining, Some(2)),
-        (declining, as_slow, Some(2)),
-        (as_slow, as_slow, None),
-    ] {
+    let [fit, declining, as_slow] =
+        [(false, false), (true, false), (false, true)].map(|(declines, is_slow)| Fitness { declines, is_slow });
+    for (two, three, expected) in [(fit, declining, Some(2)), (declining, as_slow, Some(2)), (as_slow, as_slow, None)] {
         let mut one = slow();
         one.core.note_fitness(one.now, 2, two);
         one.core.note_fitness(one.now, 3, three);

@@ -62,10 +62,7 @@ fn a_round_that_began_before_a_repair_does_not_promote_a_learner() {
 fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
     use Change::{Demote, Promote, Remove};
     let add = |node| Change::AddVoter(info(replica(node)));
-    let replace = |old, node| Change::Replace {
-        old,
-        new: info(replica(node)),
-    };
+    let replace = |old, node| Change::Replace { old, new: info(replica(node)) };
     let cases: [(_, [&[NodeId]; 3]); 8] = [
         ([add(5), add(4)], [&[1, 2, 3, 4, 5], &[], &[]]),
         ([add(4), replace(2, 5)], [&[1, 3, 4, 5], &[], &[2]]),
@@ -94,10 +91,7 @@ fn every_promotion_is_made_unless_its_learner_or_its_voter_is_gone() {
 fn a_learner_is_not_promoted_under_repair_or_for_its_predecessors_answers() {
     let mut one = leading();
     let new = info(reborn(3));
-    one.change(vec![
-        Change::Replace { old: 3, new },
-        Change::AddVoter(info(replica(4))),
-    ]);
+    one.change(vec![Change::Replace { old: 3, new }, Change::AddVoter(info(replica(4)))]);
     one.connect(4, 7);
     one.finish(&[2, 3]);
     let append = *one.appends_to(4).last().expect("a probe");

@@ -34,9 +34,7 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
         assert_eq!(after.0, None, "graph {what:b}: it leads without a quorum");
         assert_eq!(before.1, after.1, "graph {what:b}");
     } else {
-        let leads = after
-            .0
-            .unwrap_or_else(|| panic!("graph {what:b}: no leader"));
+        let leads = after.0.unwrap_or_else(|| panic!("graph {what:b}: no leader"));
         assert!(centres.contains(&leads), "graph {what:b}");
         assert_eq!(before, after, "graph {what:b}: leadership changes for ever");
         let committed = cores.observer.committed();
@@ -49,9 +47,8 @@ fn check(mut cores: Cores, what: u32, open: impl Fn(NodeId, NodeId) -> bool) {
 
 #[test]
 fn leadership_is_stable_on_every_directed_graph_of_three_nodes() {
-    let ways: Vec<(NodeId, NodeId)> = (1..=3)
-        .flat_map(|a| (1..=3).filter(move |b| *b != a).map(move |b| (a, b)))
-        .collect();
+    let ways: Vec<(NodeId, NodeId)> =
+        (1..=3).flat_map(|a| (1..=3).filter(move |b| *b != a).map(move |b| (a, b))).collect();
     for graph in 0..1_u32 << ways.len() {
         check(led(u64::from(graph), 3), graph, |a, b| {
             let at = ways.iter().position(|way| *way == (a, b));
@@ -63,9 +60,7 @@ fn leadership_is_stable_on_every_directed_graph_of_three_nodes() {
 /// Every graph on five nodes, one of each kind: two graphs that differ only in the nodes' names
 /// have the same smallest number under all renamings.
 fn graphs_on_five() -> Vec<u32> {
-    let edges: Vec<(usize, usize)> = (0..5)
-        .flat_map(|a| (a + 1..5).map(move |b| (a, b)))
-        .collect();
+    let edges: Vec<(usize, usize)> = (0..5).flat_map(|a| (a + 1..5).map(move |b| (a, b))).collect();
     let bit = |a: usize, b: usize| {
         let edge = (a.min(b), a.max(b));
         edges.iter().position(|other| *other == edge).unwrap_or(0)

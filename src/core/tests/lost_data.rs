@@ -1,8 +1,6 @@
 //! A follower that runs on an older copy of its directory.
 
-use super::super::{
-    BootstrapMembers, Message, Output, Recovered, ReplicaState, VoteReason, VoteRequest,
-};
+use super::super::{BootstrapMembers, Message, Output, Recovered, ReplicaState, VoteReason, VoteRequest};
 use super::support::script::{Script, heartbeat, image, reject, replica, request};
 use crate::types::{LogId, NodeId, Term, WriteId};
 
@@ -47,10 +45,7 @@ impl Script {
     }
 
     fn answer_to_vote(&mut self, from: NodeId, term: Term) -> VoteReason {
-        let request = VoteRequest {
-            transfer: true,
-            ..request(from, term, LogId::new(3, 9))
-        };
+        let request = VoteRequest { transfer: true, ..request(from, term, LogId::new(3, 9)) };
         self.tell(from, Message::Vote(request));
         self.last_vote_reply().0.reason
     }
@@ -155,10 +150,7 @@ fn the_terms_of_all_voters_do_not_end_the_repair_before_the_log_has_caught_up() 
 
 #[test]
 fn the_survey_is_repeated_after_a_restart() {
-    let recovered = Recovered {
-        repairing: Some(LogId::VOTE_LOST),
-        ..image(3, &[1, 2], 3).recovered()
-    };
+    let recovered = Recovered { repairing: Some(LogId::VOTE_LOST), ..image(3, &[1, 2], 3).recovered() };
     let mut two = Script::start(2, recovered, BootstrapMembers::default());
     two.catch_up();
     two.report_term(1, 3);

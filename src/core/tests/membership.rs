@@ -2,20 +2,13 @@
 
 use std::sync::Arc;
 
-use super::super::{
-    AppendEntries, Configuration, EntrySummary, Event, Input, MemberInfo, Message, Output, RaftRole,
-};
+use super::super::{AppendEntries, Configuration, EntrySummary, Event, Input, MemberInfo, Message, Output, RaftRole};
 use super::support::cores::T_MAX;
-use super::support::script::{
-    Script, beat_reply, grant, image, matched, replica, request, summary, voters,
-};
+use super::support::script::{Script, beat_reply, grant, image, matched, replica, request, summary, voters};
 use crate::types::{LogId, LogIndex, NodeId, Term};
 
 fn members(nodes: &[NodeId]) -> Vec<MemberInfo> {
-    let member = |node: &NodeId| MemberInfo {
-        replica: replica(*node),
-        ..MemberInfo::default()
-    };
+    let member = |node: &NodeId| MemberInfo { replica: replica(*node), ..MemberInfo::default() };
     nodes.iter().map(member).collect()
 }
 
@@ -105,19 +98,8 @@ fn check_quorum_needs_both_majorities() {
 
 fn append_configuration(one: &mut Script, term: Term, at: LogIndex, count: usize) {
     let prev = LogId::new(1, at - 1);
-    let append = AppendEntries {
-        term,
-        epoch: 1,
-        seq: 0,
-        prev,
-        commit: 0,
-        sent_at: 0,
-        count: 1,
-    };
-    let entries = EntrySummary {
-        configurations: vec![(at, voters(count))],
-        ..summary(at, &[term])
-    };
+    let append = AppendEntries { term, epoch: 1, seq: 0, prev, commit: 0, sent_at: 0, count: 1 };
+    let entries = EntrySummary { configurations: vec![(at, voters(count))], ..summary(at, &[term]) };
     one.tell_with(replica(2), Message::Append(append), entries);
 }
 
@@ -132,10 +114,7 @@ fn a_configuration_holds_from_its_append_until_its_truncation() {
     one.append(3, 3, LogId::new(1, 2), &[3, 3], 0);
     assert_eq!(size(&one), Some(3), "the one before it is back");
     let (index, configuration) = (1, voters(3));
-    let back = Event::Configured {
-        index,
-        configuration,
-    };
+    let back = Event::Configured { index, configuration };
     assert_eq!(one.events().last(), Some(&back));
     one.out.clear();
     one.now += 2 * T_MAX;
@@ -162,10 +141,7 @@ fn a_replica_votes_that_does_not_know_itself_as_a_voter() {
 fn a_voter_votes_whatever_its_own_configuration_says() {
     let mut one = Script::new(1, 3, &[1, 2], 2);
     one.tell(7, Message::PreVote(request(7, 3, LogId::new(2, 2))));
-    assert!(
-        one.last_vote_reply().0.granted,
-        "node 7 may be a voter already"
-    );
+    assert!(one.last_vote_reply().0.granted, "node 7 may be a voter already");
     one.tell(7, Message::Vote(request(7, 3, LogId::new(2, 2))));
     assert!(one.last_vote_reply().0.granted);
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::super::{
-    AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output,
-    PeerHello, RaftRole, TimeoutNowReply, VoteReason,
+    AppendSource, Change, Class, Configuration, Event, Input, MemberInfo, Message, Output, PeerHello, RaftRole,
+    TimeoutNowReply, VoteReason,
 };
 use super::support::cores::{T_MAX, T_MIN, incarnation};
 use super::support::disk::Image;
@@ -18,10 +18,7 @@ pub(super) fn reborn(node: NodeId) -> ReplicaId {
 }
 
 pub(super) fn info(replica: ReplicaId) -> MemberInfo {
-    MemberInfo {
-        replica,
-        ..MemberInfo::default()
-    }
+    MemberInfo { replica, ..MemberInfo::default() }
 }
 
 pub(super) fn nodes(members: &[MemberInfo]) -> Vec<NodeId> {
@@ -67,11 +64,7 @@ impl Script {
     }
 
     pub(super) fn current(&self) -> Configuration {
-        self.core
-            .configuration()
-            .expect("a member")
-            .as_ref()
-            .clone()
+        self.core.configuration().expect("a member").as_ref().clone()
     }
 
     pub(super) fn is_joint(&self) -> bool {
@@ -87,12 +80,7 @@ impl Script {
     fn connect_as(&mut self, peer: ReplicaId, epoch: u64) {
         for class in [Class::Control, Class::Data] {
             let hello = PeerHello::default();
-            self.feed(Input::PeerUp {
-                peer,
-                class,
-                epoch,
-                hello,
-            });
+            self.feed(Input::PeerUp { peer, class, epoch, hello });
         }
         self.settle();
     }
@@ -194,25 +182,16 @@ fn a_leader_without_room_postpones_changes_of_members() {
 #[test]
 fn a_configuration_that_the_reserve_cannot_take_is_refused() {
     let mut one = leading();
-    let long = |node: NodeId| MemberInfo {
-        client_endpoint: "x".repeat(512),
-        ..info(replica(node))
-    };
+    let long = |node: NodeId| MemberInfo { client_endpoint: "x".repeat(512), ..info(replica(node)) };
     let many = (4..100).map(|node| Change::AddLearner(long(node)));
     one.change(many.collect());
     let refused = one.refusals();
-    assert!(
-        matches!(refused[..], [ChangeError::Invalid(why)] if why.contains("too large")),
-        "{refused:?}"
-    );
+    assert!(matches!(refused[..], [ChangeError::Invalid(why)] if why.contains("too large")), "{refused:?}");
 }
 
 #[test]
 fn the_largest_configuration_leaves_room_to_become_joint() {
-    let long = |node: NodeId| MemberInfo {
-        client_endpoint: "x".repeat(512),
-        ..info(replica(node))
-    };
+    let long = |node: NodeId| MemberInfo { client_endpoint: "x".repeat(512), ..info(replica(node)) };
     let updates = [1, 2, 3].map(|node| Change::Update(long(node)));
     let mut largest = voters(3).after(&updates).expect("valid");
     for node in 4.. {
@@ -251,14 +230,8 @@ fn at_most_256_entries_are_skipped() {
 #[test]
 fn a_change_that_leaves_the_voters_alone_is_not_joint() {
     let mut one = leading();
-    let moved = MemberInfo {
-        peer_address: "elsewhere:1".to_owned(),
-        ..info(replica(2))
-    };
-    one.change(vec![
-        Change::AddLearner(info(replica(4))),
-        Change::Update(moved),
-    ]);
+    let moved = MemberInfo { peer_address: "elsewhere:1".to_owned(), ..info(replica(2)) };
+    one.change(vec![Change::AddLearner(info(replica(4))), Change::Update(moved)]);
     assert_eq!(one.voters(), (vec![1, 2, 3], vec![]));
     assert_eq!(nodes(&one.current().learners), [4]);
     let told = one.current().member(2).map(|it| it.peer_address.clone());
@@ -307,10 +280,7 @@ fn one_change_at_a_time() {
 fn a_change_applies_only_to_the_expected_configuration() {
     let mut one = leading();
     let mut ask = |expected: LogIndex, node: NodeId| {
-        one.feed(Input::Change {
-            expected: Some(expected),
-            changes: vec![Change::AddLearner(info(replica(node)))],
-        });
+        one.feed(Input::Change { expected: Some(expected), changes: vec![Change::AddLearner(info(replica(node)))] });
         one.finish(&[2, 3]);
         one.refusals()
     };
@@ -338,10 +308,7 @@ fn a_new_leader_finishes_what_another_began() {
     one.takes(2);
     assert_eq!(one.voters(), (vec![1, 2], vec![]));
     let write = one.writes().pop().expect("the end of the change");
-    assert!(matches!(
-        write.append,
-        AppendSource::Configuration { index: 4, .. }
-    ));
+    assert!(matches!(write.append, AppendSource::Configuration { index: 4, .. }));
 }
 
 #[test]
@@ -361,11 +328,7 @@ fn a_removed_leader_does_not_count_itself_and_steps_down_after_the_commit() {
     one.takes(2);
     assert_eq!(one.core.commit(), 5);
     assert_eq!(one.core.role(), RaftRole::Follower);
-    let urged: Vec<_> = one
-        .sends()
-        .into_iter()
-        .filter(|it| is_urge(&it.1))
-        .collect();
+    let urged: Vec<_> = one.sends().into_iter().filter(|it| is_urge(&it.1)).collect();
     assert_eq!(urged.len(), 1, "and names its successor: {urged:?}");
     one.out.clear();
     for _ in 0..20 {
@@ -380,11 +343,7 @@ fn a_removed_leader_transfers_leadership_after_a_failed_attempt() {
     let mut one = leading();
     one.feed(Input::HandOver { to: Some(2) });
     one.settle();
-    let refusal = TimeoutNowReply {
-        term: 3,
-        incarnation: replica(2).incarnation,
-        accepted: false,
-    };
+    let refusal = TimeoutNowReply { term: 3, incarnation: replica(2).incarnation, accepted: false };
     one.tell(2, Message::TimeoutNowReply(refusal));
     one.change(vec![Change::Remove(1)]);
     one.sync();
@@ -392,8 +351,7 @@ fn a_removed_leader_transfers_leadership_after_a_failed_attempt() {
     one.takes(3);
     one.sync();
     one.feed(Input::Propose { count: 1 });
-    one.out
-        .retain(|output| !matches!(output, Output::Send { .. }));
+    one.out.retain(|output| !matches!(output, Output::Send { .. }));
     one.takes(3);
     one.takes(2);
     assert_eq!(one.core.commit(), 5, "its removal");
@@ -456,10 +414,7 @@ fn each_advice_is_given_once() {
             Event::Advice(text) => Some(text),
             _ => None,
         };
-        four.events()
-            .into_iter()
-            .filter_map(text)
-            .collect::<Vec<_>>()
+        four.events().into_iter().filter_map(text).collect::<Vec<_>>()
     };
     assert!(advice(&four)[0].contains("directory is empty"));
     for _ in 0..3 {
@@ -611,40 +566,13 @@ fn invalid_changes_are_refused_without_effect() {
         (vec![Change::Promote(2)], "there is no such learner"),
         (vec![Change::AddLearner(info(gone))], removed),
         (vec![Change::AddVoter(info(reborn(2)))], taken),
-        (
-            vec![Change::Replace {
-                old: 2,
-                new: info(gone),
-            }],
-            removed,
-        ),
-        (
-            vec![Change::Replace {
-                old: 2,
-                new: info(replica(2)),
-            }],
-            "that data directory is a member already",
-        ),
-        (
-            vec![Change::Replace {
-                old: 9,
-                new: info(reborn(9)),
-            }],
-            "there is no such voter",
-        ),
-        (
-            vec![Change::Update(info(reborn(2)))],
-            "there is no such member with that data directory",
-        ),
-        (
-            vec![Change::AddLearner(info(ReplicaId::default()))],
-            "a member without id or incarnation",
-        ),
+        (vec![Change::Replace { old: 2, new: info(gone) }], removed),
+        (vec![Change::Replace { old: 2, new: info(replica(2)) }], "that data directory is a member already"),
+        (vec![Change::Replace { old: 9, new: info(reborn(9)) }], "there is no such voter"),
+        (vec![Change::Update(info(reborn(2)))], "there is no such member with that data directory"),
+        (vec![Change::AddLearner(info(ReplicaId::default()))], "a member without id or incarnation"),
         // One invalid change is enough.
-        (
-            vec![Change::Remove(3), Change::Remove(9)],
-            "there is no such member",
-        ),
+        (vec![Change::Remove(3), Change::Remove(9)], "there is no such member"),
     ];
     for (changes, why) in cases {
         one.out.clear();
@@ -662,10 +590,7 @@ fn invalid_changes_are_refused_without_effect() {
 #[test]
 fn members_that_could_not_be_read_back_are_refused() {
     let mut one = leading();
-    let far = MemberInfo {
-        peer_address: "a".repeat(513),
-        ..info(replica(5))
-    };
+    let far = MemberInfo { peer_address: "a".repeat(513), ..info(replica(5)) };
     one.change(vec![Change::AddLearner(far)]);
     let many = (5..=1029).map(|node| Change::AddLearner(info(replica(node))));
     one.change(many.collect());
@@ -716,10 +641,7 @@ fn a_change_needs_a_quorum_of_voters_that_have_answered_lately_in_this_term() {
     one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
     one.change(vec![Change::Remove(2)]);
     let refused = one.refusals();
-    assert!(
-        matches!(refused[..], [ChangeError::Busy, ChangeError::Invalid(_)]),
-        "{refused:?}"
-    );
+    assert!(matches!(refused[..], [ChangeError::Busy, ChangeError::Invalid(_)]), "{refused:?}");
     one.change(vec![Change::Remove(3)]);
     assert!(one.is_joint());
 }

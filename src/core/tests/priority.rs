@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use super::super::{
-    Change, Class, Configuration, Event, HeartbeatReply, Input, Message, ReplicaState, TimeoutNow,
-};
+use super::super::{Change, Class, Configuration, Event, HeartbeatReply, Input, Message, ReplicaState, TimeoutNow};
 use super::election::led;
 use super::seeds::leader;
 use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX};
@@ -82,10 +80,7 @@ fn a_preferred_voter_leads_only_once_it_has_applied_the_log() {
     assert_eq!(urged(&one), NONE, "it has applied nothing");
     let end = one.now + 11 * T_MAX;
     while one.now < end {
-        let reply = HeartbeatReply {
-            applied: 3,
-            ..beat_reply(3, 3, 7)
-        };
+        let reply = HeartbeatReply { applied: 3, ..beat_reply(3, 3, 7) };
         one.tell(3, Message::HeartbeatReply(reply));
         one.time_out();
     }
@@ -189,10 +184,7 @@ fn a_newly_preferred_voter_must_be_ready_for_as_long() {
 #[test]
 fn priorities_are_ignored_during_a_change_of_members() {
     let mut one = leading([0, 0, 1]);
-    one.feed(Input::Change {
-        expected: None,
-        changes: vec![Change::Demote(2)],
-    });
+    one.feed(Input::Change { expected: None, changes: vec![Change::Demote(2)] });
     one.settle();
     one.acked(3);
     go_on(&mut one, 30 * T_MAX, &[2, 3]);
@@ -212,15 +204,9 @@ fn after_a_failed_attempt_the_next_one_waits_longer() {
             failed_at.push(one.now);
         }
     }
-    assert!(
-        one.core.is_leader() && failed_at.len() == 3,
-        "{failed_at:?}"
-    );
+    assert!(one.core.is_leader() && failed_at.len() == 3, "{failed_at:?}");
     let waited = [failed_at[1] - failed_at[0], failed_at[2] - failed_at[1]];
-    assert!(
-        waited[0] >= 20 * T_MAX && waited[1] >= 40 * T_MAX,
-        "{waited:?}"
-    );
+    assert!(waited[0] >= 20 * T_MAX && waited[1] >= 40 * T_MAX, "{waited:?}");
 }
 
 /// Three nodes whose disks take `lags` for a write: the leader, the preferred voter and the third. Returns the terms of

@@ -105,9 +105,7 @@ fn a_stopped_follower_reports_the_entry_before_its_stop() {
     three.feed(Input::Quarantine { index: 2 });
     three.tell(1, Message::Heartbeat(heartbeat(3, 0)));
     let mut sent = three.sends().into_iter();
-    assert!(
-        sent.any(|(_, sent, _)| matches!(sent, Message::HeartbeatReply(it) if it.applied == 1))
-    );
+    assert!(sent.any(|(_, sent, _)| matches!(sent, Message::HeartbeatReply(it) if it.applied == 1)));
 }
 
 #[test]

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use super::super::{
-    AppendAck, AppendStatus, Change, Class, Configuration, Input, MemberInfo, Message, Output,
-    RaftRole, ReadIndex, ReplicaState, TimeoutNowReply,
+    AppendAck, AppendStatus, Change, Class, Configuration, Input, MemberInfo, Message, Output, RaftRole, ReadIndex,
+    ReplicaState, TimeoutNowReply,
 };
 use super::support::cores::{T_MAX, T_MIN};
 use super::support::script::{Script, beat_reply, grant, image, matched, replica};
@@ -39,9 +39,7 @@ fn needs_a_quorum_with(itself: bool, decides: impl Fn(Shape, &[NodeId]) -> bool)
             let answers = |node: &NodeId| set >> (node - 2) & 1 == 1;
             let answering: Vec<_> = PEERS.into_iter().filter(answers).collect();
             let majority = |voters: &[NodeId]| {
-                let agree = voters
-                    .iter()
-                    .filter(|node| if **node == 1 { itself } else { answers(node) });
+                let agree = voters.iter().filter(|node| if **node == 1 { itself } else { answers(node) });
                 voters.is_empty() || 2 * agree.count() > voters.len()
             };
             let quorum = majority(shape[0]) && majority(shape[1]);
@@ -52,18 +50,9 @@ fn needs_a_quorum_with(itself: bool, decides: impl Fn(Shape, &[NodeId]) -> bool)
 }
 
 fn configuration(shape: Shape) -> Arc<Configuration> {
-    let member = |node: &NodeId| MemberInfo {
-        replica: replica(*node),
-        ..MemberInfo::default()
-    };
+    let member = |node: &NodeId| MemberInfo { replica: replica(*node), ..MemberInfo::default() };
     let [incoming, outgoing, learners] = shape.map(|nodes| nodes.iter().map(member).collect());
-    Arc::new(Configuration {
-        incoming,
-        outgoing,
-        learners,
-        feature_level: 1,
-        ..Configuration::default()
-    })
+    Arc::new(Configuration { incoming, outgoing, learners, feature_level: 1, ..Configuration::default() })
 }
 
 fn pre_candidate(shape: Shape) -> Script {
@@ -187,9 +176,7 @@ fn a_lease_needs_a_quorum() {
 
 #[test]
 fn a_leader_needs_a_quorum_that_answers_heartbeats() {
-    needs_a_quorum(|shape, answering| {
-        stays(committed(shape), |one| answer_heartbeats(one, answering))
-    });
+    needs_a_quorum(|shape, answering| stays(committed(shape), |one| answer_heartbeats(one, answering)));
 }
 
 #[test]
@@ -290,11 +277,7 @@ fn learners_and_old_voters_get_heartbeats_entries_and_reads() {
         one.out.clear();
         one.feed(Input::Propose { count: 1 });
         for node in PEERS {
-            let ask = ReadIndex {
-                term: TERM,
-                incarnation: replica(node).incarnation,
-                id: 1,
-            };
+            let ask = ReadIndex { term: TERM, incarnation: replica(node).incarnation, id: 1 };
             one.tell(node, Message::ReadIndex(ask));
         }
         one.settle();
@@ -345,11 +328,7 @@ fn a_promotion_waits_for_the_end_of_a_transfer() {
     one.feed(Input::HandOver { to: Some(2) });
     one.acked(4);
     assert_eq!(one.core.configured_at(), 4);
-    let refusal = TimeoutNowReply {
-        term: TERM,
-        incarnation: replica(2).incarnation,
-        accepted: false,
-    };
+    let refusal = TimeoutNowReply { term: TERM, incarnation: replica(2).incarnation, accepted: false };
     one.tell(2, Message::TimeoutNowReply(refusal));
     one.settle();
     assert_eq!(one.core.configured_at(), 5);

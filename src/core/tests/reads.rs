@@ -55,11 +55,7 @@ fn settled() -> Script {
 }
 
 fn ask(term: Term, id: u64) -> Message {
-    Message::ReadIndex(ReadIndex {
-        term,
-        incarnation: incarnation(2, 1),
-        id,
-    })
+    Message::ReadIndex(ReadIndex { term, incarnation: incarnation(2, 1), id })
 }
 
 fn replies(one: &Script) -> Vec<(NodeId, ReadIndexReply)> {
@@ -97,11 +93,7 @@ fn only_a_round_that_began_after_a_read_confirms_it() {
     assert_eq!(one.reads(), [(1, 3)]);
     assert!(one.round(2) > first, "the second round begins by itself");
     one.beat_answered(3, first, one.now);
-    assert_eq!(
-        one.reads().len(),
-        1,
-        "an answer to the first says nothing of it"
-    );
+    assert_eq!(one.reads().len(), 1, "an answer to the first says nothing of it");
     one.beat_answered(3, one.round(3), one.now);
     assert_eq!(one.reads(), [(1, 3), (2, 3)]);
 }
@@ -131,21 +123,10 @@ fn reads_end_with_leadership() {
     let round = one.round(2);
     one.tell(2, ask(3, 9));
     one.settle();
-    one.tell(
-        3,
-        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
-    );
+    one.tell(3, Message::Heartbeat(super::support::script::heartbeat(4, 0)));
     assert!(!one.core.is_leader());
-    let refused = ReadIndexReply {
-        term: 3,
-        id: 9,
-        index: None,
-    };
-    assert_eq!(
-        replies(&one),
-        [(2, refused)],
-        "the remote reader gets an answer"
-    );
+    let refused = ReadIndexReply { term: 3, id: 9, index: None };
+    assert_eq!(replies(&one), [(2, refused)], "the remote reader gets an answer");
     one.beat_answered(2, round, one.now);
     assert_eq!(one.reads(), []);
 }
@@ -157,10 +138,7 @@ fn rounds_of_an_earlier_leadership_confirm_no_read() {
     for (nth, term) in [(1, 4), (2, 6)] {
         one.read(nth);
         let old = one.round(2);
-        one.tell(
-            3,
-            Message::Heartbeat(super::support::script::heartbeat(term, 0)),
-        );
+        one.tell(3, Message::Heartbeat(super::support::script::heartbeat(term, 0)));
         one.leads_again(2);
         one.out.clear();
         one.read(10 + nth);
@@ -179,11 +157,7 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
     leader.settle();
     assert_eq!(replies(&leader), [], "not before a quorum confirms");
     leader.beat_answered(3, leader.round(3), leader.now);
-    let answer = ReadIndexReply {
-        term: 3,
-        id: 5,
-        index: Some(3),
-    };
+    let answer = ReadIndexReply { term: 3, id: 5, index: Some(3) };
     assert_eq!(replies(&leader), [(2, answer)]);
     // Of another term, of no member, of another incarnation.
     leader.tell(2, ask(2, 6));
@@ -193,20 +167,13 @@ fn a_follower_accepts_a_read_index_only_from_its_leader() {
     leader.tell_as(stranger, ask(3, 8));
     leader.settle();
     leader.beat_answered(3, leader.round(3) + 1, leader.now);
-    let refused = ReadIndexReply {
-        id: 6,
-        index: None,
-        ..answer
-    };
+    let refused = ReadIndexReply { id: 6, index: None, ..answer };
     assert_eq!(replies(&leader)[1..], [(2, refused)]);
 
     let mut two = Script::new(2, 3, &[1, 2], 3);
     two.read(4);
     assert_eq!(two.sends().len(), 0, "no leader to ask");
-    two.tell(
-        1,
-        Message::Heartbeat(super::support::script::heartbeat(3, 0)),
-    );
+    two.tell(1, Message::Heartbeat(super::support::script::heartbeat(3, 0)));
     two.read(5);
     let Some((1, Message::ReadIndex(asked), _)) = two.sends().last().copied() else {
         panic!("the leader is asked");
@@ -230,11 +197,7 @@ fn a_lease_counts_from_when_the_heartbeat_was_sent() {
     let drift = T_MIN / 1000;
     assert_eq!(one.core.lease(), Some(sent_at + T_MIN - drift));
     one.beat_answered(2, 0, sent_at - HEARTBEAT);
-    assert_eq!(
-        one.core.lease(),
-        Some(sent_at + T_MIN - drift),
-        "never shorter"
-    );
+    assert_eq!(one.core.lease(), Some(sent_at + T_MIN - drift), "never shorter");
     one.beat_answered(3, 0, one.now + T_MAX);
     let most = one.now + T_MIN - drift;
     assert_eq!(one.core.lease(), Some(most), "nor from a time to come");
@@ -246,15 +209,8 @@ fn a_lease_ends_with_leadership_and_with_a_transfer() {
     one.acked(3);
     one.beat_answered(2, 0, one.now);
     assert!(one.core.lease().is_some());
-    let mut deposed = Script {
-        core: one.core.clone(),
-        now: one.now,
-        out: Vec::new(),
-    };
-    deposed.tell(
-        3,
-        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
-    );
+    let mut deposed = Script { core: one.core.clone(), now: one.now, out: Vec::new() };
+    deposed.tell(3, Message::Heartbeat(super::support::script::heartbeat(4, 0)));
     assert_eq!(deposed.core.lease(), None);
 
     one.feed(Input::HandOver { to: Some(3) });
@@ -269,16 +225,9 @@ fn a_lease_ends_with_leadership_and_with_a_transfer() {
     assert_eq!(one.core.lease(), None, "for the rest of the term");
 
     // In another term there are leases again, until leadership is to go once more.
-    one.tell(
-        3,
-        Message::Heartbeat(super::support::script::heartbeat(4, 0)),
-    );
+    one.tell(3, Message::Heartbeat(super::support::script::heartbeat(4, 0)));
     one.leads_again(2);
-    assert_eq!(
-        one.core.lease(),
-        None,
-        "no follower has promised anything yet"
-    );
+    assert_eq!(one.core.lease(), None, "no follower has promised anything yet");
     one.beat_answered(2, 0, one.now);
     assert!(one.core.lease().is_some());
     one.feed(Input::HandOver { to: Some(2) });
@@ -307,10 +256,7 @@ fn leases_are_off_by_default_and_need_an_entry_of_the_term() {
     assert_eq!(one.core.lease(), None, "what is committed is not known yet");
     one.acked(2);
     assert!(one.core.lease().is_some());
-    let settings = super::super::Settings {
-        lease_drift_ppm: None,
-        ..super::support::cores::settings(1)
-    };
+    let settings = super::super::Settings { lease_drift_ppm: None, ..super::support::cores::settings(1) };
     let image = super::support::script::image(1, &[1, 2], 2);
     let mut alone = Script::with_settings(1, &image, settings);
     alone.time_out();
@@ -328,10 +274,7 @@ fn pending_reads_are_bounded_and_end_with_leadership() {
     for mut one in [Script::leading(), settled()] {
         (0..5_000).for_each(|id| one.feed(Input::Read { id }));
         assert_eq!(one.core.reads.len(), 4_096);
-        one.tell(
-            3,
-            Message::Heartbeat(super::support::script::heartbeat(4, 0)),
-        );
+        one.tell(3, Message::Heartbeat(super::support::script::heartbeat(4, 0)));
         assert_eq!(one.core.reads.len(), 0);
     }
 }

@@ -1,8 +1,8 @@
 //! Replicas whose log lost entries and was repaired.
 
 use super::super::{
-    AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, RaftRole,
-    ReadIndexReply, Recovered, ReplicaState, TimeoutNow, TransferError, VoteReason,
+    AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, RaftRole, ReadIndexReply,
+    Recovered, ReplicaState, TimeoutNow, TransferError, VoteReason,
 };
 use super::support::cores::{HEARTBEAT, T_MAX, incarnation};
 use super::support::script::{Script, beat_reply, heartbeat, image, matched, replica, request};
@@ -10,10 +10,7 @@ use crate::types::{LogId, LogIndex, NodeId, Term, WriteId};
 
 /// Node 2 of three in term 3, whose log was repaired and ends with entry 2 of term 2.
 fn damaged(floor: LogId) -> Script {
-    let recovered = Recovered {
-        repairing: Some(floor),
-        ..image(3, &[1, 2], 3).recovered()
-    };
+    let recovered = Recovered { repairing: Some(floor), ..image(3, &[1, 2], 3).recovered() };
     let list = BootstrapMembers::default();
     Script::start(2, recovered, list)
 }
@@ -40,11 +37,7 @@ impl Script {
     /// Asks as attempt `id`, and is answered.
     pub(super) fn asks(&mut self, id: u64, leader: NodeId, index: LogIndex) {
         self.feed(Input::Read { id });
-        let reply = ReadIndexReply {
-            term: self.core.term(),
-            id,
-            index: Some(index),
-        };
+        let reply = ReadIndexReply { term: self.core.term(), id, index: Some(index) };
         self.tell(leader, Message::ReadIndexReply(reply));
         self.settle();
     }
@@ -55,10 +48,7 @@ impl Script {
             peer: replica(node),
             class,
             epoch,
-            hello: PeerHello {
-                repairing: true,
-                ..PeerHello::default()
-            },
+            hello: PeerHello { repairing: true, ..PeerHello::default() },
         });
     }
 
@@ -84,10 +74,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
     let mut two = damaged(LogId::default());
     let before = two.core.hard_state();
     let newest = LogId::new(9, 9);
-    for message in [
-        Message::PreVote(request(1, 4, newest)),
-        Message::Vote(request(1, 4, newest)),
-    ] {
+    for message in [Message::PreVote(request(1, 4, newest)), Message::Vote(request(1, 4, newest))] {
         two.tell(1, message);
         let (reply, _) = two.last_vote_reply();
         assert!(!reply.granted);
@@ -99,14 +86,7 @@ fn a_replica_under_repair_neither_votes_nor_campaigns() {
         assert_eq!(two.core.role(), RaftRole::Follower);
     }
     two.led(1, 3, &[Class::Data, Class::Control]);
-    two.tell(
-        1,
-        Message::TimeoutNow(TimeoutNow {
-            term: 3,
-            target: incarnation(2, 1),
-            last: two.core.last(),
-        }),
-    );
+    two.tell(1, Message::TimeoutNow(TimeoutNow { term: 3, target: incarnation(2, 1), last: two.core.last() }));
     let Some((_, Message::TimeoutNowReply(reply), _)) = two.sends().last().copied() else {
         panic!("it answers");
     };
@@ -175,18 +155,12 @@ fn acknowledgements_before_a_repair_are_void() {
     one.time_out();
     let asked = one.last_request();
     for node in [2, 3] {
-        one.tell(
-            node,
-            Message::PreVoteReply(super::support::script::grant(node, asked)),
-        );
+        one.tell(node, Message::PreVoteReply(super::support::script::grant(node, asked)));
     }
     one.durable(one.writes().last().expect("the own vote").id);
     let asked = one.last_request();
     for node in [2, 3] {
-        one.tell(
-            node,
-            Message::VoteReply(super::support::script::grant(node, asked)),
-        );
+        one.tell(node, Message::VoteReply(super::support::script::grant(node, asked)));
     }
     one.sync();
     one.acked_as(2, ReplicaState::Member);
@@ -310,11 +284,7 @@ fn only_a_leader_that_knows_of_the_repair_sets_the_floor() {
         two.asks(9, 1, 3);
         assert_eq!(two.repairs(), [], "{classes:?}");
         two.led(1, 3, &[Class::Data, Class::Control]);
-        let reply = ReadIndexReply {
-            term: 3,
-            id: 9,
-            index: Some(3),
-        };
+        let reply = ReadIndexReply { term: 3, id: 9, index: Some(3) };
         two.tell(1, Message::ReadIndexReply(reply));
         assert_eq!(two.repairs(), [], "{classes:?}: asked too early");
         two.asks(10, 1, 3);

@@ -1,15 +1,11 @@
 //! Replication.
 
-use super::super::{
-    AppendEntries, AppendStatus, Class, EntrySummary, Event, Input, Message, Output,
-};
+use super::super::{AppendEntries, AppendStatus, Class, EntrySummary, Event, Input, Message, Output};
 use super::election::led;
 use super::seeds::{converged, leader, recovers};
 use super::support::cores::{Cores, HEARTBEAT, T_MAX, T_MIN, incarnation, settings};
 use super::support::net::Faults;
-use super::support::script::{
-    PACED, Script, beat_reply, heartbeat, image, matched, replica, summary,
-};
+use super::support::script::{PACED, Script, beat_reply, heartbeat, image, matched, replica, summary};
 use crate::types::test_tier::by_tier;
 use crate::types::{LogId, LogIndex, Micros, ReplicaId, Term};
 
@@ -46,17 +42,9 @@ fn old_term_entries_are_not_committed_by_counting() {
     one.durable(written);
     ack(&mut one, 2, 2);
     assert_eq!(one.core.match_of(2), 2);
-    assert_eq!(
-        commits(&one),
-        [0_u64; 0],
-        "a majority holds it, and figure 8 (d) may drop it"
-    );
+    assert_eq!(commits(&one), [0_u64; 0], "a majority holds it, and figure 8 (d) may drop it");
     ack(&mut one, 2, 3);
-    assert_eq!(
-        commits(&one),
-        [3],
-        "with an entry of the own term all below is safe"
-    );
+    assert_eq!(commits(&one), [3], "with an entry of the own term all below is safe");
 }
 
 #[test]
@@ -151,24 +139,14 @@ fn check_append(follower: &[Term], leader: &[Term], prev: usize, end: usize) {
         }
     }
     let log = expected.unwrap_or_else(|| follower.to_vec());
-    let kept = follower
-        .iter()
-        .zip(&log)
-        .take_while(|(a, b)| a == b)
-        .count();
-    let write = one
-        .writes()
-        .into_iter()
-        .find(|write| write.hard_state.is_none());
+    let kept = follower.iter().zip(&log).take_while(|(a, b)| a == b).count();
+    let write = one.writes().into_iter().find(|write| write.hard_state.is_none());
     let truncated = write.as_ref().and_then(|write| write.truncate_from);
     let expected = (kept < follower.len()).then_some(kept as LogIndex + 1);
     assert_eq!(truncated, expected, "{case}");
     assert_eq!(write.is_some(), log != follower, "{case}");
     let last_write = one.writes().last().map(|write| write.id);
-    assert_eq!(
-        after, last_write,
-        "{case}: the ack waits for the term and the entries"
-    );
+    assert_eq!(after, last_write, "{case}: the ack waits for the term and the entries");
 }
 
 #[test]
@@ -177,11 +155,7 @@ fn a_late_append_of_the_same_leader_shortens_nothing() {
     one.append(2, 3, LogId::new(1, 1), &[3, 3, 3], 0);
     one.append(2, 3, LogId::new(1, 1), &[3], 0);
     assert_eq!(one.terms(), [1, 3, 3, 3]);
-    assert_eq!(
-        one.last_ack().0.match_index,
-        2,
-        "only what was compared is vouched for"
-    );
+    assert_eq!(one.last_ack().0.match_index, 2, "only what was compared is vouched for");
     one.append(2, 3, LogId::new(3, 3), &[], 0);
     assert_eq!(one.last_ack().0.match_index, 3);
 }
@@ -204,10 +178,7 @@ fn acks_of_another_incarnation_epoch_or_term_do_not_count() {
     let mut stale = good;
     stale.term = 2;
     one.tell(2, Message::AppendAck(stale));
-    one.tell_as(
-        ReplicaId::new(9, incarnation(9, 1)),
-        Message::AppendAck(good),
-    );
+    one.tell_as(ReplicaId::new(9, incarnation(9, 1)), Message::AppendAck(good));
     assert_eq!(one.core.match_of(2), 0);
     one.tell(2, Message::AppendAck(good));
     assert_eq!(one.core.match_of(2), 3);
@@ -247,11 +218,7 @@ fn any_order_and_duplication_is_safe() {
             cores.run_for(T_MAX / 10);
             cores.ids().for_each(|node| cores.propose(node, 5));
         }
-        assert!(
-            cores.observer.committed() > 30,
-            "seed {seed}: {} only",
-            cores.observer.committed()
-        );
+        assert!(cores.observer.committed() > 30, "seed {seed}: {} only", cores.observer.committed());
         recovers(&mut cores);
     }
 }
@@ -278,11 +245,7 @@ fn the_window_is_bounded_in_appends_and_bytes() {
         let seqs = sent.iter().map(|append| append.seq);
         assert!(seqs.eq(0..sent.len() as u64), "+1 for every append");
         ack(&mut one, 2, 3 + fit as u64);
-        assert_eq!(
-            one.appends_to(2).len(),
-            sent.len() + 1,
-            "the rest in one append"
-        );
+        assert_eq!(one.appends_to(2).len(), sent.len() + 1, "the rest in one append");
         assert_eq!(one.core.match_of(2), 3 + fit as u64);
     }
 }
@@ -349,11 +312,7 @@ fn the_own_disk_counts_only_when_durable() {
     ack(&mut one, 2, 5);
     assert_eq!(commits(&one), [3]);
     ack(&mut one, 3, 5);
-    assert_eq!(
-        commits(&one),
-        [3, 5],
-        "two other disks are a quorum as well"
-    );
+    assert_eq!(commits(&one), [3, 5], "two other disks are a quorum as well");
 }
 
 #[test]
@@ -379,17 +338,9 @@ fn a_single_voter_commits_after_its_sync() {
 fn commit_stays_within_what_was_verified() {
     let mut one = Script::new(1, 3, &[1, 2, 2, 2], 2);
     one.tell(2, Message::Heartbeat(heartbeat(3, 4)));
-    assert_eq!(
-        one.core.commit(),
-        0,
-        "nothing compared with this leader yet"
-    );
+    assert_eq!(one.core.commit(), 0, "nothing compared with this leader yet");
     one.append(2, 3, LogId::new(1, 1), &[2], 99);
-    assert_eq!(
-        one.core.commit(),
-        2,
-        "entries 3 and 4 may be another history"
-    );
+    assert_eq!(one.core.commit(), 2, "entries 3 and 4 may be another history");
     one.tell(2, Message::Heartbeat(heartbeat(3, 99)));
     assert_eq!(one.core.commit(), 2);
     one.append(3, 4, LogId::new(2, 2), &[4], 2);
@@ -410,11 +361,7 @@ fn a_leader_that_contradicts_the_committed_stops_this_replica() {
     let fatal = |event: &Event| matches!(event, Event::Fatal(_));
     assert!(one.events().iter().any(fatal));
     let acks = one.sends().into_iter();
-    assert_eq!(
-        acks.filter(|sent| matches!(sent.1, Message::AppendAck(_)))
-            .count(),
-        0
-    );
+    assert_eq!(acks.filter(|sent| matches!(sent.1, Message::AppendAck(_))).count(), 0);
     one.append(3, 3, LogId::new(1, 1), &[], 2);
     assert!(one.sends().is_empty(), "it promises nothing any more");
     assert_eq!(one.core.deadline(), u64::MAX, "and wants no tick");
@@ -453,10 +400,7 @@ fn a_window_without_answers_is_probed_again() {
     let lost = *one.appends_to(2).last().expect("entry 4");
     let sent = one.now;
     while *one.appends_to(2).last().expect("entry 4") == lost {
-        assert!(
-            one.now - sent <= 2 * T_MAX,
-            "the window is given up in time"
-        );
+        assert!(one.now - sent <= 2 * T_MAX, "the window is given up in time");
         one.time_out();
         for peer in [2, 3] {
             one.tell(peer, Message::HeartbeatReply(beat_reply(peer, 3, 7)));
@@ -470,12 +414,7 @@ fn a_window_without_answers_is_probed_again() {
 /// Appends to node 2, and the last entry that each may have.
 fn offers(one: &Script) -> Vec<(AppendEntries, LogIndex)> {
     let offer = |output: &Output| match output {
-        Output::Replicate {
-            to: 2,
-            append,
-            last,
-            ..
-        } => Some((*append, *last)),
+        Output::Replicate { to: 2, append, last, .. } => Some((*append, *last)),
         _ => None,
     };
     one.out.iter().filter_map(offer).collect()
@@ -568,11 +507,7 @@ fn a_refused_append_is_retried_without_an_event_of_the_transport() {
         Output::Replicate { to: 2, append, .. } => Some(append.seq),
         _ => None,
     });
-    one.feed(Input::Replicated {
-        to: 2,
-        seq: seq.expect("a probe"),
-        sent: None,
-    });
+    one.feed(Input::Replicated { to: 2, seq: seq.expect("a probe"), sent: None });
     one.settle();
     assert_eq!(one.appends_to(2).len(), 0, "not at once");
     one.out.truncate(start);
@@ -596,20 +531,12 @@ fn a_follower_that_lost_acknowledged_entries_is_not_asked_in_a_tight_loop() {
     let before = one.appends_to(2).len();
     one.tell(2, Message::AppendAck(lost));
     one.settle();
-    assert_eq!(
-        one.core.match_of(2),
-        3,
-        "what it promised is not taken back"
-    );
+    assert_eq!(one.core.match_of(2), 3, "what it promised is not taken back");
     assert_eq!(one.appends_to(2).len(), before);
     one.now += HEARTBEAT;
     one.feed(Input::Tick);
     one.settle();
-    assert_eq!(
-        one.appends_to(2).len(),
-        before + 1,
-        "it may have been repaired"
-    );
+    assert_eq!(one.appends_to(2).len(), before + 1, "it may have been repaired");
 }
 
 /// A follower that misses heartbeats keeps what it has verified with its leader, since an idle leader sends no entries
@@ -622,11 +549,7 @@ fn a_quiet_follower_learns_the_commit_after_a_lapse() {
     one.time_out();
     one.tell(2, Message::Heartbeat(heartbeat(3, 3)));
     assert_eq!(one.core.leader(), Some(2));
-    assert_eq!(
-        one.core.commit(),
-        3,
-        "a term has one leader: what was verified stays so"
-    );
+    assert_eq!(one.core.commit(), 3, "a term has one leader: what was verified stays so");
 }
 
 #[test]
@@ -649,10 +572,7 @@ fn an_idle_cluster_converges_after_every_cut() {
         cores.run_for(pause);
         cores.net.mend();
         let equal = cores.run_while(6 * T_MAX, converged);
-        assert!(
-            equal,
-            "seed {seed}: the logs stay unequal without a new command"
-        );
+        assert!(equal, "seed {seed}: the logs stay unequal without a new command");
     }
 }
 
@@ -669,16 +589,9 @@ fn a_disk_slower_than_every_timeout_makes_progress() {
             cores.run_for(T_MAX / 10);
             cores.propose(leads, 1);
         }
-        assert_eq!(
-            leader(&cores),
-            Some(leads),
-            "seed {seed}: a slow disk is no dead node"
-        );
+        assert_eq!(leader(&cores), Some(leads), "seed {seed}: a slow disk is no dead node");
         let done = cores.observer.committed() - before;
-        assert!(
-            done >= 10,
-            "seed {seed}: {done} of 100 in 100 tenths of a timeout"
-        );
+        assert!(done >= 10, "seed {seed}: {done} of 100 in 100 tenths of a timeout");
     }
 }
 
@@ -692,30 +605,15 @@ fn a_stream_that_is_down_gets_nothing() {
         let before = one.appends_to(2).len();
         one.feed(Input::Propose { count: 1 });
         one.settle();
-        assert_eq!(
-            one.appends_to(2).len() - before,
-            sent,
-            "after the end of {epoch}"
-        );
+        assert_eq!(one.appends_to(2).len() - before, sent, "after the end of {epoch}");
     }
 }
 
 #[test]
 fn a_full_log_answers_busy() {
     let mut one = Script::new(1, 3, &[1], 2);
-    let append = AppendEntries {
-        term: 2,
-        epoch: 1,
-        seq: 0,
-        prev: LogId::new(1, 1),
-        commit: 2,
-        sent_at: 0,
-        count: 1,
-    };
-    let entries = EntrySummary {
-        fits: false,
-        ..summary(2, &[2])
-    };
+    let append = AppendEntries { term: 2, epoch: 1, seq: 0, prev: LogId::new(1, 1), commit: 2, sent_at: 0, count: 1 };
+    let entries = EntrySummary { fits: false, ..summary(2, &[2]) };
     one.tell_with(replica(2), Message::Append(append), entries);
     assert_eq!(one.last_ack().0.status, AppendStatus::Busy);
     assert_eq!((one.terms(), one.core.commit()), (vec![1], 0));

@@ -36,9 +36,7 @@ fn for_seeds(from: u64, count: u64, mut run: impl FnMut(u64)) {
 }
 
 fn faults(cores: &mut Cores) -> Faults {
-    let pick = |cores: &mut Cores, choices: &[u64]| {
-        choices[cores.rng.between(0, choices.len() as u64) as usize]
-    };
+    let pick = |cores: &mut Cores, choices: &[u64]| choices[cores.rng.between(0, choices.len() as u64) as usize];
     Faults {
         drop: pick(cores, &[0, 0, 20, 200]),
         duplicate: pick(cores, &[0, 100, 500]),
@@ -62,12 +60,9 @@ impl Nemesis {
         let other = cores.rng.between(1, count + 1);
         match cores.rng.between(0, 14) {
             0..=2 => self.toggle(cores, node),
-            3 => cores
-                .ids()
-                .filter(|id| cores.is_up(*id))
-                .collect::<Vec<_>>()
-                .into_iter()
-                .for_each(|id| cores.crash(id)),
+            3 => {
+                cores.ids().filter(|id| cores.is_up(*id)).collect::<Vec<_>>().into_iter().for_each(|id| cores.crash(id))
+            }
             4 => cores.partition(&[node]),
             5 => cores.partition(&[node, other]),
             6 | 7 => match cores.rng.between(0, 4) {
@@ -165,23 +160,15 @@ pub(super) fn heal(cores: &mut Cores) {
 /// The leader, if a quorum follows it.
 pub(super) fn leader(cores: &Cores) -> Option<NodeId> {
     cores.ids().find(|node| {
-        let Some(core) = cores
-            .node(*node)
-            .core
-            .as_ref()
-            .filter(|core| core.is_leader())
-        else {
+        let Some(core) = cores.node(*node).core.as_ref().filter(|core| core.is_leader()) else {
             return false;
         };
         let follows = |who: crate::types::ReplicaId| {
             let other = cores.node(who.node);
             other.id == who
-                && other.core.as_ref().is_some_and(|other| {
-                    other.leader() == Some(*node) && other.term() == core.term()
-                })
+                && other.core.as_ref().is_some_and(|other| other.leader() == Some(*node) && other.term() == core.term())
         };
-        core.configuration()
-            .is_some_and(|configuration| configuration.is_quorum(follows))
+        core.configuration().is_some_and(|configuration| configuration.is_quorum(follows))
     })
 }
 
@@ -212,17 +199,11 @@ pub(super) fn recovers(cores: &mut Cores) {
     let leads = leader(cores).expect("just seen");
     let before = cores.observer.committed();
     cores.propose(leads, 1);
-    let done = cores.run_while(10 * T_MAX, |cores| {
-        cores.observer.committed() > before && converged(cores)
-    });
+    let done = cores.run_while(10 * T_MAX, |cores| cores.observer.committed() > before && converged(cores));
     assert!(done, "a fresh proposal does not commit");
     let term = cores.core(leads).term();
     cores.run_for(3 * T_MAX);
-    assert_eq!(
-        cores.core(leads).term(),
-        term,
-        "leadership changes without a cause"
-    );
+    assert_eq!(cores.core(leads).term(), term, "leadership changes without a cause");
 }
 
 fn run(seed: u64) -> Cores {
@@ -254,10 +235,7 @@ fn operate(cores: &mut Cores) {
     let Some(members) = core.and_then(|core| core.configuration()).cloned() else {
         return;
     };
-    let change = |change| Input::Change {
-        expected: None,
-        changes: vec![change],
-    };
+    let change = |change| Input::Change { expected: None, changes: vec![change] };
     let input = match cores.rng.between(0, 16) {
         0..=2 => {
             let mut member = members.member(other).expect("none is removed").clone();
@@ -266,9 +244,7 @@ fn operate(cores: &mut Cores) {
         }
         3 | 4 if members.incoming.len() > 2 => change(Change::Demote(other)),
         5 => change(Change::Promote(other)),
-        6 | 7 => Input::HandOver {
-            to: cores.chance(700).then_some(other),
-        },
+        6 | 7 => Input::HandOver { to: cores.chance(700).then_some(other) },
         8 | 9 => Input::Read { id: cores.now },
         10 => Input::DiskStalls(cores.chance(300)),
         11 => Input::NoRoom(cores.chance(200)),
@@ -298,9 +274,7 @@ impl News {
         let commit = cores.core(other).commit();
         if let Some(term) = cores.core(other).term_at(commit) {
             let before = cores.core(node).commit();
-            cores.call(node, |core, out| {
-                core.learn_commit(LogId::new(term, commit), out)
-            });
+            cores.call(node, |core, out| core.learn_commit(LogId::new(term, commit), out));
             self.commits += u64::from(cores.core(node).commit() > before);
         }
         if let Some(leader) = leader(cores).filter(|leader| *leader != other) {
@@ -321,13 +295,7 @@ impl News {
 
 /// All logs are equal, a voter of the highest priority leads, and no work is pending.
 fn at_rest(cores: &Cores) -> bool {
-    let idle = |node| {
-        cores
-            .core(node)
-            .in_use()
-            .iter()
-            .all(|(_, count)| *count == 0)
-    };
+    let idle = |node| cores.core(node).in_use().iter().all(|(_, count)| *count == 0);
     let Some(core) = leader(cores).map(|node| cores.core(node)) else {
         return false;
     };
@@ -416,10 +384,7 @@ fn a_leader_that_is_cut_off_while_it_leaves_is_elected_to_finish_that() {
         cores.run_for(3 * T_MAX);
         let first = leader(&cores).expect("a leader");
         let (other, joint) = (3 - first, cores.core(first).last().index + 1);
-        let change = Input::Change {
-            expected: None,
-            changes: vec![leave(first)],
-        };
+        let change = Input::Change { expected: None, changes: vec![leave(first)] };
         cores.feed(first, change, None);
         assert!(cores.run_while(T_MAX, |cores| cores.node(other).disk.live.last() == joint));
         cores.net.cut(first, other);

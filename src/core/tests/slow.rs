@@ -11,13 +11,8 @@ use crate::types::{LogId, Micros, NodeId};
 
 const SECOND: Micros = 1_000 * MS;
 /// Times of a write and of a round trip. A vote takes two syncs, so a second stands for syncs of 500 ms.
-const SLOW_TIMINGS: [(Micros, Micros); 5] = [
-    (160 * MS, 2 * MS),
-    (SECOND, 2 * MS),
-    (MS, 200 * MS),
-    (MS, 400 * MS),
-    (200 * MS, 400 * MS),
-];
+const SLOW_TIMINGS: [(Micros, Micros); 5] =
+    [(160 * MS, 2 * MS), (SECOND, 2 * MS), (MS, 200 * MS), (MS, 400 * MS), (200 * MS, 400 * MS)];
 
 /// Three or five nodes that have just become slow. With some seeds, every other disk stays fast.
 fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Cores {
@@ -33,12 +28,10 @@ fn slowed(seed: u64, (write, round_trip): (Micros, Micros)) -> Cores {
 
 /// Waits for a leader that has committed its whole log.
 fn serving(cores: &mut Cores, within: Micros) -> NodeId {
-    let serves = |cores: &Cores| {
-        leader(cores).filter(|node| cores.core(*node).commit() == cores.core(*node).last().index)
-    };
+    let serves =
+        |cores: &Cores| leader(cores).filter(|node| cores.core(*node).commit() == cores.core(*node).last().index);
     cores.run_while(within, |cores| serves(cores).is_some());
-    serves(cores)
-        .unwrap_or_else(|| panic!("seed {}: no leader with {:?}", cores.seed, cores.faults))
+    serves(cores).unwrap_or_else(|| panic!("seed {}: no leader with {:?}", cores.seed, cores.faults))
 }
 
 #[test]
@@ -172,10 +165,7 @@ fn an_acknowledgement_counts_after_a_refusal_has_overtaken_it() {
         one.sync();
     }
     let sent = one.appends_to(2);
-    let busy = AppendAck {
-        status: AppendStatus::Busy,
-        ..matched(2, sent[2], 0)
-    };
+    let busy = AppendAck { status: AppendStatus::Busy, ..matched(2, sent[2], 0) };
     one.tell(2, Message::AppendAck(busy));
     one.tell(2, Message::AppendAck(matched(2, sent[1], 4)));
     one.settle();

@@ -1,9 +1,8 @@
 //! Sending and installing snapshots (section 7).
 
 use super::super::{
-    AppendAck, AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello,
-    Recovered, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotInput, SnapshotMark,
-    SnapshotOffer, SnapshotStatus,
+    AppendAck, AppendStatus, BootstrapMembers, Class, Event, Input, Message, Output, PeerHello, Recovered,
+    ReplicaState, SnapshotAck, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer, SnapshotStatus,
 };
 use super::support::cores::{T_MAX, incarnation};
 use super::support::script::{Script, image, matched, replica, voters};
@@ -12,22 +11,11 @@ use crate::types::{LogId, LogIndex, NodeId, ReplicaId, WriteId};
 const ID: u128 = 77;
 
 fn mark(term: u64, index: LogIndex) -> SnapshotMark {
-    SnapshotMark {
-        last: LogId::new(term, index),
-        id: ID,
-    }
+    SnapshotMark { last: LogId::new(term, index), id: ID }
 }
 
 pub(super) fn offer(term: u64, last: LogId) -> Message {
-    Message::SnapshotOffer(SnapshotOffer {
-        term,
-        id: ID,
-        last,
-        len: 1000,
-        hash: [0; 32],
-        chunk: 512,
-        format: 1,
-    })
+    Message::SnapshotOffer(SnapshotOffer { term, id: ID, last, len: 1000, hash: [0; 32], chunk: 512, format: 1 })
 }
 
 fn received(mark: SnapshotMark) -> Input {
@@ -46,12 +34,10 @@ fn restored(mark: SnapshotMark, done: bool) -> Input {
 /// Snapshot answers, with the writes that they wait for.
 fn acks(one: &Script) -> Vec<(SnapshotStatus, Option<WriteId>)> {
     let sends = one.sends();
-    let acks = sends
-        .iter()
-        .filter_map(|(_, message, after)| match message {
-            Message::SnapshotAck(ack) => Some((ack.status, *after)),
-            _ => None,
-        });
+    let acks = sends.iter().filter_map(|(_, message, after)| match message {
+        Message::SnapshotAck(ack) => Some((ack.status, *after)),
+        _ => None,
+    });
     acks.collect()
 }
 
@@ -87,15 +73,13 @@ fn nothing_else_changes_the_log_during_an_installation() {
     assert_eq!(acks(&one), [(SnapshotStatus::Installing, None)]);
     one.out.clear();
     one.append(2, 3, LogId::new(1, 1), &[3, 3], 3);
-    one.feed(received(SnapshotMark {
-        id: 78,
-        ..mark(3, 12)
-    }));
+    one.feed(received(SnapshotMark { id: 78, ..mark(3, 12) }));
     one.tell(2, offer(3, LogId::new(3, 9)));
     assert_eq!((one.writes().len(), one.core.commit()), (0, 0));
-    let busy = one.sends().iter().any(|(_, message, _)| {
-        matches!(message, Message::AppendAck(ack) if ack.status == AppendStatus::Busy)
-    });
+    let busy = one
+        .sends()
+        .iter()
+        .any(|(_, message, _)| matches!(message, Message::AppendAck(ack) if ack.status == AppendStatus::Busy));
     assert!(busy, "{:?}", one.out);
     let [(SnapshotStatus::Busy, _), (SnapshotStatus::Installing, _)] = acks(&one)[..] else {
         panic!("{:?}", one.out);
@@ -143,29 +127,19 @@ fn a_state_machine_that_refuses_leaves_everything_as_it_was() {
     one.feed(received(mark(3, 9)));
     one.feed(restored(mark(3, 9), false));
     assert_eq!((one.terms(), installs(&one).len()), (before, 0));
-    assert_eq!(
-        acks(&one).last().expect("answered").0,
-        SnapshotStatus::Refused
-    );
+    assert_eq!(acks(&one).last().expect("answered").0, SnapshotStatus::Refused);
     one.append(2, 3, LogId::new(1, 1), &[3], 0);
     assert_eq!(one.terms(), [1, 3], "and it follows on");
 }
 
 #[test]
 fn what_the_log_covers_is_not_installed() {
-    for (committed, last) in [
-        (3, LogId::new(2, 2)),
-        (3, LogId::new(2, 3)),
-        (1, LogId::new(2, 3)),
-    ] {
+    for (committed, last) in [(3, LogId::new(2, 2)), (3, LogId::new(2, 3)), (1, LogId::new(2, 3))] {
         let mut one = Script::new(1, 3, &[1, 2, 2], 3);
         one.append(2, 3, LogId::new(2, 3), &[], committed);
         one.out.clear();
         one.tell(2, offer(3, last));
-        assert_eq!(
-            count(&one, |out| matches!(out, Output::TakeOffer { .. })),
-            0
-        );
+        assert_eq!(count(&one, |out| matches!(out, Output::TakeOffer { .. })), 0);
         assert_eq!(acks(&one)[0].0, SnapshotStatus::Installed);
         assert_eq!(one.core.commit(), committed.max(last.index));
         assert_eq!(one.terms(), [1, 2, 2]);
@@ -196,10 +170,7 @@ fn a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
     one.append(2, 3, LogId::new(2, 3), &[], 3);
     one.tell(2, offer(3, LogId::new(3, 3)));
     assert!(one.core.failed());
-    let fatal = one
-        .events()
-        .into_iter()
-        .any(|event| matches!(event, Event::Fatal(_)));
+    let fatal = one.events().into_iter().any(|event| matches!(event, Event::Fatal(_)));
     assert!(fatal && installs(&one).is_empty());
 }
 
@@ -218,10 +189,7 @@ fn the_configuration_of_the_snapshot_is_in_force() {
     assert_eq!(one.core.configuration().expect("known").incoming.len(), 3);
     one.feed(restored(mark(3, 9), true));
     assert_eq!(one.core.configurations().to_vec(), [(4, voters(5))]);
-    let told = Event::Configured {
-        index: 4,
-        configuration: voters(5),
-    };
+    let told = Event::Configured { index: 4, configuration: voters(5) };
     assert!(one.events().contains(&told));
     // A conflict behind it falls back to no older one.
     one.append(2, 3, LogId::new(3, 9), &[3], 9);
@@ -239,19 +207,13 @@ fn a_snapshot_replaces_an_uncommitted_configuration_of_the_same_index() {
     one.feed(received(mark(3, 9)));
     one.out.clear();
     one.feed(restored(mark(3, 9), true));
-    let told = Event::Configured {
-        index: 4,
-        configuration: voters(5),
-    };
+    let told = Event::Configured { index: 4, configuration: voters(5) };
     assert!(one.events().contains(&told), "{:?}", one.events());
 }
 
 #[test]
 fn a_snapshot_of_another_cluster_is_refused_and_a_blank_node_accepts_any() {
-    let list = BootstrapMembers {
-        others: vec![2, 3],
-        ..BootstrapMembers::default()
-    };
+    let list = BootstrapMembers { others: vec![2, 3], ..BootstrapMembers::default() };
     let mut blank = Script::start(1, Recovered::default(), list);
     blank.tell(2, offer(3, LogId::new(3, 9)));
     blank.feed(received(mark(3, 9)));
@@ -298,10 +260,7 @@ fn leader() -> Script {
     one.durable(write);
     let asked = one.last_request();
     for peer in [2, 3] {
-        one.tell(
-            peer,
-            Message::VoteReply(super::support::script::grant(peer, asked)),
-        );
+        one.tell(peer, Message::VoteReply(super::support::script::grant(peer, asked)));
     }
     assert!(one.core.is_leader());
     (2..=4).for_each(|peer| one.connect(peer, 7));
@@ -328,13 +287,7 @@ fn ack(one: &mut Script, peer: NodeId, status: SnapshotStatus, next_offset: u64)
     let term = one.core.term();
     one.tell(
         peer,
-        Message::SnapshotAck(SnapshotAck {
-            term,
-            incarnation: replica(peer).incarnation,
-            id: ID,
-            next_offset,
-            status,
-        }),
+        Message::SnapshotAck(SnapshotAck { term, incarnation: replica(peer).incarnation, id: ID, next_offset, status }),
     );
 }
 
@@ -357,15 +310,8 @@ fn a_peer_that_needs_compacted_entries_gets_a_snapshot_and_then_entries() {
     one.settle();
     assert_eq!(one.appends_to(2).len(), appends, "nothing goes beside it");
     ack(&mut one, 2, SnapshotStatus::Receiving, 512);
-    let chunk = Output::SendChunks {
-        to: 2,
-        id: ID,
-        offset: 512,
-    };
-    assert_eq!(
-        count(&one, |output| format!("{output:?}") == format!("{chunk:?}")),
-        1
-    );
+    let chunk = Output::SendChunks { to: 2, id: ID, offset: 512 };
+    assert_eq!(count(&one, |output| format!("{output:?}") == format!("{chunk:?}")), 1);
     ack(&mut one, 2, SnapshotStatus::Installed, 0);
     one.settle();
     assert_eq!(one.core.peer(2).expect("a peer").match_index, 6);
@@ -416,9 +362,7 @@ fn an_unanswered_offer_is_repeated_with_growing_pauses() {
     one.settle();
     let last = one.core.last();
     assert_eq!(one.core.commit(), last.index);
-    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(
-        last.term, last.index,
-    )))));
+    one.feed(Input::Snapshot(SnapshotInput::Stored(Some(mark(last.term, last.index)))));
     one.feed(Input::Snapshot(SnapshotInput::Compacted(last)));
     one.connect(2, 8);
     one.settle();
@@ -461,10 +405,7 @@ fn the_wait_for_an_answer_doubles_up_to_a_limit_and_anew_for_another_directory()
                 peer: ReplicaId::new(2, incarnation(2, directory)),
                 class: Class::Data,
                 epoch: epoch + 9 - directory,
-                hello: PeerHello {
-                    repairing,
-                    ..PeerHello::default()
-                },
+                hello: PeerHello { repairing, ..PeerHello::default() },
             });
             one.settle();
         }
@@ -551,22 +492,12 @@ fn a_peer_that_accepts_no_snapshot_does_not_block_others() {
 
 #[test]
 fn only_a_peer_that_holds_the_start_of_the_log_gets_entries() {
-    for (term, index, holds) in [
-        (0, 0, false),
-        (2, 4, false),
-        (1, 5, false),
-        (1, 7, false),
-        (2, 5, true),
-        (2, 6, true),
-    ] {
+    for (term, index, holds) in [(0, 0, false), (2, 4, false), (1, 5, false), (1, 7, false), (2, 5, true), (2, 6, true)]
+    {
         let mut one = leader();
         let append = *one.appends_to(2).last().expect("a probe");
         let conflict = LogId::new(term, index);
-        let ack = AppendAck {
-            status: AppendStatus::Conflict,
-            conflict,
-            ..matched(2, append, 0)
-        };
+        let ack = AppendAck { status: AppendStatus::Conflict, conflict, ..matched(2, append, 0) };
         one.out.clear();
         one.tell(2, Message::AppendAck(ack));
         one.settle();
@@ -581,13 +512,7 @@ fn every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
     use SnapshotStatus::{Busy, Damaged, Installing, Receiving, Refused};
     let mut one = leader();
     lacks(&mut one, 2, 1);
-    for (status, timeouts) in [
-        (Receiving, 2),
-        (Busy, 2),
-        (Refused, 22),
-        (Damaged, 2),
-        (Installing, 2),
-    ] {
+    for (status, timeouts) in [(Receiving, 2), (Busy, 2), (Refused, 22), (Damaged, 2), (Installing, 2)] {
         one.settle();
         one.now += 1;
         ack(&mut one, 2, status, 0);
@@ -603,10 +528,7 @@ fn every_answer_shows_that_the_peer_lives_and_extends_the_transfer() {
 fn an_answer_about_another_snapshot_does_not_count() {
     use SnapshotStatus::{Busy, Damaged, Installed, Installing, Receiving, Refused};
     let mut one = leader();
-    let newer = SnapshotMark {
-        id: ID + 1,
-        ..mark(2, 8)
-    };
+    let newer = SnapshotMark { id: ID + 1, ..mark(2, 8) };
     one.feed(Input::Snapshot(SnapshotInput::Stored(Some(newer))));
     lacks(&mut one, 2, 1);
     let progress = |one: &Script| {
@@ -655,20 +577,13 @@ fn a_damaged_transfer_makes_the_leader_check_its_snapshot() {
     let mut one = leader();
     lacks(&mut one, 2, 1);
     ack(&mut one, 2, SnapshotStatus::Damaged, 0);
-    let looks = count(&one, |output| {
-        matches!(output, Output::CheckSnapshot { .. })
-    });
+    let looks = count(&one, |output| matches!(output, Output::CheckSnapshot { .. }));
     assert_eq!(looks, 1);
 }
 
 #[test]
 fn snapshots_travel_on_a_connection_of_their_own() {
-    let chunk = Message::SnapshotChunk(SnapshotChunk {
-        term: 3,
-        id: ID,
-        offset: 0,
-        crc: 0,
-    });
+    let chunk = Message::SnapshotChunk(SnapshotChunk { term: 3, id: ID, offset: 0, crc: 0 });
     let ack = Message::SnapshotAck(SnapshotAck {
         term: 3,
         incarnation: incarnation(2, 1),

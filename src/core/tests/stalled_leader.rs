@@ -34,10 +34,7 @@ fn go_on(one: &mut Script, long: Micros, answer: impl Fn(&mut Script)) {
 
 fn busy(one: &mut Script, node: NodeId) {
     let append = *one.appends_to(node).last().expect("an append");
-    let ack = AppendAck {
-        status: AppendStatus::Busy,
-        ..matched(node, append, 0)
-    };
+    let ack = AppendAck { status: AppendStatus::Busy, ..matched(node, append, 0) };
     one.tell(node, Message::AppendAck(ack));
 }
 
@@ -103,10 +100,7 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     one.feed(Input::DiskStalls(true));
     for node in [2, 3] {
         go_on(&mut one, T_MAX / 2, |_| ());
-        assert!(
-            !one.core.is_transferring(),
-            "before node {node} has the entry"
-        );
+        assert!(!one.core.is_transferring(), "before node {node} has the entry");
         let append = *one.appends_to(node).last().expect("an append");
         one.tell(node, Message::AppendAck(matched(node, append, 4)));
     }
@@ -115,10 +109,7 @@ fn a_leader_whose_disk_stalls_waits_until_the_others_can_do_without_it() {
     assert!(stays, "their disks were not much faster");
     go_on(&mut one, 4 * T_MAX, |_| ());
     let why = "its disk has not answered for an election timeout";
-    assert_eq!(
-        one.events().last(),
-        Some(&Event::SteppedDown { term: 3, why })
-    );
+    assert_eq!(one.events().last(), Some(&Event::SteppedDown { term: 3, why }));
 }
 
 #[test]
@@ -168,11 +159,7 @@ fn a_follower_whose_disk_stalls_says_that_it_is_busy() {
     assert_eq!(two.terms(), [1, 2, 3, 3], "new entries are kept");
     assert!(two.last_ack().1 > Some(write), "and acknowledged later");
     two.append(1, 3, LogId::new(1, 1), &[2], 2);
-    assert_eq!(
-        two.last_ack().0.status,
-        AppendStatus::Matched,
-        "that is durable"
-    );
+    assert_eq!(two.last_ack().0.status, AppendStatus::Matched, "that is durable");
     two.durable(write);
     two.feed(Input::DiskStalls(false));
     two.append(1, 3, LogId::new(2, 2), &[3, 3], 2);

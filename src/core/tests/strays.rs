@@ -1,14 +1,12 @@
 //! Every kind of message in every role, when it is of another term or its sender is no member.
 
 use super::super::{
-    AppendEntries, Heartbeat, Input, Message, Output, RaftRole, ReadIndex, ReadIndexReply,
-    SnapshotAck, SnapshotChunk, SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteRequest,
+    AppendEntries, Heartbeat, Input, Message, Output, RaftRole, ReadIndex, ReadIndexReply, SnapshotAck, SnapshotChunk,
+    SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteRequest,
 };
 use super::snapshots::offer;
 use super::support::cores::incarnation;
-use super::support::script::{
-    Script, beat_reply, grant, heartbeat, matched, reject, replica, request,
-};
+use super::support::script::{Script, beat_reply, grant, heartbeat, matched, reject, replica, request};
 use crate::types::{Incarnation, LogId, ReplicaId, Term};
 
 /// Node 1 of three in term 3, in each role, with work pending that node 2 could finish.
@@ -30,22 +28,10 @@ fn roles() -> [Script; 4] {
 /// Messages of node 2 in `term`. Replies and reads name `incarnation` as their sender's.
 fn messages(one: &Script, term: Term, incarnation: Incarnation) -> Vec<Message> {
     let (last, id) = (one.core.last(), 9);
-    let vote = VoteRequest {
-        round: one.core.campaign.round,
-        transfer: true,
-        ..request(2, term, last)
-    };
+    let vote = VoteRequest { round: one.core.campaign.round, transfer: true, ..request(2, term, last) };
     let mut pre_vote = vote;
     pre_vote.term += 1;
-    let append = AppendEntries {
-        term,
-        epoch: 7,
-        seq: 0,
-        prev: last,
-        commit: 2,
-        sent_at: 0,
-        count: 0,
-    };
+    let append = AppendEntries { term, epoch: 7, seq: 0, prev: last, commit: 2, sent_at: 0, count: 0 };
     let mut votes = [grant(2, pre_vote), grant(2, vote), reject(2, vote, term)];
     votes.iter_mut().for_each(|it| it.incarnation = incarnation);
     let (mut ack, mut beat) = (matched(2, append, last.index), beat_reply(2, term, 7));
@@ -61,42 +47,20 @@ fn messages(one: &Script, term: Term, incarnation: Incarnation) -> Vec<Message> 
         Message::PreVoteReply(votes[2]),
         Message::VoteReply(votes[1]),
         Message::VoteReply(votes[2]),
-        Message::Heartbeat(Heartbeat {
-            digest_index: 2,
-            ..heartbeat(term, 2)
-        }),
+        Message::Heartbeat(Heartbeat { digest_index: 2, ..heartbeat(term, 2) }),
         Message::HeartbeatReply(beat),
-        Message::ReadIndex(ReadIndex {
-            term,
-            incarnation,
-            id,
-        }),
+        Message::ReadIndex(ReadIndex { term, incarnation, id }),
         Message::ReadIndexReply(ReadIndexReply { term, id, index }),
         Message::TimeoutNow(TimeoutNow { term, target, last }),
-        Message::TimeoutNowReply(TimeoutNowReply {
-            term,
-            incarnation,
-            accepted: false,
-        }),
+        Message::TimeoutNowReply(TimeoutNowReply { term, incarnation, accepted: false }),
         offer(term, LogId::new(term, 9)),
-        Message::SnapshotChunk(SnapshotChunk {
-            term,
-            id: 9,
-            offset,
-            crc,
-        }),
+        Message::SnapshotChunk(SnapshotChunk { term, id: 9, offset, crc }),
         snapshot_ack(term, incarnation),
     ]
 }
 
 fn snapshot_ack(term: Term, incarnation: Incarnation) -> Message {
-    Message::SnapshotAck(SnapshotAck {
-        term,
-        incarnation,
-        id: 9,
-        next_offset: 0,
-        status: SnapshotStatus::Installed,
-    })
+    Message::SnapshotAck(SnapshotAck { term, incarnation, id: 9, next_offset: 0, status: SnapshotStatus::Installed })
 }
 
 /// A copy of `one` that got the message a moment later.

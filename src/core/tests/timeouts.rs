@@ -57,10 +57,8 @@ fn every_message_of_the_leader_renews_the_refusal_of_votes_and_the_election_time
 
 #[test]
 fn either_kind_of_answer_keeps_a_leader_and_a_target_for_a_time() {
-    let answers: [fn(&mut Script); 2] = [
-        |one| one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7))),
-        |one| one.acked(2),
-    ];
+    let answers: [fn(&mut Script); 2] =
+        [|one| one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7))), |one| one.acked(2)];
     for answer in answers {
         let silent_for = |wait| {
             let mut one = Script::leading();
@@ -134,11 +132,7 @@ fn a_probe_the_oldest_append_and_a_refusal_each_have_their_wait() {
 
 #[test]
 fn an_append_waits_longer_for_a_slow_disk_but_not_until_the_link_counts_as_broken() {
-    for (took, limit) in [
-        (T_MAX / 6, T_MAX),
-        (T_MAX, 3 * T_MAX),
-        (5 * T_MAX, 4 * T_MAX),
-    ] {
+    for (took, limit) in [(T_MAX / 6, T_MAX), (T_MAX, 3 * T_MAX), (5 * T_MAX, 4 * T_MAX)] {
         lasts(limit, |wait| {
             let mut one = Script::leading();
             one.acked(2);
@@ -176,20 +170,12 @@ fn entries_that_timed_out_are_sent_again_only_if_the_peer_lacks_them() {
         let probe = one.last_append_to(2);
         assert_eq!(probe.prev.index, 5);
         let conflict = LogId::new(one.core.term_at(holds).unwrap_or(0), holds);
-        let ack = AppendAck {
-            status,
-            conflict,
-            ..matched(2, probe, 5)
-        };
+        let ack = AppendAck { status, conflict, ..matched(2, probe, 5) };
         one.tell(2, Message::AppendAck(ack));
         one.out.clear();
         propose(&mut one);
         pass(&mut one, HEARTBEAT + 1, &[2, 3]);
-        assert_eq!(
-            one.appends_to(2)[0].prev.index,
-            goes_on_behind,
-            "{status:?}"
-        );
+        assert_eq!(one.appends_to(2)[0].prev.index, goes_on_behind, "{status:?}");
     }
 }
 
@@ -204,13 +190,7 @@ fn an_append_before_a_refused_one_counts_when_it_is_durable() {
     });
     assert_eq!((stored.prev.index, refused.prev.index), (3, 4));
     let conflict = refused.prev;
-    let answer = |status, append| {
-        Message::AppendAck(AppendAck {
-            status,
-            conflict,
-            ..matched(2, append, 0)
-        })
-    };
+    let answer = |status, append| Message::AppendAck(AppendAck { status, conflict, ..matched(2, append, 0) });
     one.tell(2, answer(AppendStatus::Busy, refused));
     pass(&mut one, HEARTBEAT + 1, &[2, 3]);
     let probe = one.last_append_to(2);

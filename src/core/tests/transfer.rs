@@ -1,8 +1,7 @@
 //! Leadership transfer.
 
 use super::super::{
-    Event, HeartbeatReply, Input, Message, RaftRole, ReplicaState, TimeoutNow, TimeoutNowReply,
-    VoteReason,
+    Event, HeartbeatReply, Input, Message, RaftRole, ReplicaState, TimeoutNow, TimeoutNowReply, VoteReason,
 };
 use super::seeds::leader;
 use super::support::cores::{Cores, HEARTBEAT, MS, T_MAX, incarnation};
@@ -42,11 +41,7 @@ fn failures(one: &Script) -> Vec<TransferError> {
 }
 
 fn urge(target: NodeId, last: LogId) -> Message {
-    Message::TimeoutNow(TimeoutNow {
-        term: 3,
-        target: incarnation(target, 1),
-        last,
-    })
+    Message::TimeoutNow(TimeoutNow { term: 3, target: incarnation(target, 1), last })
 }
 
 #[test]
@@ -58,11 +53,7 @@ fn timeout_now_is_sent_once_the_target_holds_the_log_and_repeated() {
     assert_eq!(urged(&one), [], "node 3 lacks the no-op");
     assert!(one.core.is_transferring());
     one.acked(3);
-    let sent = TimeoutNow {
-        term: 3,
-        target: incarnation(3, 1),
-        last,
-    };
+    let sent = TimeoutNow { term: 3, target: incarnation(3, 1), last };
     assert_eq!(urged(&one), [(3, sent)]);
     one.settle();
     assert_eq!(urged(&one).len(), 1, "once");
@@ -75,11 +66,7 @@ fn timeout_now_is_sent_once_the_target_holds_the_log_and_repeated() {
 fn a_transfer_ends_after_an_election_timeout_or_a_refusal() {
     let mut one = leading();
     one.feed(Input::HandOver { to: Some(2) });
-    let refused = TimeoutNowReply {
-        term: 3,
-        incarnation: incarnation(2, 1),
-        accepted: false,
-    };
+    let refused = TimeoutNowReply { term: 3, incarnation: incarnation(2, 1), accepted: false };
     one.tell(3, Message::TimeoutNowReply(refused));
     assert_eq!(failures(&one), [], "node 3 was not asked");
     one.tell(2, Message::TimeoutNowReply(refused));
@@ -93,11 +80,7 @@ fn a_transfer_ends_after_an_election_timeout_or_a_refusal() {
         one.tell(2, Message::HeartbeatReply(beat_reply(2, 3, 7)));
         one.time_out();
     }
-    let expected = [
-        TransferError::Refused,
-        TransferError::UnderWay,
-        TransferError::TimedOut,
-    ];
+    let expected = [TransferError::Refused, TransferError::UnderWay, TransferError::TimedOut];
     assert_eq!(failures(&one), expected);
     assert!(one.core.is_leader(), "it leads on");
 
@@ -160,11 +143,7 @@ fn a_target_campaigns_only_with_the_expected_last_entry_and_for_its_leader() {
         two.tell(from, message);
         two.core.role()
     };
-    for wrong in [
-        urge(2, LogId::new(3, 3)),
-        urge(2, LogId::new(2, 1)),
-        urge(3, last),
-    ] {
+    for wrong in [urge(2, LogId::new(3, 3)), urge(2, LogId::new(2, 1)), urge(3, last)] {
         let mut two = follower();
         assert_eq!(role(&mut two, 1, wrong), RaftRole::Follower);
         let reply = two.sends().last().map(|(_, message, _)| *message);
@@ -245,10 +224,7 @@ fn report_applied(one: &mut Script, rounds: u64, applied: [u64; 2]) {
         one.now += HEARTBEAT;
         one.feed(Input::Tick);
         for (node, applied) in [2, 3].into_iter().zip(applied) {
-            let reply = HeartbeatReply {
-                applied,
-                ..beat_reply(node, 3, 7)
-            };
+            let reply = HeartbeatReply { applied, ..beat_reply(node, 3, 7) };
             one.tell(node, Message::HeartbeatReply(reply));
         }
     }
@@ -291,11 +267,7 @@ fn a_voter_whose_state_machine_has_stopped_is_the_last_choice() {
     let mut one = leading();
     one.acked(3);
     report_applied(&mut one, 3, [1, 2]);
-    let stopped = HeartbeatReply {
-        applied: 2,
-        state: ReplicaState::Quarantined,
-        ..beat_reply(3, 3, 7)
-    };
+    let stopped = HeartbeatReply { applied: 2, state: ReplicaState::Quarantined, ..beat_reply(3, 3, 7) };
     one.tell(3, Message::HeartbeatReply(stopped));
     assert_eq!(successor(&mut one), Some(2));
 }

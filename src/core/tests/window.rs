@@ -23,11 +23,7 @@ struct Traffic {
 /// An entry every 100 us, and answers that take `answer`, after a first one that took `idle`.
 fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
     let mut window = Window::default();
-    let first = Inflight {
-        seq: 0,
-        bytes: 1,
-        sent_at: 0,
-    };
+    let first = Inflight { seq: 0, bytes: 1, sent_at: 0 };
     window.sent(first, false);
     window.answered(idle, 0);
     let (mut seq, mut waiting, mut waited) = (1, Vec::new(), 0);
@@ -36,22 +32,13 @@ fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
     let mut appends = 0;
     for now in (0..end).step_by(100) {
         let answered = |sent: &&Inflight| sent.sent_at + answer <= now;
-        if let Some(newest) = window
-            .appends()
-            .filter(answered)
-            .last()
-            .map(|sent| sent.seq)
-        {
+        if let Some(newest) = window.appends().filter(answered).last().map(|sent| sent.seq) {
             window.answered(now, newest);
         }
         waiting.push(now);
         if window.room(settings).is_some() && now >= window.next_send_at() {
             let bytes = waiting.len();
-            let append = Inflight {
-                seq,
-                bytes,
-                sent_at: now,
-            };
+            let append = Inflight { seq, bytes, sent_at: now };
             window.sent(append, false);
             seq += 1;
             let since = |entry: Micros| now - entry;
@@ -63,10 +50,7 @@ fn second(settings: &Settings, idle: Micros, answer: Micros) -> Traffic {
         }
     }
     let entries = (end - settled) / 100;
-    Traffic {
-        appends,
-        waited: waited / entries,
-    }
+    Traffic { appends, waited: waited / entries }
 }
 
 /// From loopback to another continent: neither many small appends nor a long wait.
@@ -94,11 +78,7 @@ fn the_pace_follows_the_time_that_answers_take() {
 }
 
 fn empty_append(seq: u64) -> Inflight {
-    Inflight {
-        seq,
-        bytes: 0,
-        sent_at: 0,
-    }
+    Inflight { seq, bytes: 0, sent_at: 0 }
 }
 
 /// The first answer takes 2 ms, and the second one makes the mean 4, 4.001 and 64 ms.
@@ -123,13 +103,7 @@ fn a_distant_peer_gets_small_appends_that_still_fill_the_window() {
         window.answered(answer, 0);
         assert_eq!(window.room(&settings), Some(first));
         while let Some(bytes) = window.room(&settings) {
-            window.sent(
-                Inflight {
-                    bytes,
-                    ..empty_append(1)
-                },
-                true,
-            );
+            window.sent(Inflight { bytes, ..empty_append(1) }, true);
         }
         assert_eq!(window.bytes(), 4 << 20);
     }
@@ -150,11 +124,7 @@ fn a_late_answer_counts_once() {
 fn what_did_not_fit_one_append_leaves_at_once() {
     let mut window = Window::default();
     for seq in 0..3 {
-        let append = Inflight {
-            seq,
-            bytes: 100,
-            sent_at: 7,
-        };
+        let append = Inflight { seq, bytes: 100, sent_at: 7 };
         window.sent(append, seq < 2);
         assert_eq!(window.next_send_at() > 7, seq == 2);
     }
@@ -168,11 +138,7 @@ fn the_limits_hold_however_long_answers_take() {
     settings.max_inflight_appends = 3;
     settings.max_inflight_bytes = 250;
     let mut window = Window::default();
-    let append = |seq, bytes| Inflight {
-        seq,
-        bytes,
-        sent_at: 0,
-    };
+    let append = |seq, bytes| Inflight { seq, bytes, sent_at: 0 };
     window.sent(append(0, 100), false);
     assert!(window.answered(1_000_000, 0));
     let mut send = |seq, bytes| {
@@ -202,10 +168,7 @@ fn what_a_leader_has_under_way_is_in_use_until_it_is_answered() {
     };
     let mut one = Script::leading();
     one.acked(2);
-    let waiting = [
-        ("unacknowledged appends", 1),
-        ("unacknowledged entry bytes", 100),
-    ];
+    let waiting = [("unacknowledged appends", 1), ("unacknowledged entry bytes", 100)];
     assert_eq!(used(&one), waiting);
     one.acked(3);
     assert_eq!(used(&one), []);

@@ -29,10 +29,7 @@ pub(super) struct Greeted<S> {
 pub(super) async fn wait<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Result<Greeted<S>> {
     let mut stream = BufReader::with_capacity(FIRST_FRAME_BUFFER, stream);
     if let Ok(read) = tokio::time::timeout(PREFACE_DELAY, first_bytes(&mut stream)).await {
-        return read.map(|()| Greeted {
-            stream,
-            sent_ahead: 0,
-        });
+        return read.map(|()| Greeted { stream, sent_ahead: 0 });
     }
     let written = async {
         stream.write_all(PREFACE).await?;
@@ -41,10 +38,7 @@ pub(super) async fn wait<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Re
     let written = written.await;
     // The write fails if the server has closed, and then its alert says why.
     first_bytes(&mut stream).await?;
-    written.map(|()| Greeted {
-        stream,
-        sent_ahead: PREFACE.len(),
-    })
+    written.map(|()| Greeted { stream, sent_ahead: PREFACE.len() })
 }
 
 async fn first_bytes(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Result<()> {
@@ -55,21 +49,13 @@ async fn first_bytes(stream: &mut BufReader<impl AsyncRead + Unpin>) -> io::Resu
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Greeted<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Greeted<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if self.sent_ahead == 0 {
             return Pin::new(&mut self.stream).poll_write(cx, buf);
         }

@@ -93,10 +93,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         };
         let from = accepted.from();
         let Ok(permit) = permits.clone().try_acquire_owned() else {
-            refusals.log(
-                from,
-                "too many connections; raise [edge] max_connections if this is wanted",
-            );
+            refusals.log(from, "too many connections; raise [edge] max_connections if this is wanted");
             continue;
         };
         let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
@@ -179,11 +176,7 @@ impl RefusalLog {
 }
 
 impl AsyncRead for EdgeIo {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // The server always has a read pending, so failing reads ends the connection.
         if Pin::new(&mut self.registration.end).poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
@@ -211,8 +204,7 @@ impl AsyncRead for EdgeIo {
         {
             // A future that has completed must not be polled again.
             self.preface_timeout = None;
-            self.refusals
-                .log(self.info.from, "the HTTP/2 preface took too long");
+            self.refusals.log(self.info.from, "the HTTP/2 preface took too long");
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         polled
@@ -220,11 +212,7 @@ impl AsyncRead for EdgeIo {
 }
 
 impl AsyncWrite for EdgeIo {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let buf = self.announced.rewrite(self.farewell.frames(), buf);
         let polled = Pin::new(&mut self.stream).poll_write(cx, &buf);
         if let Poll::Ready(Ok(bytes)) = &polled {

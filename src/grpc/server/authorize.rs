@@ -27,11 +27,7 @@ impl Roles {
     /// Lowers a company's client by any spelling of its name, since its caller has the normal one.
     pub(crate) fn with_names_of(mut self, company: &BTreeMap<StatedName, Role>) -> Self {
         for (name, role) in self.lowered.clone() {
-            if let Some(name) = name
-                .parse::<StatedName>()
-                .ok()
-                .filter(|name| company.contains_key(name))
-            {
+            if let Some(name) = name.parse::<StatedName>().ok().filter(|name| company.contains_key(name)) {
                 let lowered = self.lowered.entry(name.to_string()).or_insert(role);
                 *lowered = role.min(*lowered);
             }
@@ -49,20 +45,13 @@ impl Roles {
 
     /// Admits an operator to `action`. The refusal of a known client enters the audit log. That of a stranger does not,
     /// since anybody could fill the log then.
-    pub(crate) fn require_operator<T: Debug>(
-        &self,
-        request: &Request<T>,
-        action: &str,
-    ) -> Result<Origin, Status> {
+    pub(crate) fn require_operator<T: Debug>(&self, request: &Request<T>, action: &str) -> Result<Origin, Status> {
         let origin = Origin::of(request);
-        self.require(request, Role::Operator)
-            .inspect_err(|status| {
-                if status.code() == Code::PermissionDenied {
-                    origin
-                        .audit(action, &format!("{:?}", request.get_ref()))
-                        .failed(status);
-                }
-            })?;
+        self.require(request, Role::Operator).inspect_err(|status| {
+            if status.code() == Code::PermissionDenied {
+                origin.audit(action, &format!("{:?}", request.get_ref())).failed(status);
+            }
+        })?;
         Ok(origin)
     }
 
@@ -88,11 +77,7 @@ impl Roles {
             }
             Authentication::Refused { why } => return Err(unauthenticated(needed, why)),
         };
-        if has >= needed {
-            Ok(has)
-        } else {
-            Err(permission_denied(needed, has))
-        }
+        if has >= needed { Ok(has) } else { Err(permission_denied(needed, has)) }
     }
 }
 
@@ -106,10 +91,7 @@ mod tests {
     use super::*;
 
     fn client(role: Role) -> Authentication {
-        Authentication::Client {
-            name: "shop".into(),
-            role,
-        }
+        Authentication::Client { name: "shop".into(), role }
     }
 
     fn code(roles: &Roles, caller: &Authentication, needed: Role) -> Code {
@@ -125,16 +107,9 @@ mod tests {
         let all = [Role::Reader, Role::Writer, Role::Operator];
         for has in all {
             for needed in all {
-                let expected = if has >= needed {
-                    Code::Ok
-                } else {
-                    Code::PermissionDenied
-                };
+                let expected = if has >= needed { Code::Ok } else { Code::PermissionDenied };
                 assert_eq!(code(&roles, &client(has), needed), expected);
-                assert_eq!(
-                    code(&roles, &Authentication::Plain { role: has }, needed),
-                    expected
-                );
+                assert_eq!(code(&roles, &Authentication::Plain { role: has }, needed), expected);
             }
         }
     }
@@ -142,9 +117,7 @@ mod tests {
     #[test]
     fn nothing_is_allowed_without_a_valid_certificate() {
         let roles = Roles::default();
-        let invalid = Authentication::Refused {
-            why: "other cluster".into(),
-        };
+        let invalid = Authentication::Refused { why: "other cluster".into() };
         for caller in [Authentication::Anonymous, invalid] {
             assert_eq!(code(&roles, &caller, Role::Reader), Code::Unauthenticated);
         }
@@ -164,13 +137,7 @@ mod tests {
     fn settings_lower_a_role_and_never_raise_it() {
         let lower = |role| Roles::new(BTreeMap::from([("shop".to_owned(), role)]));
         let writer = client(Role::Writer);
-        assert_eq!(
-            code(&lower(Role::Reader), &writer, Role::Writer),
-            Code::PermissionDenied
-        );
-        assert_eq!(
-            code(&lower(Role::Operator), &writer, Role::Operator),
-            Code::PermissionDenied
-        );
+        assert_eq!(code(&lower(Role::Reader), &writer, Role::Writer), Code::PermissionDenied);
+        assert_eq!(code(&lower(Role::Operator), &writer, Role::Operator), Code::PermissionDenied);
     }
 }

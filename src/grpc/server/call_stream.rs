@@ -61,11 +61,7 @@ pub(crate) trait Calls: Send + 'static {
     ///
     /// # Errors
     /// The status with which the stream ends. None of these calls was started then.
-    fn start(
-        &mut self,
-        items: &[&[u8]],
-        outbox: &mut Outbox,
-    ) -> impl Future<Output = Result<(), Status>> + Send;
+    fn start(&mut self, items: &[&[u8]], outbox: &mut Outbox) -> impl Future<Output = Result<(), Status>> + Send;
 
     /// Waits until calls have ended, and adds their outcomes. It must be cancel safe.
     fn finish(&mut self, outbox: &mut Outbox) -> impl Future<Output = ()> + Send;
@@ -114,10 +110,7 @@ impl Outbox {
     }
 
     /// Adds an outcome that is sent in parts. `write_part` returns whether more follow.
-    pub(crate) fn push_large(
-        &mut self,
-        write_part: impl FnMut(&mut FieldWriter<'_>) -> bool + Send + 'static,
-    ) {
+    pub(crate) fn push_large(&mut self, write_part: impl FnMut(&mut FieldWriter<'_>) -> bool + Send + 'static) {
         self.large.push_back(Box::new(write_part));
     }
 
@@ -193,14 +186,7 @@ impl CallStreams {
         };
         let (send, receive) = mpsc::channel(AHEAD);
         let starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
-        let serving = serve(
-            calls,
-            starter,
-            incoming,
-            send,
-            self.node.clone(),
-            self.closing.clone(),
-        );
+        let serving = serve(calls, starter, incoming, send, self.node.clone(), self.closing.clone());
         let serving = async move {
             serving.await;
             drop(permit);
@@ -308,12 +294,7 @@ struct Starter {
 
 impl Starter {
     fn new(overload: &Arc<Overload>, window: Option<CommandWindow>) -> Self {
-        Self {
-            message: None,
-            flow: Flow::new(overload, Class::Fair),
-            rest_of_turn: 0,
-            window,
-        }
+        Self { message: None, flow: Flow::new(overload, Class::Fair), rest_of_turn: 0, window }
     }
 
     /// Notes how many calls are in flight, and returns whether the window allows no more.
@@ -332,12 +313,7 @@ impl Starter {
     }
 
     /// Starts up to `turn` items of the message.
-    async fn start(
-        &mut self,
-        calls: &mut impl Calls,
-        turn: Option<usize>,
-        outbox: &mut Outbox,
-    ) -> Result<(), Status> {
+    async fn start(&mut self, calls: &mut impl Calls, turn: Option<usize>, outbox: &mut Outbox) -> Result<(), Status> {
         let mut message = self.message.take().expect("a turn needs a message");
         let mut count = message.items.len().min(turn.unwrap_or(MAX_STREAM_ITEMS));
         if let Some(window) = &mut self.window {
@@ -347,8 +323,7 @@ impl Starter {
             // A message without items is work too.
             let begun = count.max(1);
             self.rest_of_turn = turn - begun;
-            self.flow
-                .charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
+            self.flow.charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
         }
         let items = message.items.drain(..count);
         let items: Vec<_> = items.map(|item| &message.bytes[item]).collect();
@@ -408,9 +383,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_message_is_started_in_order_as_far_as_the_turn_and_the_window_allow() {
-        let items: Vec<_> = (0..100)
-            .map(|nth| vec![nth; usize::from(nth % 7)])
-            .collect();
+        let items: Vec<_> = (0..100).map(|nth| vec![nth; usize::from(nth % 7)]).collect();
         let mut message = Vec::new();
         for item in &items {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(item));
@@ -495,11 +468,7 @@ mod tests {
     fn outcomes_are_sent_once_each_in_messages_of_a_limited_size() {
         let mut outbox = Outbox::default();
         for id in 0..100 {
-            let outcome = CallOutcome {
-                id,
-                data: Some(vec![7; 10_000]),
-                ..Default::default()
-            };
+            let outcome = CallOutcome { id, data: Some(vec![7; 10_000]), ..Default::default() };
             outbox.push(|fields| outcome.encode_raw(fields.0));
         }
         let mut ids = Vec::new();

@@ -66,10 +66,7 @@ impl Server {
         let shared = OfConnection::new(io.info.clone());
         let last_read = Arc::clone(&io.last_read);
         let mut limit = StreamLimit::new(&self.overload, io.announced.clone());
-        let is_operator = self
-            .roles
-            .check(&shared.info.caller, Role::Operator)
-            .is_ok();
+        let is_operator = self.roles.check(&shared.info.caller, Role::Operator).is_ok();
         let mut stay = self.go_away.add(is_operator, Instant::now().into_std());
         let mut lifetime = io.registration.expired.map(Lifetime::until);
         let handshake = tokio::select! {
@@ -85,10 +82,7 @@ impl Server {
         let role = self.roles.check(&shared.info.caller, Role::Reader).ok();
         let mut counted = Counted::default();
         let mut waiting = WaitingCalls::new(&self.overload, &self.routed, self.is_for_operators);
-        let mut direct = InProgress {
-            single: pin!(None),
-            others: FuturesUnordered::new(),
-        };
+        let mut direct = InProgress { single: pin!(None), others: FuturesUnordered::new() };
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
         let ended = poll_fn(|context| {
@@ -110,8 +104,7 @@ impl Server {
             loop {
                 // Before the connection is polled, so that their answers leave in this turn.
                 let mut own = waker.muted(|| {
-                    let mut begin =
-                        |call| direct.add(self.begin(call, &shared, role, &mut counted));
+                    let mut begin = |call| direct.add(self.begin(call, &shared, role, &mut counted));
                     if let Some(call) = admitted.take() {
                         begin(call);
                     }
@@ -181,9 +174,7 @@ impl Server {
             .max_local_error_reset_streams(Some(MAX_STREAM_ERRORS))
             .max_concurrent_streams(streams)
             .max_header_list_size(MAX_HEADER_LIST)
-            .max_pending_accept_reset_streams(
-                PENDING_RESETS_PER_STREAM.saturating_mul(streams as usize),
-            );
+            .max_pending_accept_reset_streams(PENDING_RESETS_PER_STREAM.saturating_mul(streams as usize));
         settings
     }
 }
@@ -229,12 +220,7 @@ struct KeepAlive {
 
 impl KeepAlive {
     fn new(pings: Option<PingPong>, last_read: LastRead) -> Self {
-        Self {
-            pings,
-            last_read,
-            pinged: None,
-            timer: Box::pin(sleep(KEEPALIVE_INTERVAL)),
-        }
+        Self { pings, last_read, pinged: None, timer: Box::pin(sleep(KEEPALIVE_INTERVAL)) }
     }
 
     /// Whether the client has sent nothing since a PING whose time is over.

@@ -34,10 +34,7 @@ impl Wake for Relay {
 impl ConnectionWaker {
     /// Wakes `task`, which must be the task that polls the connection for its whole life.
     pub(crate) fn new(task: &Waker) -> Self {
-        let relay = Arc::new(Relay {
-            task: task.clone(),
-            is_muted: AtomicBool::new(false),
-        });
+        let relay = Arc::new(Relay { task: task.clone(), is_muted: AtomicBool::new(false) });
         let waker = Waker::from(Arc::clone(&relay));
         Self { relay, waker }
     }

@@ -59,12 +59,7 @@ impl Connections {
         if !connections.closed {
             connections.live.insert(number, (client, alive));
         }
-        Registration {
-            number,
-            connections: Arc::clone(self),
-            end,
-            expired,
-        }
+        Registration { number, connections: Arc::clone(self), end, expired }
     }
 
     pub(crate) fn len(&self) -> usize {

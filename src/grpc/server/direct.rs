@@ -38,8 +38,7 @@ static GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// A call of a service's method, as `async_trait` returns it.
-pub(crate) type Handled<'a, A> =
-    Pin<Box<dyn Future<Output = Result<Response<A>, Status>> + Send + 'a>>;
+pub(crate) type Handled<'a, A> = Pin<Box<dyn Future<Output = Result<Response<A>, Status>> + Send + 'a>>;
 
 /// The response of a call, whose message is encoded with its prefix.
 type Answer<'a> = Handled<'a, Bytes>;
@@ -47,12 +46,7 @@ type Answer<'a> = Handled<'a, Bytes>;
 /// A method of a service, without the types of its messages.
 trait Handler: Send + Sync {
     /// Begins a call and takes the headers, unless the message cannot be decoded.
-    fn begin(
-        &self,
-        headers: &mut HeaderMap,
-        info: &ConnectInfo,
-        message: &[u8],
-    ) -> Option<Answer<'_>>;
+    fn begin(&self, headers: &mut HeaderMap, info: &ConnectInfo, message: &[u8]) -> Option<Answer<'_>>;
 }
 
 struct Unary<S, Q, A> {
@@ -61,12 +55,7 @@ struct Unary<S, Q, A> {
 }
 
 impl<S: Send + Sync, Q: Message + Default, A: Message> Handler for Unary<S, Q, A> {
-    fn begin(
-        &self,
-        headers: &mut HeaderMap,
-        info: &ConnectInfo,
-        message: &[u8],
-    ) -> Option<Answer<'_>> {
+    fn begin(&self, headers: &mut HeaderMap, info: &ConnectInfo, message: &[u8]) -> Option<Answer<'_>> {
         let mut request = Request::new(Q::decode(message).ok()?);
         *request.metadata_mut() = MetadataMap::from_headers(std::mem::take(headers));
         request.extensions_mut().insert(info.clone());
@@ -115,22 +104,13 @@ impl DirectMethods {
     {
         let service = Arc::clone(service);
         let handler = Arc::new(Unary { service, method });
-        self.0.push(Registered {
-            path,
-            role,
-            handler,
-        });
+        self.0.push(Registered { path, role, handler });
     }
 
     /// Also serves each method under the path that `rename` returns for it.
     #[cfg(feature = "conveyor")]
     pub(crate) fn add_aliases(&mut self, rename: impl Fn(&str) -> Option<String>) {
-        let alias = |method: &Registered| {
-            Some(Registered {
-                path: rename(&method.path)?,
-                ..method.clone()
-            })
-        };
+        let alias = |method: &Registered| Some(Registered { path: rename(&method.path)?, ..method.clone() });
         let aliases: Vec<_> = self.0.iter().filter_map(alias).collect();
         self.0.extend(aliases);
     }
@@ -231,10 +211,7 @@ async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bo
     read.len() == expected
 }
 
-fn send(
-    respond: &mut SendResponse<Bytes>,
-    answer: Result<Response<Bytes>, Status>,
-) -> Result<(), h2::Error> {
+fn send(respond: &mut SendResponse<Bytes>, answer: Result<Response<Bytes>, Status>) -> Result<(), h2::Error> {
     let (metadata, message, _) = match answer {
         Ok(response) => response.into_parts(),
         Err(status) => {

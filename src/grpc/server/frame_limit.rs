@@ -34,13 +34,7 @@ pub(super) struct FrameLimiter {
 
 impl FrameLimiter {
     pub(crate) fn new(now: Instant) -> Self {
-        Self {
-            frames: Frames::of_client(),
-            left: BURST,
-            since: now,
-            owed: 0,
-            has_begun: false,
-        }
+        Self { frames: Frames::of_client(), left: BURST, since: now, owed: 0, has_begun: false }
     }
 
     /// Whether the preface and the header of the first frame were received.

@@ -33,11 +33,7 @@ impl Farewell {
         while let Some(piece) = self.frames.next(bytes, &mut at) {
             match piece {
                 Piece::Head { kind: PING, flags } if flags & ACK == 0 => self.awaits_answer = true,
-                Piece::Payload {
-                    kind: GOAWAY,
-                    at,
-                    ends,
-                } => {
+                Piece::Payload { kind: GOAWAY, at, ends } => {
                     self.goaway.extend_from_slice(&bytes[at]);
                     if ends {
                         let goaway = std::mem::take(&mut self.goaway);
@@ -96,10 +92,7 @@ enum Literal {
 
 impl SocketAuthority {
     pub(crate) fn new() -> Self {
-        Self {
-            frames: Frames::of_client(),
-            state: Literal::Name(0),
-        }
+        Self { frames: Frames::of_client(), state: Literal::Name(0) }
     }
 
     pub(super) fn mend(&mut self, bytes: &mut [u8]) {
@@ -107,11 +100,9 @@ impl SocketAuthority {
         while let Some(piece) = self.frames.next(bytes, &mut at) {
             match piece {
                 Piece::Head { kind: HEADERS, .. } => self.state = Literal::Name(0),
-                Piece::Payload {
-                    kind: HEADERS | CONTINUATION,
-                    at,
-                    ..
-                } => bytes[at].iter_mut().for_each(|byte| self.pass(byte)),
+                Piece::Payload { kind: HEADERS | CONTINUATION, at, .. } => {
+                    bytes[at].iter_mut().for_each(|byte| self.pass(byte))
+                }
                 _ => {}
             }
         }
@@ -122,9 +113,7 @@ impl SocketAuthority {
             *byte = b'_';
         }
         self.state = match (self.state, *byte) {
-            (Literal::Name(seen), byte) if byte != AUTHORITY[seen] => {
-                Literal::Name(usize::from(byte == AUTHORITY[0]))
-            }
+            (Literal::Name(seen), byte) if byte != AUTHORITY[seen] => Literal::Name(usize::from(byte == AUTHORITY[0])),
             (Literal::Name(seen), _) if seen + 1 < AUTHORITY.len() => Literal::Name(seen + 1),
             (Literal::Name(_), _) => Literal::Length,
             (Literal::Length, length @ 1..127) => Literal::Value(length.into()),
@@ -164,11 +153,7 @@ mod tests {
         farewell.sent(&frame(PING, ACK, &[0; 8]));
         assert_eq!(farewell.sent(&goaway), None);
         farewell.sent(&frame(PING, 0, &[0; 8]));
-        assert!(
-            farewell
-                .sent(&goaway)
-                .is_some_and(|why| why.contains("PING"))
-        );
+        assert!(farewell.sent(&goaway).is_some_and(|why| why.contains("PING")));
         farewell.heard_client();
         assert_eq!(farewell.sent(&goaway), None);
     }
@@ -182,10 +167,7 @@ mod tests {
             let preface = vec![b'%'; PREFACE];
             [preface, frame(HEADERS, 4, &block), frame(0, 0, &data)].concat()
         };
-        for (length, path) in [
-            (&[12][..], "run%2Fa.sock".to_owned()),
-            (&[127, 1], "a%2F".repeat(32)),
-        ] {
+        for (length, path) in [(&[12][..], "run%2Fa.sock".to_owned()), (&[127, 1], "a%2F".repeat(32))] {
             let sent = call(length, &path);
             for split in 1..sent.len() {
                 let (mut bytes, mut authority) = (sent.clone(), SocketAuthority::new());

@@ -126,14 +126,12 @@ impl GoAway {
     pub(crate) fn sweep(&self, trouble: Option<&str>, now: Instant) {
         let mut table = lock(&self.table);
         if let Some(why) = trouble {
-            self.sent_unavailable
-                .increment(table.shed_clients(why, now));
+            self.sent_unavailable.increment(table.shed_clients(why, now));
         }
         if let Some(max_age) = self.max_age {
             // Connections that were opened together drift apart.
-            let is_old = |it: &Entry| {
-                (now - it.opened).as_secs_f64() >= max_age.as_secs_f64() * (1.0 - it.jitter / 5.0)
-            };
+            let is_old =
+                |it: &Entry| (now - it.opened).as_secs_f64() >= max_age.as_secs_f64() * (1.0 - it.jitter / 5.0);
             let old = table.staying.extract_if(.., |_, it| is_old(it));
             self.sent_aged.increment(old.count() as u64);
         }
@@ -146,10 +144,7 @@ impl Table {
         self.outage.take_if(|it| now - it.latest >= CALM);
         let outage = self.outage.get_or_insert_with(|| {
             tracing::info!(why, "clients are asked to connect to another node");
-            Outage {
-                first: now,
-                latest: now,
-            }
+            Outage { first: now, latest: now }
         });
         outage.latest = now;
         let (first, mut newcomers) = (outage.first, 0..NEWCOMERS_PER_SWEEP);

@@ -71,9 +71,7 @@ pub(super) async fn handshake(
             return Ok((Box::new(stream), caller, connections.add(None)));
         }
     };
-    stream
-        .set_nodelay(true)
-        .map_err(|error| error.to_string())?;
+    stream.set_nodelay(true).map_err(|error| error.to_string())?;
     let trust = match security {
         Security::Plain { role } => {
             let caller = Authentication::Plain { role: *role };
@@ -144,10 +142,7 @@ mod tests {
             .with_root_certificates(RootCertStore::empty())
             .with_no_client_auth();
         let hello = ClientConnection::new(config.into(), address.ip().into());
-        hello
-            .expect("a client")
-            .write_tls(&mut client)
-            .expect("sent");
+        hello.expect("a client").write_tls(&mut client).expect("sent");
         let _staying = (!client_leaves).then_some(client);
 
         let config = ServerConfig::builder_with_provider(provider())
@@ -164,15 +159,9 @@ mod tests {
     async fn an_overloaded_edge_begins_a_handshake_only_for_a_client_that_still_waits() {
         let overload = Overload::for_tests();
         overload.make_late();
-        assert_eq!(
-            fail_handshake(&overload, true).await,
-            io::ErrorKind::UnexpectedEof
-        );
+        assert_eq!(fail_handshake(&overload, true).await, io::ErrorKind::UnexpectedEof);
         tokio::spawn(Arc::clone(&overload).run());
-        assert_eq!(
-            fail_handshake(&overload, false).await,
-            io::ErrorKind::InvalidData
-        );
+        assert_eq!(fail_handshake(&overload, false).await, io::ErrorKind::InvalidData);
     }
 
     #[tokio::test(start_paused = true)]

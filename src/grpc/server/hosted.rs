@@ -27,12 +27,7 @@ use crate::grpc::{PROPOSE_STREAM, READ_STREAM, SUBMIT_STREAM};
 const RESERVED: [&str; 3] = ["conveyor.raft.", "grpc.health.", "grpc.reflection."];
 
 /// How the paths of the edge's own methods end that take a stream of large messages.
-const OWN_STREAMS: [&str; 4] = [
-    PROPOSE_STREAM,
-    SUBMIT_STREAM,
-    READ_STREAM,
-    "/UploadSnapshot",
-];
+const OWN_STREAMS: [&str; 4] = [PROPOSE_STREAM, SUBMIT_STREAM, READ_STREAM, "/UploadSnapshot"];
 
 /// Tells the kind of a request from its path.
 #[derive(Clone)]
@@ -71,8 +66,7 @@ impl Hosted {
             response.extensions_mut().insert(Verbatim);
             response.map(Body::new)
         });
-        self.services
-            .push((name.to_owned(), role, Boxed::new(service)));
+        self.services.push((name.to_owned(), role, Boxed::new(service)));
     }
 
     /// Refuses the names for which tonic's router would panic.
@@ -104,15 +98,12 @@ impl Hosted {
             let check = move |mut call: tonic::Request<()>| {
                 let caller = roles.caller(&call, role)?;
                 // This is where `Request::remote_addr` looks.
-                call.extensions_mut().insert(TcpConnectInfo {
-                    local_addr: None,
-                    remote_addr: caller.address(),
-                });
+                call.extensions_mut().insert(TcpConnectInfo { local_addr: None, remote_addr: caller.address() });
                 call.extensions_mut().insert(caller);
                 Ok(call)
             };
-            let service = InterceptedService::new(service, check)
-                .map_request(|request: Request<_>| request.map(Body::new));
+            let service =
+                InterceptedService::new(service, check).map_request(|request: Request<_>| request.map(Body::new));
             router = router.route_service(&route_of(&name), service);
         }
         Ok(router.into())
@@ -123,9 +114,7 @@ impl Hosted {
     }
 
     pub(crate) fn request_kinds(&self) -> RequestKinds {
-        RequestKinds {
-            hosted_services: self.names().collect(),
-        }
+        RequestKinds { hosted_services: self.names().collect() }
     }
 
     pub(crate) fn describe(&self, reflection: Reflection<'static>) -> Reflection<'static> {
@@ -135,12 +124,7 @@ impl Hosted {
 
     /// Starts a reflection that lists services by name. Clients fail on a listed service that has no descriptor.
     pub(crate) fn listed(&self) -> Reflection<'static> {
-        let described = self
-            .services
-            .iter()
-            .filter(|_| !self.descriptors.is_empty());
-        described.fold(Reflection::configure(), |all, (name, ..)| {
-            all.with_service_name(name)
-        })
+        let described = self.services.iter().filter(|_| !self.descriptors.is_empty());
+        described.fold(Reflection::configure(), |all, (name, ..)| all.with_service_name(name))
     }
 }

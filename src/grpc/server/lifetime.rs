@@ -79,18 +79,12 @@ mod tests {
         let at = |seconds: u64| Duration::from_secs(1_000_000 + seconds);
         WRONG_CLOCK.set(Some(at(0)));
         let mut lifetime = Lifetime::until(at(1000));
-        for (seconds, stage) in [
-            (799, Stage::Valid),
-            (901, Stage::Ending),
-            (999, Stage::Ending),
-            (1000, Stage::Expired),
-        ] {
+        for (seconds, stage) in
+            [(799, Stage::Valid), (901, Stage::Ending), (999, Stage::Ending), (1000, Stage::Expired)]
+        {
             WRONG_CLOCK.set(Some(at(seconds)));
             tokio::time::sleep(2 * LONGEST_SLEEP).await;
-            assert_eq!(
-                lifetime.poll(&mut Context::from_waker(Waker::noop())),
-                stage
-            );
+            assert_eq!(lifetime.poll(&mut Context::from_waker(Waker::noop())), stage);
         }
         WRONG_CLOCK.set(None);
     }

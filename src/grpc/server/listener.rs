@@ -122,11 +122,7 @@ impl UnixSocket {
         // `is_own_user` also checks clients that connected before this.
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
         let file = identity(&path)?;
-        Ok(Self {
-            listener,
-            path,
-            file,
-        })
+        Ok(Self { listener, path, file })
     }
 }
 
@@ -156,10 +152,7 @@ fn give_way(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
         Ok(file) if !file.file_type().is_socket() => {
-            return refused(
-                io::ErrorKind::AlreadyExists,
-                "exists and is not a unix socket",
-            );
+            return refused(io::ErrorKind::AlreadyExists, "exists and is not a unix socket");
         }
         Ok(_) => {}
     }
@@ -185,9 +178,7 @@ fn is_for(peer: u32, own: u32) -> Result<(), String> {
     if peer == own || peer == 0 {
         Ok(())
     } else {
-        Err(format!(
-            "a program of user {peer} on the unix socket, which is for user {own} only"
-        ))
+        Err(format!("a program of user {peer} on the unix socket, which is for user {own} only"))
     }
 }
 

@@ -86,12 +86,7 @@ pub(crate) struct MethodEntry {
 impl MethodEntry {
     /// The series under which every listener counts the calls to `path`.
     pub(crate) fn of_path(node: NodeLabels, path: &str) -> Arc<Self> {
-        Arc::new(Self {
-            name: label(path).to_owned(),
-            node,
-            duration: OnceLock::new(),
-            codes: Default::default(),
-        })
+        Arc::new(Self { name: label(path).to_owned(), node, duration: OnceLock::new(), codes: Default::default() })
     }
 
     /// Registers the series that a method in use always has, and returns that of the duration.
@@ -107,11 +102,7 @@ impl MethodEntry {
 
     pub(crate) fn begin(self: &Arc<Self>) -> Call {
         self.register();
-        Call {
-            method: Arc::clone(self),
-            begun: Instant::now(),
-            ended: false,
-        }
+        Call { method: Arc::clone(self), begun: Instant::now(), ended: false }
     }
 
     fn add(&self, code: Code, calls: u64) {
@@ -206,17 +197,13 @@ impl http_body::Body for MeasuredBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let polled = Pin::new(&mut self.inner).poll_frame(context);
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(trailers) = frame.trailers_ref()
         {
             let status = Status::from_header_map(trailers);
-            self.call
-                .end(status.map_or(Code::Unknown, |status| status.code()));
+            self.call.end(status.map_or(Code::Unknown, |status| status.code()));
         }
         polled
     }
@@ -267,10 +254,7 @@ mod tests {
             ("/conveyor.raft.v1.Machine/Read", "Machine/Read"),
             ("/conveyor.raft.v1.Machine/Forget", OTHER),
             #[cfg(feature = "conveyor")]
-            (
-                "/conveyor.router.RouterAdmin/GetMetrics",
-                "RouterAdmin/GetMetrics",
-            ),
+            ("/conveyor.router.RouterAdmin/GetMetrics", "RouterAdmin/GetMetrics"),
         ] {
             assert_eq!(metrics.of(path).name, name);
         }

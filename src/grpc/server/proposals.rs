@@ -64,24 +64,15 @@ impl<T> Proposals<T> {
     /// Proposes a command. At a follower this may wait for room to forward it.
     pub(crate) async fn submit(&mut self, call: T, proposal: Proposal) {
         self.last_ticket += 1;
-        let waiting = Waiting {
-            call,
-            bytes: proposal.bytes,
-            is_patient: deadline_class(proposal.options) > 1,
-        };
+        let waiting = Waiting { call, bytes: proposal.bytes, is_patient: deadline_class(proposal.options) > 1 };
         self.bytes += waiting.bytes;
         self.patient += usize::from(waiting.is_patient);
         self.waiting.insert(self.last_ticket, waiting);
-        let place = PipelineTicket {
-            ticket: self.last_ticket,
-            session: proposal.session,
-            unordered: proposal.unordered,
-        };
+        let place =
+            PipelineTicket { ticket: self.last_ticket, session: proposal.session, unordered: proposal.unordered };
         let (kind, payload) = proposal.encoded;
         let waits = proposal.awaits_local_apply;
-        self.pipeline
-            .submit(place, kind, payload, proposal.options, waits)
-            .await;
+        self.pipeline.submit(place, kind, payload, proposal.options, waits).await;
     }
 
     /// Notes that an item was refused before it was proposed. No ordered command may overtake an ordered one.
@@ -93,9 +84,7 @@ impl<T> Proposals<T> {
 
     /// Waits for outcomes, and passes each to `answer`. It is cancel safe.
     pub(crate) async fn finish(&mut self, mut answer: impl FnMut(T, IndexedOutcome)) {
-        self.outcomes
-            .recv_many(&mut self.received, RECEIVE_BATCH)
-            .await;
+        self.outcomes.recv_many(&mut self.received, RECEIVE_BATCH).await;
         for (ticket, outcome) in self.received.drain(..) {
             if let Some(waiting) = self.waiting.remove(&ticket) {
                 self.bytes -= waiting.bytes;
@@ -106,10 +95,7 @@ impl<T> Proposals<T> {
     }
 
     pub(crate) fn in_flight(&self) -> InFlight {
-        InFlight {
-            count: self.waiting.len(),
-            bytes: self.bytes,
-        }
+        InFlight { count: self.waiting.len(), bytes: self.bytes }
     }
 }
 
@@ -131,10 +117,7 @@ mod tests {
                 encoded: (0, node.encode(None, &RouterCommand::Noop)),
                 session: None,
                 unordered: false,
-                options: ProposeOptions {
-                    deadline: Some(times * deadline::DEFAULT),
-                    forward: false,
-                },
+                options: ProposeOptions { deadline: Some(times * deadline::DEFAULT), forward: false },
                 awaits_local_apply: false,
                 bytes: 1,
             };

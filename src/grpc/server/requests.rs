@@ -12,9 +12,8 @@ pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<()>> {
     const GRPC: &[u8] = b"application/grpc";
     let content_type = request.headers().get(CONTENT_TYPE);
     let parts = content_type.and_then(|it| it.as_bytes().split_at_checked(GRPC.len()));
-    let is_grpc = parts.is_some_and(|(name, rest)| {
-        name.eq_ignore_ascii_case(GRPC) && matches!(rest, [] | [b'+' | b';' | b' ', ..])
-    });
+    let is_grpc = parts
+        .is_some_and(|(name, rest)| name.eq_ignore_ascii_case(GRPC) && matches!(rest, [] | [b'+' | b';' | b' ', ..]));
     let code = match is_grpc {
         true if request.method() == Method::POST => return None,
         true => StatusCode::METHOD_NOT_ALLOWED,

@@ -54,11 +54,7 @@ pub(super) struct OfConnection {
 
 impl OfConnection {
     pub(super) fn new(info: ConnectInfo) -> Self {
-        Self {
-            info,
-            unanswered: Arc::default(),
-            responding: Arc::default(),
-        }
+        Self { info, unanswered: Arc::default(), responding: Arc::default() }
     }
 
     pub(super) fn unanswered_calls(&self) -> usize {
@@ -110,12 +106,7 @@ impl RoutedCalls {
     }
 
     /// Ends a call that has not begun.
-    pub(super) fn refuse(
-        &self,
-        request: &Request<RecvStream>,
-        mut respond: SendResponse<Bytes>,
-        status: Status,
-    ) {
+    pub(super) fn refuse(&self, request: &Request<RecvStream>, mut respond: SendResponse<Bytes>, status: Status) {
         let mut call = self.metrics.of(request.uri().path()).begin();
         call.end(status.code());
         // An error means that the client is gone.
@@ -146,13 +137,7 @@ impl RoutedCalls {
             request.extensions_mut().insert(Arc::clone(account));
         }
         let (claim, counter) = Claim::new(&self.budget, kind, request.headers());
-        let request = request.map(|stream| {
-            Body::new(RequestBody {
-                read,
-                stream,
-                counter,
-            })
-        });
+        let request = request.map(|stream| Body::new(RequestBody { read, stream, counter }));
         let answer = self.routes.clone().oneshot(request);
         let unanswered = Arc::clone(&connection.unanswered);
         let responding = Arc::downgrade(&connection.responding);
@@ -263,9 +248,7 @@ async fn send(
                 let window = wait_for_window(&mut stream);
                 match &account {
                     // The box keeps the timer out of the task of every watch.
-                    Some(account) => Box::pin(account.unless_stalled(window))
-                        .await
-                        .ok_or(Reason::CANCEL)??,
+                    Some(account) => Box::pin(account.unless_stalled(window)).await.ok_or(Reason::CANCEL)??,
                     None => window.await?,
                 }
                 stream.send_data(data, false)?;

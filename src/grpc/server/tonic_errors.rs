@@ -12,11 +12,7 @@ use crate::grpc::status::{invalid, unsupported};
 use crate::proto::backup_server;
 
 /// Prefixes of tonic's INTERNAL errors for malformed requests.
-const MALFORMED: [&str; 3] = [
-    "failed to decode Protobuf message",
-    "Missing request message",
-    "protocol error",
-];
+const MALFORMED: [&str; 3] = ["failed to decode Protobuf message", "Missing request message", "protocol error"];
 
 /// Marks a response of a host's service, whose codes mean what the host says.
 #[derive(Clone)]
@@ -26,9 +22,7 @@ pub(super) struct Verbatim;
 pub(super) fn response_with_details(response: Response<Body>) -> Response<Body> {
     match Status::from_header_map(response.headers()) {
         Some(_) if response.extensions().get::<Verbatim>().is_some() => response,
-        Some(status) if status.code() != Code::Ok && status.details().is_empty() => {
-            with_details(status).into_http()
-        }
+        Some(status) if status.code() != Code::Ok && status.details().is_empty() => with_details(status).into_http(),
         _ => response,
     }
 }
@@ -42,12 +36,8 @@ pub(crate) fn with_details(status: Status) -> Status {
     let mut typed = match status.code() {
         // Errors of the services have details, so this is a message over the size limit.
         Code::OutOfRange => too_large(text),
-        Code::ResourceExhausted if text.starts_with("Error decompressing: size limit") => {
-            too_large(text)
-        }
-        Code::Internal if MALFORMED.iter().any(|begin| text.starts_with(begin)) => {
-            invalid("message", text)
-        }
+        Code::ResourceExhausted if text.starts_with("Error decompressing: size limit") => too_large(text),
+        Code::Internal if MALFORMED.iter().any(|begin| text.starts_with(begin)) => invalid("message", text),
         Code::Unimplemented if text.is_empty() => unsupported("this node does not serve this call"),
         Code::Unimplemented => unsupported(text),
         _ => return status,
@@ -60,12 +50,8 @@ pub(crate) fn with_details(status: Status) -> Status {
 /// The refusal of a request above the size limit, which `why` names.
 pub(crate) fn too_large(why: &str) -> Status {
     let setting = "edge.max_message_bytes (in a program, EdgeLimits::max_message_bytes)";
-    let commands =
-        "a command above 2 MiB for a state machine of your own also needs node.large_commands";
-    invalid(
-        "message",
-        format!("{why}; the setting is {setting}, and {commands}"),
-    )
+    let commands = "a command above 2 MiB for a state machine of your own also needs node.large_commands";
+    invalid("message", format!("{why}; the setting is {setting}, and {commands}"))
 }
 
 /// Stands in for the service `Backup` of a node without a directory for backups, so that its refusal names the cure.
@@ -91,23 +77,14 @@ mod tests {
         assert_eq!(invalid_message.field, "message");
         assert!(invalid_message.why.contains("node.large_commands"));
         let mut foreign = Status::unimplemented("compressed with `br`");
-        foreign
-            .metadata_mut()
-            .insert("grpc-accept-encoding", "identity".parse().expect("ASCII"));
+        foreign.metadata_mut().insert("grpc-accept-encoding", "identity".parse().expect("ASCII"));
         let foreign = with_details(foreign);
         assert!(detail::<Unsupported>(&foreign).is_some());
         assert!(foreign.metadata().contains_key("grpc-accept-encoding"));
 
-        let old = crate::grpc::details::with_detail(
-            Code::OutOfRange,
-            "old".into(),
-            &Compacted::default(),
-        );
+        let old = crate::grpc::details::with_detail(Code::OutOfRange, "old".into(), &Compacted::default());
         assert_eq!(with_details(old).code(), Code::OutOfRange);
         let broken = with_details(Status::internal("a record"));
-        assert_eq!(
-            (broken.code(), broken.details().is_empty()),
-            (Code::Internal, true)
-        );
+        assert_eq!((broken.code(), broken.details().is_empty()), (Code::Internal, true));
     }
 }

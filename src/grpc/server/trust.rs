@@ -153,12 +153,7 @@ impl Trust {
             Authentication::Client { name, .. } => name.clone(),
             _ => "without a certificate".to_owned(),
         };
-        let client = Client {
-            chain,
-            name,
-            from,
-            trust,
-        };
+        let client = Client { chain, name, from, trust };
         let state = self.state();
         if !Arc::ptr_eq(&state, used) {
             state.reverify(&client)?;

@@ -93,9 +93,7 @@ impl Backlog {
     /// Removes queries that have got their outcome without a worker.
     pub(super) fn remove(&self, tickets: &FxHashSet<Ticket>) {
         let mut state = lock(&self.0);
-        state
-            .queries
-            .retain(|query| !tickets.contains(&query.ticket));
+        state.queries.retain(|query| !tickets.contains(&query.ticket));
     }
 
     /// Marks the backlog as queued if it has work and is not. Returns whether it has to be put into the queue now.
@@ -136,11 +134,7 @@ impl Backlog {
             query = (state.queries.pop_front()).filter(|query| !query.has_expired(now));
         }
         state.is_queued = state.has_work();
-        Taken {
-            query,
-            has_more: state.is_queued,
-            stream: state.take_waker_if_due(),
-        }
+        Taken { query, has_more: state.is_queued, stream: state.take_waker_if_due() }
     }
 
     pub(super) fn answer(&self, ticket: Ticket, answered: Answered) {
@@ -169,11 +163,7 @@ impl Backlog {
         let backlog = Self::default();
         backlog.add(tickets.map(|ticket| StreamedQuery {
             ticket,
-            query: Query {
-                bytes: Vec::new(),
-                deadline: Deadline::default(),
-                is_from_json: false,
-            },
+            query: Query { bytes: Vec::new(), deadline: Deadline::default(), is_from_json: false },
             expiry,
         }));
         backlog
@@ -228,10 +218,7 @@ mod tests {
 
     #[test]
     fn queries_wait_until_the_stream_has_taken_a_large_answer_or_error() {
-        let answer = MachineReadResponse {
-            answer: vec![0; MAX_ANSWER_BYTES],
-            at: None,
-        };
+        let answer = MachineReadResponse { answer: vec![0; MAX_ANSWER_BYTES], at: None };
         let error = Status::not_found("a".repeat(MAX_ANSWER_BYTES));
         for large in [Ok(answer), Err(error)] {
             let backlog = Backlog::with(0..2, None);

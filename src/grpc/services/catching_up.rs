@@ -24,9 +24,7 @@ pub(super) struct CatchingUp {
 
 impl CatchingUp {
     pub(crate) fn since(start: Instant) -> Self {
-        Self {
-            until: Some(start + LONGEST),
-        }
+        Self { until: Some(start + LONGEST) }
     }
 
     /// Whether the node has not caught up although there is a leader. Asks the peers if it knows of none itself.
@@ -35,8 +33,7 @@ impl CatchingUp {
         if self.is_over(Instant::now(), caught_up) {
             return false;
         }
-        node.leader_id().is_some()
-            || (node.status_of_all(PEER_TIMEOUT).await.iter()).any(knows_leader)
+        node.leader_id().is_some() || (node.status_of_all(PEER_TIMEOUT).await.iter()).any(knows_leader)
     }
 
     fn is_over(&mut self, now: Instant, caught_up: impl FnOnce() -> bool) -> bool {

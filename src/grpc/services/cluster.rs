@@ -11,10 +11,10 @@ use crate::node::{AnyNode, ChangeOptions};
 use crate::proto::cluster_server::Cluster;
 use crate::proto::upgrade_server::Upgrade;
 use crate::proto::{
-    Certainty, ChangeMembersRequest, ChangeMembersResponse, ChangeRefused, FinalizeRequest,
-    MembershipRequest, MembershipResponse, StatusOfAllRequest, StatusOfAllResponse, StatusRequest,
-    StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest,
-    TriggerSnapshotResponse, UpgradeStatus,
+    Certainty, ChangeMembersRequest, ChangeMembersResponse, ChangeRefused, FinalizeRequest, MembershipRequest,
+    MembershipResponse, StatusOfAllRequest, StatusOfAllResponse, StatusRequest, StatusResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse, TriggerSnapshotRequest, TriggerSnapshotResponse,
+    UpgradeStatus,
 };
 
 use super::membership;
@@ -40,10 +40,7 @@ pub(crate) struct ClusterService {
 
 #[tonic::async_trait]
 impl Cluster for ClusterService {
-    async fn status(
-        &self,
-        request: Request<StatusRequest>,
-    ) -> Result<Response<StatusResponse>, Status> {
+    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
         let mut response = Response::new(self.node.status_proto(DIGEST_TIMEOUT).await);
         // The released message cannot gain a field.
@@ -70,10 +67,7 @@ impl Cluster for ClusterService {
         Ok(Response::new(StatusOfAllResponse { nodes }))
     }
 
-    async fn membership(
-        &self,
-        request: Request<MembershipRequest>,
-    ) -> Result<Response<MembershipResponse>, Status> {
+    async fn membership(&self, request: Request<MembershipRequest>) -> Result<Response<MembershipResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
         Ok(Response::new(membership::membership(&self.node)))
     }
@@ -88,10 +82,7 @@ impl Cluster for ClusterService {
         let changes = membership::changes(asked.changes)?;
         let mut audit = origin.audit("ChangeMembers", &membership::in_words(&changes));
         let before = self.node.committed_membership().map(|(_, members)| members);
-        let options = ChangeOptions {
-            expected: asked.expected_index,
-            deadline: Some(deadline.left()),
-        };
+        let options = ChangeOptions { expected: asked.expected_index, deadline: Some(deadline.left()) };
         let changed = self.node.change_members(changes, options).await;
         let changed = changed.map_err(|error| match error {
             ChangeError::Stopped => gone(&self.node),
@@ -99,9 +90,7 @@ impl Cluster for ClusterService {
         });
         let index = changed.inspect_err(|status| audit.failed(status))?;
         match self.node.committed_membership() {
-            Some((at, after)) if at == index && before.as_ref() == Some(&after) => {
-                audit.unchanged()
-            }
+            Some((at, after)) if at == index && before.as_ref() == Some(&after) => audit.unchanged(),
             _ => audit.changed(format!("done at index {index}")),
         }
         Ok(Response::new(ChangeMembersResponse { index }))
@@ -111,9 +100,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
-        let origin = self
-            .roles
-            .require_operator(&request, "TransferLeadership")?;
+        let origin = self.roles.require_operator(&request, "TransferLeadership")?;
         let deadline = Deadline::of(&request);
         let to = Some(request.into_inner().to).filter(|to| *to != 0);
         let leads = self.node.is_leader();
@@ -128,16 +115,10 @@ impl Cluster for ClusterService {
             Ok(leader_id) => Ok(Response::new(TransferLeadershipResponse { leader_id })),
             Err(TransferError::Stopped) => Err(gone(&self.node)),
             // One that has failed does not lead, and its operator needs the reason.
-            Err(TransferError::NotLeader) if self.node.status().failure.is_some() => {
-                Err(gone(&self.node))
-            }
+            Err(TransferError::NotLeader) if self.node.status().failure.is_some() => Err(gone(&self.node)),
             Err(error) => {
                 let leader = self.node.leader();
-                Err(membership::transfer_failed(
-                    error,
-                    leader,
-                    deadline.is_missed(),
-                ))
+                Err(membership::transfer_failed(error, leader, deadline.is_missed()))
             }
         };
         audit.end(result)
@@ -149,9 +130,8 @@ impl Cluster for ClusterService {
     ) -> Result<Response<TriggerSnapshotResponse>, Status> {
         self.roles.require_operator(&request, "TriggerSnapshot")?;
         // A large state may take longer than the limit of other calls.
-        let timeout = deadline::asked(&request).map_or(deadline::DEFAULT, |end| {
-            end.saturating_duration_since(Instant::now())
-        });
+        let timeout =
+            deadline::asked(&request).map_or(deadline::DEFAULT, |end| end.saturating_duration_since(Instant::now()));
         tracing::info!("an operator requests a snapshot");
         let taken = self.node.take_snapshot(timeout).await;
         let last = taken.map_err(|error| match error {
@@ -161,45 +141,29 @@ impl Cluster for ClusterService {
             ),
             WaitError::Stopped => gone(&self.node),
         })?;
-        Ok(Response::new(TriggerSnapshotResponse {
-            index: last.index,
-            term: last.term,
-        }))
+        Ok(Response::new(TriggerSnapshotResponse { index: last.index, term: last.term }))
     }
 }
 
 #[tonic::async_trait]
 impl Upgrade for ClusterService {
-    async fn finalize(
-        &self,
-        request: Request<FinalizeRequest>,
-    ) -> Result<Response<UpgradeStatus>, Status> {
+    async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<UpgradeStatus>, Status> {
         let origin = self.roles.require_operator(&request, "FinalizeUpgrade")?;
         let deadline = Deadline::of(&request);
-        let versions = |it: &UpgradeStatus| {
-            format!(
-                "feature level {}, version {}",
-                it.feature_level, it.machine_version
-            )
-        };
+        let versions =
+            |it: &UpgradeStatus| format!("feature level {}, version {}", it.feature_level, it.machine_version);
         let before = versions(&self.node.upgrade_status());
         let mut audit = origin.audit("FinalizeUpgrade", &before);
         let result = match self.node.finalize_upgrade(deadline.left()).await {
             Ok(status) => Ok(Response::new(status)),
-            Err(error @ UpgradeError::Unknown) => {
-                Err(deadline_passed(error.to_string(), Certainty::Unknown))
-            }
+            Err(error @ UpgradeError::Unknown) => Err(deadline_passed(error.to_string(), Certainty::Unknown)),
             Err(error @ UpgradeError::NotReady(_)) => {
                 let detail = ChangeRefused {
                     reason: "NotReady".to_owned(),
                     configuration_index: self.node.membership().map_or(0, |(index, _)| index),
                     certainty: Certainty::NotApplied as i32,
                 };
-                Err(with_detail(
-                    Code::FailedPrecondition,
-                    error.to_string(),
-                    &detail,
-                ))
+                Err(with_detail(Code::FailedPrecondition, error.to_string(), &detail))
             }
         };
         match result.as_ref().map(|status| versions(status.get_ref())) {

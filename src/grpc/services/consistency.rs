@@ -39,21 +39,14 @@ impl Wanted {
     }
 
     /// The state, once it has what the read has to reflect.
-    pub(crate) async fn read<S: StateMachine>(
-        &self,
-        node: &RaftNode<S>,
-    ) -> Result<Arc<Applied<S::View>>, Status> {
+    pub(crate) async fn read<S: StateMachine>(&self, node: &RaftNode<S>) -> Result<Arc<Applied<S::View>>, Status> {
         let read = node.read_with(self.check(node).await?).await;
         read.map_err(|error| unread(&error, node))
     }
 
     /// Waits until the node has applied what the read has to reflect. It opens no view.
     /// `reads` is the number of reads that share this wait, for the metrics.
-    pub(crate) async fn reach_for<S>(
-        &self,
-        node: &RaftNode<S>,
-        reads: usize,
-    ) -> Result<(), Status> {
+    pub(crate) async fn reach_for<S>(&self, node: &RaftNode<S>, reads: usize) -> Result<(), Status> {
         let options = self.check(node).await?;
         let reached = node.reach(options).await;
         reached.map_err(|error| unread(&error, node))?;
@@ -76,10 +69,8 @@ impl Wanted {
     /// Refuses an index of another founding that this cluster has not reached, since its caller would hear nothing of
     /// the changes up to there. This node may only lag, so the leader is asked.
     async fn refuse_unreached<S>(&self, node: &RaftNode<S>) -> Result<(), Status> {
-        let newest = node.reach(ReadOptions {
-            consistency: ReadConsistency::Linearizable,
-            deadline: Some(self.deadline.left()),
-        });
+        let newest = node
+            .reach(ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(self.deadline.left()) });
         newest.await.map_err(|error| unread(&error, node))?;
         let wanted = self.options.at_least_index;
         let reached = node.applied_index();
@@ -91,10 +82,7 @@ impl Wanted {
             "index {wanted} is from before the cluster was restored or founded anew, and it is now at index {reached}: \
              read again without that index"
         );
-        let detail = proto::Compacted {
-            oldest: reached,
-            certainty: proto::Certainty::NotApplied as i32,
-        };
+        let detail = proto::Compacted { oldest: reached, certainty: proto::Certainty::NotApplied as i32 };
         Err(with_detail(Code::OutOfRange, why, &detail))
     }
 }
@@ -106,42 +94,27 @@ async fn options<S>(
     deadline: Deadline,
 ) -> Result<ReadOptions, Status> {
     let consistency = wanted(consistency, index)?;
-    if matches!(
-        consistency,
-        ReadConsistency::Local | ReadConsistency::AtLeast(0)
-    ) {
+    if matches!(consistency, ReadConsistency::Local | ReadConsistency::AtLeast(0)) {
         check_confirmed(node, deadline).await?;
     }
-    Ok(ReadOptions {
-        consistency,
-        deadline: Some(deadline.left()),
-    })
+    Ok(ReadOptions { consistency, deadline: Some(deadline.left()) })
 }
 
 /// After a crash or the loss of its directory, the applied state may lack what this node answered before, until a
 /// leader confirms it.
-pub(crate) async fn check_confirmed<S>(
-    node: &RaftNode<S>,
-    deadline: Deadline,
-) -> Result<(), Status> {
+pub(crate) async fn check_confirmed<S>(node: &RaftNode<S>, deadline: Deadline) -> Result<(), Status> {
     if !node.is_confirmed() {
         // A script may read as soon as it has started the nodes. The other half of its time is left for another node.
         let timeout = FOUNDING_WAIT.min(deadline.left() / 2);
         Box::pin(node.wait_for_founding(timeout)).await;
     }
-    if node.is_confirmed() {
-        Ok(())
-    } else {
-        Err(unconfirmed(node.leader(), node.began_empty()))
-    }
+    if node.is_confirmed() { Ok(()) } else { Err(unconfirmed(node.leader(), node.began_empty())) }
 }
 
 fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Status> {
     match (consistency, index) {
         (Consistency::Unspecified, 0) | (Consistency::Local, 0) => Ok(ReadConsistency::Local),
-        (Consistency::Unspecified | Consistency::AtLeastIndex, index) => {
-            Ok(ReadConsistency::AtLeast(index))
-        }
+        (Consistency::Unspecified | Consistency::AtLeastIndex, index) => Ok(ReadConsistency::AtLeast(index)),
         (Consistency::Lease, 0) => Ok(ReadConsistency::Lease),
         (Consistency::Linearizable, 0) => Ok(ReadConsistency::Linearizable),
         _ => {
@@ -153,9 +126,5 @@ fn wanted(consistency: Consistency, index: u64) -> Result<ReadConsistency, Statu
 
 /// The position of the state in the log.
 pub(crate) fn at<V>(state: &Applied<V>) -> ReadAt {
-    ReadAt {
-        index: state.id.index,
-        term: state.id.term,
-        time_ms: state.time_us / 1000,
-    }
+    ReadAt { index: state.id.index, term: state.id.term, time_ms: state.time_us / 1000 }
 }

@@ -45,10 +45,7 @@ impl Origin {
     pub(super) fn of(metadata: &MetadataMap) -> Self {
         let named = metadata.get(PROGRAM_VERSION);
         let program_version = named.and_then(|named| named.to_str().ok()?.parse().ok());
-        Self {
-            program_version: program_version.unwrap_or(0),
-            is_json: metadata.contains_key(FROM_JSON),
-        }
+        Self { program_version: program_version.unwrap_or(0), is_json: metadata.contains_key(FROM_JSON) }
     }
 }
 
@@ -99,21 +96,12 @@ impl Handlers {
         check: impl Fn(&Caller, &S::Command) -> Result<(), String> + Send + Sync + 'static,
     ) {
         self.checks.push(Arc::new(move |caller, command| {
-            check(
-                caller,
-                command
-                    .downcast_ref()
-                    .expect("a node has one type of command"),
-            )
+            check(caller, command.downcast_ref().expect("a node has one type of command"))
         }));
     }
 
     /// Decodes and checks a client's command, and encodes it for the log.
-    pub(super) fn accept(
-        &self,
-        node: &AnyNode,
-        sent: ClientCommand<'_>,
-    ) -> Result<Encoded, Refusal> {
+    pub(super) fn accept(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
         // A newer program's types write its new fields too. The version of the command says that they may be dropped.
         if let Some(check) = self.field_check
             && sent.origin.program_version <= self.newest_version
@@ -125,11 +113,7 @@ impl Handlers {
         (self.accept)(self, node, sent)
     }
 
-    fn accept_as<S: StateMachine>(
-        &self,
-        node: &AnyNode,
-        sent: ClientCommand<'_>,
-    ) -> Result<Encoded, Refusal> {
+    fn accept_as<S: StateMachine>(&self, node: &AnyNode, sent: ClientCommand<'_>) -> Result<Encoded, Refusal> {
         // Bytes that cannot be decoded would stop every replica once they are in the log.
         let decoded = with_json_rules(sent.origin.is_json, || decode_proposed::<S>(sent.bytes));
         let command = decoded.map_err(Refusal::Invalid)?;
@@ -140,11 +124,7 @@ impl Handlers {
     }
 
     fn check(&self, caller: &Caller, command: &dyn Any) -> Result<(), String> {
-        let check_all = || {
-            self.checks
-                .iter()
-                .try_for_each(|check| check(caller, command))
-        };
+        let check_all = || self.checks.iter().try_for_each(|check| check(caller, command));
         guarded("authorize", check_all).unwrap_or_else(|_| Err(CHECK_PANICKED.to_owned()))
     }
 }

@@ -120,25 +120,16 @@ fn serving(service: &str, names: &Names, verdict: Verdict) -> Option<ServingStat
         service if names.further.iter().any(|name| name == service) => ready,
         _ => return None,
     };
-    Some(if healthy {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::NotServing
-    })
+    Some(if healthy { ServingStatus::Serving } else { ServingStatus::NotServing })
 }
 
 fn response(status: ServingStatus) -> HealthCheckResponse {
-    HealthCheckResponse {
-        status: status as i32,
-    }
+    HealthCheckResponse { status: status as i32 }
 }
 
 #[tonic::async_trait]
 impl Health for HealthService {
-    async fn check(
-        &self,
-        request: Request<HealthCheckRequest>,
-    ) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
         let verdict = *self.health.borrow();
         let status = serving(&service, &self.names, verdict);
@@ -154,10 +145,7 @@ impl Health for HealthService {
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
-    async fn watch(
-        &self,
-        request: Request<HealthCheckRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (service, names) = (request.into_inner().service, self.names.clone());
         let mut last = None;
         let changes = WatchStream::new(self.health.clone()).filter_map(move |health| {
@@ -183,10 +171,7 @@ async fn report(
             Some(start) => start.lags(&node).await,
             None => false,
         };
-        let now = Verdict {
-            catches_up,
-            ..probe.verdict(&node)
-        };
+        let now = Verdict { catches_up, ..probe.verdict(&node) };
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
         go_away.sweep(probe.why_clients_leave, Instant::now());
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
@@ -218,10 +203,7 @@ pub struct Probe {
 
 impl fmt::Debug for Probe {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Probe")
-            .field("turns", &self.turns)
-            .field("why_not", &self.why_not)
-            .finish_non_exhaustive()
+        f.debug_struct("Probe").field("turns", &self.turns).field("why_not", &self.why_not).finish_non_exhaustive()
     }
 }
 
@@ -248,45 +230,28 @@ impl Probe {
     /// tend to fill, and certificates to expire, on all nodes together, and then only the open connections still work.
     fn reason_to_leave(&self, unready: &[(bool, &'static str)]) -> Option<&'static str> {
         let mut reasons = unready.iter().filter(|it| it.0).map(|it| it.1);
-        let why =
-            reasons.find(|why| ![DISK_FULL, STORE_FAILS].contains(why) || self.leader_has_room)?;
+        let why = reasons.find(|why| ![DISK_FULL, STORE_FAILS].contains(why) || self.leader_has_room)?;
         (self.stale.is_some() || ![NO_LEADER, CATCHING_UP, EXPIRED].contains(&why)).then_some(why)
     }
 
     fn verdict(&mut self, node: &AnyNode) -> Verdict {
         let (live, _) = self.look(node, Instant::now());
-        Verdict {
-            live,
-            why_not: self.why_not,
-            catches_up: false,
-        }
+        Verdict { live, why_not: self.why_not, catches_up: false }
     }
 
     pub(crate) fn new(edge: Option<Arc<Trust>>) -> Self {
-        Self {
-            edge,
-            ..Self::default()
-        }
+        Self { edge, ..Self::default() }
     }
 
     /// Judges the health of the node. `edge` is when the edge's certificate expires; it and `today` are Unix times.
-    fn judge(
-        &mut self,
-        status: &NodeStatus,
-        edge: Option<u64>,
-        now: Instant,
-        today: u64,
-    ) -> (bool, bool) {
+    fn judge(&mut self, status: &NodeStatus, edge: Option<u64>, now: Instant, today: u64) -> (bool, bool) {
         let silence = self.turns.observe(status.turns, now);
         let stall = self.stall.observe(status.disk_stalls, now);
         let stopped = status.stopped_at.is_some();
         // The driver has ended while the log still closes.
         let hangs = !status.stopping && silence >= MAX_SILENCE;
         let dead = first(&[
-            (
-                status.failure.is_some() && !stopped,
-                "the replica has failed: see its log",
-            ),
+            (status.failure.is_some() && !stopped, "the replica has failed: see its log"),
             (hangs, "the driver has not answered for 10 s"),
         ]);
         let peer = status.certificates.iter().find(|(name, _)| name == "peer");
@@ -295,14 +260,8 @@ impl Probe {
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
-            (
-                (status.advice.as_ref()).is_some_and(|it| it.contains(REMOVED)),
-                REMOVED,
-            ),
-            (
-                stopped,
-                "the state machine has stopped at a command: see the status",
-            ),
+            ((status.advice.as_ref()).is_some_and(|it| it.contains(REMOVED)), REMOVED),
+            (stopped, "the state machine has stopped at a command: see the status"),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),
             (self.store_is_failing, STORE_FAILS),
@@ -310,10 +269,7 @@ impl Probe {
             (leaderless, NO_LEADER),
             (status.repairing, "the log is under repair"),
             (self.starts, CATCHING_UP),
-            (
-                self.stale == Some(Stale::Behind),
-                "the node is behind: committed commands wait to be applied",
-            ),
+            (self.stale == Some(Stale::Behind), "the node is behind: committed commands wait to be applied"),
         ];
         self.why_not = dead.or(first(&unready));
         self.why_clients_leave = dead.or(self.reason_to_leave(&unready));
@@ -367,19 +323,11 @@ mod tests {
     use crate::error::LeaderHint;
 
     fn status(commit_index: u64, applied_index: u64) -> NodeStatus {
-        NodeStatus {
-            commit_index,
-            applied_index,
-            ..NodeStatus::default()
-        }
+        NodeStatus { commit_index, applied_index, ..NodeStatus::default() }
     }
 
     fn live(why_not: Option<&'static str>) -> Verdict {
-        Verdict {
-            live: true,
-            why_not,
-            catches_up: false,
-        }
+        Verdict { live: true, why_not, catches_up: false }
     }
 
     /// Knows a leader and has nothing to apply.
@@ -427,10 +375,7 @@ mod tests {
     #[test]
     fn clients_stay_through_an_election_and_with_an_expired_certificate() {
         let leave = |status: &NodeStatus, stale, today| {
-            let mut probe = Probe {
-                stale,
-                ..Probe::default()
-            };
+            let mut probe = Probe { stale, ..Probe::default() };
             assert!(!probe.judge(status, None, Instant::now(), today).1);
             probe.why_clients_leave.is_some()
         };
@@ -459,28 +404,16 @@ mod tests {
 
     #[test]
     fn a_node_that_catches_up_after_its_start_is_unready_and_keeps_its_clients() {
-        let mut probe = Probe {
-            starts: true,
-            ..Probe::default()
-        };
-        assert_eq!(
-            probe.judge(&healthy(1), None, Instant::now(), 0),
-            (true, false)
-        );
+        let mut probe = Probe { starts: true, ..Probe::default() };
+        assert_eq!(probe.judge(&healthy(1), None, Instant::now(), 0), (true, false));
         assert_eq!(probe.why_not(), Some(CATCHING_UP));
         assert_eq!(probe.why_clients_leave, None);
     }
 
     #[test]
     fn catching_up_fails_only_the_name_that_the_operators_probes_ask_for() {
-        let names = Names {
-            itself_is_liveness: true,
-            ..Names::default()
-        };
-        let verdict = Verdict {
-            catches_up: true,
-            ..live(None)
-        };
+        let names = Names { itself_is_liveness: true, ..Names::default() };
+        let verdict = Verdict { catches_up: true, ..live(None) };
         let statuses = [ITSELF, LIVE].map(|name| serving(name, &names, verdict));
         let expected = [ServingStatus::NotServing, ServingStatus::Serving];
         assert_eq!(statuses, expected.map(Some));
@@ -505,10 +438,7 @@ mod tests {
         };
         assert_eq!(look(true, 1), (true, true));
         assert_eq!(look(false, 5), (true, true));
-        assert!(
-            (6..11).all(|s| look(true, s) == (true, true)),
-            "for a moment"
-        );
+        assert!((6..11).all(|s| look(true, s) == (true, true)), "for a moment");
         assert_eq!(look(true, 11), (true, false));
         assert_eq!(look(false, 12), (true, true));
         assert!((13..18).all(|s| look(true, s) == (true, true)), "again");
@@ -525,10 +455,7 @@ mod tests {
             (health, probe.why_not().expect("a reason"))
         };
         let (health, why) = look(Some(7));
-        assert!(
-            health == (true, false) && why.contains("state machine"),
-            "{why}"
-        );
+        assert!(health == (true, false) && why.contains("state machine"), "{why}");
         let (health, why) = look(None);
         assert!(health == (false, false) && why.contains("replica"), "{why}");
     }
@@ -572,22 +499,12 @@ mod tests {
 
     #[test]
     fn a_node_that_leaves_or_stops_is_live_and_not_ready() {
-        let led = NodeStatus {
-            leader: LeaderHint {
-                node: Some(2),
-                ..LeaderHint::default()
-            },
-            ..status(10, 10)
-        };
+        let led = NodeStatus { leader: LeaderHint { node: Some(2), ..LeaderHint::default() }, ..status(10, 10) };
         let now = Instant::now();
         let look = |status: &NodeStatus| Probe::default().judge(status, None, now, 0);
         assert_eq!(look(&led), (true, true));
         for (leaving, stopping) in [(true, false), (false, true)] {
-            let goes = NodeStatus {
-                leaving,
-                stopping,
-                ..led.clone()
-            };
+            let goes = NodeStatus { leaving, stopping, ..led.clone() };
             assert_eq!(look(&goes), (true, false));
         }
     }
@@ -595,58 +512,36 @@ mod tests {
     #[test]
     fn every_served_service_has_a_status_and_others_are_unknown() {
         let mut pool = prost_reflect::DescriptorPool::new();
-        for descriptors in [
-            crate::proto::FILE_DESCRIPTOR_SET,
-            crate::proto::MACHINE_DESCRIPTOR_SET,
-        ] {
+        for descriptors in [crate::proto::FILE_DESCRIPTOR_SET, crate::proto::MACHINE_DESCRIPTOR_SET] {
             let added = pool.decode_file_descriptor_set(descriptors);
             added.expect("descriptors");
         }
         let services: Vec<_> = pool.services().collect();
         let names: Vec<_> = services.iter().map(|service| service.full_name()).collect();
         assert!(names.contains(&BACKUP), "{names:?}");
-        let with_backup = Names {
-            backup: true,
-            ..Names::default()
-        };
+        let with_backup = Names { backup: true, ..Names::default() };
         for name in names.into_iter().chain([""]) {
             let status = |why_not| serving(name, &with_backup, live(why_not));
             assert_eq!(status(None), Some(ServingStatus::Serving), "{name}");
-            assert_eq!(
-                status(Some("busy")),
-                Some(ServingStatus::NotServing),
-                "{name}"
-            );
+            assert_eq!(status(Some("busy")), Some(ServingStatus::NotServing), "{name}");
         }
-        assert_eq!(
-            serving(LIVE, &Names::default(), live(Some("busy"))),
-            Some(ServingStatus::Serving)
-        );
+        assert_eq!(serving(LIVE, &Names::default(), live(Some("busy"))), Some(ServingStatus::Serving));
         assert_eq!(serving(BACKUP, &Names::default(), live(None)), None);
     }
 
     #[tokio::test]
     async fn a_watch_of_an_unknown_service_stays_open_until_the_edge_closes() {
         let (sender, health) = watch::channel(live(Some("busy")));
-        let service = HealthService {
-            health,
-            names: Names::default(),
-        };
+        let service = HealthService { health, names: Names::default() };
         let watch = async |name: &str| {
             let service_name = name.to_owned();
-            let request = Request::new(HealthCheckRequest {
-                service: service_name,
-            });
+            let request = Request::new(HealthCheckRequest { service: service_name });
             service.watch(request).await.expect("a stream").into_inner()
         };
-        let status = |next: Option<Result<HealthCheckResponse, Status>>| {
-            next.map(|next| next.expect("a status").status())
-        };
+        let status =
+            |next: Option<Result<HealthCheckResponse, Status>>| next.map(|next| next.expect("a status").status());
         let (mut unknown, mut ready) = (watch("nothing").await, watch("").await);
-        assert_eq!(
-            status(unknown.next().await),
-            Some(ServingStatus::ServiceUnknown)
-        );
+        assert_eq!(status(unknown.next().await), Some(ServingStatus::ServiceUnknown));
         assert_eq!(status(ready.next().await), Some(ServingStatus::NotServing));
         sender.send_replace(live(None));
         assert_eq!(status(ready.next().await), Some(ServingStatus::Serving));

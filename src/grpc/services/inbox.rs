@@ -78,10 +78,7 @@ impl State {
             // A malformed message is refused when its turn comes.
             let cancellations = Cancellations::decode(&*message.bytes).unwrap_or_default();
             self.cancelled.extend(&cancellations.cancelled);
-            let received = Received {
-                message,
-                cancelled: cancellations.cancelled,
-            };
+            let received = Received { message, cancelled: cancellations.cancelled };
             self.bytes += received.size();
             self.waiting.push_back(received);
         }
@@ -167,20 +164,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancellation_holds_for_its_own_message_and_the_earlier_ones() {
-        let queries = ReadItems {
-            cancelled: vec![1],
-            ..Default::default()
-        };
-        let commands = SubmitItems {
-            cancelled: vec![2],
-            ..Default::default()
-        };
-        let messages = [
-            Vec::new(),
-            queries.encode_to_vec(),
-            commands.encode_to_vec(),
-            Vec::new(),
-        ];
+        let queries = ReadItems { cancelled: vec![1], ..Default::default() };
+        let commands = SubmitItems { cancelled: vec![2], ..Default::default() };
+        let messages = [Vec::new(), queries.encode_to_vec(), commands.encode_to_vec(), Vec::new()];
         let messages = messages.map(|message| Ok(Bytes::from(message)));
         let incoming = iter(messages).chain(iter([Err(Status::aborted("cut"))]));
         let mut inbox = Inbox::new(incoming);

@@ -12,9 +12,9 @@ use crate::node::{AnyNode, InSession, Untyped};
 use crate::proto::machine_commands_server::MachineCommands;
 use crate::proto::machine_server::Machine;
 use crate::proto::{
-    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
-    MachineProposeRequest, MachineProposeResponse, MachineReadRequest, MachineReadResponse,
-    MachineSubmitRequest, OpenSessionRequest, OpenSessionResponse,
+    CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, MachineProposeRequest,
+    MachineProposeResponse, MachineReadRequest, MachineReadResponse, MachineSubmitRequest, OpenSessionRequest,
+    OpenSessionResponse,
 };
 
 use super::backlog::Query;
@@ -69,17 +69,11 @@ impl MachineService {
         let session = sessions::position(request.session).map_err(|error| failed(error.into()))?;
         // This comes before decoding, which an older program would do without the new fields.
         if request.version > self.reached.load(Ordering::Relaxed) {
-            let version = u16::try_from(request.version)
-                .map_err(|_| invalid("version", "must be at most 65535"))?;
+            let version = u16::try_from(request.version).map_err(|_| invalid("version", "must be at most 65535"))?;
             self.node.check_reached(version).map_err(failed)?;
             self.reached.fetch_max(request.version, Ordering::Relaxed);
         }
-        let sent = ClientCommand {
-            caller,
-            session,
-            bytes: &request.command,
-            origin,
-        };
+        let sent = ClientCommand { caller, session, bytes: &request.command, origin };
         match self.handlers.accept(&self.node, sent) {
             Ok(encoded) => Ok((session, encoded)),
             Err(Refusal::Invalid(error)) => Err(failed(error.into())),
@@ -116,11 +110,7 @@ impl MachineService {
         let options = sessions::options(deadline, request.forward);
         // A command that waits would otherwise be in memory twice.
         drop(request);
-        let handling = Handling {
-            may_refuse: true,
-            awaits_local_apply: true,
-            proposer: deadline.proposer(),
-        };
+        let handling = Handling { may_refuse: true, awaits_local_apply: true, proposer: deadline.proposer() };
         let proposed = self.intake.propose(encoded, options, handling);
         let response = self.respond(proposed.await, deadline)?;
         Ok(founding::response(response, self.node.founding()))
@@ -129,10 +119,7 @@ impl MachineService {
 
 #[tonic::async_trait]
 impl MachineCommands for MachineService {
-    async fn submit(
-        &self,
-        request: Request<MachineSubmitRequest>,
-    ) -> Result<Response<MachineProposeResponse>, Status> {
+    async fn submit(&self, request: Request<MachineSubmitRequest>) -> Result<Response<MachineProposeResponse>, Status> {
         self.replicate(request).await
     }
 
@@ -144,10 +131,7 @@ impl MachineCommands for MachineService {
         sessions::open(&self.node, request).await
     }
 
-    async fn keep_alive(
-        &self,
-        request: Request<KeepAliveRequest>,
-    ) -> Result<Response<KeepAliveResponse>, Status> {
+    async fn keep_alive(&self, request: Request<KeepAliveRequest>) -> Result<Response<KeepAliveResponse>, Status> {
         self.roles.require(&request, Role::Writer)?;
         sessions::keep_alive(&self.node, request).await
     }
@@ -175,10 +159,7 @@ impl Machine for MachineService {
         self.replicate(request.map(plain)).await
     }
 
-    async fn read(
-        &self,
-        request: Request<MachineReadRequest>,
-    ) -> Result<Response<MachineReadResponse>, Status> {
+    async fn read(&self, request: Request<MachineReadRequest>) -> Result<Response<MachineReadResponse>, Status> {
         self.roles.require(&request, Role::Reader)?;
         let wanted = Wanted::of(&request, request.get_ref().read);
         let query = Query {

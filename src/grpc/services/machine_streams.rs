@@ -26,9 +26,7 @@ use crate::grpc::deadline::{self, Deadline};
 use crate::grpc::identity::Role;
 use crate::grpc::options::EdgeLimits;
 use crate::grpc::server::budget::stream::StreamAccount;
-use crate::grpc::server::call_stream::{
-    CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox, OutcomeMessages,
-};
+use crate::grpc::server::call_stream::{CallStreams, Calls, InFlight, MESSAGE_BYTES, Outbox, OutcomeMessages};
 use crate::grpc::server::caller::Caller;
 use crate::grpc::server::encoded::{EncodedMessages, RawCodec};
 use crate::grpc::server::metrics::MethodEntry;
@@ -51,12 +49,7 @@ impl MachineStreams {
     ) -> Self {
         let labels = machine.node.labels();
         Self(Arc::new(Shared {
-            watches: Watches::new(
-                &machine.node,
-                machine.roles.clone(),
-                limits,
-                closing.clone(),
-            ),
+            watches: Watches::new(&machine.node, machine.roles.clone(), limits, closing.clone()),
             streams: CallStreams::new(machine.node.clone(), limits, closing, overload),
             machine,
             max_message: limits.max_message_bytes,
@@ -192,8 +185,7 @@ impl Calls for CommandStream {
         let room = self.inbox.room();
         for encoded in items {
             let shared = &self.shared;
-            let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox)
-            else {
+            let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox) else {
                 // It may have been an ordered one.
                 self.proposals.note_refusal(false);
                 continue;
@@ -202,11 +194,7 @@ impl Calls for CommandStream {
                 true => &shared.propose_metrics,
                 false => &shared.submit_metrics,
             };
-            let call = OpenCall {
-                id: item.id,
-                metrics: method.begin(),
-                _room: room.clone(),
-            };
+            let call = OpenCall { id: item.id, metrics: method.begin(), _room: room.clone() };
             let deadline = Deadline::after(arrival, deadline::of_item(item.timeout_ms));
             let unordered = item.unordered;
             match self.accept(item, encoded.len(), deadline, own_founding) {
@@ -223,15 +211,10 @@ impl Calls for CommandStream {
     async fn finish(&mut self, outbox: &mut Outbox) {
         let machine = &self.shared.machine;
         let finished = self.proposals.finish(|(call, deadline), outcome| {
-            let reply = machine
-                .respond(outcome, deadline)
-                .map(|applied| ItemAnswer {
-                    data: applied.response,
-                    at: Some(ReadAt {
-                        index: applied.index,
-                        ..Default::default()
-                    }),
-                });
+            let reply = machine.respond(outcome, deadline).map(|applied| ItemAnswer {
+                data: applied.response,
+                at: Some(ReadAt { index: applied.index, ..Default::default() }),
+            });
             call.answer(reply, outbox);
         });
         finished.await;

@@ -9,8 +9,7 @@ use crate::error::{ChangeError, LeaderHint, TransferError};
 use crate::node::{AnyNode, Change};
 use crate::proto::member_change::Change as Requested;
 use crate::proto::{
-    self, Certainty, ChangeRefused, HandOverRefused, Member, MemberChange, MembershipResponse,
-    OutcomeUnknown, Standing,
+    self, Certainty, ChangeRefused, HandOverRefused, Member, MemberChange, MembershipResponse, OutcomeUnknown, Standing,
 };
 use crate::types::{LogIndex, NodeId, ReplicaId};
 
@@ -28,10 +27,7 @@ pub(crate) fn membership(node: &AnyNode) -> MembershipResponse {
         leader_endpoint: leader.endpoint,
         in_force: node.membership().map(described),
         committed: node.committed_membership().map(described),
-        waiting: waiting
-            .iter()
-            .map(|info| member(info, Standing::Waiting, 0))
-            .collect(),
+        waiting: waiting.iter().map(|info| member(info, Standing::Waiting, 0)).collect(),
     }
 }
 
@@ -48,9 +44,7 @@ fn describe(index: LogIndex, configuration: &Configuration) -> proto::Configurat
     let removed = configuration.tombstones.iter().map(ReplicaId::to_string);
     proto::Configuration {
         index,
-        members: voters
-            .chain(configuration.learners.iter().map(learner))
-            .collect(),
+        members: voters.chain(configuration.learners.iter().map(learner)).collect(),
         old_voters: configuration.outgoing.iter().map(voter).collect(),
         removed: removed.collect(),
         skipped: configuration.skipped.clone(),
@@ -85,10 +79,9 @@ fn change(requested: MemberChange) -> Result<Change, Status> {
         Requested::Promote(node) => Change::Promote(node),
         Requested::Demote(node) => Change::Demote(node),
         Requested::Remove(node) => Change::Remove(node),
-        Requested::Replace(replace) => Change::Replace {
-            old: replace.old,
-            new: info(replace.new.ok_or_else(missing)?)?,
-        },
+        Requested::Replace(replace) => {
+            Change::Replace { old: replace.old, new: info(replace.new.ok_or_else(missing)?)? }
+        }
         Requested::Update(info_of) => Change::Update(info(info_of)?),
         Requested::Skip(index) => Change::Skip(index),
     })
@@ -124,12 +117,9 @@ pub(super) fn in_words(changes: &[Change]) -> String {
         Change::Demote(id) => format!("demote node {id}"),
         Change::Remove(id) => format!("remove node {id}"),
         Change::Replace { old, new } => format!("replace node {old} with {}", node(new)),
-        Change::Update(it) => format!(
-            "update {} with endpoint {:?} and priority {}",
-            node(it),
-            it.client_endpoint,
-            it.priority
-        ),
+        Change::Update(it) => {
+            format!("update {} with endpoint {:?} and priority {}", node(it), it.client_endpoint, it.priority)
+        }
         Change::Skip(index) => format!("skip entry {index}"),
     });
     each.collect::<Vec<_>>().join(", ")
@@ -138,11 +128,8 @@ pub(super) fn in_words(changes: &[Change]) -> String {
 /// The status of a refused membership change.
 pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) -> Status {
     let refused = |reason: &str, configuration_index, code, text: String| {
-        let detail = ChangeRefused {
-            reason: reason.to_owned(),
-            configuration_index,
-            certainty: Certainty::NotApplied as i32,
-        };
+        let detail =
+            ChangeRefused { reason: reason.to_owned(), configuration_index, certainty: Certainty::NotApplied as i32 };
         with_detail(code, text, &detail)
     };
     match error {
@@ -153,17 +140,13 @@ pub(super) fn change_failed(error: ChangeError, leader: LeaderHint, late: bool) 
             refused("Busy", 0, Code::Unavailable, text.to_owned())
         }
         ChangeError::Changed { now } => {
-            let text = format!(
-                "the members have changed meanwhile, at index {now}; look at them again before you decide"
-            );
+            let text =
+                format!("the members have changed meanwhile, at index {now}; look at them again before you decide");
             refused("Changed", now, Code::Aborted, text)
         }
         ChangeError::Invalid(why) => invalid("changes", why),
         ChangeError::Unknown => {
-            let detail = OutcomeUnknown {
-                certainty: Certainty::Unknown as i32,
-                ..OutcomeUnknown::default()
-            };
+            let detail = OutcomeUnknown { certainty: Certainty::Unknown as i32, ..OutcomeUnknown::default() };
             let what = "before the change was committed; it may still be: look at the members";
             status::unknown(late, &detail, what)
         }
@@ -182,11 +165,9 @@ pub(super) fn transfer_failed(error: TransferError, leader: LeaderHint, late: bo
         TransferError::NotLeader => return status::not_leader_now(leader),
         TransferError::Stopped => return status::stopping(leader),
         TransferError::UnderWay => ("UnderWay", Code::Aborted, "check the status who leads then"),
-        TransferError::NoTarget => (
-            "NoTarget",
-            Code::FailedPrecondition,
-            "name a voter that the leader's status shows as connected",
-        ),
+        TransferError::NoTarget => {
+            ("NoTarget", Code::FailedPrecondition, "name a voter that the leader's status shows as connected")
+        }
         TransferError::Refused => ("Refused", Code::Aborted, AGAIN),
         TransferError::TimedOut => ("TimedOut", Code::Aborted, AGAIN),
     };
@@ -195,10 +176,7 @@ pub(super) fn transfer_failed(error: TransferError, leader: LeaderHint, late: bo
         TransferError::TimedOut => Certainty::Unknown,
         _ => Certainty::NotApplied,
     };
-    let detail = HandOverRefused {
-        reason: reason.to_owned(),
-        certainty: certainty as i32,
-    };
+    let detail = HandOverRefused { reason: reason.to_owned(), certainty: certainty as i32 };
     with_detail(code, format!("{error}; {todo}"), &detail)
 }
 
@@ -220,65 +198,21 @@ mod tests {
     }
 
     fn leader() -> LeaderHint {
-        LeaderHint {
-            node: Some(2),
-            endpoint: "https://10.0.0.2:50051".to_owned(),
-            term: 7,
-        }
+        LeaderHint { node: Some(2), endpoint: "https://10.0.0.2:50051".to_owned(), term: 7 }
     }
 
     #[test]
     fn every_failed_change_has_a_code_and_advice() {
         let index = 9;
         for (error, late, code, todo) in [
-            (
-                ChangeError::NotLeader,
-                false,
-                Code::Unavailable,
-                "ask https://10.0.0.2:50051",
-            ),
-            (
-                ChangeError::Busy,
-                false,
-                Code::Unavailable,
-                "try again in a moment",
-            ),
-            (
-                ChangeError::NoRoom,
-                false,
-                Code::ResourceExhausted,
-                "the leader's disk",
-            ),
-            (
-                ChangeError::Changed { now: index },
-                false,
-                Code::Aborted,
-                "at index 9; look at them",
-            ),
-            (
-                ChangeError::Invalid("no voter"),
-                false,
-                Code::InvalidArgument,
-                "no voter",
-            ),
-            (
-                ChangeError::Unknown,
-                false,
-                Code::Unknown,
-                "look at the members",
-            ),
-            (
-                ChangeError::Unknown,
-                true,
-                Code::DeadlineExceeded,
-                "look at the members",
-            ),
-            (
-                ChangeError::Stopped,
-                false,
-                Code::Unavailable,
-                "ask another one",
-            ),
+            (ChangeError::NotLeader, false, Code::Unavailable, "ask https://10.0.0.2:50051"),
+            (ChangeError::Busy, false, Code::Unavailable, "try again in a moment"),
+            (ChangeError::NoRoom, false, Code::ResourceExhausted, "the leader's disk"),
+            (ChangeError::Changed { now: index }, false, Code::Aborted, "at index 9; look at them"),
+            (ChangeError::Invalid("no voter"), false, Code::InvalidArgument, "no voter"),
+            (ChangeError::Unknown, false, Code::Unknown, "look at the members"),
+            (ChangeError::Unknown, true, Code::DeadlineExceeded, "look at the members"),
+            (ChangeError::Stopped, false, Code::Unavailable, "ask another one"),
         ] {
             let status = change_failed(error, leader(), late);
             assert_eq!(status.code(), code, "{error:?}");
@@ -288,36 +222,17 @@ mod tests {
         }
         let changed = change_failed(ChangeError::Changed { now: index }, leader(), false);
         let changed: ChangeRefused = detail(&changed).expect("detail");
-        assert_eq!(
-            (changed.reason.as_str(), changed.configuration_index),
-            ("Changed", 9)
-        );
+        assert_eq!((changed.reason.as_str(), changed.configuration_index), ("Changed", 9));
     }
 
     #[test]
     fn every_failed_transfer_has_a_code_and_advice() {
         for (error, code, todo) in [
-            (
-                TransferError::NotLeader,
-                Code::Unavailable,
-                "ask https://10.0.0.2:50051",
-            ),
+            (TransferError::NotLeader, Code::Unavailable, "ask https://10.0.0.2:50051"),
             (TransferError::UnderWay, Code::Aborted, "who leads then"),
-            (
-                TransferError::NoTarget,
-                Code::FailedPrecondition,
-                "name a voter",
-            ),
-            (
-                TransferError::Refused,
-                Code::Aborted,
-                "try again in a moment",
-            ),
-            (
-                TransferError::TimedOut,
-                Code::Aborted,
-                "try again in a moment",
-            ),
+            (TransferError::NoTarget, Code::FailedPrecondition, "name a voter"),
+            (TransferError::Refused, Code::Aborted, "try again in a moment"),
+            (TransferError::TimedOut, Code::Aborted, "try again in a moment"),
             (TransferError::Stopped, Code::Unavailable, "ask another one"),
         ] {
             let status = transfer_failed(error, leader(), false);
@@ -375,10 +290,7 @@ mod tests {
             incoming: all[..2].to_vec(),
             outgoing: all[1..3].to_vec(),
             learners: all[3..].to_vec(),
-            promotions: vec![Promotion {
-                learner: all[4].replica,
-                replaces: all[1].replica,
-            }],
+            promotions: vec![Promotion { learner: all[4].replica, replaces: all[1].replica }],
             tombstones: vec![all[0].replica],
             skipped: vec![5, 9],
             ..Configuration::default()
@@ -386,12 +298,8 @@ mod tests {
         let shown = describe(7, &configuration);
         let standing = |member: &Member| (member.node_id, member.standing(), member.replaces);
         let members: Vec<_> = shown.members.iter().map(standing).collect();
-        let expected = [
-            (1, Standing::Voter, 0),
-            (2, Standing::Voter, 0),
-            (4, Standing::Learner, 0),
-            (5, Standing::Joining, 2),
-        ];
+        let expected =
+            [(1, Standing::Voter, 0), (2, Standing::Voter, 0), (4, Standing::Learner, 0), (5, Standing::Joining, 2)];
         assert_eq!(members, expected);
         assert_eq!(shown.old_voters.len(), 2);
         assert_eq!(shown.removed, [all[0].replica.to_string()]);

@@ -119,12 +119,7 @@ impl Queue {
 impl Queries {
     /// The workers will be threads of the current runtime.
     pub(super) fn new(node: AnyNode, handlers: Handlers) -> Arc<Self> {
-        let queries = Arc::new(Self {
-            node,
-            handlers,
-            runtime: Handle::current(),
-            queue: Mutex::default(),
-        });
+        let queries = Arc::new(Self { node, handlers, runtime: Handle::current(), queue: Mutex::default() });
         let in_use = |queries: &Self| {
             let queue = lock(&queries.queue);
             queue.workers + queue.waiting.len()
@@ -240,10 +235,7 @@ impl Queries {
         let ask = || (self.handlers.answer)(&state.view, &query.bytes);
         let answer = with_json_rules(query.is_from_json, || guarded("query", ask));
         let panicked = |_| Status::internal("the query panicked; see the log of the node");
-        Ok(MachineReadResponse {
-            answer: answer.map_err(panicked)?.map_err(with_details)?,
-            at: Some(at(state)),
-        })
+        Ok(MachineReadResponse { answer: answer.map_err(panicked)?.map_err(with_details)?, at: Some(at(state)) })
     }
 }
 
@@ -263,11 +255,7 @@ mod tests {
         let _long = stream(10..14);
         drop(stream(20..24));
         let _short = stream(30..32);
-        let query = Query {
-            bytes: Vec::new(),
-            deadline: Deadline::default(),
-            is_from_json: false,
-        };
+        let query = Query { bytes: Vec::new(), deadline: Deadline::default(), is_from_json: false };
         let (reply, _answered) = oneshot::channel();
         queue.waiting.push_back(Waiting::Call(query, reply));
         let next = || match queue.next_query(Instant::now(), &mut Vec::new())?.1 {

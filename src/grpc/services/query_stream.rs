@@ -122,16 +122,9 @@ impl QueryStream {
     fn pass_to_workers(&mut self, tickets: Vec<Ticket>) {
         self.backlog.add(tickets.into_iter().filter_map(|ticket| {
             let open = self.open.get_mut(&ticket)?;
-            let query = Query {
-                bytes: std::mem::take(&mut open.query),
-                deadline: open.wanted.deadline,
-                is_from_json: false,
-            };
-            Some(StreamedQuery {
-                ticket,
-                query,
-                expiry: open.expiry,
-            })
+            let query =
+                Query { bytes: std::mem::take(&mut open.query), deadline: open.wanted.deadline, is_from_json: false };
+            Some(StreamedQuery { ticket, query, expiry: open.expiry })
         }));
     }
 
@@ -140,20 +133,12 @@ impl QueryStream {
             return;
         };
         self.bytes -= query.bytes;
-        let reply = answered.map(|response| ItemAnswer {
-            data: Some(response.answer),
-            at: response.at,
-        });
+        let reply = answered.map(|response| ItemAnswer { data: Some(response.answer), at: response.at });
         query.call.answer(reply, outbox);
     }
 
     /// Fails the open queries that `is_over` selects, so that no worker begins them.
-    fn withdraw(
-        &mut self,
-        is_over: impl Fn(&OpenQuery) -> bool,
-        status: fn() -> Status,
-        outbox: &mut Outbox,
-    ) {
+    fn withdraw(&mut self, is_over: impl Fn(&OpenQuery) -> bool, status: fn() -> Status, outbox: &mut Outbox) {
         let over = self.open.iter().filter(|(_, query)| is_over(query));
         let over: FxHashSet<_> = over.map(|(ticket, _)| *ticket).collect();
         if over.is_empty() {
@@ -180,8 +165,7 @@ impl QueryStream {
 
     /// Begins, renews or ends the gathering of answers, with its timer.
     fn gather(&mut self, context: &mut Context<'_>, has_new_queries: bool) {
-        self.gathering
-            .take_if(|timer| timer.as_mut().poll(context).is_ready());
+        self.gathering.take_if(|timer| timer.as_mut().poll(context).is_ready());
         let expects_answers = has_new_queries || self.gathering.is_some();
         if !self.backlog.gather(expects_answers) {
             self.gathering = None;
@@ -245,11 +229,7 @@ impl Calls for QueryStream {
             let Some(item) = self.shared.admit::<ReadItem>(encoded, method, outbox) else {
                 continue;
             };
-            let call = OpenCall {
-                id: item.id,
-                metrics: method.begin(),
-                _room: room.clone(),
-            };
+            let call = OpenCall { id: item.id, metrics: method.begin(), _room: room.clone() };
             if has_cancellations && self.inbox.is_cancelled(item.id) {
                 call.answer(Err(cancelled()), outbox);
                 continue;
@@ -271,14 +251,7 @@ impl Calls for QueryStream {
             }
             let expiry = timeout.map(|timeout| now + timeout.saturating_sub(waited));
             first_expiry = first_expiry.into_iter().chain(expiry).min();
-            let query = OpenQuery {
-                call,
-                bytes: encoded.len(),
-                query: item.query,
-                wanted,
-                expiry,
-                needs_wait: None,
-            };
+            let query = OpenQuery { call, bytes: encoded.len(), query: item.query, wanted, expiry, needs_wait: None };
             self.bytes += query.bytes;
             self.open.insert(self.last_ticket, query);
         }
@@ -286,10 +259,7 @@ impl Calls for QueryStream {
             self.wait_for_index(wanted, tickets);
         }
         if let Some(expiry) = first_expiry
-            && self
-                .timer
-                .as_ref()
-                .is_none_or(|timer| expiry < timer.deadline())
+            && self.timer.as_ref().is_none_or(|timer| expiry < timer.deadline())
         {
             self.timer = Some(Box::pin(sleep_until(expiry)));
         }
@@ -301,9 +271,6 @@ impl Calls for QueryStream {
     }
 
     fn in_flight(&self) -> InFlight {
-        InFlight {
-            count: self.open.len(),
-            bytes: self.bytes,
-        }
+        InFlight { count: self.open.len(), bytes: self.bytes }
     }
 }

@@ -10,8 +10,8 @@ use crate::grpc::founding;
 use crate::grpc::status::{failure_at, not_leader_now, status};
 use crate::node::{InSession, ProposeOptions, RaftNode};
 use crate::proto::{
-    self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse,
-    OpenSessionRequest, OpenSessionResponse,
+    self, CloseSessionRequest, CloseSessionResponse, KeepAliveRequest, KeepAliveResponse, OpenSessionRequest,
+    OpenSessionResponse,
 };
 use crate::state_machine::CommandError;
 use crate::types::Incarnation;
@@ -21,14 +21,9 @@ pub(crate) async fn open<S>(
     request: Request<OpenSessionRequest>,
 ) -> Result<Response<OpenSessionResponse>, Status> {
     let deadline = Deadline::of(&request);
-    let opened = node
-        .open_session(options(deadline, request.into_inner().forward))
-        .await;
+    let opened = node.open_session(options(deadline, request.into_inner().forward)).await;
     let session = opened.map_err(|error| failed(node, error, deadline))?;
-    Ok(founding::response(
-        OpenSessionResponse { session },
-        node.founding(),
-    ))
+    Ok(founding::response(OpenSessionResponse { session }, node.founding()))
 }
 
 pub(crate) async fn keep_alive<S>(
@@ -51,9 +46,7 @@ pub(crate) async fn close<S>(
     let deadline = Deadline::of(&request);
     check_founding(node, request.metadata())?;
     let CloseSessionRequest { session, forward } = request.into_inner();
-    let closed = node
-        .close_session(session, options(deadline, forward))
-        .await;
+    let closed = node.close_session(session, options(deadline, forward)).await;
     closed.map_err(|error| failed(node, error, deadline))?;
     Ok(Response::new(CloseSessionResponse {}))
 }
@@ -96,11 +89,7 @@ pub(crate) fn position(at: Option<proto::InSession>) -> Result<Option<InSession>
         (_, 0) => ("session.seq", "must be at least 1"),
         (_, seq) if floor > seq => ("session.floor", "must not be above seq"),
         (session, seq) => {
-            return Ok(Some(InSession {
-                session,
-                seq,
-                floor,
-            }));
+            return Ok(Some(InSession { session, seq, floor }));
         }
     };
     let (field, why) = (field.to_owned(), why.to_owned());

@@ -49,12 +49,8 @@ pub(super) struct ItemAnswer {
 impl OpenCall {
     pub(super) fn answer(mut self, reply: Result<ItemAnswer, Status>, outbox: &mut Outbox) {
         self.metrics.began_to_answer();
-        self.metrics
-            .end(reply.as_ref().err().map_or(Code::Ok, Status::code));
-        let mut outcome = CallOutcome {
-            id: self.id,
-            ..Default::default()
-        };
+        self.metrics.end(reply.as_ref().err().map_or(Code::Ok, Status::code));
+        let mut outcome = CallOutcome { id: self.id, ..Default::default() };
         match reply {
             Ok(ItemAnswer { data, at }) => {
                 outcome.data = data;
@@ -84,10 +80,8 @@ impl OpenCall {
 
 /// The status of an item that was cancelled before it had any effect.
 pub(super) fn cancelled() -> Status {
-    let detail = NotAppended {
-        why: "the caller has cancelled the call".to_owned(),
-        certainty: Certainty::NotApplied as i32,
-    };
+    let detail =
+        NotAppended { why: "the caller has cancelled the call".to_owned(), certainty: Certainty::NotApplied as i32 };
     with_detail(Code::Cancelled, detail.why.clone(), &detail)
 }
 
@@ -104,20 +98,15 @@ impl Shared {
             closing
         } else if encoded.len() > limit {
             let len = encoded.len();
-            too_large(&format!(
-                "the item has {len} bytes, and the limit is {limit}"
-            ))
+            too_large(&format!("the item has {len} bytes, and the limit is {limit}"))
         } else {
             match I::decode(encoded) {
                 Ok(item) => return Some(item),
                 Err(error) => invalid("message", error.to_string()),
             }
         };
-        let call = OpenCall {
-            id: FieldReader(encoded).number(1).unwrap_or_default(),
-            metrics: method.begin(),
-            _room: None,
-        };
+        let call =
+            OpenCall { id: FieldReader(encoded).number(1).unwrap_or_default(), metrics: method.begin(), _room: None };
         call.answer(Err(refusal), outbox);
         None
     }

@@ -21,14 +21,13 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::error::ReadError;
 use crate::node::{
-    AnyNode, ChangedEntry, RaftNode, ReadConsistency, ReadOptions, Stale, StateRecords, StateWatch,
-    WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
+    AnyNode, ChangedEntry, RaftNode, ReadConsistency, ReadOptions, Stale, StateRecords, StateWatch, WatchEnded,
+    WatchError, WatchEvent, WatchFrom, WatchOptions,
 };
 use crate::proto::fields::FieldWriter;
 use crate::proto::watch_response::Told;
 use crate::proto::{
-    Certainty, Compacted, WatchCause, WatchEnd, WatchEndReason, WatchProgress, WatchRequest,
-    WatchReset, WatchResponse,
+    Certainty, Compacted, WatchCause, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset, WatchResponse,
 };
 use crate::state_machine::{Cause, StateMachine};
 use crate::types::Incarnation;
@@ -60,8 +59,7 @@ type Sender = mpsc::Sender<Result<Vec<u8>, Status>>;
 /// The answer to a call of `Watch`.
 type Opened = Result<Response<EncodedMessages>, Status>;
 /// [`Watches::open`] for the state machine that the node has.
-pub(crate) type OpenWatch =
-    for<'a> fn(&'a Watches, AnyNode, Request<Bytes>) -> BoxFuture<'a, Opened>;
+pub(crate) type OpenWatch = for<'a> fn(&'a Watches, AnyNode, Request<Bytes>) -> BoxFuture<'a, Opened>;
 
 /// The watches of one edge.
 pub(crate) struct Watches {
@@ -93,12 +91,7 @@ impl Permits {
 }
 
 impl Watches {
-    pub(crate) fn new<S>(
-        node: &RaftNode<S>,
-        roles: Roles,
-        limits: EdgeLimits,
-        closing: watch::Receiver<bool>,
-    ) -> Self {
+    pub(crate) fn new<S>(node: &RaftNode<S>, roles: Roles, limits: EdgeLimits, closing: watch::Receiver<bool>) -> Self {
         let most = limits.max_watches.min(Semaphore::MAX_PERMITS);
         Self {
             roles,
@@ -119,9 +112,7 @@ impl Watches {
     pub(crate) fn opener<S: StateMachine>() -> OpenWatch {
         // The condition is constant, so no watch is compiled for a state machine that cannot have one.
         if S::TELLS_CHANGES {
-            |watches, node, request| {
-                Box::pin(async move { watches.open(&node.into_typed::<S>(), request).await })
-            }
+            |watches, node, request| Box::pin(async move { watches.open(&node.into_typed::<S>(), request).await })
         } else {
             |watches, _, request| watches.refuse(&request, refused(&WatchError::NotTold))
         }
@@ -138,11 +129,7 @@ impl Watches {
     }
 
     /// Handles a call of `Watch`.
-    pub(crate) async fn open<S: StateMachine>(
-        &self,
-        node: &RaftNode<S>,
-        request: Request<Bytes>,
-    ) -> Opened {
+    pub(crate) async fn open<S: StateMachine>(&self, node: &RaftNode<S>, request: Request<Bytes>) -> Opened {
         self.roles.require(&request, Role::Reader)?;
         let deadline = Deadline::of(&request);
         reach_named_index(node, request.metadata(), deadline).await;
@@ -154,8 +141,7 @@ impl Watches {
         let (metadata, _, message) = request.into_parts();
         let mut options = options(message)?;
         let own_founding = node.founding();
-        let is_reset = options.from != WatchFrom::State
-            && names_other_founding(node, own_founding, &metadata)?;
+        let is_reset = options.from != WatchFrom::State && names_other_founding(node, own_founding, &metadata)?;
         if is_reset {
             options.from = WatchFrom::State;
         }
@@ -198,19 +184,12 @@ impl Watches {
             };
             own_view = Some(permit);
         }
-        Ok(Permits {
-            _watch: watch,
-            own_view,
-        })
+        Ok(Permits { _watch: watch, own_view })
     }
 }
 
 /// Waits a while for the index that the caller has seen elsewhere, so that the state has the caller's own commands.
-async fn reach_named_index<S: StateMachine>(
-    node: &RaftNode<S>,
-    metadata: &MetadataMap,
-    deadline: Deadline,
-) {
+async fn reach_named_index<S: StateMachine>(node: &RaftNode<S>, metadata: &MetadataMap, deadline: Deadline) {
     let Some(index) = at_least::read(metadata) else {
         return;
     };
@@ -222,10 +201,7 @@ async fn reach_named_index<S: StateMachine>(
     }
     // After a timeout the watch begins with an older state, and the commands follow as changes.
     let timeout = INDEX_WAIT.min(deadline.left() / 2);
-    let options = ReadOptions {
-        consistency: ReadConsistency::AtLeast(index),
-        deadline: Some(timeout),
-    };
+    let options = ReadOptions { consistency: ReadConsistency::AtLeast(index), deadline: Some(timeout) };
     // This opens no view, since the watch is not within the budget of views yet.
     let _ = node.reach(options).await;
 }
@@ -242,11 +218,7 @@ fn options(message: Bytes) -> Result<WatchOptions, Status> {
 }
 
 /// Whether the caller's index belongs to the log of another cluster, so that it means nothing here.
-fn names_other_founding<S>(
-    node: &RaftNode<S>,
-    own: Incarnation,
-    metadata: &MetadataMap,
-) -> Result<bool, Status> {
+fn names_other_founding<S>(node: &RaftNode<S>, own: Incarnation, metadata: &MetadataMap) -> Result<bool, Status> {
     match founding::read(metadata).filter(|named| !named.is_none()) {
         None => Ok(false),
         // This node may be about to join the caller's cluster.
@@ -259,10 +231,7 @@ fn names_other_founding<S>(
 pub(crate) fn refused(error: &WatchError) -> Status {
     match error {
         WatchError::Compacted { oldest } => {
-            let detail = Compacted {
-                oldest: *oldest,
-                certainty: Certainty::NotApplied as i32,
-            };
+            let detail = Compacted { oldest: *oldest, certainty: Certainty::NotApplied as i32 };
             with_detail(Code::OutOfRange, error.to_string(), &detail)
         }
         WatchError::Prefixes(why) => invalid("prefixes", why),
@@ -285,10 +254,7 @@ pub(crate) async fn reserve<T>(
 /// Ends a stream that had no room. Its caller finds the status behind the queued messages, if it reads again. That waits
 /// in a task of its own, so that everything else of the stream can be dropped.
 pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Status>>) {
-    let (send, status) = (
-        send.clone(),
-        overloaded("the memory for a client that does not read", 1000),
-    );
+    let (send, status) = (send.clone(), overloaded("the memory for a client that does not read", 1000));
     tokio::spawn(async move { send.send(Err(status)).await.is_ok() });
 }
 
@@ -313,8 +279,7 @@ async fn send_events<S: StateMachine>(
             permits.own_view = None;
         }
         // A view costs nothing for as long as it is the current state.
-        let must_give_up_view =
-            |is_old: bool| (is_old && !views_are_cheap) || permits.keeps_others_waiting();
+        let must_give_up_view = |is_old: bool| (is_old && !views_are_cheap) || permits.keeps_others_waiting();
         let Some(slot) = reserve(&send, watch.until_stalled(must_give_up_view)).await else {
             let resume_from = watch.resume_from();
             drop((watch, permits, unsent));
@@ -363,18 +328,13 @@ async fn send_events<S: StateMachine>(
             Ok(WatchEvent::Changes(entry)) => changes(entry, &mut watch, &mut next),
             Ok(WatchEvent::State(part)) => {
                 // A pause does not end a watch whose view is cheap.
-                let most = if views_are_cheap {
-                    usize::MAX
-                } else {
-                    STATE_MESSAGE
-                };
+                let most = if views_are_cheap { usize::MAX } else { STATE_MESSAGE };
                 unsent = state_messages(&part, most);
                 unsent.pop_front().expect("a part has a message")
             }
-            Ok(WatchEvent::Progress { index, time_us }) => encode(Told::Progress(WatchProgress {
-                index,
-                time_ms: time_us / 1000,
-            })),
+            Ok(WatchEvent::Progress { index, time_us }) => {
+                encode(Told::Progress(WatchProgress { index, time_ms: time_us / 1000 }))
+            }
             Ok(WatchEvent::Reset { index }) => encode(Told::Reset(WatchReset { index })),
             Err(ended) => encode(Told::End(end(ended))),
         };
@@ -421,9 +381,7 @@ fn changes<S: StateMachine>(
 
 /// Writes a [`WatchedEntry`](crate::proto::WatchedEntry).
 fn write_entry(fields: &mut FieldWriter<'_>, entry: &ChangedEntry) {
-    fields
-        .number(1, entry.index)
-        .number(2, entry.time_us / 1000);
+    fields.number(1, entry.index).number(2, entry.time_us / 1000);
     for change in entry.changes() {
         fields.message(3, |fields| {
             fields.text(1, &change.key);
@@ -475,8 +433,5 @@ fn end(ended: WatchEnded) -> WatchEnd {
         WatchEnded::Behind { resume_from } => (WatchEndReason::Behind, resume_from),
         WatchEnded::Stopped { resume_from } => (WatchEndReason::Closing, resume_from),
     };
-    WatchEnd {
-        reason: reason as i32,
-        resume_from,
-    }
+    WatchEnd { reason: reason as i32, resume_from }
 }

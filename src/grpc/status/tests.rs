@@ -4,11 +4,7 @@ use super::*;
 use crate::grpc::details::{RpcStatus, detail};
 
 fn hint() -> LeaderHint {
-    LeaderHint {
-        node: Some(2),
-        endpoint: "https://10.0.0.2:50051".into(),
-        term: 7,
-    }
+    LeaderHint { node: Some(2), endpoint: "https://10.0.0.2:50051".into(), term: 7 }
 }
 
 fn status(error: ProposeError, late: bool) -> Status {
@@ -22,16 +18,10 @@ fn a_follower_names_the_leader_in_detail_and_trailers() {
     assert_eq!(of_a_server.details(), status.details());
     assert_eq!(status.code(), Code::Unavailable);
     let detail: NotLeader = detail(&status).expect("detail");
-    assert_eq!(
-        (detail.leader_id, detail.term, detail.certainty()),
-        (2, 7, Certainty::NotApplied)
-    );
+    assert_eq!((detail.leader_id, detail.term, detail.certainty()), (2, 7, Certainty::NotApplied));
     assert_eq!(detail.leader_endpoint, "https://10.0.0.2:50051");
     let trailer = status.metadata().get("conveyor-raft-leader-endpoint");
-    assert_eq!(
-        trailer.and_then(|value| value.to_str().ok()),
-        Some("https://10.0.0.2:50051")
-    );
+    assert_eq!(trailer.and_then(|value| value.to_str().ok()), Some("https://10.0.0.2:50051"));
 }
 
 #[test]
@@ -47,35 +37,20 @@ fn an_unknown_outcome_is_never_reported_as_a_failure() {
 
 #[test]
 fn commands_that_never_entered_the_log_are_reported_so() {
-    let overloaded = status(
-        ProposeError::Overloaded {
-            budget: "uncommitted bytes",
-            retry_after_ms: 1_250,
-        },
-        false,
-    );
+    let overloaded = status(ProposeError::Overloaded { budget: "uncommitted bytes", retry_after_ms: 1_250 }, false);
     assert_eq!(overloaded.code(), Code::ResourceExhausted);
     let detail_of: Overloaded = detail(&overloaded).expect("detail");
     assert_eq!(detail_of.certainty(), Certainty::NotApplied);
     let all = RpcStatus::decode(overloaded.details()).expect("google.rpc.Status");
     let retry = RetryInfo::decode(all.details[1].value.as_slice()).expect("RetryInfo");
-    assert_eq!(
-        retry.retry_delay,
-        Some(prost_types::Duration {
-            seconds: 1,
-            nanos: 250_000_000
-        })
-    );
+    assert_eq!(retry.retry_delay, Some(prost_types::Duration { seconds: 1, nanos: 250_000_000 }));
 
     let late = status(ProposeError::Deadline, true);
     assert_eq!(late.code(), Code::DeadlineExceeded);
     let detail_of: NotAppended = detail(&late).expect("detail");
     assert_eq!(detail_of.certainty(), Certainty::NotApplied);
 
-    let full = status(
-        ProposeError::Failed("wal: No space left on device".into()),
-        false,
-    );
+    let full = status(ProposeError::Failed("wal: No space left on device".into()), false);
     assert_eq!(full.code(), Code::ResourceExhausted);
     let stopping = status(ProposeError::ShuttingDown, false);
     assert_eq!(stopping.code(), Code::Unavailable);

@@ -12,9 +12,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 #[cfg(feature = "server")]
 use super::revocations::Revocations;
 use super::{EdgeIdentity, EdgeTlsError, check_edge_of, mismatch};
-use crate::quic::company::verifier::{
-    Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers,
-};
+use crate::quic::company::verifier::{Chain, TrustKind, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, StatedName};
 use crate::quic::tls::Clock;
 
@@ -31,20 +29,14 @@ pub enum ExpectedServer {
 }
 
 impl ExpectedServer {
-    pub(crate) fn check(
-        &self,
-        leaf: &CertificateDer<'_>,
-        dialled: &ServerName<'_>,
-    ) -> Result<(), Error> {
+    pub(crate) fn check(&self, leaf: &CertificateDer<'_>, dialled: &ServerName<'_>) -> Result<(), Error> {
         match (self, dialled) {
             (Self::Name(name), _) => name.check(leaf),
             (Self::DialledHost, ServerName::DnsName(host)) => {
                 let host: StatedName = host.as_ref().parse().map_err(refusal)?;
                 host.check(leaf)
             }
-            (Self::DialledHost, address) => {
-                verify_server_name(&ParsedCertificate::try_from(leaf)?, address)
-            }
+            (Self::DialledHost, address) => verify_server_name(&ParsedCertificate::try_from(leaf)?, address),
         }
     }
 }
@@ -101,9 +93,7 @@ impl EdgeIdentity {
     /// Checks what clients would check of a node's certificate from a company, as far as that needs none of their CAs.
     pub(crate) fn check_company_certificate(&self) -> Result<(), String> {
         let certificate = self.company.certificate.as_ref();
-        let checked = certificate.map_or(Ok(()), |certificate| {
-            certificate.check_for_edge(Clock::system().now())
-        });
+        let checked = certificate.map_or(Ok(()), |certificate| certificate.check_for_edge(Clock::system().now()));
         checked.map_err(|error| error.to_string())
     }
 
@@ -134,8 +124,7 @@ impl EdgeIdentity {
         cas: CaBundle,
         builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, EdgeTlsError> {
-        let unstated =
-            "a client that trusts a company's CAs must state which name it expects of a node";
+        let unstated = "a client that trusts a company's CAs must state which name it expects of a node";
         let expected = (self.company.server.clone()).ok_or_else(|| mismatch(unstated))?;
         let own = match self.ca.is_empty() {
             true => None,
@@ -167,11 +156,7 @@ pub(in crate::grpc) enum ClientTrust {
 }
 
 impl ClientTrust {
-    pub(in crate::grpc) fn verify(
-        &self,
-        chain: Chain<'_>,
-        at: UnixTime,
-    ) -> Result<TrustKind, Error> {
+    pub(in crate::grpc) fn verify(&self, chain: Chain<'_>, at: UnixTime) -> Result<TrustKind, Error> {
         let by_own = |own: &Arc<dyn ClientCertVerifier>| {
             let verified = own.verify_client_cert(chain.leaf, chain.intermediates, at);
             verified.map(drop)
@@ -179,9 +164,7 @@ impl ClientTrust {
         match self {
             Self::Own(own) => by_own(own).map(|()| TrustKind::Own),
             Self::Company(cas, own) => {
-                let own = own
-                    .as_ref()
-                    .map(|own| by_own(own).and_then(|()| cas.check_absent(chain)));
+                let own = own.as_ref().map(|own| by_own(own).and_then(|()| cas.check_absent(chain)));
                 either_trust(own, || cas.verify(chain, Usage::Client, at))
             }
             #[cfg(feature = "server")]
@@ -215,17 +198,13 @@ impl ClientTrust {
             Self::Company(cas, own) => {
                 let (mut hints, trust) = (cas.subjects(), self.clone());
                 hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
-                client_verifier(hints, false, move |chain, now| {
-                    trust.verify(chain, now).map(drop)
-                })
+                client_verifier(hints, false, move |chain, now| trust.verify(chain, now).map(drop))
             }
             #[cfg(feature = "server")]
             Self::Except(trust, _) => {
                 let hints = trust.verifier().root_hint_subjects().to_vec();
                 let narrowed = self.clone();
-                client_verifier(hints, false, move |chain, now| {
-                    narrowed.verify(chain, now).map(drop)
-                })
+                client_verifier(hints, false, move |chain, now| narrowed.verify(chain, now).map(drop))
             }
         }
     }

@@ -17,11 +17,7 @@ impl EdgeIdentity {
         let mut narrowed = self.clone();
         narrowed.ca.retain(|ca| has_ca(&later.ca, ca));
         let later_cas = later.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
-        narrowed.company.cas = self
-            .company
-            .cas
-            .as_ref()
-            .map(|cas| cas.narrowed_to(later_cas));
+        narrowed.company.cas = self.company.cas.as_ref().map(|cas| cas.narrowed_to(later_cas));
         (narrowed.company.cas.is_some() || !narrowed.ca.is_empty()).then_some(narrowed)
     }
 
@@ -32,10 +28,7 @@ impl EdgeIdentity {
             revoked.add(&other.company.also_revoked);
             revoked.add_lists(other.all_lists());
         }
-        self.company.cas = self
-            .company
-            .cas
-            .map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
+        self.company.cas = self.company.cas.map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
         // The lists in force are more exact: they ignore a certificate that a client sends, but its path does not use.
         let mut in_force = Revocations::default();
         in_force.add_lists(self.all_lists());
@@ -46,13 +39,8 @@ impl EdgeIdentity {
 
     /// Whether a node's chain is revoked by the company's lists in force, or by one that a partial reload has seen.
     pub(crate) fn revokes(&self, chain: &[CertificateDer<'_>]) -> bool {
-        self.company
-            .cas
-            .as_ref()
-            .is_some_and(|cas| cas.names_any(chain))
-            || chain
-                .iter()
-                .any(|certificate| self.company.also_revoked.names(certificate))
+        self.company.cas.as_ref().is_some_and(|cas| cas.names_any(chain))
+            || chain.iter().any(|certificate| self.company.also_revoked.names(certificate))
     }
 
     fn all_lists(&self) -> impl Iterator<Item = &CertificateRevocationListDer<'static>> {
@@ -62,14 +50,8 @@ impl EdgeIdentity {
 
     /// Whether a handshake with an edge of this identity accepts a client's chain.
     #[cfg(test)]
-    pub(crate) fn admits(
-        &self,
-        chain: &[CertificateDer<'_>],
-        now: rustls_pki_types::UnixTime,
-    ) -> bool {
+    pub(crate) fn admits(&self, chain: &[CertificateDer<'_>], now: rustls_pki_types::UnixTime) -> bool {
         let verifier = self.client_trust().expect("a usable trust").verifier();
-        verifier
-            .verify_client_cert(&chain[0], &chain[1..], now)
-            .is_ok()
+        verifier.verify_client_cert(&chain[0], &chain[1..], now).is_ok()
     }
 }

@@ -48,9 +48,7 @@ impl EdgeIdentity {
     ///
     /// # Errors
     /// That of the first call of `load`.
-    pub fn reloading<E: fmt::Display>(
-        load: impl Fn() -> Result<Self, E> + Send + 'static,
-    ) -> Result<Self, E> {
+    pub fn reloading<E: fmt::Display>(load: impl Fn() -> Result<Self, E> + Send + 'static) -> Result<Self, E> {
         let mut first = load()?;
         let load = move || load().map_err(|error| error.to_string());
         first.reloading = Some(Reloading(Arc::new(Mutex::new(State {

@@ -11,19 +11,12 @@ pub(in crate::grpc) struct Revocations(BTreeSet<(Vec<u8>, Vec<u8>)>);
 
 impl Revocations {
     /// Adds what these lists name. A malformed list names nothing.
-    pub(super) fn add_lists<'a>(
-        &mut self,
-        lists: impl Iterator<Item = &'a CertificateRevocationListDer<'static>>,
-    ) {
+    pub(super) fn add_lists<'a>(&mut self, lists: impl Iterator<Item = &'a CertificateRevocationListDer<'static>>) {
         for list in lists.flat_map(|list| BorrowedCertRevocationList::from_der(list)) {
             let entries = list.into_iter().map_while(Result::ok);
             let serials: Vec<_> = entries.map(|entry| entry.serial_number.to_vec()).collect();
             let list = CertRevocationList::from(list);
-            self.0.extend(
-                serials
-                    .into_iter()
-                    .map(|serial| (list.issuer().to_vec(), serial)),
-            );
+            self.0.extend(serials.into_iter().map(|serial| (list.issuer().to_vec(), serial)));
         }
     }
 
@@ -40,9 +33,7 @@ impl Revocations {
     }
 
     pub(super) fn names(&self, certificate: &CertificateDer<'_>) -> bool {
-        EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
-            self.0
-                .contains(&(parsed.issuer().to_vec(), parsed.serial().to_vec()))
-        })
+        EndEntityCert::try_from(certificate)
+            .is_ok_and(|parsed| self.0.contains(&(parsed.issuer().to_vec(), parsed.serial().to_vec())))
     }
 }

@@ -29,10 +29,6 @@ pub(crate) struct Summary {
 
 impl<V> Applied<V> {
     pub(crate) fn summary(&self) -> Summary {
-        Summary {
-            id: self.id,
-            time_us: self.time_us,
-            digest: self.digest,
-        }
+        Summary { id: self.id, time_us: self.time_us, digest: self.digest }
     }
 }

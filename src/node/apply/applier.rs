@@ -167,11 +167,7 @@ impl<S: StateMachine> Applier<S> {
     /// If the state machine panicked, or this release cannot read an entry: the replica has to be
     /// quarantined. Later jobs are not done, but their callers are answered.
     pub(crate) fn run(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
-        if S::ON_DISK {
-            self.run_with_retries(job)
-        } else {
-            self.attempt(job)
-        }
+        if S::ON_DISK { self.run_with_retries(job) } else { self.attempt(job) }
     }
 
     fn attempt(&mut self, job: ApplyJob) -> Result<(), ApplyError> {
@@ -215,11 +211,7 @@ impl<S: StateMachine> Applier<S> {
         }
         if let Some(last) = last {
             let is_postponed = S::ON_DISK && self.is_postponed();
-            self.answer_through(if is_postponed {
-                self.view.index()
-            } else {
-                last
-            });
+            self.answer_through(if is_postponed { self.view.index() } else { last });
             self.free_outdated();
         }
         self.quarantined |= unviewed.is_some();
@@ -367,9 +359,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn report(&self, event: SnapshotEvent) {
-        self.shared
-            .inbox
-            .enqueue(|queues| queues.snapshots.push(event));
+        self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
     }
 
     /// Syncs and releases a store on disk, so that the next start has nothing to replay.
@@ -377,8 +367,7 @@ impl<S: StateMachine> Applier<S> {
         if let Some(views) = self.view.memory_views() {
             views.set_has_applier(false);
             if views.is_rebuilding() {
-                self.view
-                    .end_rebuild(None, self.view.current().try_view().ok());
+                self.view.end_rebuild(None, self.view.current().try_view().ok());
             }
             return;
         }
@@ -387,11 +376,7 @@ impl<S: StateMachine> Applier<S> {
         self.view.resume_readers();
         self.view.release();
         if let (Err(why), false) = (closed, self.quarantined) {
-            tracing::error!(
-                node = self.shared.me.node,
-                why = why.to_string(),
-                "the store did not close cleanly"
-            );
+            tracing::error!(node = self.shared.me.node, why = why.to_string(), "the store did not close cleanly");
         }
     }
 
@@ -406,17 +391,8 @@ impl<S: StateMachine> Applier<S> {
 
     /// Readers see the previous state, or wait, until [`ApplyJob::Show`], when the log starts at the restored one. The
     /// driver changes its log only after the answer, so there is one even if the state machine fails.
-    fn restore(
-        &mut self,
-        current: &mut CurrentState<S>,
-        restoring: Restoring,
-    ) -> Result<(), ApplyError> {
-        let Restoring {
-            last,
-            time_us,
-            put,
-            done,
-        } = restoring;
+    fn restore(&mut self, current: &mut CurrentState<S>, restoring: Restoring) -> Result<(), ApplyError> {
+        let Restoring { last, time_us, put, done } = restoring;
         let hidden = current.hidden;
         let put = catch_unwind(AssertUnwindSafe(|| {
             // A state machine that has stopped is not shown again, so its readers would wait in vain.
@@ -448,10 +424,7 @@ impl<S: StateMachine> Applier<S> {
                 current.hidden = hidden;
                 Ok(())
             }
-            Err(why) => Err(ApplyError::Snapshot {
-                last,
-                why: why.clone(),
-            }),
+            Err(why) => Err(ApplyError::Snapshot { last, why: why.clone() }),
         };
         done(put.unwrap_or_else(Err));
         restored
@@ -461,9 +434,7 @@ impl<S: StateMachine> Applier<S> {
     fn stop_at(&self, index: LogIndex, why: EntryError) -> ApplyError {
         let gave_up = matches!(why, EntryError::GaveUp(_));
         let unread = !gave_up && !matches!(why, EntryError::Machine(_));
-        self.shared
-            .stopped_retrying
-            .store(gave_up, Ordering::SeqCst);
+        self.shared.stopped_retrying.store(gave_up, Ordering::SeqCst);
         self.shared.stopped_unread.store(unread, Ordering::SeqCst);
         self.shared.set_stopped_at(index);
         ApplyError::Entry { index, why }
@@ -566,9 +537,8 @@ impl<S: StateMachine> Applier<S> {
         policy.end_slice(work);
         // The answers outdate a kept view, and readers have no pause in which to make the next one.
         let renews_view = job_goes_on && policy.treatment() == Treatment::Keep;
-        let offers = (renews_view || CopyPolicy::is_slow(work))
-            && !current.hidden
-            && views.is_offer_due(policy.is_copy_cheap());
+        let offers =
+            (renews_view || CopyPolicy::is_slow(work)) && !current.hidden && views.is_offer_due(policy.is_copy_cheap());
         if offers {
             self.outdated = views.serve(current.view());
         }
@@ -582,16 +552,11 @@ impl<S: StateMachine> Applier<S> {
     }
 
     #[inline]
-    fn apply_next(
-        &mut self,
-        current: &mut CurrentState<S>,
-        entry: EntryRef<'_>,
-    ) -> Result<(), ApplyError> {
+    fn apply_next(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), ApplyError> {
         let id = entry.id;
         let time_us = entry.time_us;
         if !self.skips.contains(&id.index) {
-            let copies = entry.kind == EntryKind::Command
-                && self.policy.as_ref().is_some_and(CopyPolicy::expects_copy);
+            let copies = entry.kind == EntryKind::Command && self.policy.as_ref().is_some_and(CopyPolicy::expects_copy);
             let begun = copies.then(Instant::now);
             let applied = catch_unwind(AssertUnwindSafe(|| self.apply(current, entry)));
             let applied = applied.unwrap_or_else(|panic| {
@@ -611,15 +576,9 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    fn apply(
-        &mut self,
-        current: &mut CurrentState<S>,
-        entry: EntryRef<'_>,
-    ) -> Result<(), EntryError> {
+    fn apply(&mut self, current: &mut CurrentState<S>, entry: EntryRef<'_>) -> Result<(), EntryError> {
         let id = entry.id;
-        let outcome = current
-            .state
-            .apply(entry, current.time_us, &mut self.changes)?;
+        let outcome = current.state.apply(entry, current.time_us, &mut self.changes)?;
         if self.first_pending.is_some_and(|first| first <= id.index) {
             self.outcomes.push_back((id, untyped(outcome)));
         }
@@ -649,14 +608,7 @@ impl<S: StateMachine> Applier<S> {
         self.quarantined = true;
         let initial = self.initial.take();
         let is_cancelled = || self.shared.is_halted();
-        if let Err(why) = rebuild(
-            &self.view,
-            current,
-            history,
-            initial,
-            &self.skips,
-            is_cancelled,
-        ) {
+        if let Err(why) = rebuild(&self.view, current, history, initial, &self.skips, is_cancelled) {
             let node = self.shared.me.node;
             tracing::error!(node, %why, "the acknowledged state cannot be rebuilt, so reads fail");
         }
@@ -722,10 +674,7 @@ fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext, restored: &S)
 }
 
 /// The answer to [`ApplyJob::Fingerprint`].
-fn resting<S: StateMachine>(
-    current: &CurrentState<S>,
-    cancelled: Arc<AtomicBool>,
-) -> SnapshotEvent {
+fn resting<S: StateMachine>(current: &CurrentState<S>, cancelled: Arc<AtomicBool>) -> SnapshotEvent {
     let frozen = (!current.hidden).then(|| current.state.machine.freeze());
     match frozen.and_then(|frozen| frozen.as_serde_state()) {
         Some(state) => SnapshotEvent::Resting(RestingState {

@@ -60,11 +60,7 @@ impl Slice {
     /// `overhead` is what the previous slice took besides its entries, as for a commit. A slice is long enough that the
     /// entries get most of the time.
     pub(crate) fn begin(overhead: Duration) -> Self {
-        Self {
-            begun: Instant::now(),
-            limit: (overhead * 8).clamp(SLICE, LONGEST_SLICE),
-            entries: 0,
-        }
+        Self { begun: Instant::now(), limit: (overhead * 8).clamp(SLICE, LONGEST_SLICE), entries: 0 }
     }
 
     /// Leaves out a time in which the applier waited for readers.
@@ -73,10 +69,7 @@ impl Slice {
     }
 
     pub(crate) fn work(&self) -> Work {
-        Work {
-            entries: self.entries,
-            took: self.begun.elapsed(),
-        }
+        Work { entries: self.entries, took: self.begun.elapsed() }
     }
 
     /// Whether the slice is over after `work`.

@@ -154,11 +154,7 @@ impl ReaderWaitBudget {
         self.is_checked |= was_in_vain == Some(true) && !self.carried.is_zero();
         let is_guess = source != CostSource::Clone && !self.is_checked;
         let carries = is_guess && spent >= SCHEDULING_DELAY && was_in_vain == Some(false);
-        self.carried = if carries {
-            self.carried + spent
-        } else {
-            Duration::ZERO
-        };
+        self.carried = if carries { self.carried + spent } else { Duration::ZERO };
         self.halvings = match was_in_vain {
             Some(true) => (self.halvings + 2).min(Self::MOST_HALVINGS),
             Some(false) => self.halvings.saturating_sub(1),
@@ -203,9 +199,7 @@ impl CopyPolicy {
             command_after_view: None,
             drops_view: false,
             was_fast_queue: false,
-            kept_views: KeptViewBudget {
-                refilled_at: Instant::now(),
-            },
+            kept_views: KeptViewBudget { refilled_at: Instant::now() },
             next_view_at: None,
             budget: ReaderWaitBudget::default(),
         }
@@ -305,8 +299,7 @@ impl CopyPolicy {
 
     /// Whether the readers that wait get a view before the next command.
     pub(crate) fn is_view_due(&self) -> bool {
-        self.treatment() == Treatment::Keep
-            || self.next_view_at.is_none_or(|due| Instant::now() >= due)
+        self.treatment() == Treatment::Keep || self.next_view_at.is_none_or(|due| Instant::now() >= due)
     }
 
     /// Notes that the state was frozen, so that the next command may copy it whatever readers do.

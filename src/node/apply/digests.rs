@@ -22,11 +22,7 @@ pub(crate) struct StateHashes {
 impl StateHashes {
     /// The body of a reply to a peer, whose head has the index.
     pub(crate) fn encode(self) -> Vec<u8> {
-        [
-            &self.digest.to_le_bytes()[..],
-            &self.fingerprint.to_le_bytes(),
-        ]
-        .concat()
+        [&self.digest.to_le_bytes()[..], &self.fingerprint.to_le_bytes()].concat()
     }
 
     pub(crate) fn decode(index: LogIndex, body: &[u8]) -> Option<Self> {
@@ -49,11 +45,7 @@ pub(crate) struct StateDigests {
 
 impl Default for StateDigests {
     fn default() -> Self {
-        Self {
-            every: limits::DIGEST_EVERY,
-            noted: Mutex::default(),
-            took: AtomicU64::new(0),
-        }
+        Self { every: limits::DIGEST_EVERY, noted: Mutex::default(), took: AtomicU64::new(0) }
     }
 }
 
@@ -77,8 +69,7 @@ impl StateDigests {
     }
 
     pub(crate) fn set_took(&self, took: Duration) {
-        self.took
-            .store(took.as_micros() as Micros, Ordering::Relaxed);
+        self.took.store(took.as_micros() as Micros, Ordering::Relaxed);
     }
 
     /// Takes the digests since the last call.

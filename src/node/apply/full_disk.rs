@@ -7,12 +7,7 @@ use crate::state_machine::StoreError;
 
 /// The wordings of the C libraries, of `io::ErrorKind` and of SQLite. Neither redb nor SQLite gives an `io::Error` as
 /// the source of its own, and a panic has only a text.
-const WORDINGS: [&str; 4] = [
-    "no space left on device",
-    "disk quota exceeded",
-    "no storage space",
-    "disk is full",
-];
+const WORDINGS: [&str; 4] = ["no space left on device", "disk quota exceeded", "no storage space", "disk is full"];
 
 pub(crate) fn names_full_disk(text: &str) -> bool {
     let text = text.to_lowercase();
@@ -24,19 +19,12 @@ pub(super) fn describe(error: &StoreError) -> String {
     let text = error.to_string();
     let outermost: &(dyn Error + 'static) = &**error;
     let mut causes = std::iter::successors(Some(outermost), |&cause| cause.source());
-    if !names_full_disk(&text) && causes.any(is_full_disk) {
-        format!("{text} (the disk is full)")
-    } else {
-        text
-    }
+    if !names_full_disk(&text) && causes.any(is_full_disk) { format!("{text} (the disk is full)") } else { text }
 }
 
 fn is_full_disk(error: &(dyn Error + 'static)) -> bool {
     let kind = error.downcast_ref().map(io::Error::kind);
-    matches!(
-        kind,
-        Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
-    ) || names_full_disk(&error.to_string())
+    matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) || names_full_disk(&error.to_string())
 }
 
 #[cfg(test)]

@@ -62,8 +62,7 @@ impl HiddenCopies {
     pub(super) fn begin_job(&mut self, entries: u64, bytes: u64) {
         let further_bytes = bytes.saturating_sub(entries.saturating_mul(SMALL_ENTRY));
         let factor = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        self.explained =
-            LEAST_FREEING + PER_ENTRY * factor(entries) + PER_BYTE * factor(further_bytes);
+        self.explained = LEAST_FREEING + PER_ENTRY * factor(entries) + PER_BYTE * factor(further_bytes);
         self.shared_at = None;
     }
 
@@ -114,10 +113,7 @@ impl HiddenCopies {
         self.fast = 0;
         self.freeing = freeing;
         if self.slow >= REPEATS && self.left == 0 {
-            self.verdict_length = self
-                .verdict_length
-                .saturating_mul(VERDICT_GROWTH)
-                .max(FIRST_VERDICT_LENGTH);
+            self.verdict_length = self.verdict_length.saturating_mul(VERDICT_GROWTH).max(FIRST_VERDICT_LENGTH);
             self.left = self.verdict_length;
         }
     }
@@ -130,10 +126,7 @@ impl HiddenCopies {
     }
 
     fn forget(&mut self) {
-        *self = Self {
-            explained: self.explained,
-            ..Self::default()
-        };
+        *self = Self { explained: self.explained, ..Self::default() };
     }
 }
 
@@ -157,17 +150,8 @@ mod tests {
         freeing: u64,
     }
 
-    const COPY: Job = Job {
-        entries: 1,
-        bytes: 200,
-        work: 15_000,
-        freeing: 10_000,
-    };
-    const QUICK: Job = Job {
-        work: 20,
-        freeing: 10,
-        ..COPY
-    };
+    const COPY: Job = Job { entries: 1, bytes: 200, work: 15_000, freeing: 10_000 };
+    const QUICK: Job = Job { work: 20, freeing: 10, ..COPY };
 
     /// Runs jobs with a read after each, and returns those for which the view was kept.
     fn run(hidden: &mut HiddenCopies, jobs: impl IntoIterator<Item = Job>) -> Vec<Job> {
@@ -213,19 +197,10 @@ mod tests {
     #[test]
     fn imports_queues_removals_and_large_values_make_no_verdict() {
         for job in [
-            Job {
-                bytes: 5000,
-                ..COPY
-            },
-            Job {
-                entries: 100,
-                ..COPY
-            },
+            Job { bytes: 5000, ..COPY },
+            Job { entries: 100, ..COPY },
             Job { work: 20, ..COPY },
-            Job {
-                freeing: 1500,
-                ..COPY
-            },
+            Job { freeing: 1500, ..COPY },
         ] {
             assert_eq!(run(&mut HiddenCopies::default(), [job; 20]), [job; 20]);
         }
@@ -233,10 +208,7 @@ mod tests {
 
     #[test]
     fn large_values_that_are_only_sometimes_slow_to_free_make_no_verdict() {
-        let reused = Job {
-            freeing: 10,
-            ..COPY
-        };
+        let reused = Job { freeing: 10, ..COPY };
         let jobs = [COPY, reused].repeat(10);
         assert_eq!(run(&mut HiddenCopies::default(), jobs.clone()), jobs);
     }
@@ -247,10 +219,6 @@ mod tests {
         run(&mut hidden, [COPY; 3]);
         assert_eq!(hidden.cost(), Some(Duration::from_millis(10)));
         assert_eq!(run(&mut hidden, [QUICK; 100]).len(), 100 - 32);
-        assert_eq!(
-            run(&mut hidden, [COPY; 4]).len(),
-            3,
-            "it takes new evidence"
-        );
+        assert_eq!(run(&mut hidden, [COPY; 4]).len(), 3, "it takes new evidence");
     }
 }

@@ -5,13 +5,7 @@ use std::path::Path;
 /// For each version of cgroups: the controller, its mount, the files of limit and usage, and the prefix of statistics.
 const CGROUPS: [[&str; 5]; 2] = [
     ["", "/sys/fs/cgroup", "memory.max", "memory.current", ""],
-    [
-        "memory",
-        "/sys/fs/cgroup/memory",
-        "memory.limit_in_bytes",
-        "memory.usage_in_bytes",
-        "total_",
-    ],
+    ["memory", "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"],
 ];
 
 /// The memory of this process, in bytes.
@@ -31,13 +25,9 @@ impl Memory {
 
     fn from_files(read: impl Fn(&Path) -> String) -> Option<Self> {
         let [machine, status, limits, groups] =
-            ["meminfo", "self/status", "self/limits", "self/cgroup"]
-                .map(|name| read(&Path::new("/proc").join(name)));
+            ["meminfo", "self/status", "self/limits", "self/cgroup"].map(|name| read(&Path::new("/proc").join(name)));
         let mut free = number(&machine, "MemAvailable:")? << 10;
-        for (limit, used) in [
-            ("Max address space", "VmSize:"),
-            ("Max data size", "VmData:"),
-        ] {
+        for (limit, used) in [("Max address space", "VmSize:"), ("Max data size", "VmData:")] {
             if let (Some(limit), Some(used)) = (number(&limits, limit), number(&status, used)) {
                 free = free.min(limit.saturating_sub(used << 10));
             }
@@ -50,8 +40,7 @@ impl Memory {
                 let (limit, usage) = (number(&file(limit), "")?, number(&file(usage), "")?);
                 // The kernel gives cached pages back, and the log has many.
                 let stat = file("memory.stat");
-                let cached = ["active_file", "inactive_file"]
-                    .map(|it| number(&stat, &format!("{prefix}{it}")));
+                let cached = ["active_file", "inactive_file"].map(|it| number(&stat, &format!("{prefix}{it}")));
                 Some(limit.saturating_sub(usage.saturating_sub(cached.iter().flatten().sum())))
             };
             let all = Path::new(own.unwrap_or_default().1).ancestors();
@@ -84,18 +73,12 @@ fn the_tightest_limit_counts_and_cached_pages_are_free() {
         Memory::from_files(read).expect("known").free
     };
     assert_eq!(free(&[]), 9 << 10);
-    assert_eq!(
-        free(&[("/proc/self/limits", "Max address space  2050  unlimited")]),
-        2
-    );
+    assert_eq!(free(&[("/proc/self/limits", "Max address space  2050  unlimited")]), 2);
     let second = [
         ("/sys/fs/cgroup/pod/app/memory.max", "max"),
         ("/sys/fs/cgroup/pod/memory.max", "1000"),
         ("/sys/fs/cgroup/pod/memory.current", "900"),
-        (
-            "/sys/fs/cgroup/pod/memory.stat",
-            "inactive_file 20\nactive_file 3",
-        ),
+        ("/sys/fs/cgroup/pod/memory.stat", "inactive_file 20\nactive_file 3"),
     ];
     assert_eq!(free(&second), 123);
     let first = [

@@ -34,10 +34,7 @@ impl<V> View<V> {
     /// Takes a view that the state machine has just made.
     pub(crate) fn new(applied: Arc<Applied<V>>) -> Self {
         let is_detached = Arc::strong_count(&applied.view) == 1;
-        Self {
-            applied,
-            is_detached,
-        }
+        Self { applied, is_detached }
     }
 
     fn index(&self) -> LogIndex {
@@ -99,11 +96,7 @@ struct Failure<V> {
 
 impl<V> Failure<V> {
     fn new(why: &ApplyError) -> Self {
-        Self {
-            why: ViewError::Lost(why.to_string()),
-            is_rebuilding: true,
-            last_resort: None,
-        }
+        Self { why: ViewError::Lost(why.to_string()), is_rebuilding: true, last_resort: None }
     }
 }
 
@@ -132,10 +125,7 @@ impl<V> MemoryViews<V> {
             has_applier: false,
             failure: None,
         };
-        Self {
-            readers: Mutex::new(readers),
-            wanted: AtomicBool::new(false),
-        }
+        Self { readers: Mutex::new(readers), wanted: AtomicBool::new(false) }
     }
 
     fn readers(&self) -> MutexGuard<'_, Readers<V>> {
@@ -234,11 +224,7 @@ impl<V> MemoryViews<V> {
 
     /// Gives the view its `treatment` before the next command. To await readers, it calls `wait` until they are done or
     /// that returns `false`.
-    pub(crate) fn withdraw(
-        &self,
-        treatment: Treatment,
-        mut wait: impl FnMut() -> bool,
-    ) -> Withdrawal {
+    pub(crate) fn withdraw(&self, treatment: Treatment, mut wait: impl FnMut() -> bool) -> Withdrawal {
         let mut readers = self.readers();
         if readers.newest.as_ref().is_none_or(|view| view.is_detached) {
             return Withdrawal::NotNeeded;
@@ -307,12 +293,7 @@ impl<V> MemoryViews<V> {
 
     /// Answers the readers of entry `index` with the `rebuilt` view, or with an error if that is older. A view that is
     /// older than the last one is never served. `last_resort` is used if no other view is left.
-    pub(crate) fn end_rebuild(
-        &self,
-        index: LogIndex,
-        rebuilt: Option<View<V>>,
-        last_resort: Option<View<V>>,
-    ) {
+    pub(crate) fn end_rebuild(&self, index: LogIndex, rebuilt: Option<View<V>>, last_resort: Option<View<V>>) {
         let mut readers = self.readers();
         let served = readers.summary.id.index;
         if let Some(view) = rebuilt.filter(|view| view.index() >= served) {
@@ -334,10 +315,7 @@ impl<V> MemoryViews<V> {
     /// The newest view that is left after a failure.
     pub(crate) fn older(&self) -> Option<Arc<Applied<V>>> {
         let readers = self.readers();
-        let newest = readers
-            .newest
-            .as_ref()
-            .map(|view| Arc::clone(&view.applied));
+        let newest = readers.newest.as_ref().map(|view| Arc::clone(&view.applied));
         newest.or_else(|| readers.failure.as_ref()?.last_resort.clone())
     }
 }

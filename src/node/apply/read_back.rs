@@ -38,10 +38,7 @@ pub(super) struct ReadBack {
 
 impl ReadBack {
     pub(super) fn new(memory: fn() -> Option<Memory>) -> Self {
-        Self {
-            memory,
-            unreadable: None,
-        }
+        Self { memory, unreadable: None }
     }
 
     /// Reads what `state` has written to `file`, which has about `len` bytes. `seek_to_state` goes to their start.
@@ -68,13 +65,8 @@ impl ReadBack {
         };
         let read = loop {
             seek_to_state(file)?;
-            let mut input = Input {
-                file,
-                pace,
-                error: None,
-            };
-            let mut watched =
-                BufReader::with_capacity(BUFFER, WithinMemory::new(&mut input, self.memory));
+            let mut input = Input { file, pace, error: None };
+            let mut watched = BufReader::with_capacity(BUFFER, WithinMemory::new(&mut input, self.memory));
             let read = guarded("deserialize", || decoder(&mut watched));
             if watched.get_ref().had_enough().is_err() {
                 return self.skip();
@@ -88,15 +80,10 @@ impl ReadBack {
             }
         };
         let after = fingerprint(&*read.map_err(io::Error::other)?, pace, || false);
-        let changed = before
-            .zip(after)
-            .filter(|(before, after)| before.hash != after.hash);
+        let changed = before.zip(after).filter(|(before, after)| before.hash != after.hash);
         Ok(changed.map(|(before, after)| {
             let [before, after] = [before, after].map(|found| BTreeSet::from_iter(found.fields));
-            let mut names: Vec<_> = (&before ^ &after)
-                .iter()
-                .map(|field| field.0.to_owned())
-                .collect();
+            let mut names: Vec<_> = (&before ^ &after).iter().map(|field| field.0.to_owned()).collect();
             names.dedup();
             Finding::ReadsBackChanged(names)
         }))

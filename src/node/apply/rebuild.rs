@@ -83,9 +83,7 @@ pub(super) fn rebuild<S: StateMachine>(
         note_view(current);
         let mut runs = history.runs;
         while current.at.index < last {
-            let run = runs
-                .next()
-                .ok_or(RebuildError::LogEnds(current.at.index))??;
+            let run = runs.next().ok_or(RebuildError::LogEnds(current.at.index))??;
             for entry in entries_in(&run).take((last - current.at.index) as usize) {
                 if is_cancelled() {
                     return Err(RebuildError::Cancelled);

@@ -89,16 +89,11 @@ pub(crate) enum StoreFailure {
 }
 
 /// The remedy for a store that has failed on a full disk.
-pub(crate) const MAKE_ROOM: &str =
-    "; nothing is lost: make room on the disk of the store, and restart this node";
+pub(crate) const MAKE_ROOM: &str = "; nothing is lost: make room on the disk of the store, and restart this node";
 
 fn advice_for(why: &str) -> &'static str {
     // The failure of an import may quote another failure.
-    if names_full_disk(why) && !why.ends_with(MAKE_ROOM) {
-        MAKE_ROOM
-    } else {
-        ""
-    }
+    if names_full_disk(why) && !why.ends_with(MAKE_ROOM) { MAKE_ROOM } else { "" }
 }
 
 /// Why a reader gets no view of the state.

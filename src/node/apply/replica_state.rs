@@ -24,10 +24,8 @@ use crate::wal::Files;
 const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
 
 /// Puts a snapshot into the state, as [`ReplicaState::restore`] does.
-pub(crate) type Put = Box<
-    dyn FnOnce(&mut ReplicaState<dyn DynMachine>) -> Result<Result<(), LoadError>, LoadError>
-        + Send,
->;
+pub(crate) type Put =
+    Box<dyn FnOnce(&mut ReplicaState<dyn DynMachine>) -> Result<Result<(), LoadError>, LoadError> + Send>;
 
 /// Holds the state machine and the client sessions, which are applied, hashed and saved together.
 pub(crate) struct ReplicaState<S: ?Sized> {
@@ -57,13 +55,7 @@ impl<S: StateMachine> ReplicaState<S> {
 
     /// Creates the state with other session limits, which all nodes have to share.
     pub(crate) fn with_limits(machine: S, limits: SessionLimits) -> Self {
-        Self {
-            machine,
-            sessions: Sessions::new(limits),
-            version: 1,
-            progress: Progress::default(),
-            restored_bytes: 0,
-        }
+        Self { machine, sessions: Sessions::new(limits), version: 1, progress: Progress::default(), restored_bytes: 0 }
     }
 
     /// The state with the methods that need none of its types.
@@ -84,8 +76,7 @@ impl<S: StateMachine> ReplicaState<S> {
     ) -> Result<Outcome<S::Response>, EntryError> {
         if entry.kind == EntryKind::Noop {
             changes.begin(entry.id.index, entry.time_us);
-            self.machine
-                .begin_term_and_tell(&context_of(&entry), changes);
+            self.machine.begin_term_and_tell(&context_of(&entry), changes);
             changes.end();
         }
         upgrade::<S>(&mut self.version, &entry, changes, |version, changes| {
@@ -107,10 +98,7 @@ impl ReplicaState<dyn DynMachine> {
     /// # Errors
     /// If the state machine has taken only a part of it. `Ok(Err(_))`: the snapshot was refused and the state has not
     /// changed.
-    pub(crate) fn restore<F: Files>(
-        &mut self,
-        file: &mut SnapshotFile<F>,
-    ) -> Result<Result<(), LoadError>, LoadError> {
+    pub(crate) fn restore<F: Files>(&mut self, file: &mut SnapshotFile<F>) -> Result<Result<(), LoadError>, LoadError> {
         let digest = file.head.digest;
         let len = file.head.session_bytes;
         let versions = versions_in(&file.head.configuration.1);
@@ -121,9 +109,7 @@ impl ReplicaState<dyn DynMachine> {
         let mut table = Vec::new();
         let read = file.take(len).read_to_end(&mut table);
         let table = match read {
-            Ok(got) if got as u64 == len => {
-                Sessions::decode(self.sessions.limits, &table).map_err(LoadError::Sessions)
-            }
+            Ok(got) if got as u64 == len => Sessions::decode(self.sessions.limits, &table).map_err(LoadError::Sessions),
             Ok(_) => Err(LoadError::SessionsCutShort),
             Err(error) => Err(LoadError::File(error.into())),
         };
@@ -148,9 +134,7 @@ impl ReplicaState<dyn DynMachine> {
             return Err(LoadError::LeftOver);
         }
         // On disk, digests are optional.
-        if digests_conflict(self.digest(), digest, info.digest_tag)
-            && !(info.on_disk && self.machine.digest() == 0)
-        {
+        if digests_conflict(self.digest(), digest, info.digest_tag) && !(info.on_disk && self.machine.digest() == 0) {
             if info.digest_tag == 0 || self.version == info.newest_version {
                 return Err(LoadError::Digest);
             }
@@ -185,11 +169,7 @@ pub(super) fn upgrade<S: StateMachine>(
 /// Combines the digest of a state machine with that of its sessions.
 #[inline]
 pub(crate) fn replica_digest(info: &MachineInfo, machine: u128, sessions: &Sessions) -> u128 {
-    if info.compares_sessions {
-        machine.wrapping_add(sessions.digest())
-    } else {
-        machine
-    }
+    if info.compares_sessions { machine.wrapping_add(sessions.digest()) } else { machine }
 }
 
 /// The entry, if it is intact and the next after `applied`.
@@ -198,25 +178,15 @@ pub(super) fn following(
     applied: LogIndex,
     entry: Result<EntryRef<'_>, FrameError>,
 ) -> Result<EntryRef<'_>, ApplyError> {
-    let entry = entry.map_err(|why| ApplyError::Frame {
-        after: applied,
-        why,
-    })?;
+    let entry = entry.map_err(|why| ApplyError::Frame { after: applied, why })?;
     if entry.id.index != applied + 1 {
-        return Err(ApplyError::OutOfOrder {
-            index: entry.id.index,
-            after: applied,
-        });
+        return Err(ApplyError::OutOfOrder { index: entry.id.index, after: applied });
     }
     Ok(entry)
 }
 
 pub(super) fn context_of(entry: &EntryRef<'_>) -> ApplyContext {
-    ApplyContext {
-        index: entry.id.index,
-        term: entry.id.term,
-        time_us: entry.time_us,
-    }
+    ApplyContext { index: entry.id.index, term: entry.id.term, time_us: entry.time_us }
 }
 
 /// Applies an entry to the sessions, and passes its command to `apply` if it is to take effect. Otherwise as
@@ -241,11 +211,7 @@ pub(super) fn apply_entry<S: StateMachine>(
     }
 }
 
-fn system<R>(
-    sessions: &mut Sessions,
-    context: &ApplyContext,
-    payload: &[u8],
-) -> Result<Outcome<R>, EntryError> {
+fn system<R>(sessions: &mut Sessions, context: &ApplyContext, payload: &[u8]) -> Result<Outcome<R>, EntryError> {
     let expired = ProposeError::Session(SessionRefusal::Expired);
     let (done, refusal) = match SystemEntry::decode(payload)? {
         SystemEntry::OpenSession => {
@@ -277,9 +243,7 @@ fn command<S: StateMachine>(
     match verdict? {
         Verdict::Apply => Ok(Ok(response)),
         Verdict::Repeat(answer) => {
-            let response = answer.and_then(|answer| {
-                guarded("decode_response", || S::decode_response(&answer)).ok()?
-            });
+            let response = answer.and_then(|answer| guarded("decode_response", || S::decode_response(&answer)).ok()?);
             let not_kept = ProposeError::Session(SessionRefusal::AnswerNotKept);
             Ok(response.map(Some).ok_or(not_kept))
         }

@@ -18,8 +18,8 @@ use super::store::StoreCut;
 use crate::core::{SnapshotChunk, SnapshotOffer, SnapshotStatus};
 use crate::node::findings::Finding;
 use crate::snapshot::{
-    Export, ImportNeedsRoom, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder,
-    SnapshotHead, SnapshotSum, StoredSnapshot, Taken, check_reserve,
+    Export, ImportNeedsRoom, NoRoom, Offered, Pace, Receiver, SnapshotFile, SnapshotFolder, SnapshotHead, SnapshotSum,
+    StoredSnapshot, Taken, check_reserve,
 };
 use crate::state_machine::{Exported, SerdeState};
 use crate::types::{LogId, LogIndex, Micros, NodeId, ReplicaId};
@@ -64,26 +64,16 @@ pub(crate) enum SnapshotJob {
     /// Compute the checksum of a snapshot as it is on disk.
     Check(LogId),
     /// Handle the offer of a peer.
-    Offer {
-        from: ReplicaId,
-        offer: SnapshotOffer,
-    },
+    Offer { from: ReplicaId, offer: SnapshotOffer },
     /// Store a chunk from a peer.
-    Chunk {
-        from: ReplicaId,
-        chunk: SnapshotChunk,
-        bytes: Vec<Bytes>,
-    },
+    Chunk { from: ReplicaId, chunk: SnapshotChunk, bytes: Vec<Bytes> },
 }
 
 impl SnapshotJob {
     /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals are
     /// done there in order, since a refused snapshot may be received again under the same name.
     pub(crate) fn is_transfer(&self) -> bool {
-        !matches!(
-            self,
-            Self::Write(_) | Self::Fingerprint(_) | Self::Export(..) | Self::Discard(_)
-        )
+        !matches!(self, Self::Write(_) | Self::Fingerprint(_) | Self::Export(..) | Self::Discard(_))
     }
 }
 
@@ -112,37 +102,17 @@ pub(crate) enum SnapshotEvent {
     /// A snapshot was removed, or could not be.
     Removed(LogId),
     /// A chunk was read.
-    Read {
-        to: NodeId,
-        id: u128,
-        offset: u64,
-        bytes: io::Result<Bytes>,
-    },
+    Read { to: NodeId, id: u128, offset: u64, bytes: io::Result<Bytes> },
     /// The checksum of a snapshot as it is on disk.
-    Checked {
-        last: LogId,
-        sum: Option<SnapshotSum>,
-    },
+    Checked { last: LogId, sum: Option<SnapshotSum> },
     /// The answer to an offer or a chunk.
-    Took {
-        from: ReplicaId,
-        id: u128,
-        next_offset: u64,
-        status: SnapshotStatus,
-    },
+    Took { from: ReplicaId, id: u128, next_offset: u64, status: SnapshotStatus },
     /// The export of a peer was dropped for lack of room.
     NoRoom(NoRoom),
     /// A complete snapshot was received and is durable.
-    Received {
-        from: ReplicaId,
-        stored: StoredSnapshot,
-        head: Box<SnapshotHead>,
-    },
+    Received { from: ReplicaId, stored: StoredSnapshot, head: Box<SnapshotHead> },
     /// The applier has restored the state, or refused the snapshot.
-    Restored {
-        last: LogId,
-        result: Result<(), LoadError>,
-    },
+    Restored { last: LogId, result: Result<(), LoadError> },
 }
 
 enum Step {
@@ -238,11 +208,7 @@ impl<F: Files> Snapshotter<F> {
                 let done = self.folder.sync_names();
                 let Inbound { from, stored, head } = *inbound;
                 Some(match done {
-                    Ok(()) => SnapshotEvent::Received {
-                        from,
-                        stored,
-                        head: Box::new(head),
-                    },
+                    Ok(()) => SnapshotEvent::Received { from, stored, head: Box::new(head) },
                     Err(error) => trouble(from, stored.sum.id(), &error),
                 })
             }
@@ -268,13 +234,7 @@ impl<F: Files> Snapshotter<F> {
                 }
                 Some(SnapshotEvent::Removed(last))
             }
-            SnapshotJob::Read {
-                to,
-                stored,
-                export,
-                offset,
-                len,
-            } => {
+            SnapshotJob::Read { to, stored, export, offset, len } => {
                 let bytes = match export.map(|export| export.read(offset, len)) {
                     Some(Ok(bytes)) => Ok(bytes),
                     Some(Err(error)) => {
@@ -282,27 +242,15 @@ impl<F: Files> Snapshotter<F> {
                     }
                     None => self.folder.read(stored.last, offset, len),
                 };
-                Some(SnapshotEvent::Read {
-                    to,
-                    id: stored.sum.id(),
-                    offset,
-                    bytes: bytes.map(Bytes::from),
-                })
+                Some(SnapshotEvent::Read { to, id: stored.sum.id(), offset, bytes: bytes.map(Bytes::from) })
             }
             SnapshotJob::Check(last) => {
                 let sum = self.folder.paced_sum(last, &mut self.pace).ok();
                 Some(SnapshotEvent::Checked { last, sum })
             }
             SnapshotJob::Offer { from, offer } => {
-                let sum = SnapshotSum {
-                    len: offer.len,
-                    hash: offer.hash,
-                };
-                let taken = self.receiver.offer(Offered {
-                    last: offer.last,
-                    sum,
-                    chunk: offer.chunk,
-                });
+                let sum = SnapshotSum { len: offer.len, hash: offer.hash };
+                let taken = self.receiver.offer(Offered { last: offer.last, sum, chunk: offer.chunk });
                 self.took(from, offer.id, taken.map(Some))
             }
             SnapshotJob::Chunk { from, chunk, bytes } => {
@@ -313,16 +261,9 @@ impl<F: Files> Snapshotter<F> {
                     return None;
                 }
                 let taken = if let Some(import_needs_room) = &self.import_needs_room {
-                    self.receiver.chunk_of_export(
-                        chunk.id,
-                        chunk.offset,
-                        chunk.crc,
-                        &bytes,
-                        import_needs_room,
-                    )
+                    self.receiver.chunk_of_export(chunk.id, chunk.offset, chunk.crc, &bytes, import_needs_room)
                 } else {
-                    self.receiver
-                        .chunk(chunk.id, chunk.offset, chunk.crc, &bytes)
+                    self.receiver.chunk(chunk.id, chunk.offset, chunk.crc, &bytes)
                 };
                 self.took(from, chunk.id, taken)
             }
@@ -375,30 +316,20 @@ impl<F: Files> Snapshotter<F> {
 
     fn write(&mut self, frozen: FrozenState, head: SnapshotHead) -> Option<SnapshotEvent> {
         let check = self.read_back.as_mut().zip(frozen.frozen.as_serde_state());
-        let state = Box::new(FrozenReplica {
-            sessions: frozen.sessions,
-            machine: frozen.frozen,
+        let state = Box::new(FrozenReplica { sessions: frozen.sessions, machine: frozen.frozen });
+        let written = self.folder.write(&head, state, &mut self.pace).and_then(|sum| {
+            let Some((read_back, state)) = check else {
+                return Ok((sum, None));
+            };
+            let finding = self.folder.check_written(|file| {
+                let seek = SnapshotFile::seek_to_state;
+                read_back.check(state, file, seek, sum.len, &mut self.pace)
+            })?;
+            Ok((sum, Some(SnapshotEvent::ReadBack(finding))))
         });
-        let written = self
-            .folder
-            .write(&head, state, &mut self.pace)
-            .and_then(|sum| {
-                let Some((read_back, state)) = check else {
-                    return Ok((sum, None));
-                };
-                let finding = self.folder.check_written(|file| {
-                    let seek = SnapshotFile::seek_to_state;
-                    read_back.check(state, file, seek, sum.len, &mut self.pace)
-                })?;
-                Ok((sum, Some(SnapshotEvent::ReadBack(finding))))
-            });
         match written {
             Ok((sum, event)) => {
-                let stored = StoredSnapshot {
-                    last: head.last,
-                    time_us: head.time_us,
-                    sum,
-                };
+                let stored = StoredSnapshot { last: head.last, time_us: head.time_us, sum };
                 self.steps.push_front(Step::SyncWritten(stored));
                 event
             }
@@ -421,19 +352,11 @@ impl<F: Files> Snapshotter<F> {
         }
     }
 
-    fn took(
-        &mut self,
-        from: ReplicaId,
-        id: u128,
-        taken: io::Result<Option<Taken>>,
-    ) -> Option<SnapshotEvent> {
+    fn took(&mut self, from: ReplicaId, id: u128, taken: io::Result<Option<Taken>>) -> Option<SnapshotEvent> {
         match taken {
-            Ok(Some(Taken::Next(next_offset))) => Some(SnapshotEvent::Took {
-                from,
-                id,
-                next_offset,
-                status: SnapshotStatus::Receiving,
-            }),
+            Ok(Some(Taken::Next(next_offset))) => {
+                Some(SnapshotEvent::Took { from, id, next_offset, status: SnapshotStatus::Receiving })
+            }
             Ok(Some(Taken::Whole)) => {
                 self.steps.push_front(Step::CheckReceived(from, id));
                 None
@@ -485,12 +408,7 @@ fn trouble(from: ReplicaId, id: u128, error: &io::Error) -> SnapshotEvent {
 }
 
 fn not_taken(from: ReplicaId, id: u128, status: SnapshotStatus) -> SnapshotEvent {
-    SnapshotEvent::Took {
-        from,
-        id,
-        next_offset: 0,
-        status,
-    }
+    SnapshotEvent::Took { from, id, next_offset: 0, status }
 }
 
 #[cfg(test)]
@@ -505,21 +423,9 @@ mod tests {
         let mut snapshotter = Snapshotter::new(folder, Box::new(|_| Ok(())));
         let from = ReplicaId::default();
         let bytes = Bytes::from_static(&[7; 512]);
-        let offer = SnapshotOffer {
-            term: 1,
-            id: 0,
-            last: LogId::new(1, 2),
-            len: 1024,
-            hash: [0; 32],
-            chunk: 512,
-            format: 1,
-        };
-        let chunk = SnapshotChunk {
-            term: 1,
-            id: 0,
-            offset: 0,
-            crc: crc32fast::hash(&bytes),
-        };
+        let offer =
+            SnapshotOffer { term: 1, id: 0, last: LogId::new(1, 2), len: 1024, hash: [0; 32], chunk: 512, format: 1 };
+        let chunk = SnapshotChunk { term: 1, id: 0, offset: 0, crc: crc32fast::hash(&bytes) };
         let mut answers = |job| {
             snapshotter.push(job);
             matches!(snapshotter.step(), Some(SnapshotEvent::Took { .. }))

@@ -31,11 +31,7 @@ pub(crate) struct CurrentState<S: StateMachine> {
 
 impl<S: StateMachine> CurrentState<S> {
     fn summary(&self) -> Summary {
-        Summary {
-            id: self.at,
-            time_us: self.time_us,
-            digest: self.state.digest(),
-        }
+        Summary { id: self.at, time_us: self.time_us, digest: self.state.digest() }
     }
 
     /// Makes a view of a state in memory. Panics if the state machine does.
@@ -97,23 +93,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl<S: StateMachine> StateView<S> {
     /// `at` and `time_us`: the entry that the state reflects, and its log time.
     pub(crate) fn new(state: ReplicaState<S>, (at, time_us): (LogId, Micros)) -> Self {
-        let current = CurrentState {
-            state,
-            at,
-            time_us,
-            hidden: false,
-        };
+        let current = CurrentState { state, at, time_us, hidden: false };
         let readers = if S::ON_DISK {
             let summary = Mutex::new(current.summary());
             Readers::Store(StoreViews::new(S::SHARES_VIEWS), summary)
         } else {
             Readers::Memory(MemoryViews::new(current.view()))
         };
-        Self {
-            readers,
-            current: Mutex::new(current),
-            reached: AppliedIndex::new(at.index, time_us),
-        }
+        Self { readers, current: Mutex::new(current), reached: AppliedIndex::new(at.index, time_us) }
     }
 
     /// The readers of a state in memory.
@@ -217,11 +204,7 @@ impl<S: StateMachine> StateView<S> {
     }
 
     /// Gives readers the `rebuilt` view. If no whole state is left, [`older`](Self::older) returns the `last_resort`.
-    pub(super) fn end_rebuild(
-        &self,
-        rebuilt: Option<View<S::View>>,
-        last_resort: Option<View<S::View>>,
-    ) {
+    pub(super) fn end_rebuild(&self, rebuilt: Option<View<S::View>>, last_resort: Option<View<S::View>>) {
         if let Some(views) = self.memory_views() {
             views.end_rebuild(self.index(), rebuilt, last_resort);
         }
@@ -302,9 +285,7 @@ impl<S: StateMachine> StateView<S> {
 
     /// As [`applied_later`](Self::applied_later), for a caller that blocks a
     /// [shared thread](Self::applied_on_shared_thread) meanwhile.
-    pub(crate) fn applied_later_on_shared_thread(
-        &self,
-    ) -> oneshot::Receiver<Opened<Applied<S::View>>> {
+    pub(crate) fn applied_later_on_shared_thread(&self) -> oneshot::Receiver<Opened<Applied<S::View>>> {
         self.ask_for_view(IfClosed::Take)
     }
 

@@ -19,8 +19,7 @@ use crate::node::untyped::machine::DynMachine;
 use crate::node::versions::versions_in;
 use crate::snapshot::{SnapshotFile, SnapshotFolder, SnapshotHead};
 use crate::state_machine::{
-    Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, StoreControl, StoreError,
-    TemporaryError,
+    Apply, ApplyContext, Changes, Exported, Hooks, StateMachine, StoreControl, StoreError, TemporaryError,
 };
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, ReplicaId};
 use crate::wal::{Files, LogStorage, Medium};
@@ -60,19 +59,14 @@ impl ReplicaState<dyn DynMachine> {
         log: &LogStorage<M>,
         owner: (ClusterId, ReplicaId),
     ) -> Result<SnapshotHead, ReplicaRestoreError> {
-        let refused = |why: &str| ReplicaRestoreError::ForeignStore {
-            place: log.files().place(),
-            why: why.to_owned(),
-        };
+        let refused = |why: &str| ReplicaRestoreError::ForeignStore { place: log.files().place(), why: why.to_owned() };
         // After a kill, the last transactions may be in the page cache only.
         self.sync_store()?;
         let records = with_store(self.machine.store(), |store| store.records())?;
         let start = log.snapshot();
         self.progress.owner = owner;
         // A log that starts after a snapshot has the whole state, which replaces that of the store.
-        let unseeded = || ReplicaRestoreError::Unseeded {
-            place: log.files().place(),
-        };
+        let unseeded = || ReplicaRestoreError::Unseeded { place: log.files().place() };
         if records.is_empty() {
             if start.index == 0 && !with_store(self.machine.store(), |store| store.is_empty())? {
                 return Err(unseeded());
@@ -122,8 +116,7 @@ impl ReplicaState<dyn DynMachine> {
         }
         let records = with_store(self.machine.store(), |store| store.records())?;
         let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
-        Ok((found.ok().flatten())
-            .map(|(progress, _)| versions_in(&progress.configuration.1).machine))
+        Ok((found.ok().flatten()).map(|(progress, _)| versions_in(&progress.configuration.1).machine))
     }
 
     /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
@@ -172,10 +165,7 @@ impl ReplicaState<dyn DynMachine> {
     /// Drops the last view of a closed store. If it `stays_readable`, each later read opens the store again.
     #[cfg(feature = "server")]
     pub(crate) fn release_store(&mut self, stays_readable: bool) {
-        let (left, limits) = (
-            (self.progress.owner, self.progress.last),
-            self.sessions.limits,
-        );
+        let (left, limits) = ((self.progress.owner, self.progress.last), self.sessions.limits);
         let is_last = move |records: Vec<(u64, Vec<u8>)>| {
             if records.is_empty() {
                 return left.1.index == 0;
@@ -241,15 +231,8 @@ impl<S: StateMachine> ReplicaState<S> {
                     if skips.contains(&index) {
                         progress.skipped.push(index);
                     } else {
-                        let applied = apply_one::<S>(
-                            &mut sessions,
-                            &progress,
-                            *entry,
-                            &mut version,
-                            &hooks,
-                            changes,
-                            apply,
-                        );
+                        let applied =
+                            apply_one::<S>(&mut sessions, &progress, *entry, &mut version, &hooks, changes, apply);
                         let applied = applied.map_err(|(why, original)| {
                             may_be_temporary = original.is_some();
                             let error = original.unwrap_or_else(|| why.clone().into());
@@ -297,8 +280,7 @@ fn apply_one<S: StateMachine>(
     let mut failed = |error: StoreError| EntryError::Machine(describe(original.insert(error)));
     let applied = catch_unwind(AssertUnwindSafe(|| {
         upgrade::<S>(version, &entry, changes, |version, changes| {
-            let applied = (hooks.upgrade)(version)
-                .map(|command| apply(&context_of(&entry), command, changes));
+            let applied = (hooks.upgrade)(version).map(|command| apply(&context_of(&entry), command, changes));
             applied.transpose().map(drop).map_err(&mut failed)
         })?;
         let mut apply = |context: &ApplyContext, command| {
@@ -312,9 +294,7 @@ fn apply_one<S: StateMachine>(
         {
             apply(&context_of(&entry), command)?;
         }
-        apply_entry::<S>(sessions, entry, before.time_us, |context, payload| {
-            apply(context, S::decode(payload)?)
-        })
+        apply_entry::<S>(sessions, entry, before.time_us, |context, payload| apply(context, S::decode(payload)?))
     }));
     let applied = applied.unwrap_or_else(|panic| Err(EntryError::Machine(panic_text(&panic))));
     applied.map_err(|why| (why, original))

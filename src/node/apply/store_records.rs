@@ -48,11 +48,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// The changes from the records of `before` to those of this progress with `sessions`.
-    pub(crate) fn changes(
-        &self,
-        sessions: &Sessions,
-        before: (&Self, &Sessions),
-    ) -> Vec<RecordChange> {
+    pub(crate) fn changes(&self, sessions: &Sessions, before: (&Self, &Sessions)) -> Vec<RecordChange> {
         let ((cluster, replica), (index, payload)) = (self.owner, &self.configuration);
         let fixed = Fixed {
             version: VERSION,
@@ -119,11 +115,7 @@ mod tests {
     /// Enough sessions for a tree of several levels, whose unchanged nodes the search for changes skips.
     #[test]
     fn records_follow_the_sessions_and_a_missing_or_short_one_is_noticed() {
-        let progress = Progress {
-            configuration: (1, Vec::new()),
-            skipped: vec![7],
-            ..Progress::default()
-        };
+        let progress = Progress { configuration: (1, Vec::new()), skipped: vec![7], ..Progress::default() };
         let (mut records, mut sessions) = (BTreeMap::new(), Sessions::default());
         for index in 2..2000 {
             let before = sessions.clone();

@@ -62,12 +62,7 @@ struct Readers<T> {
 
 impl<T> StoreViews<T> {
     pub(crate) fn new(shares: bool) -> Self {
-        let readers = Mutex::new(Readers {
-            shared: Weak::new(),
-            kept: None,
-            suspended: false,
-            waiting: Vec::new(),
-        });
+        let readers = Mutex::new(Readers { shared: Weak::new(), kept: None, suspended: false, waiting: Vec::new() });
         Self { shares, readers }
     }
 
@@ -143,11 +138,7 @@ impl<T> StoreViews<T> {
     /// The number of readers that wait.
     pub(crate) fn waiting(&self) -> usize {
         let readers = lock(&self.readers);
-        readers
-            .waiting
-            .iter()
-            .filter(|reader| !reader.has_left())
-            .count()
+        readers.waiting.iter().filter(|reader| !reader.has_left()).count()
     }
 
     fn share(&self, readers: &mut Readers<T>, opened: Opened<T>) -> Opened<T> {

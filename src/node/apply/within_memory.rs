@@ -29,15 +29,7 @@ pub(crate) struct WithinMemory<R> {
 impl<R> WithinMemory<R> {
     pub(crate) fn new(input: R, memory: fn() -> Option<Memory>) -> Self {
         let (heap, free) = memory().map_or((0, 0), |it| (it.heap, it.free));
-        Self {
-            input,
-            memory,
-            heap,
-            free,
-            largest_step: 0,
-            unchecked: 0,
-            shortage: None,
-        }
+        Self { input, memory, heap, free, largest_step: 0, unchecked: 0, shortage: None }
     }
 
     /// Fails if memory has run out, which a state machine may report as a damaged state.
@@ -45,9 +37,8 @@ impl<R> WithinMemory<R> {
         let Some((needed, free)) = self.shortage else {
             return Ok(());
         };
-        let why = format!(
-            "the copy that checks the state needs at least {needed} bytes of memory, but {free} are free"
-        );
+        let why =
+            format!("the copy that checks the state needs at least {needed} bytes of memory, but {free} are free");
         Err(io::Error::new(io::ErrorKind::OutOfMemory, why))
     }
 

@@ -34,10 +34,7 @@ pub(super) struct Applying {
 
 impl Applying {
     pub(super) fn after(applied: LogIndex) -> Self {
-        Self {
-            dispatched: applied,
-            ..Self::default()
-        }
+        Self { dispatched: applied, ..Self::default() }
     }
 }
 
@@ -45,22 +42,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Hands committed entries to the applier, within the limit of its backlog.
     pub(super) fn dispatch(&mut self, now: Now) {
         let applied = self.shared.applied_index();
-        while self
-            .applying
-            .backlog
-            .pop_front_if(|(last, _)| *last <= applied)
-            .is_some()
-        {}
+        while self.applying.backlog.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.applying.skips.known);
         let end = self.log.end_to_hold(applied, end, PINNED_BYTES);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
-        let (end, most_bytes) = if self.shared.machine.on_disk {
-            (end.min(self.core.durable()), 1)
-        } else {
-            (end, APPLY_BACKLOG)
-        };
+        let (end, most_bytes) =
+            if self.shared.machine.on_disk { (end.min(self.core.durable()), 1) } else { (end, APPLY_BACKLOG) };
         while self.applying.dispatched < end
             && bytes < most_bytes
             && self.failure.is_none()
@@ -78,10 +67,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     self.applying.backlog.push_back((read.last, read.bytes));
                     bytes += read.bytes;
                     self.snapshots.note_applying(read.bytes);
-                    (self.apply)(ApplyJob::Entries {
-                        runs: read.runs,
-                        last: read.last,
-                    });
+                    (self.apply)(ApplyJob::Entries { runs: read.runs, last: read.last });
                 }
                 Err(error) => {
                     self.fail(now, format!("cannot read committed entries: {error}"));
@@ -89,8 +75,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
             }
         }
-        let behind = self.applying.dispatched < self.core.commit()
-            || self.readiness.is_catching_up(&self.core);
+        let behind = self.applying.dispatched < self.core.commit() || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
         (self.shared).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
@@ -104,9 +89,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.log_time.is_paused() {
             return;
         }
-        (self.apply)(ApplyJob::Due {
-            time_us: self.log_time.at(now),
-        });
+        (self.apply)(ApplyJob::Due { time_us: self.log_time.at(now) });
     }
 
     /// Hands newly committed skips to the applier, before any entry.
@@ -136,8 +119,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         let why = reason.clone();
-        self.shared
-            .emit(NodeEvent::StateMachineStopped { index, why });
+        self.shared.emit(NodeEvent::StateMachineStopped { index, why });
         self.shared.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
         self.failure = Some(self.with_remedy(index, &reason));
@@ -154,23 +136,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
         let is_full = self.shared.machine.on_disk && names_full_disk(reason);
         let (remedy, skip_if) = if !is_unread && is_full {
-            (
-                MAKE_ROOM,
-                has_retried.then_some("If the command can never fit"),
-            )
+            (MAKE_ROOM, has_retried.then_some("If the command can never fit"))
         } else if has_retried {
             let remedy = "; nothing is lost: correct the cause, and restart this node";
             (remedy, Some("If the command can never succeed"))
         } else {
-            let remedy =
-                "; nothing is lost: restart this node with a program that can apply the entry";
+            let remedy = "; nothing is lost: restart this node with a program that can apply the entry";
             (remedy, (!is_unread).then_some("If there can be none"))
         };
-        let is_upgrade = self
-            .core
-            .configurations()
-            .iter()
-            .any(|(at, _)| *at == index);
+        let is_upgrade = self.core.configurations().iter().any(|(at, _)| *at == index);
         match skip_if.filter(|_| !is_upgrade) {
             Some(condition) => format!(
                 "{reason}{remedy}. {condition}, `conveyor-raft members skip {index}` \
@@ -190,7 +164,5 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 }
 
 fn skipped_now(index: LogIndex) -> String {
-    format!(
-        "the state machine stopped at entry {index}, which the cluster skips now: restart this node"
-    )
+    format!("the state machine stopped at entry {index}, which the cluster skips now: restart this node")
 }

@@ -102,11 +102,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let id = self.reads.next_attempt();
             self.step(now, Input::Read { id }, Cause::Other);
         }
-        if let Some((leader, query)) = self
-            .health
-            .progress
-            .measure_lag(&facts!(self, now), elapsed)
-        {
+        if let Some((leader, query)) = self.health.progress.measure_lag(&facts!(self, now), elapsed) {
             self.query(leader, query);
         }
         let chunks = self.snapshots.counters().chunks_sent;
@@ -154,11 +150,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             why.to_string()
         };
         let node = self.shared.me.node;
-        tracing::info!(
-            node,
-            by_ms = by / 1000,
-            "election timeouts are stretched: {why}"
-        );
+        tracing::info!(node, by_ms = by / 1000, "election timeouts are stretched: {why}");
     }
 
     /// Tells the core when the disk stalls, and when it answers again.

@@ -30,11 +30,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let open = core.commit() + 1..=core.last().index;
         let batches = || self.proposals.uncommitted.iter();
         let uncommitted = batches().all(|batch| batch.bytes > 0 && open.contains(&batch.last))
-            && batches().map(|batch| batch.bytes).sum::<usize>()
-                == self.proposals.uncommitted_bytes;
+            && batches().map(|batch| batch.bytes).sum::<usize>() == self.proposals.uncommitted_bytes;
         let dispatched = (snapshot..=core.commit()).contains(&self.applying.dispatched)
-            && (self.applying.backlog.back())
-                .is_none_or(|(last, _)| *last == self.applying.dispatched);
+            && (self.applying.backlog.back()).is_none_or(|(last, _)| *last == self.applying.dispatched);
         first_false([
             ("its log", in_log == in_core),
             ("its log's start", core.log_start().index <= snapshot),
@@ -48,7 +46,5 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
 /// The first of these statements that is false.
 pub(super) fn first_false<const N: usize>(all: [(&'static str, bool); N]) -> Option<&'static str> {
-    all.into_iter()
-        .find(|(_, holds)| !holds)
-        .map(|(what, _)| what)
+    all.into_iter().find(|(_, holds)| !holds).map(|(what, _)| what)
 }

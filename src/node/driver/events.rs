@@ -50,19 +50,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.shared.pending.abandon_after(from - 1);
                 self.shared.emit(NodeEvent::Truncated { from });
             }
-            Event::Configured {
-                index,
-                configuration,
-            } => {
+            Event::Configured { index, configuration } => {
                 // The first configuration is announced once it is durable.
                 let level = configuration.feature_level;
                 if !self.facts.blank && level != self.facts.needs_level {
                     self.announce_facts();
                 }
-                self.shared.emit(NodeEvent::Configured {
-                    index,
-                    configuration,
-                });
+                self.shared.emit(NodeEvent::Configured { index, configuration });
                 self.check_own_address();
                 self.dial();
             }
@@ -70,9 +64,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.shared.emit(NodeEvent::Advice(text.clone()));
                 self.advice = Some(text);
             }
-            Event::Diverged { index, own, agreed } => {
-                report_divergence(&self.shared, index, own, agreed)
-            }
+            Event::Diverged { index, own, agreed } => report_divergence(&self.shared, index, own, agreed),
             Event::StatesDiffer { index, digests } => {
                 self.advice = Some(report_different_states(&self.shared, index, &digests));
             }
@@ -102,11 +94,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Request::Snapshot(index) => self.snapshots.want(index),
             Request::Query(to, query) => self.query(to, query),
             Request::InUse(reply) => drop(reply.send(self.in_use())),
-            Request::Change {
-                expected,
-                changes,
-                reply,
-            } => self.change(now, expected, changes, reply.into()),
+            Request::Change { expected, changes, reply } => self.change(now, expected, changes, reply.into()),
             Request::AwaitImport(node, waiter) => self.transfer.import_waiters.push((node, waiter)),
             Request::Finalize(target) => self.finalize_upgrade(now, target),
             Request::Discovered(peers) => self.discovered(peers),
@@ -196,8 +184,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let queued = std::mem::take(&mut proposals.most_queued);
             node.proposals_queued.set(queued as f64);
             (node.uncommitted_bytes).set(proposals.uncommitted_bytes as f64);
-            node.snapshot_bytes
-                .set(self.snapshots.newest_bytes() as f64);
+            node.snapshot_bytes.set(self.snapshots.newest_bytes() as f64);
             let leads = published.role == RaftRole::Leader;
             let stalled_for = |node| self.health.progress.follower_stalled_for(node);
             (self.metrics.peers).show(leads, &published.peers, now.mono, stalled_for);
@@ -212,21 +199,11 @@ fn report_divergence(shared: &NodeContext, index: LogIndex, own: u128, agreed: u
     shared.metrics.digest_mismatches.increment(1);
     let (own, agreed) = (format!("{own:032x}"), format!("{agreed:032x}"));
     let node = shared.me.node;
-    tracing::error!(
-        node,
-        index,
-        own,
-        agreed,
-        "state digest differs from the quorum's"
-    );
+    tracing::error!(node, index, own, agreed, "state digest differs from the quorum's");
 }
 
 /// Returns advice. No automatic repair would be safe: an operator has to find out which state is right.
-fn report_different_states(
-    shared: &NodeContext,
-    index: LogIndex,
-    digests: &[(NodeId, u128)],
-) -> String {
+fn report_different_states(shared: &NodeContext, index: LogIndex, digests: &[(NodeId, u128)]) -> String {
     shared.metrics.digest_mismatches.increment(1);
     let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
     let all: Vec<_> = digests.iter().map(has).collect();

@@ -106,8 +106,7 @@ impl DriverObserver {
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
         if !driver.core.failed() {
             let (core, applied) = (&driver.core, driver.shared.applied_index());
-            let wrong_snapshots =
-                first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
+            let wrong_snapshots = first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
             wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
         }
         self.repairing = driver.core.is_repairing();
@@ -135,10 +134,7 @@ impl DriverObserver {
         }
     }
 
-    fn wrong_events<M: Medium, N: RaftNetwork>(
-        &self,
-        driver: &Driver<M, N>,
-    ) -> Option<&'static str> {
+    fn wrong_events<M: Medium, N: RaftNetwork>(&self, driver: &Driver<M, N>) -> Option<&'static str> {
         let (heard, core) = (&self.heard, &driver.core);
         let (counters, (last, before)) = (driver.snapshots.counters(), self.before);
         let leads = core.is_leader().then(|| core.term());
@@ -161,14 +157,8 @@ impl DriverObserver {
             ("events of elections", heard.leads == leads),
             ("leading", leading.is_none() || heard.leading == leading),
             ("events of configurations", configured),
-            (
-                "events of stalls",
-                heard.disk_stalls == driver.health.disk.stalls(),
-            ),
-            (
-                "events of failures",
-                heard.failed == driver.failure.is_some(),
-            ),
+            ("events of stalls", heard.disk_stalls == driver.health.disk.stalls()),
+            ("events of failures", heard.failed == driver.failure.is_some()),
             ("events of own snapshots", heard.taken == counters.taken),
             ("events of installs", installed),
             ("events of truncations", kept || truncated),
@@ -211,16 +201,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its durable index", shown.durable == core.durable()),
             ("its commit index", shared.commit_index() == core.commit()),
             ("its configuration", members && configured),
-            (
-                "its committed configuration",
-                shown.committed.as_ref().map(|it| it.0) == committed,
-            ),
+            ("its committed configuration", shown.committed.as_ref().map(|it| it.0) == committed),
             ("its failure", shown.failure == self.failure),
             ("its shutdown", shown.stopping == self.stopping),
-            (
-                "its lease",
-                !holds(lease) && (lease == 0 || holds(lease - 1)),
-            ),
+            ("its lease", !holds(lease) && (lease == 0 || holds(lease - 1))),
             ("having caught up", *shared.leading.borrow() == leading),
         ])
     }
@@ -246,10 +230,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its snapshot", shown.snapshot == self.snapshots.newest()),
             ("its counters", shown.snapshots == self.snapshots.counters()),
             ("a full disk", shown.disk_full == self.log.refuses_entries()),
-            (
-                "a stalled disk",
-                shown.disk_stalls == self.health.disk.stalls(),
-            ),
+            ("a stalled disk", shown.disk_stalls == self.health.disk.stalls()),
             ("its advice", shown.advice == self.advice),
         ])
     }
@@ -258,33 +239,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let core = &self.core;
         let awaited = self.transfer.begun || self.transfer.caller.is_some();
         let transfer = !core.is_leader() || !awaited || core.is_transferring();
-        let queued = self
-            .proposals
-            .queued
-            .iter()
-            .map(|proposal| proposal.deadline);
-        let timers = [
-            core.deadline(),
-            self.reads.deadline(),
-            self.snapshots.deadline(),
-        ];
+        let queued = self.proposals.queued.iter().map(|proposal| proposal.deadline);
+        let timers = [core.deadline(), self.reads.deadline(), self.snapshots.deadline()];
         let reads = self.reads.len() == 0 || self.reads.deadline() < Micros::MAX;
         let wakes = reads && queued.chain(timers).all(|due| deadline <= due.max(now));
         self.inconsistency().or(first_false([
-            (
-                "what is applied",
-                core.applied() >= self.shared.applied_index(),
-            ),
-            (
-                "a change",
-                self.membership.change.is_none() || core.is_leader(),
-            ),
+            ("what is applied", core.applied() >= self.shared.applied_index()),
+            ("a change", self.membership.change.is_none() || core.is_leader()),
             ("a transfer", transfer),
             // A node with `start_above_term` breaks this until it campaigns, so debug builds cannot assert it.
-            (
-                "its term and vote",
-                self.log.hard_state() == core.hard_state(),
-            ),
+            ("its term and vote", self.log.hard_state() == core.hard_state()),
             ("its next turn", wakes),
         ]))
     }

@@ -168,20 +168,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    pub(super) fn change(
-        &mut self,
-        now: Now,
-        expected: Option<LogIndex>,
-        changes: Vec<Change>,
-        reply: ChangeCaller,
-    ) {
-        let request = ChangeRequest {
-            at: now.mono,
-            expected,
-            changes,
-            reply,
-            reports: RoomReports::default(),
-        };
+    pub(super) fn change(&mut self, now: Now, expected: Option<LogIndex>, changes: Vec<Change>, reply: ChangeCaller) {
+        let request = ChangeRequest { at: now.mono, expected, changes, reply, reports: RoomReports::default() };
         self.begin_change(now, request);
     }
 
@@ -194,9 +182,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Why this node takes no such change now, beside the reasons of the core.
     fn change_refusal(&self, changes: &[Change]) -> Option<ChangeError> {
         // A leader whose state machine has stopped takes skips only.
-        let skips = changes
-            .iter()
-            .all(|change| matches!(change, Change::Skip(_)));
+        let skips = changes.iter().all(|change| matches!(change, Change::Skip(_)));
         let failed = self.failure.is_some() && (self.core.failed() || !skips);
         if self.stopping || failed {
             Some(ChangeError::Stopped)
@@ -226,9 +212,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let awaits_answers = now.mono < at + self.core.time_for_voters();
         let refusal = match failed {
             _ if !silent.is_empty() && !awaits_answers => Some(no_quorum_without(&silent, SILENT)),
-            Some(failed) if silent.is_empty() => {
-                (!failed.is_empty()).then(|| no_quorum_without(&failed, NOT_STORING))
-            }
+            Some(failed) if silent.is_empty() => (!failed.is_empty()).then(|| no_quorum_without(&failed, NOT_STORING)),
             _ => {
                 self.membership.held = Some(request);
                 return;

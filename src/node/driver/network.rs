@@ -6,9 +6,7 @@ use bytes::Bytes;
 
 use super::{Cause, Driver, Now, protocol_log};
 use crate::config::limits;
-use crate::core::{
-    AppendEntries, Class, Configuration, EntrySummary, Input, LEFT_OUT, Message, PeerHello,
-};
+use crate::core::{AppendEntries, Class, Configuration, EntrySummary, Input, LEFT_OUT, Message, PeerHello};
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
@@ -112,21 +110,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     fn network_event(&mut self, now: Now, event: NetworkEvent) {
         match event {
-            NetworkEvent::Message {
-                from,
-                message,
-                entries,
-                chunk,
-                ..
-            } => {
+            NetworkEvent::Message { from, message, entries, chunk, .. } => {
                 self.message(now, from, message, &entries, &chunk);
             }
-            NetworkEvent::Up {
-                peer,
-                class,
-                epoch,
-                facts,
-            } => {
+            NetworkEvent::Up { peer, class, epoch, facts } => {
                 if !facts.facts.blank {
                     self.membership.discovery.met_member(now, peer.node);
                 }
@@ -138,23 +125,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                     peer_address: facts.facts.peer_address,
                     client_endpoint: facts.facts.client_endpoint,
                 };
-                let up = Input::PeerUp {
-                    peer,
-                    class,
-                    epoch,
-                    hello,
-                };
+                let up = Input::PeerUp { peer, class, epoch, hello };
                 self.stream_changed(now, peer.node, up);
                 if class == Class::Bulk {
                     self.bulk_is_up(now, peer.node);
                 }
             }
-            NetworkEvent::Down {
-                node,
-                class,
-                epoch,
-                reason,
-            } => {
+            NetworkEvent::Down { node, class, epoch, reason } => {
                 tracing::debug!(node, ?class, epoch, reason, "a stream ended");
                 self.stream_changed(now, node, Input::PeerDown { node, class, epoch });
             }
@@ -190,9 +167,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         entries: &EntryBatch,
         chunk: &[Bytes],
     ) {
-        let configurations = entries.configurations().iter().map(|entry| {
-            Configuration::decode(&entry.payload).map(|read| (entry.id.index, Arc::new(read)))
-        });
+        let configurations = entries
+            .configurations()
+            .iter()
+            .map(|entry| Configuration::decode(&entry.payload).map(|read| (entry.id.index, Arc::new(read))));
         let configurations: Vec<_> = match configurations.collect() {
             Ok(configurations) => configurations,
             Err(error) => {
@@ -203,19 +181,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let known = self.core.packed_support();
         // A leader may repeat entries of a version that a snapshot has replaced here.
         let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
-        if let Some(why) = new.find_map(|(_, read)| {
-            self.shared
-                .machine
-                .check_versions(read.versions(), known)
-                .err()
-        }) {
-            return self.step(
-                now,
-                Input::Fail {
-                    reason: why.to_string(),
-                },
-                Cause::Other,
-            );
+        if let Some(why) = new.find_map(|(_, read)| self.shared.machine.check_versions(read.versions(), known).err()) {
+            return self.step(now, Input::Fail { reason: why.to_string() }, Cause::Other);
         }
         if let Message::AppendAck(ack) = &message {
             trace::acknowledged(self.shared.me.node, from, ack);
@@ -237,11 +204,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             configurations,
             fits: self.has_room_for(entries.len()),
         };
-        let input = Input::Message {
-            from,
-            message,
-            entries: summary,
-        };
+        let input = Input::Message { from, message, entries: summary };
         let cause = match message {
             Message::SnapshotChunk(_) => Cause::Chunk(chunk),
             _ => Cause::Entries(entries),
@@ -262,17 +225,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Whether this node takes so many bytes of entries from its leader now.
     fn has_room_for(&self, bytes: usize) -> bool {
-        let waiting = || {
-            self.log
-                .stored_bytes(self.log.durable(), self.log.last().index)
-        };
-        let kept = if self.shared.large_commands {
-            LARGE_KEPT_IN_STALL
-        } else {
-            KEPT_IN_STALL
-        };
-        bytes <= self.log.ready_bytes()
-            && (!self.health.disk.stalls() || waiting() + bytes as u64 <= kept)
+        let waiting = || self.log.stored_bytes(self.log.durable(), self.log.last().index);
+        let kept = if self.shared.large_commands { LARGE_KEPT_IN_STALL } else { KEPT_IN_STALL };
+        bytes <= self.log.ready_bytes() && (!self.health.disk.stalls() || waiting() + bytes as u64 <= kept)
     }
 
     pub(super) fn announce_facts(&mut self) {
@@ -289,11 +244,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 /// The bytes of entries in an event that is an append.
 fn append_bytes(event: &NetworkEvent) -> Option<usize> {
     match event {
-        NetworkEvent::Message {
-            message: Message::Append(_),
-            entries,
-            ..
-        } => Some(entries.len()),
+        NetworkEvent::Message { message: Message::Append(_), entries, .. } => Some(entries.len()),
         _ => None,
     }
 }

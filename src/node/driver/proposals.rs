@@ -147,11 +147,7 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                proposal.answer(Err(if disk_stalls {
-                    Budget::STALLED_DISK.used_up()
-                } else {
-                    ProposeError::Deadline
-                }));
+                proposal.answer(Err(if disk_stalls { Budget::STALLED_DISK.used_up() } else { ProposeError::Deadline }));
             }
         }
     }
@@ -199,19 +195,11 @@ impl Proposals {
             }
             index += 1;
             bytes += proposal.frame_len();
-            entries.push(NewEntry {
-                kind: proposal.kind,
-                time_us,
-                payload: std::mem::take(&mut proposal.payload),
-            });
+            entries.push(NewEntry { kind: proposal.kind, time_us, payload: std::mem::take(&mut proposal.payload) });
             proposal
         });
         shared.pending.add(appended);
-        self.uncommitted.push_back(Uncommitted {
-            last: first + count - 1,
-            bytes,
-            appended: now.mono,
-        });
+        self.uncommitted.push_back(Uncommitted { last: first + count - 1, bytes, appended: now.mono });
         self.uncommitted_bytes += bytes;
     }
 }
@@ -229,12 +217,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Appends, queues, forwards or refuses each proposal. Returns whether commands wait for the state machine.
-    fn route_proposals(
-        &mut self,
-        now: Now,
-        applied: LogIndex,
-        proposals: &mut Vec<PendingProposal>,
-    ) -> bool {
+    fn route_proposals(&mut self, now: Now, applied: LogIndex, proposals: &mut Vec<PendingProposal>) -> bool {
         if proposals.is_empty() && self.proposals.queued.is_empty() {
             return false;
         }
@@ -257,16 +240,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let unapplied = self.core.last().index.saturating_sub(applied);
         if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
-            && (self.proposals.admission).admitted(now.mono, unapplied, proposals.iter())
-                == proposals.len()
+            && (self.proposals.admission).admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
         {
             self.append(now, proposals);
             return false;
         }
         self.proposals.queue_all(proposals);
         (self.proposals.admission).check_late(now.mono, unapplied, &mut self.proposals.queued);
-        let admitted =
-            (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
+        let admitted = (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
         let fitting = self.proposals.fitting(admitted + 1, self.room());
         proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
@@ -292,11 +273,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Some(why) => ProposeError::Failed(why.clone()),
             None if self.stopping => ProposeError::ShuttingDown,
             // The published status may still name this node.
-            None => ProposeError::NotLeader(leader_hint(
-                self.core.leader(),
-                self.core.configuration(),
-                self.core.term(),
-            )),
+            None => {
+                ProposeError::NotLeader(leader_hint(self.core.leader(), self.core.configuration(), self.core.term()))
+            }
         }
     }
 
@@ -307,8 +286,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn room(&self) -> usize {
-        let budget = (self.shared.budgets.uncommitted_bytes)
-            .saturating_sub(self.proposals.uncommitted_bytes);
+        let budget = (self.shared.budgets.uncommitted_bytes).saturating_sub(self.proposals.uncommitted_bytes);
         self.log.ready_bytes().min(budget)
     }
 
@@ -321,10 +299,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// uncommitted and they seem to exceed the rest of that budget, they are refused instead, so that they do not pile up
     /// in memory.
     pub(super) fn shed_proposals(&mut self) {
-        let (used, limit) = (
-            self.proposals.uncommitted_bytes,
-            self.shared.budgets.uncommitted_bytes,
-        );
+        let (used, limit) = (self.proposals.uncommitted_bytes, self.shared.budgets.uncommitted_bytes);
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;

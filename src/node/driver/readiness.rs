@@ -32,10 +32,7 @@ pub(super) struct Readiness {
 
 impl Readiness {
     pub(super) fn new(began_empty: bool) -> Self {
-        Self {
-            is_still_empty: began_empty,
-            ..Self::default()
-        }
+        Self { is_still_empty: began_empty, ..Self::default() }
     }
 
     /// The cluster may have gone on without this node, which has to catch up as it does after a start.
@@ -106,8 +103,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
             // A reader that sees this must also see the applied index that it rests on.
             self.shared.confirmed.store(true, Ordering::Release);
-            self.readiness
-                .note_caught_up(&mut self.shared.published().standing);
+            self.readiness.note_caught_up(&mut self.shared.published().standing);
         }
         let term = Some(self.core.term());
         let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
@@ -115,8 +111,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let leading = term.filter(|_| leads && caught_up());
         if leading != self.readiness.leading {
             if leading.is_some() {
-                self.readiness
-                    .note_caught_up(&mut self.shared.published().standing);
+                self.readiness.note_caught_up(&mut self.shared.published().standing);
             }
             self.readiness.leading = leading;
             self.shared.leading.send_replace(leading);

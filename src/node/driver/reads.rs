@@ -35,13 +35,7 @@ impl Reads {
     /// `life` differs for each start of the node, so that no answer to an attempt of an earlier process is taken for one of
     /// this process.
     pub(super) fn new(life: u64, heartbeat: Micros) -> Self {
-        Self {
-            next_id: life << 32,
-            queued: Vec::new(),
-            attempts: VecDeque::new(),
-            next_look: Micros::MAX,
-            heartbeat,
-        }
+        Self { next_id: life << 32, queued: Vec::new(), attempts: VecDeque::new(), next_look: Micros::MAX, heartbeat }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -113,11 +107,7 @@ impl Reads {
             (self.attempts.iter_mut()).for_each(|attempt| attempt.at = now);
         }
         let idle = self.queued.is_empty() && self.attempts.is_empty();
-        self.next_look = if idle {
-            Micros::MAX
-        } else {
-            now + self.heartbeat
-        };
+        self.next_look = if idle { Micros::MAX } else { now + self.heartbeat };
         again
     }
 }

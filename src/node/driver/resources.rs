@@ -40,8 +40,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             protocol_log: _,
             stopping: _,
         } = self;
-        let writes =
-            log.oldest_unsynced().iter().count() + membership.founding_write.iter().count();
+        let writes = log.oldest_unsynced().iter().count() + membership.founding_write.iter().count();
         let mut all = shared.in_use.all();
         all.extend(core.in_use());
         all.extend(proposals.in_use());
@@ -52,18 +51,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("appends that wait for room", kept_appends.len()),
             ("reads that wait for their index", reads.len()),
             ("snapshots under way", snapshots.under_way()),
-            (
-                "leadership transfers that are waited for",
-                transfer.caller.iter().count(),
-            ),
-            (
-                "leadership transfers under way",
-                usize::from(transfer.begun),
-            ),
-            (
-                "changes that are waited for",
-                usize::from(membership.is_changing()),
-            ),
+            ("leadership transfers that are waited for", transfer.caller.iter().count()),
+            ("leadership transfers under way", usize::from(transfer.begun)),
+            ("changes that are waited for", usize::from(membership.is_changing())),
             ("entries for the applier", applying.backlog.len()),
             ("writes that wait for the disk", writes),
         ]);

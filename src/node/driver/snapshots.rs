@@ -27,11 +27,7 @@ pub(crate) struct SnapshotParts {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Lets the snapshots decide, and carries out their actions.
-    pub(super) fn with_snapshots(
-        &mut self,
-        now: Now,
-        decide: impl FnOnce(&mut Snapshots, &Facts<'_, M>),
-    ) {
+    pub(super) fn with_snapshots(&mut self, now: Now, decide: impl FnOnce(&mut Snapshots, &Facts<'_, M>)) {
         decide(&mut self.snapshots, &facts!(self, now));
         self.carry_out_all(now);
     }
@@ -89,9 +85,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn offer_snapshot(&mut self, now: Now, to: NodeId, mark: SnapshotMark) {
-        self.with_snapshots(now, |snapshots, facts| {
-            snapshots.offer(facts.core, facts.now, to, mark)
-        });
+        self.with_snapshots(now, |snapshots, facts| snapshots.offer(facts.core, facts.now, to, mark));
     }
 
     /// The bulk connection to a peer is open.
@@ -131,9 +125,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.applying.backlog.clear();
         self.applying.dispatched = last.index;
         self.applying.skips.restore(&self.core);
-        self.with_snapshots(now, |snapshots, facts| {
-            snapshots.install(facts.shared, id, last)
-        });
+        self.with_snapshots(now, |snapshots, facts| snapshots.install(facts.shared, id, last));
     }
 
     /// Raises the log's start.

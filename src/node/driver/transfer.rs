@@ -60,10 +60,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let refused = if self.core.failed() {
             Some(TransferError::Stopped)
         } else {
-            self.transfer
-                .caller
-                .is_some()
-                .then_some(TransferError::UnderWay)
+            self.transfer.caller.is_some().then_some(TransferError::UnderWay)
         };
         if let Some(why) = refused {
             let _ = reply.send(Err(why));
@@ -80,9 +77,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn release_import_waiters(&mut self, now: Now) {
-        self.transfer.import_waiters.retain(|(to, waiter)| {
-            !waiter.is_closed() && self.core.target_lacks_snapshot(now.mono, *to)
-        });
+        self.transfer
+            .import_waiters
+            .retain(|(to, waiter)| !waiter.is_closed() && self.core.target_lacks_snapshot(now.mono, *to));
     }
 
     /// Transfers leadership first, so that the others need not wait for their election timeouts.

@@ -39,9 +39,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return Err(self.refusal());
         }
         let members = self.member_support();
-        Err(members
-            .refusal(Versions { machine, ..current }, current)
-            .into())
+        Err(members.refusal(Versions { machine, ..current }, current).into())
     }
 
     /// Whether this node may neither append nor forward a large command now. Ask at the last moment, since a rise that is not
@@ -57,11 +55,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let members = self.member_support();
         let log_is_current = self.shared.published().standing.log_is_current;
         let knows_level = self.core.is_leader() || members.rules_out_large_commands(log_is_current);
-        match self
-            .core
-            .configuration()
-            .map(|in_force| in_force.versions())
-        {
+        match self.core.configuration().map(|in_force| in_force.versions()) {
             Some(current) if knows_level && !current.has_large_commands() => {
                 let level = LARGE_COMMANDS_LEVEL;
                 let mut error = members.refusal(Versions { level, ..current }, current);
@@ -96,20 +90,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let query = [FINALIZE_QUERY, &target.pack().to_le_bytes()].concat();
             self.query(leader, Forward::query(query, QUERY_TIMEOUT, drop));
         } else if !self.stopping && self.failure.is_none() && self.log.has_reserve() {
-            self.core
-                .finalize_upgrade(now.mono, target, &mut self.scratch);
+            self.core.finalize_upgrade(now.mono, target, &mut self.scratch);
             self.outputs.extend(self.scratch.drain(..));
             self.execute_all(now, &mut Cause::Other);
         }
     }
 
     /// Answers a [`FINALIZE_QUERY`]. The member that sent it sees the outcome in its own log.
-    pub(super) fn receive_finalize(
-        &mut self,
-        now: Now,
-        from: ReplicaId,
-        query: &[u8],
-    ) -> ForwardOutcome {
+    pub(super) fn receive_finalize(&mut self, now: Now, from: ReplicaId, query: &[u8]) -> ForwardOutcome {
         let led = self.core.configuration().filter(|_| self.core.is_leader());
         if led.is_some_and(|it| it.members().any(|member| member.replica == from))
             && let Some(Ok(word)) = query.strip_prefix(FINALIZE_QUERY).map(TryInto::try_into)
@@ -126,9 +114,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         for (who, facts) in self.network.blank_nodes() {
             let waits = member_info(who, &facts);
-            changes
-                .iter_mut()
-                .for_each(|change| change.take_features_of(&waits));
+            changes.iter_mut().for_each(|change| change.take_features_of(&waits));
         }
     }
 

@@ -23,19 +23,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.deferred.retain(|(_, _, message)| valid(message));
         }
         let suffix = match (&persist.append, &cause) {
-            (AppendSource::Message { from }, Cause::Entries(batch)) => {
-                EntryBatch::clone(batch).suffix(*from)
-            }
+            (AppendSource::Message { from }, Cause::Entries(batch)) => EntryBatch::clone(batch).suffix(*from),
             _ => EntryBatch::default(),
         };
         let mut entries = std::mem::take(&mut self.entries);
         let first = self.own_entries(now, &persist, cause, &mut entries);
         let append = match first {
-            Some(first) => Append::Entries {
-                first,
-                term: persist.term,
-                entries: &entries,
-            },
+            Some(first) => Append::Entries { first, term: persist.term, entries: &entries },
             None if suffix.is_empty() => Append::None,
             None => Append::Frames(&suffix),
         };
@@ -80,15 +74,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     fn trace_write(&mut self, first: Option<LogIndex>, suffix: &EntryBatch, write: WriteId) {
         match (first, suffix.terms().last()) {
-            (Some(first), _) => self
-                .proposals
-                .traces
-                .appended(&self.shared.pending, first, write),
+            (Some(first), _) => self.proposals.traces.appended(&self.shared.pending, first, write),
             (None, Some(run)) => {
                 let at = (run.term, suffix.first(), suffix.last_index());
-                self.proposals
-                    .traces
-                    .replicated(self.shared.me.node, at, write);
+                self.proposals.traces.replicated(self.shared.me.node, at, write);
             }
             (None, None) => {}
         }
@@ -112,10 +101,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 return Some(*first);
             }
             AppendSource::Noop { index } => (*index, EntryKind::Noop, Bytes::new()),
-            AppendSource::Configuration {
-                index,
-                configuration,
-            } => {
+            AppendSource::Configuration { index, configuration } => {
                 let payload = Bytes::from(configuration.encode());
                 (*index, EntryKind::Configuration, payload)
             }
@@ -131,11 +117,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.log_time.begin_term(last, now)
             }
         };
-        entries.push(NewEntry {
-            kind,
-            time_us,
-            payload,
-        });
+        entries.push(NewEntry { kind, time_us, payload });
         Some(index)
     }
 
@@ -146,10 +128,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let mut commands = self.proposals.admission.per_sync(took, unapplied);
         if commands > 0 {
             let entry_bytes = self.log.stored_bytes(applied, last) / unapplied.max(1);
-            let nodes = self
-                .core
-                .configuration()
-                .map_or(1, |all| all.members().count());
+            let nodes = self.core.configuration().map_or(1, |all| all.members().count());
             commands = commands.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
         }
         self.shared.commands_per_sync.store(commands, Relaxed);
@@ -177,11 +156,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Ok(Some(id)) => {
                 // Peers remember the highest update counter of META, and refuse a node with a lower one: it is
                 // announced only once it is durable.
-                if self
-                    .membership
-                    .founding_write
-                    .is_some_and(|write| write <= id)
-                {
+                if self.membership.founding_write.is_some_and(|write| write <= id) {
                     self.membership.founding_write = None;
                     self.announce_facts();
                 }

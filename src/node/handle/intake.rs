@@ -55,11 +55,7 @@ pub(crate) struct Recent {
 
 impl Recent {
     pub(crate) fn new(period: Duration) -> Self {
-        Self {
-            period,
-            end: Instant::now(),
-            counts: [0; 2],
-        }
+        Self { period, end: Instant::now(), counts: [0; 2] }
     }
 
     /// Counts further events, and returns the higher of the two counts.
@@ -174,10 +170,8 @@ impl<S: 'static> Intake<S> {
         let timer = self.node.shared().time_proposal(kind);
         let now = Instant::now();
         let admitted = handling.may_refuse.then(|| self.admit(now, options));
-        let refusal = matches!(admitted, Some(None)).then_some(ProposeError::Overloaded {
-            budget: BUDGET,
-            retry_after_ms: BACKLOG_TIME.as_millis() as u64,
-        });
+        let refusal = matches!(admitted, Some(None))
+            .then_some(ProposeError::Overloaded { budget: BUDGET, retry_after_ms: BACKLOG_TIME.as_millis() as u64 });
         let queue = |mut proposal: PendingProposal| {
             proposal.awaits_local_apply = handling.awaits_local_apply;
             proposal.proposer = handling.proposer;
@@ -226,23 +220,15 @@ mod tests {
     use crate::testing::TestCluster;
 
     type Shared = Arc<Intake<RouterStateMachine>>;
-    type Call<'a> =
-        Pin<Box<dyn Future<Output = Result<(LogIndex, AnyResponse), ProposeError>> + 'a>>;
+    type Call<'a> = Pin<Box<dyn Future<Output = Result<(LogIndex, AnyResponse), ProposeError>> + 'a>>;
 
     fn within(deadline: Duration) -> ProposeOptions {
-        ProposeOptions {
-            deadline: Some(deadline),
-            forward: true,
-        }
+        ProposeOptions { deadline: Some(deadline), forward: true }
     }
 
     fn call(intake: &Shared, may_refuse: bool, deadline: Duration) -> Call<'_> {
         let encoded = (0, intake.node.encode(None, &RouterCommand::Noop));
-        let handling = Handling {
-            may_refuse,
-            awaits_local_apply: false,
-            proposer: Proposer::Call,
-        };
+        let handling = Handling { may_refuse, awaits_local_apply: false, proposer: Proposer::Call };
         Box::pin(intake.propose(encoded, within(deadline), handling))
     }
 
@@ -253,9 +239,7 @@ mod tests {
         drop(callers);
         let mut call = call(intake, true, 10 * DEFAULT_DEADLINE);
         // A command that is queued at once may be applied already.
-        if let std::task::Poll::Ready(done) =
-            call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-        {
+        if let std::task::Poll::Ready(done) = call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             call = Box::pin(std::future::ready(done));
         }
         (call, lock(&intake.gathered).proposals.len())
@@ -265,10 +249,8 @@ mod tests {
     async fn commands_wait_for_each_other_in_order_only_if_callers_are_many() {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let intake = Intake::new(cluster.leader().await);
-        let (calls, waiting): (Vec<_>, Vec<_>) = [1, 31, 32, 32, 32, 32, 1000, 1000]
-            .map(|active| begin(&intake, active))
-            .into_iter()
-            .unzip();
+        let (calls, waiting): (Vec<_>, Vec<_>) =
+            [1, 31, 32, 32, 32, 32, 1000, 1000].map(|active| begin(&intake, active)).into_iter().unzip();
         assert_eq!(waiting, [0, 0, 1, 2, 3, 0, 1, 2]);
         let mut last = 0;
         // Only the timer ends the wait of the last two.
@@ -286,10 +268,7 @@ mod tests {
         let end = lock(&callers.0).end;
         let mut recent = lock(&callers.0);
         recent.add(end, 9);
-        assert_eq!(
-            [1, 2].map(|periods| recent.count(end + periods * ACTIVE_TIME)),
-            [9, 0]
-        );
+        assert_eq!([1, 2].map(|periods| recent.count(end + periods * ACTIVE_TIME)), [9, 0]);
     }
 
     #[tokio::test]
@@ -298,10 +277,7 @@ mod tests {
         let intake = Intake::new(cluster.leader().await);
         let is_refused = async |may_refuse, deadline| {
             let outcome = call(&intake, may_refuse, deadline).await;
-            matches!(
-                outcome,
-                Err(ProposeError::Overloaded { budget: BUDGET, .. })
-            )
+            matches!(outcome, Err(ProposeError::Overloaded { budget: BUDGET, .. }))
         };
         let admit = || intake.admit(Instant::now(), within(DEFAULT_DEADLINE));
         let mut backlog: Vec<_> = std::iter::from_fn(admit).take(MIN_BACKLOG / 2).collect();

@@ -103,10 +103,7 @@ impl<S> RaftNode<S> {
     pub async fn confirm_leadership(&self) -> Result<Term, LeadershipError> {
         let not_leading = || LeadershipError::NotLeading(self.leader());
         let term = self.leading_term().ok_or_else(not_leading)?;
-        let read = ReadOptions {
-            consistency: ReadConsistency::Linearizable,
-            deadline: None,
-        };
+        let read = ReadOptions { consistency: ReadConsistency::Linearizable, deadline: None };
         self.reach(read).await?;
         // A leader that is deposed meanwhile has its successor answer the read.
         if self.leading_term() != Some(term) {

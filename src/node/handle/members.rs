@@ -37,10 +37,7 @@ pub(crate) fn member_info(replica: ReplicaId, facts: &LocalFacts) -> MemberInfo 
         replica,
         peer_address: facts.peer_address.clone(),
         client_endpoint: facts.client_endpoint.clone(),
-        features: (
-            FEATURES.0,
-            Versions::unpack(facts.knows_level).level.max(FEATURES.0),
-        ),
+        features: (FEATURES.0, Versions::unpack(facts.knows_level).level.max(FEATURES.0)),
         priority: 0,
     }
 }
@@ -95,9 +92,7 @@ impl<S> RaftNode<S> {
         let in_process = self.shared().hub.iter();
         let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
         let waiting = blank.filter(|(replica, _)| !known(*replica));
-        waiting
-            .map(|(who, facts)| member_info(who, &facts))
-            .collect()
+        waiting.map(|(who, facts)| member_info(who, &facts)).collect()
     }
 
     /// Makes every state machine skip the committed entry `index`: a command that the state machines of a majority,
@@ -113,8 +108,7 @@ impl<S> RaftNode<S> {
     /// See [`ChangeError`]. After `Unknown` it may still take effect.
     pub async fn skip_entry(&self, index: LogIndex) -> Result<LogIndex, ChangeError> {
         let options = ChangeOptions::default();
-        self.change_members(vec![Change::Skip(index)], options)
-            .await
+        self.change_members(vec![Change::Skip(index)], options).await
     }
 
     /// Makes all of `changes` in one step and waits until they are committed. Returns the index of the configuration
@@ -152,9 +146,7 @@ impl<S> RaftNode<S> {
         if self.shared().large_commands {
             // The leader does the same, but a node may be connected to this one only.
             for waits in self.waiting_nodes() {
-                changes
-                    .iter_mut()
-                    .for_each(|change| change.take_features_of(&waits));
+                changes.iter_mut().for_each(|change| change.take_features_of(&waits));
             }
         }
         match self.leader_id().filter(|leader| *leader != self.id()) {
@@ -175,9 +167,7 @@ impl<S> RaftNode<S> {
         let wanted = current.after(changes).ok();
         let query = forwarded_change::encode(options.expected, changes);
         if query.len() > limits::MAX_COMMAND {
-            return Err(ChangeError::Invalid(
-                "too many changes or too long addresses",
-            ));
+            return Err(ChangeError::Invalid("too many changes or too long addresses"));
         }
         let (reply, answer) = oneshot::channel();
         let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
@@ -204,11 +194,7 @@ impl<S> RaftNode<S> {
     }
 
     /// Waits until `end` for a committed configuration that is `wanted`, and returns its index.
-    async fn await_members(
-        &self,
-        end: Instant,
-        wanted: impl Fn(LogIndex, &Configuration) -> bool,
-    ) -> Option<LogIndex> {
+    async fn await_members(&self, end: Instant, wanted: impl Fn(LogIndex, &Configuration) -> bool) -> Option<LogIndex> {
         loop {
             match self.committed_membership() {
                 Some((at, now)) if wanted(at, &now) => return Some(at),
@@ -219,17 +205,9 @@ impl<S> RaftNode<S> {
     }
 
     /// [`change_members`](Self::change_members) without forwarding.
-    async fn change_members_here(
-        &self,
-        changes: Vec<Change>,
-        options: ChangeOptions,
-    ) -> Result<LogIndex, ChangeError> {
+    async fn change_members_here(&self, changes: Vec<Change>, options: ChangeOptions) -> Result<LogIndex, ChangeError> {
         let (reply, answer) = oneshot::channel();
-        let request = Request::Change {
-            expected: options.expected,
-            changes,
-            reply,
-        };
+        let request = Request::Change { expected: options.expected, changes, reply };
         self.shared().inbox.request(request);
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         match tokio::time::timeout(timeout, answer).await {

@@ -74,9 +74,7 @@ impl<S: StateMachine> RaftNode<S> {
                 }
                 Err(error) => error,
             };
-            if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) =
-                error
-            {
+            if let ProposeError::Session(SessionRefusal::Expired | SessionRefusal::Stale { .. }) = error {
                 session.discard();
                 if attempts.unknown.is_none() {
                     session = Box::pin(self.pooled_session(None, &attempts)).await?;

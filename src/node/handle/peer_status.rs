@@ -41,14 +41,9 @@ impl NodeContext {
             UNPROVEN_QUERY => ForwardOutcome::Applied {
                 index: 0,
                 term: 0,
-                response: (self.published().support.unproven())
-                    .unwrap_or_default()
-                    .into(),
+                response: (self.published().support.unproven()).unwrap_or_default().into(),
             },
-            _ => ForwardOutcome::Invalid {
-                field: "question".to_owned(),
-                why: "of a newer release".to_owned(),
-            },
+            _ => ForwardOutcome::Invalid { field: "question".to_owned(), why: "of a newer release".to_owned() },
         }
     }
 }
@@ -106,17 +101,11 @@ impl<S> RaftNode<S> {
     pub(super) async fn is_contested(&self, member: ReplicaId) -> bool {
         let sentence = format!("{CONTESTED_ADVICE} {member}");
         let all = self.status_of_all(CONTEST_TIMEOUT).await;
-        all.iter().any(|asked| {
-            matches!(&asked.answer, Some(Answer::Status(status)) if status.advice().contains(&sentence))
-        })
+        all.iter()
+            .any(|asked| matches!(&asked.answer, Some(Answer::Status(status)) if status.advice().contains(&sentence)))
     }
 
-    pub(super) fn query(
-        &self,
-        node: NodeId,
-        query: &'static [u8],
-        timeout: Duration,
-    ) -> oneshot::Receiver<Forwarded> {
+    pub(super) fn query(&self, node: NodeId, query: &'static [u8], timeout: Duration) -> oneshot::Receiver<Forwarded> {
         let (reply, answer) = oneshot::channel();
         let reply = move |answer| drop(reply.send(answer));
         let query = Forward::query(query, timeout, reply);
@@ -126,10 +115,7 @@ impl<S> RaftNode<S> {
 }
 
 fn member(node_id: NodeId, answer: Answer) -> MemberStatus {
-    MemberStatus {
-        node_id,
-        answer: Some(answer),
-    }
+    MemberStatus { node_id, answer: Some(answer) }
 }
 
 /// A member's status, or why it is unknown.
@@ -161,11 +147,7 @@ mod tests {
             field: "entry".to_owned(),
             why: "a system entry of version 0: written by a newer release".to_owned(),
         };
-        let broken = ForwardOutcome::Applied {
-            index: 0,
-            term: 0,
-            response: Bytes::from_static(&[0xff]),
-        };
+        let broken = ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from_static(&[0xff]) };
         for (heard, expected) in [
             (Err(Unsent), "no connection"),
             (Ok(invalid), "does not support the query"),
@@ -175,9 +157,7 @@ mod tests {
             (Ok(ForwardOutcome::Deadline), "in time"),
             (Ok(ForwardOutcome::Unknown { index: 0, term: 0 }), "in time"),
         ] {
-            let Answer::Unreachable(why) = status(heard) else {
-                panic!("a status where {expected:?} is expected")
-            };
+            let Answer::Unreachable(why) = status(heard) else { panic!("a status where {expected:?} is expected") };
             assert!(why.contains(expected), "{why}");
         }
     }

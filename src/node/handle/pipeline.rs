@@ -115,10 +115,8 @@ impl<S: StateMachine> RaftNode<S> {
     pub fn pipeline(&self) -> (Pipeline<S>, Outcomes<S>) {
         let proposer = Proposer::new_pipeline();
         let (sender, outcomes) = mpsc::unbounded_channel::<(u64, Outcome<S>)>();
-        let pipeline = Pipeline {
-            node: self.clone(),
-            untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender), proposer),
-        };
+        let pipeline =
+            Pipeline { node: self.clone(), untyped: UntypedPipeline::new(self.untyped(), Arc::new(sender), proposer) };
         (pipeline, Outcomes { outcomes })
     }
 }
@@ -139,12 +137,7 @@ impl<S: StateMachine> Pipeline<S> {
     /// (4 MiB of all pipelines of this node, in units of 256 bytes), it waits for room until its deadline.
     ///
     /// If the future is dropped while it waits, the command is not submitted and gets no outcome.
-    pub async fn submit_when_room(
-        &self,
-        at: PipelineTicket,
-        command: &S::Command,
-        options: ProposeOptions,
-    ) {
+    pub async fn submit_when_room(&self, at: PipelineTicket, command: &S::Command, options: ProposeOptions) {
         let payload = self.node.encode(at.session, command);
         let kind = S::command_kind(command);
         self.untyped.submit(at, kind, payload, options, true).await;
@@ -159,22 +152,14 @@ impl<S: StateMachine> Pipeline<S> {
 
 impl UntypedPipeline {
     fn new(node: AnyNode, outcomes: Arc<dyn OutcomeSink>, proposer: Proposer) -> Self {
-        Self {
-            node,
-            outcomes,
-            stream: Arc::default(),
-            proposer,
-        }
+        Self { node, outcomes, stream: Arc::default(), proposer }
     }
 
     /// Opens a pipeline whose outcomes have the indexes of their commands.
     #[cfg(feature = "grpc")]
     pub(crate) fn indexed(node: AnyNode, proposer: Proposer) -> (Self, IndexedOutcomes) {
         let (sender, outcomes) = mpsc::unbounded_channel();
-        (
-            Self::new(node, Arc::new(IndexedSink(sender)), proposer),
-            outcomes,
-        )
+        (Self::new(node, Arc::new(IndexedSink(sender)), proposer), outcomes)
     }
 
     /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind). Without
@@ -194,18 +179,12 @@ impl UntypedPipeline {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + timeout.min(FOREVER);
         let permits = Arc::clone(&self.node.shared().forward_permits);
-        let permit =
-            permits.acquire_many_owned(
-                len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32,
-            );
+        let permit = permits.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32);
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await;
         let permit = permit.ok().and_then(Result::ok);
         let deadline = Some(end.saturating_duration_since(Instant::now()));
-        let options = ProposeOptions {
-            deadline,
-            ..options
-        };
+        let options = ProposeOptions { deadline, ..options };
         self.propose(at, kind, payload, options, permit, awaits_local_apply);
     }
 

@@ -69,13 +69,8 @@ impl<S> RaftNode<S> {
 
     /// Waits until this node knows another leader or term than `known`, for `timeout` at most.
     #[cfg(feature = "conveyor")]
-    pub(crate) async fn await_other_leader(
-        &self,
-        known: (Term, Option<NodeId>),
-        timeout: Duration,
-    ) {
-        let _ =
-            tokio::time::timeout(timeout, super::session::other_leader(self.shared(), known)).await;
+    pub(crate) async fn await_other_leader(&self, known: (Term, Option<NodeId>), timeout: Duration) {
+        let _ = tokio::time::timeout(timeout, super::session::other_leader(self.shared(), known)).await;
     }
 
     pub(crate) fn term_and_leader(&self) -> (Term, Option<NodeId>) {
@@ -150,10 +145,6 @@ impl<S> RaftNode<S> {
             None => ProposeError::NotLeader(published.leader_hint()),
         };
         drop(published);
-        if *self.shared().stopped.borrow() {
-            Err(ProposeError::ShuttingDown)
-        } else {
-            Err(error)
-        }
+        if *self.shared().stopped.borrow() { Err(ProposeError::ShuttingDown) } else { Err(error) }
     }
 }

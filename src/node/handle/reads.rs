@@ -73,26 +73,16 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// See [`ReadError`]. Nothing was read.
-    pub async fn read(
-        &self,
-        consistency: ReadConsistency,
-    ) -> Result<Arc<Applied<S::View>>, ReadError> {
+    pub async fn read(&self, consistency: ReadConsistency) -> Result<Arc<Applied<S::View>>, ReadError> {
         let deadline = None;
-        self.read_with(ReadOptions {
-            consistency,
-            deadline,
-        })
-        .await
+        self.read_with(ReadOptions { consistency, deadline }).await
     }
 
     /// Reads the state as [`read`](Self::read) does, with a deadline of your choice.
     ///
     /// # Errors
     /// As `read`.
-    pub async fn read_with(
-        &self,
-        options: ReadOptions,
-    ) -> Result<Arc<Applied<S::View>>, ReadError> {
+    pub async fn read_with(&self, options: ReadOptions) -> Result<Arc<Applied<S::View>>, ReadError> {
         let applied = self.shared().applied_async::<S>();
         self.read_view(options, applied).await
     }
@@ -106,10 +96,7 @@ impl<S> RaftNode<S> {
     }
 
     /// The applied state, for a read that has [reached](Self::reach) its index.
-    pub(crate) async fn open_view(
-        &self,
-        timeout: Duration,
-    ) -> Result<Arc<Applied<AnyView>>, ReadError> {
+    pub(crate) async fn open_view(&self, timeout: Duration) -> Result<Arc<Applied<AnyView>>, ReadError> {
         let opened = within(timeout, self.shared().applied_untyped()).await;
         let opened = opened.ok_or(ReadError::Deadline)?;
         opened.map_err(|why| ReadError::Failed(why.to_string()))
@@ -189,10 +176,7 @@ impl<S> RaftNode<S> {
     }
 
     /// The index that a linearizable read has to reflect, and the time that is left by then.
-    pub(super) async fn read_index(
-        &self,
-        timeout: Duration,
-    ) -> Result<(LogIndex, Duration), ReadError> {
+    pub(super) async fn read_index(&self, timeout: Duration) -> Result<(LogIndex, Duration), ReadError> {
         let clock = self.shared().clock;
         let deadline = clock.after(timeout);
         let (reply, answer) = oneshot::channel();

@@ -24,10 +24,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const FORMER_LEADER_GRACE: Duration = Duration::from_millis(500);
 
 /// A session works at any node: a forwarded command whose answer is lost is safe to send again.
-const FORWARD: ProposeOptions = ProposeOptions {
-    deadline: None,
-    forward: true,
-};
+const FORWARD: ProposeOptions = ProposeOptions { deadline: None, forward: true };
 
 /// # Sessions
 impl<S> RaftNode<S> {
@@ -44,11 +41,7 @@ impl<S> RaftNode<S> {
     ///
     /// # Errors
     /// As [`propose`](Self::propose), and if there is no such session.
-    pub async fn close_session(
-        &self,
-        session: LogIndex,
-        options: ProposeOptions,
-    ) -> Result<(), ProposeError> {
+    pub async fn close_session(&self, session: LogIndex, options: ProposeOptions) -> Result<(), ProposeError> {
         let entry = SystemEntry::CloseSession(session);
         let closed = self.submit_system(entry, options);
         closed.await.map(drop)
@@ -58,11 +51,7 @@ impl<S> RaftNode<S> {
     ///
     /// # Errors
     /// As [`propose`](Self::propose), and if there is no such session. Safe to call again.
-    pub async fn keep_session(
-        &self,
-        session: LogIndex,
-        options: ProposeOptions,
-    ) -> Result<(), ProposeError> {
+    pub async fn keep_session(&self, session: LogIndex, options: ProposeOptions) -> Result<(), ProposeError> {
         let entry = SystemEntry::KeepAlive(session);
         let kept = self.submit_system(entry, options);
         kept.await.map(drop)
@@ -151,15 +140,10 @@ impl<S> RaftNode<S> {
         let end = Instant::now() + DEFAULT_DEADLINE;
         loop {
             let deadline = Some(end.saturating_duration_since(Instant::now()));
-            let options = ProposeOptions {
-                deadline,
-                ..FORWARD
-            };
+            let options = ProposeOptions { deadline, ..FORWARD };
             match self.open_session(options).await {
                 // A session whose ID was lost on the way expires unused.
-                Err(ProposeError::NotLeader(_) | ProposeError::Unknown { .. })
-                    if Instant::now() + PAUSE < end =>
-                {
+                Err(ProposeError::NotLeader(_) | ProposeError::Unknown { .. }) if Instant::now() + PAUSE < end => {
                     tokio::time::sleep(PAUSE).await;
                 }
                 opened => return opened.map(|id| self.resume_session(id, 1)),
@@ -173,11 +157,7 @@ impl<S> RaftNode<S> {
     where
         S: StateMachine,
     {
-        Session {
-            node: self.clone(),
-            id: session,
-            next,
-        }
+        Session { node: self.clone(), id: session, next }
     }
 
     /// Sends an encoded command of a session until its outcome is known. The error is that of the last attempt.
@@ -239,18 +219,14 @@ impl<S> RaftNode<S> {
     pub(super) fn pause_after(&self, error: &ProposeError, forward: bool) -> Option<Duration> {
         match error {
             ProposeError::Unknown { .. } => Some(PAUSE),
-            ProposeError::Overloaded { retry_after_ms, .. } => {
-                Some(Duration::from_millis(*retry_after_ms))
-            }
+            ProposeError::Overloaded { retry_after_ms, .. } => Some(Duration::from_millis(*retry_after_ms)),
             // This node may lead again, or reach the leader by then.
             ProposeError::NotLeader(hint) => {
                 let elsewhere = hint.node.is_some_and(|node| node != self.id());
                 (forward || !elsewhere).then_some(PAUSE)
             }
             // If this node runs, the refusal is that of a leader, which will be replaced.
-            ProposeError::ShuttingDown | ProposeError::Failed(_) => {
-                (forward && self.is_running()).then_some(PAUSE)
-            }
+            ProposeError::ShuttingDown | ProposeError::Failed(_) => (forward && self.is_running()).then_some(PAUSE),
             _ => None,
         }
     }
@@ -292,11 +268,7 @@ pub(super) struct Attempts {
 
 impl Attempts {
     pub(super) fn new(timeout: Duration, forward: bool) -> Self {
-        Self {
-            end: Instant::now() + timeout.min(FOREVER),
-            forward,
-            unknown: None,
-        }
+        Self { end: Instant::now() + timeout.min(FOREVER), forward, unknown: None }
     }
 
     pub(super) fn left(&self) -> Duration {
@@ -305,10 +277,7 @@ impl Attempts {
 
     /// The options of the next attempt.
     pub(super) fn options(&self) -> ProposeOptions {
-        ProposeOptions {
-            deadline: Some(self.left()),
-            forward: self.forward,
-        }
+        ProposeOptions { deadline: Some(self.left()), forward: self.forward }
     }
 }
 
@@ -368,27 +337,17 @@ impl<S: StateMachine> Session<S> {
         let seq = self.next;
         self.next += 1;
         // Earlier commands have their outcome, or were given up.
-        let at = InSession {
-            session: self.id,
-            seq,
-            floor: seq,
-        };
+        let at = InSession { session: self.id, seq, floor: seq };
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let mut attempts = Attempts::new(timeout, options.forward);
         let result = match self.node.encode(Some(at), &command) {
             Ok(payload) => {
                 let kind = S::command_kind(&command);
-                self.node
-                    .repeat_command(kind, &payload, &mut attempts)
-                    .await
+                self.node.repeat_command(kind, &payload, &mut attempts).await
             }
             Err(error) => Err(error.into()),
         };
-        result.map_err(|cause| SessionError {
-            seq,
-            certainty: certainty(&cause, attempts.unknown.is_some()),
-            cause,
-        })
+        result.map_err(|cause| SessionError { seq, certainty: certainty(&cause, attempts.unknown.is_some()), cause })
     }
 }
 
@@ -426,11 +385,7 @@ mod tests {
         let follower = cluster.node(cluster.leader().await.id() % 3 + 1);
         cluster.isolate(follower.id());
         let mut opening = std::pin::pin!(follower.session());
-        assert!(
-            tokio::time::timeout(10 * PAUSE, &mut opening)
-                .await
-                .is_err()
-        );
+        assert!(tokio::time::timeout(10 * PAUSE, &mut opening).await.is_err());
         cluster.heal();
         opening.await.expect("opened");
     }

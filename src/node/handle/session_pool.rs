@@ -105,9 +105,7 @@ impl SessionPool {
             let (pool, opening, begun) = (Arc::clone(self), open(), Instant::now());
             // In a task, so that the session reaches the pool even if this call is cancelled.
             let opened = tokio::spawn(async move {
-                opening
-                    .await
-                    .map(|id| pool.lend(OpenSession::new(id.into(), begun, room), begun))
+                opening.await.map(|id| pool.lend(OpenSession::new(id.into(), begun, room), begun))
             });
             let error = match opened.await {
                 Ok(Ok(session)) => return Ok(session),
@@ -148,11 +146,7 @@ impl SessionPool {
         session.seq += 1 + self.steps.hash_one(session.seq) % MAX_STEP;
         PooledSession {
             pool: Arc::clone(self),
-            at: InSession {
-                session: session.id.index,
-                seq: session.seq,
-                floor: session.seq,
-            },
+            at: InSession { session: session.id.index, seq: session.seq, floor: session.seq },
             session: Some(session),
             lent,
         }

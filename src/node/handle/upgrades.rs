@@ -51,11 +51,7 @@ impl<S> RaftNode<S> {
         loop {
             let (members, committed, stopping) = {
                 let published = self.shared().published();
-                (
-                    published.support.clone(),
-                    published.versions(),
-                    published.stopping,
-                )
+                (published.support.clone(), published.versions(), published.stopping)
             };
             let waits_for = match members.newest() {
                 None => Some("this node is not a member".to_owned()),
@@ -95,24 +91,11 @@ impl<S> RaftNode<S> {
     async fn unproven_members(&self, end: Instant) -> Option<String> {
         let leader = self.leader_id()?;
         if leader == self.id() {
-            return Some(
-                self.shared()
-                    .published()
-                    .support
-                    .unproven()
-                    .unwrap_or_default(),
-            );
+            return Some(self.shared().published().support.unproven().unwrap_or_default());
         }
         let answer = self.query(leader, UNPROVEN_QUERY, SPREAD);
-        match timeout_at(end.min(Instant::now() + SPREAD), answer)
-            .await
-            .ok()?
-            .ok()?
-            .ok()?
-        {
-            ForwardOutcome::Applied { response, .. } => {
-                Some(String::from_utf8_lossy(&response).into())
-            }
+        match timeout_at(end.min(Instant::now() + SPREAD), answer).await.ok()?.ok()?.ok()? {
+            ForwardOutcome::Applied { response, .. } => Some(String::from_utf8_lossy(&response).into()),
             // The leader's release does not know the query.
             ForwardOutcome::Invalid { .. } => Some(String::new()),
             _ => None,

@@ -62,12 +62,7 @@ impl ApplyRace {
 
     /// Notes the end of a turn. `others` gives the index that they have applied. Returns whether to ask them again.
     #[inline]
-    pub(super) fn observe(
-        &mut self,
-        now: Micros,
-        own: Indexes,
-        others: impl FnOnce() -> LogIndex,
-    ) -> bool {
+    pub(super) fn observe(&mut self, now: Micros, own: Indexes, others: impl FnOnce() -> LogIndex) -> bool {
         let has_appended = std::mem::replace(&mut self.last, own.last) < own.last;
         let Some(timed) = &mut self.timed else {
             if has_appended && now >= self.next_start {
@@ -131,12 +126,7 @@ mod tests {
         let mut race = ApplyRace::default();
         let mut reported = 0;
         for ms in 1000..2000 {
-            let own = Indexes {
-                last: ms,
-                durable: ms,
-                commit: ms,
-                applied: ms - own_ms,
-            };
+            let own = Indexes { last: ms, durable: ms, commit: ms, applied: ms - own_ms };
             if race.observe(ms * 1000, own, || reported) {
                 reported = ms - others_ms;
             }

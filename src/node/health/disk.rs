@@ -97,11 +97,7 @@ impl Disk {
         let is_excused = || facts.core.is_quorum_alone() && silent <= limit * facts.log.job_units();
         let stalls = silent > limit && !is_excused();
         let event = || {
-            if stalls {
-                NodeEvent::DiskStalls
-            } else {
-                NodeEvent::DiskAnswers
-            }
+            if stalls { NodeEvent::DiskStalls } else { NodeEvent::DiskAnswers }
         };
         let is_logged = self.log.is_due(facts.now, stalls);
         if is_logged {
@@ -111,10 +107,7 @@ impl Disk {
         if has_changed {
             facts.shared.emit_unlogged(event());
         }
-        DiskCheck {
-            change: has_changed.then_some(stalls),
-            has_logged_stall: is_logged && stalls,
-        }
+        DiskCheck { change: has_changed.then_some(stalls), has_logged_stall: is_logged && stalls }
     }
 }
 

@@ -107,9 +107,9 @@ impl Fingerprints {
         let answers = Arc::clone(&self.answers);
         let note = move |answer: Forwarded| {
             let hashes = match answer {
-                Ok(ForwardOutcome::Applied {
-                    index, response, ..
-                }) if index > 0 => StateHashes::decode(index, &response),
+                Ok(ForwardOutcome::Applied { index, response, .. }) if index > 0 => {
+                    StateHashes::decode(index, &response)
+                }
                 Ok(ForwardOutcome::Invalid { .. }) => None,
                 _ => return,
             };
@@ -142,11 +142,7 @@ pub(crate) struct FingerprintWork {
 
 impl Fingerprints {
     /// Makes the comparisons of a serde state that lead to advice.
-    pub(crate) fn check(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        is_taking_snapshot: bool,
-    ) -> FingerprintWork {
+    pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, is_taking_snapshot: bool) -> FingerprintWork {
         let (now, core, shared) = (facts.now, facts.core, facts.shared);
         let mut work = FingerprintWork::default();
         if shared.machine.digest_tag == 0 {
@@ -163,8 +159,7 @@ impl Fingerprints {
         // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
         let rests = rests_among_others(facts, applied) && !is_taking_snapshot;
         let others = members.members().map(|member| member.replica);
-        let voters =
-            others.filter(|replica| replica.node != shared.me.node && members.is_voter(*replica));
+        let voters = others.filter(|replica| replica.node != shared.me.node && members.is_voter(*replica));
         let mut voters: Vec<_> = voters.map(|replica| replica.node).collect();
         if std::mem::replace(&mut self.version, version) != version {
             // `upgrade` may fill in the fields that differed.
@@ -213,13 +208,7 @@ mod tests {
 
     #[test]
     fn only_fingerprints_of_the_same_index_and_digest_are_compared() {
-        let hashes = |index, digest, fingerprint| {
-            Some(StateHashes {
-                index,
-                digest,
-                fingerprint,
-            })
-        };
+        let hashes = |index, digest, fingerprint| Some(StateHashes { index, digest, fingerprint });
         let mut prints = Fingerprints::default();
         prints.finish(0, hashes(5, 1, 1));
         for (answer, differs) in [
@@ -238,10 +227,7 @@ mod tests {
 
     #[test]
     fn a_fingerprint_from_before_an_upgrade_is_dropped() {
-        let mut prints = Fingerprints {
-            version_since: 5,
-            ..Fingerprints::default()
-        };
+        let mut prints = Fingerprints { version_since: 5, ..Fingerprints::default() };
         for (index, kept) in [(4, false), (5, true)] {
             prints.finish(0, StateHashes::decode(index, &[0; 24]));
             assert_eq!(prints.own.is_some(), kept);

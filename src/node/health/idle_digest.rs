@@ -31,8 +31,7 @@ impl IdleDigest {
             self.applied = applied;
             self.since = Some(now);
         }
-        let due = self.since.is_some_and(|since| now >= since + PAUSE)
-            && now >= self.requested_at + SPACING * took;
+        let due = self.since.is_some_and(|since| now >= since + PAUSE) && now >= self.requested_at + SPACING * took;
         if due {
             self.note_request(now);
         }
@@ -49,8 +48,7 @@ impl IdleDigest {
 pub(super) fn rests_among_others(facts: &Facts<'_, impl Medium>, applied: LogIndex) -> bool {
     applied == facts.core.last().index
         && !facts.has_failed
-        && (facts.core.configuration())
-            .is_some_and(|configuration| configuration.members().nth(1).is_some())
+        && (facts.core.configuration()).is_some_and(|configuration| configuration.members().nth(1).is_some())
 }
 
 #[cfg(test)]
@@ -59,9 +57,7 @@ fn each_pause_gets_one_digest_unless_digests_are_slow() {
     // The digests of 100 s, with writes that are the given tenths of a second apart.
     let digests = |tenths: u64, took| {
         let mut idle = IdleDigest::default();
-        (0..1000)
-            .filter(|at| idle.is_due(at * 100_000, 1 + at / tenths, took))
-            .count()
+        (0..1000).filter(|at| idle.is_due(at * 100_000, 1 + at / tenths, took)).count()
     };
     assert_eq!(digests(5, 0), 0);
     assert_eq!(digests(20, 0), 50);

@@ -37,8 +37,7 @@ impl Lag {
         }
         self.unapplied.retain(|(index, _)| *index > applied);
         let spacing = self.own() / RESOLUTION;
-        let precedes =
-            |(index, at): &(LogIndex, Micros)| *index < commit && at + spacing <= self.clock;
+        let precedes = |(index, at): &(LogIndex, Micros)| *index < commit && at + spacing <= self.clock;
         if commit > applied && self.unapplied.back().is_none_or(precedes) {
             self.unapplied.push_back((commit, self.clock));
         }
@@ -90,12 +89,10 @@ mod tests {
     fn a_node_is_behind_from_the_limit_until_its_lag_has_halved() {
         let mut lag = Lag::default();
         // One entry is committed each second.
-        let seen = (1..)
-            .zip([0, 0, 1, 1, 1, 1, 1, 4, 6, 10])
-            .map(|(commit, applied)| {
-                lag.observe(SECOND, commit, applied);
-                (lag.own() / SECOND, lag.judge(LIMIT, false))
-            });
+        let seen = (1..).zip([0, 0, 1, 1, 1, 1, 1, 4, 6, 10]).map(|(commit, applied)| {
+            lag.observe(SECOND, commit, applied);
+            (lag.own() / SECOND, lag.judge(LIMIT, false))
+        });
         let (lags, behind): (Vec<_>, Vec<_>) = seen.unzip();
         assert_eq!(lags, [0, 1, 1, 2, 3, 4, 5, 3, 2, 0]);
         assert_eq!(Vec::from_iter((0..10).filter(|at| behind[*at])), [6, 7]);

@@ -49,11 +49,7 @@ impl Pause {
         let refuses = full || facts.has_failed || facts.shared.store_is_failing();
         let waits = commit < core.last().index;
         let blocked = !advanced && (refuses || waits);
-        self.blocked_for = if blocked {
-            self.blocked_for + elapsed
-        } else {
-            0
-        };
+        self.blocked_for = if blocked { self.blocked_for + elapsed } else { 0 };
         if is_paused {
             (!blocked && !refuses).then_some(PauseChange::End)
         } else {

@@ -77,9 +77,7 @@ impl Progress {
 
     /// Returns how long a follower of this leader has been silent, or has lacked entries and received none.
     pub(crate) fn follower_stalled_for(&self, node: NodeId) -> Micros {
-        self.followers
-            .get(&node)
-            .map_or(0, |follower| follower.stalled_for)
+        self.followers.get(&node).map_or(0, |follower| follower.stalled_for)
     }
 
     fn staleness(&self, core: &RaftCore, is_behind: bool) -> Option<Stale> {
@@ -100,30 +98,19 @@ impl Progress {
         now: Micros,
         elapsed: Micros,
     ) -> Vec<String> {
-        let (node, last, limit) = (
-            core.me().node,
-            core.last().index,
-            MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit()),
-        );
+        let (node, last, limit) =
+            (core.me().node, core.last().index, MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit()));
         let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;
         let before = std::mem::take(&mut self.followers);
         let mut stalls = Vec::new();
         for (follower, peer) in followers(core) {
             let known = before.get(&follower).copied().unwrap_or_default();
             let match_index = peer.match_index;
-            let advances =
-                match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
+            let advances = match_index != known.match_index || peer.snapshot.is_some() && sends_chunks;
             // Without writes, a dead member lacks no entry.
             let answers = now.saturating_sub(peer.last_contact) <= core.stall_limit();
-            let stalled_for = if advances || match_index >= last && answers {
-                0
-            } else {
-                known.stalled_for + elapsed
-            };
-            let seen = Follower {
-                match_index,
-                stalled_for,
-            };
+            let stalled_for = if advances || match_index >= last && answers { 0 } else { known.stalled_for + elapsed };
+            let seen = Follower { match_index, stalled_for };
             self.followers.insert(follower, seen);
             if answers && recipients.contains(&follower) {
                 continue;
@@ -165,19 +152,10 @@ pub(crate) struct Contact {
 
 impl Progress {
     /// Notes whether a leader was heard in the `elapsed` time since the last look.
-    pub(crate) fn follow_leader(
-        &mut self,
-        core: &RaftCore,
-        now: Micros,
-        elapsed: Micros,
-    ) -> Contact {
+    pub(crate) fn follow_leader(&mut self, core: &RaftCore, now: Micros, elapsed: Micros) -> Contact {
         let heard = std::mem::take(&mut self.heard);
         let led = heard || core.is_leader();
-        self.leaderless_for = if led {
-            0
-        } else {
-            self.leaderless_for + elapsed
-        };
+        self.leaderless_for = if led { 0 } else { self.leaderless_for + elapsed };
         // Unlike staleness, this counts a pause of the process: the others have gone on meanwhile.
         let was_away = now >= self.led_at + longest_election(core);
         if led {
@@ -188,19 +166,11 @@ impl Progress {
         if asks_for_commit {
             self.unasked_for = 0;
         }
-        Contact {
-            is_leaderless: self.leaderless_for > core.stall_limit(),
-            was_away,
-            asks_for_commit,
-        }
+        Contact { is_leaderless: self.leaderless_for > core.stall_limit(), was_away, asks_for_commit }
     }
 
     /// Measures the lag of this node. Returns a query for that of its leader, if one is due.
-    pub(crate) fn measure_lag(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        elapsed: Micros,
-    ) -> Option<(NodeId, Forward)> {
+    pub(crate) fn measure_lag(&mut self, facts: &Facts<'_, impl Medium>, elapsed: Micros) -> Option<(NodeId, Forward)> {
         let (core, applied) = (facts.core, facts.shared.applied_index());
         if applied != self.lag.applied() {
             facts.shared.clear_failure(Retried::Restore);

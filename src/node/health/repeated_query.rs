@@ -21,11 +21,7 @@ pub(crate) struct RepeatedQuery {
 impl RepeatedQuery {
     /// The query to send, if one is due.
     pub(crate) fn due(&mut self, now: Micros, payload: &'static [u8]) -> Option<Forward> {
-        let wait = if self.answer.is_some() {
-            TIMEOUT
-        } else {
-            INTERVAL
-        };
+        let wait = if self.answer.is_some() { TIMEOUT } else { INTERVAL };
         (now >= self.sent_at + wait).then(|| {
             let (reply, answer) = oneshot::channel();
             self.sent_at = now;
@@ -44,9 +40,7 @@ impl RepeatedQuery {
     pub(super) fn take_answer(&mut self) -> Option<(u64, Bytes)> {
         let response = match self.answer.as_mut()?.try_recv() {
             Err(TryRecvError::Empty) => return None,
-            Ok(Ok(ForwardOutcome::Applied {
-                index, response, ..
-            })) => Some((index, response)),
+            Ok(Ok(ForwardOutcome::Applied { index, response, .. })) => Some((index, response)),
             _ => None,
         };
         self.answer = None;

@@ -32,28 +32,19 @@ pub(crate) struct Room {
 
 impl Room {
     /// Whether the log is short of room and prepares no more. `timeout` is the election timeout.
-    fn is_exhausted(
-        &mut self,
-        log: &LogStorage<impl Medium>,
-        timeout: Micros,
-        elapsed: Micros,
-    ) -> bool {
+    fn is_exhausted(&mut self, log: &LogStorage<impl Medium>, timeout: Micros, elapsed: Micros) -> bool {
         let prepared = log.counters().entry_bytes + log.ready_bytes() as u64;
         let grew = prepared > std::mem::replace(&mut self.prepared, prepared);
         let short = !log.fits_largest_entry();
-        self.stuck_for = if short && !grew {
-            self.stuck_for + elapsed
-        } else {
-            0
-        };
+        self.stuck_for = if short && !grew { self.stuck_for + elapsed } else { 0 };
 
         short && log.has_shortage() || self.stuck_for >= HANG_TIMEOUTS * timeout
     }
 
     /// Returns whether the log or the store cannot take the commands of clients.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, elapsed: Micros) -> bool {
-        let exhausted = self.is_exhausted(facts.log, facts.core.stall_limit(), elapsed)
-            || facts.shared.store_is_failing();
+        let exhausted =
+            self.is_exhausted(facts.log, facts.core.stall_limit(), elapsed) || facts.shared.store_is_failing();
         if !exhausted || !facts.core.is_leader() {
             self.warned = false;
         } else if !std::mem::replace(&mut self.warned, true) {
@@ -68,10 +59,7 @@ impl Room {
 
     /// Publishes whether the clients of a follower with a full disk would find room at the leader. Returns the query to
     /// send, if one is due.
-    pub(crate) fn ask_leader(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-    ) -> Option<(NodeId, Forward)> {
+    pub(crate) fn ask_leader(&mut self, facts: &Facts<'_, impl Medium>) -> Option<(NodeId, Forward)> {
         let (core, shared) = (facts.core, facts.shared);
         let response = self.of_leader.take_response();
         let is_full = facts.log.refuses_entries() || shared.store_is_failing();
@@ -101,9 +89,5 @@ pub(crate) fn room_answer(facts: &Facts<'_, impl Medium>, disk_stalls: bool) -> 
     } else {
         HAS_ROOM
     };
-    ForwardOutcome::Applied {
-        index: 0,
-        term: 0,
-        response: Bytes::from_static(answer),
-    }
+    ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from_static(answer) }
 }

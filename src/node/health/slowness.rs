@@ -94,9 +94,7 @@ impl Speed {
         let waited_for_log = self.race.as_ref().is_some_and(|race| race.waited_for_log);
         match self.cause {
             Some(SlowCause::Processor) if wakes_late >= SUSPECT_SAMPLES => self.cause,
-            Some(SlowCause::Log | SlowCause::StateMachine) if applies_late >= SUSPECT_SAMPLES => {
-                self.cause
-            }
+            Some(SlowCause::Log | SlowCause::StateMachine) if applies_late >= SUSPECT_SAMPLES => self.cause,
             _ if wakes_late.max(applies_late) < SLOW_SAMPLES => None,
             // A node without processor time also applies late.
             _ if wakes_late >= WINDOW_SAMPLES / 2 => Some(SlowCause::Processor),
@@ -110,9 +108,7 @@ impl Speed {
         let signs = self.wakes_late.count().max(self.applies_late.count());
         match self.cause {
             Some(_) if now < self.found_at + HANDOVER_DELAY => Slowness::Slow,
-            Some(_) if delays.count() >= SLOW_SAMPLES && delays.streak() > 0 => {
-                Slowness::DelaysCommands
-            }
+            Some(_) if delays.count() >= SLOW_SAMPLES && delays.streak() > 0 => Slowness::DelaysCommands,
             Some(_) => Slowness::Slow,
             None if signs >= SUSPECT_SAMPLES || now < self.suspected_until => Slowness::Suspected,
             None => Slowness::None,
@@ -129,8 +125,7 @@ impl Speed {
 
     /// Whether the process had a pause that ended at `since` or later, and may have lasted for `least`.
     pub(crate) fn was_paused(&self, since: Micros, least: Micros) -> bool {
-        self.last_pause
-            .is_some_and(|(ended, paused)| ended >= since && paused.at_most >= least)
+        self.last_pause.is_some_and(|(ended, paused)| ended >= since && paused.at_most >= least)
     }
 
     /// When the measurements need the next turn.
@@ -178,18 +173,16 @@ impl Speed {
         self.commit = core.commit();
         let probes = std::mem::take(&mut self.wakeups.probes);
         let wakes_late = 100 * probes.late >= LATE_PROBES_PERCENT * probes.all.max(1);
-        let applies_late = self.race.as_mut().map_or(Some(false), |race| {
-            race.take_sample(core.applied(), core.applied_by_other_voters())
-        });
+        let applies_late = self
+            .race
+            .as_mut()
+            .map_or(Some(false), |race| race.take_sample(core.applied(), core.applied_by_other_voters()));
         self.wakes_late.push(wakes_late);
         if let Some(holds) = applies_late {
             self.applies_late.push(holds);
         }
         if self.race.is_some() {
-            if let Some(delays) = (wakes_late && self.is_busy)
-                .then_some(true)
-                .or(applies_late)
-            {
+            if let Some(delays) = (wakes_late && self.is_busy).then_some(true).or(applies_late) {
                 self.delays_commands.push(delays);
             }
             // Late wake-ups explain late entries, and a follower goes on measuring those.

@@ -34,10 +34,7 @@ impl Successors {
     pub(crate) fn take_fitness(&mut self, me: NodeId, voter: NodeId) -> Option<Fitness> {
         let queries = self.0.get_mut(&voter)?;
         let (flags, _) = queries.status.take_answer()?;
-        let fitness = Fitness {
-            declines: flags & STATUS_DECLINES != 0,
-            is_slow: flags & STATUS_SLOW != 0,
-        };
+        let fitness = Fitness { declines: flags & STATUS_DECLINES != 0, is_slow: flags & STATUS_SLOW != 0 };
         if fitness.declines && !queries.declines {
             tracing::info!(
                 node = me,

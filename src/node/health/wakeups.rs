@@ -42,11 +42,7 @@ pub(super) struct Wakeups {
 impl Wakeups {
     /// The time between two probes. It follows the heartbeats, so that slow ones keep an idle node cheap.
     pub(super) fn interval(heartbeat: Micros, is_busy: bool) -> Micros {
-        let longest = if is_busy {
-            MAX_BUSY_INTERVAL
-        } else {
-            MAX_IDLE_INTERVAL
-        };
+        let longest = if is_busy { MAX_BUSY_INTERVAL } else { MAX_IDLE_INTERVAL };
         (heartbeat.saturating_mul(INTERVAL_PERCENT) / 100).clamp(MAX_DELAY, longest)
     }
 
@@ -56,11 +52,7 @@ impl Wakeups {
 
     /// Notes the start of a turn, and returns the pause that has just ended, if any.
     #[inline]
-    pub(super) fn note_turn(
-        &mut self,
-        now: Micros,
-        interval: impl FnOnce() -> Micros,
-    ) -> Option<Paused> {
+    pub(super) fn note_turn(&mut self, now: Micros, interval: impl FnOnce() -> Micros) -> Option<Paused> {
         let last_turn = std::mem::replace(&mut self.last_turn, now);
         let due = self.next_probe.unwrap_or(now);
         let delay = now.checked_sub(due)?;
@@ -69,10 +61,7 @@ impl Wakeups {
         self.next_probe = Some(due + passed * interval);
         self.probes.all += passed;
         self.probes.late += delay.saturating_sub(MAX_DELAY).div_ceil(interval);
-        (delay > MAX_DELAY).then(|| Paused {
-            at_least: delay,
-            at_most: now - last_turn,
-        })
+        (delay > MAX_DELAY).then(|| Paused { at_least: delay, at_most: now - last_turn })
     }
 }
 

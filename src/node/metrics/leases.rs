@@ -15,10 +15,7 @@ impl LeaseMetrics {
     pub(crate) fn new(node: NodeLabels, kinds: &[&'static str]) -> Self {
         describe_counter!(LEASES_NAME, "leases that expired while this node led");
         let counter = |kind| counter!(LEASES_NAME, &node.with(&[("kind", kind)]));
-        Self {
-            node,
-            kinds: kinds.iter().map(|kind| (*kind, counter(*kind))).collect(),
-        }
+        Self { node, kinds: kinds.iter().map(|kind| (*kind, counter(*kind))).collect() }
     }
 
     /// Counts expired leases of each kind.

@@ -9,8 +9,7 @@ pub(crate) mod transfers;
 use std::sync::OnceLock;
 
 use metrics::{
-    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram,
-    gauge, histogram,
+    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 
 use self::peers::PeerMetrics;
@@ -116,10 +115,7 @@ impl DriverMetrics {
         describe_gauge!(BUILD_NAME, "always 1; the label version names the release");
         let version = [("version", env!("CARGO_PKG_VERSION"))];
         gauge!(BUILD_NAME, &node.with(&version)).set(1.0);
-        Self {
-            disk_room: OnceLock::new(),
-            peers: PeerMetrics::new(node),
-        }
+        Self { disk_room: OnceLock::new(), peers: PeerMetrics::new(node) }
     }
 
     pub(crate) fn show_disk(&self, room: DiskRoom) {
@@ -137,10 +133,7 @@ impl DriverMetrics {
 
 const BUILD_NAME: &str = "conveyor_raft_build_info";
 
-pub(crate) const ROOM_NAMES: [&str; 2] = [
-    "conveyor_raft_log_disk_free_bytes",
-    "conveyor_raft_log_disk_size_bytes",
-];
+pub(crate) const ROOM_NAMES: [&str; 2] = ["conveyor_raft_log_disk_free_bytes", "conveyor_raft_log_disk_size_bytes"];
 
 /// Reads through the handle. The values are ordered as [`READ_CONSISTENCIES`].
 pub(crate) struct ReadMetrics([Counter; 4]);
@@ -198,12 +191,7 @@ impl NodeMetrics {
     }
 
     /// Updates the gauges from the published status.
-    pub(crate) fn show(
-        &self,
-        published: &PublishedStatus,
-        budgets: &Budgets,
-        (commit, applied): (LogIndex, LogIndex),
-    ) {
+    pub(crate) fn show(&self, published: &PublishedStatus, budgets: &Budgets, (commit, applied): (LogIndex, LogIndex)) {
         let leads = published.role == RaftRole::Leader;
         let in_force = published.configuration.as_ref();
         let members = in_force.map_or(0, |configuration| configuration.members().count());
@@ -227,10 +215,8 @@ impl NodeMetrics {
         let bytes = budgets.uncommitted_bytes;
         self.uncommitted_limit.set(bytes as f64);
         self.snapshots_taken.absolute(published.snapshots.taken);
-        self.snapshots_installed
-            .absolute(published.snapshots.installed);
-        self.snapshot_chunks
-            .absolute(published.snapshots.chunks_sent);
+        self.snapshots_installed.absolute(published.snapshots.installed);
+        self.snapshot_chunks.absolute(published.snapshots.chunks_sent);
     }
 
     /// Updates the metrics of the log.

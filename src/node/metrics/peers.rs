@@ -26,10 +26,7 @@ impl PeerMetrics {
         describe_gauge!(matched, "a member's log equals the leader's up to here");
         describe_gauge!(inflight, "bytes on their way to a member");
         describe_gauge!(contact, "seconds since the leader heard from a member");
-        describe_gauge!(
-            stalled,
-            "seconds that a member has been silent, or has lacked entries and received none"
-        );
+        describe_gauge!(stalled, "seconds that a member has been silent, or has lacked entries and received none");
         let peers = BTreeMap::new();
         Self { node, peers }
     }
@@ -50,12 +47,8 @@ impl PeerMetrics {
                 PEER_NAMES.map(|name| gauge!(name, &labels))
             });
             let contact = now.saturating_sub(progress.last_contact) as f64 / 1e6;
-            let values = [
-                progress.match_index as f64,
-                progress.inflight_bytes as f64,
-                contact,
-                stalled_for(*peer) as f64 / 1e6,
-            ];
+            let values =
+                [progress.match_index as f64, progress.inflight_bytes as f64, contact, stalled_for(*peer) as f64 / 1e6];
             for (gauge, value) in gauges.iter().zip(values) {
                 gauge.set(if leads { value } else { 0.0 });
             }

@@ -18,10 +18,7 @@ use crate::state_machine::ResponseKind;
 use crate::types::Micros;
 
 /// Their names.
-pub(crate) const PROPOSE_NAMES: [&str; 2] = [
-    "conveyor_raft_proposals_total",
-    "conveyor_raft_propose_duration_seconds",
-];
+pub(crate) const PROPOSE_NAMES: [&str; 2] = ["conveyor_raft_proposals_total", "conveyor_raft_propose_duration_seconds"];
 
 /// Values of the label `outcome`.
 const OUTCOMES: [&str; 12] = [
@@ -42,13 +39,11 @@ const OUTCOMES: [&str; 12] = [
 /// The position of an outcome in [`OUTCOMES`].
 fn label<R>(result: &Result<R, ProposeError>, kind: fn(&R) -> ResponseKind) -> usize {
     match result {
-        Ok(response) => {
-            match guarded("response_kind", || kind(response)).unwrap_or(ResponseKind::Applied) {
-                ResponseKind::Applied => 0,
-                ResponseKind::Unchanged => 1,
-                ResponseKind::Rejected => 2,
-            }
-        }
+        Ok(response) => match guarded("response_kind", || kind(response)).unwrap_or(ResponseKind::Applied) {
+            ResponseKind::Applied => 0,
+            ResponseKind::Unchanged => 1,
+            ResponseKind::Rejected => 2,
+        },
         Err(ProposeError::Session(_)) => 3,
         Err(ProposeError::Unknown { .. }) => 4,
         Err(ProposeError::NotLeader(_)) => 5,
@@ -141,10 +136,7 @@ impl ProposalMetrics {
             return;
         };
         let make = || {
-            let more = [
-                ("command", self.name(command)),
-                ("outcome", OUTCOMES[outcome]),
-            ];
+            let more = [("command", self.name(command)), ("outcome", OUTCOMES[outcome])];
             counter!(PROPOSE_NAMES[0], &self.node.with(&more))
         };
         counter.get_or_init(make).increment(1);
@@ -178,22 +170,13 @@ mod tests {
     fn every_outcome_has_its_own_label() {
         let kind = |kind: &ResponseKind| *kind;
         let hint = LeaderHint::default();
-        let invalid = CommandError {
-            field: String::new(),
-            why: String::new(),
-        };
-        let full = ProposeError::Overloaded {
-            budget: "",
-            retry_after_ms: 0,
-        };
+        let invalid = CommandError { field: String::new(), why: String::new() };
+        let full = ProposeError::Overloaded { budget: "", retry_after_ms: 0 };
         for (result, name) in [
             (Ok(ResponseKind::Applied), "applied"),
             (Ok(ResponseKind::Unchanged), "unchanged"),
             (Ok(ResponseKind::Rejected), "rejected"),
-            (
-                Err(ProposeError::Session(SessionRefusal::Expired)),
-                "session",
-            ),
+            (Err(ProposeError::Session(SessionRefusal::Expired)), "session"),
             (Err(ProposeError::Unknown { index: 1, term: 1 }), "unknown"),
             (Err(ProposeError::NotLeader(hint)), "not_leader"),
             (Err(full), "overloaded"),
@@ -221,10 +204,7 @@ mod tests {
             let json = serde_json::to_value(&command).expect("prints");
             let name = match &json {
                 serde_json::Value::String(name) => name,
-                fields => fields
-                    .as_object()
-                    .and_then(|it| it.keys().next())
-                    .expect("a name"),
+                fields => fields.as_object().and_then(|it| it.keys().next()).expect("a name"),
             };
             let nth = RouterStateMachine::command_kind(&command);
             assert_eq!(RouterStateMachine::COMMANDS[nth], name);

@@ -101,18 +101,12 @@ pub(crate) fn decode_proposed<S: StateMachine>(command: &[u8]) -> Result<S::Comm
 }
 
 fn refusal(panic: Panicked) -> CommandError {
-    CommandError {
-        field: "command".to_owned(),
-        why: panic.to_string(),
-    }
+    CommandError { field: "command".to_owned(), why: panic.to_string() }
 }
 
 /// Encodes a command as the payload of an entry. One that does not decode is refused, since it would stop every
 /// replica. So is a [large](is_large) one.
-pub(crate) fn encode<S: StateMachine>(
-    session: Option<InSession>,
-    command: &S::Command,
-) -> Result<Bytes, CommandError> {
+pub(crate) fn encode<S: StateMachine>(session: Option<InSession>, command: &S::Command) -> Result<Bytes, CommandError> {
     encode_again::<S>(session, command, None, false)
 }
 
@@ -141,12 +135,10 @@ pub(crate) fn encode_again<S: StateMachine>(
         if decoded_from == Some(encoded) {
             return Ok(());
         }
-        decode_proposed::<S>(encoded)
-            .map(drop)
-            .map_err(|error| CommandError {
-                why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
-                ..error
-            })
+        decode_proposed::<S>(encoded).map(drop).map_err(|error| CommandError {
+            why: format!("`decode` cannot read what `encode` wrote: {}", error.why),
+            ..error
+        })
     })
 }
 
@@ -180,16 +172,9 @@ fn build(
     let (len, limit) = measure(payload.len() - head, may_be_large);
     if len > limit {
         // The router refuses the setting, but its own check of the size comes first.
-        let cure = if may_be_large {
-            ""
-        } else {
-            ", or 16 MiB if all members have the setting `large_commands`"
-        };
+        let cure = if may_be_large { "" } else { ", or 16 MiB if all members have the setting `large_commands`" };
         let why = format!("{len} bytes encoded; at most {limit}{cure}");
-        return Err(CommandError {
-            field: "command".to_owned(),
-            why,
-        });
+        return Err(CommandError { field: "command".to_owned(), why });
     }
     let Some(exact) = copy_if_short(&payload) else {
         return Ok(Bytes::from(payload));
@@ -202,11 +187,7 @@ fn build(
 /// and neither includes a session.
 #[inline]
 pub(crate) fn measure(len: usize, may_be_large: bool) -> (usize, usize) {
-    if may_be_large {
-        (len, limits::MAX_LARGE_COMMAND)
-    } else {
-        (LEN + len, limits::MAX_COMMAND)
-    }
+    if may_be_large { (len, limits::MAX_LARGE_COMMAND) } else { (LEN + len, limits::MAX_COMMAND) }
 }
 
 /// Whether the command in `payload` exceeds the default limit.
@@ -225,9 +206,7 @@ pub(crate) fn check_fits_log(payload: &[u8], max_entry_bytes: usize) -> Result<(
     }
     Err(CommandError {
         field: "command".to_owned(),
-        why: format!(
-            "{len} bytes with its envelope; the log's `max_entry_bytes` is {max_entry_bytes}"
-        ),
+        why: format!("{len} bytes with its envelope; the log's `max_entry_bytes` is {max_entry_bytes}"),
     })
 }
 
@@ -247,11 +226,7 @@ mod tests {
         seal(None, &mut payload);
         assert_eq!(payload, [1, 0]);
         assert_eq!(open(&[1, 0, 7, 8]), Ok((None, &[7, 8][..])));
-        let at = InSession {
-            session: 7,
-            seq: 8,
-            floor: 9,
-        };
+        let at = InSession { session: 7, seq: 8, floor: 9 };
         let mut payload = Vec::new();
         seal(Some(at), &mut payload);
         let words = [7_u64, 8, 9].map(u64::to_le_bytes).concat();
@@ -265,11 +240,7 @@ mod tests {
         assert_eq!(payload, [1, 0], "outside of sessions nothing is added");
         payload.extend_from_slice(b"command");
         assert_eq!(open(&payload), Ok((None, b"command".as_slice())));
-        let at = InSession {
-            session: 7,
-            seq: 1 << 33,
-            floor: 5,
-        };
+        let at = InSession { session: 7, seq: 1 << 33, floor: 5 };
         let mut payload = Vec::new();
         seal(Some(at), &mut payload);
         assert_eq!(payload.len(), LEN + SESSION_LEN);

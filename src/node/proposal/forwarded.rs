@@ -142,11 +142,7 @@ impl ForwardedProposals {
     }
 
     /// Readers see all entries up to `last`, of which the applier had these outcomes.
-    pub(crate) fn applied(
-        &self,
-        last: LogIndex,
-        outcomes: impl IntoIterator<Item = (LogId, Outcome)>,
-    ) {
+    pub(crate) fn applied(&self, last: LogIndex, outcomes: impl IntoIterator<Item = (LogId, Outcome)>) {
         self.change(|inner| {
             inner.applied = inner.applied.max(last);
             let outcomes = outcomes.into_iter().map(|(id, it)| (id.index, Some(it)));
@@ -190,12 +186,7 @@ impl Inner {
         }
         self.sent_count -= 1;
         self.sent_bytes -= ticket.bytes;
-        let ForwardOutcome::Applied {
-            index,
-            term,
-            response,
-        } = answer.outcome
-        else {
+        let ForwardOutcome::Applied { index, term, response } = answer.outcome else {
             proposal.answer(Err(answer.outcome.into()));
             return None;
         };
@@ -243,15 +234,8 @@ impl Inner {
     fn take_outcome(&mut self, index: LogIndex) -> Option<Outcome> {
         // The outcomes are mostly those of consecutive entries.
         let mut at = index.checked_sub(self.outcomes.front()?.0)? as usize;
-        if self
-            .outcomes
-            .get(at)
-            .is_none_or(|(found, _)| *found != index)
-        {
-            at = self
-                .outcomes
-                .binary_search_by_key(&index, |(found, _)| *found)
-                .ok()?;
+        if self.outcomes.get(at).is_none_or(|(found, _)| *found != index) {
+            at = self.outcomes.binary_search_by_key(&index, |(found, _)| *found).ok()?;
         }
         self.outcomes[at].1.take()
     }
@@ -277,17 +261,9 @@ impl ForwardedProposals {
 
     /// As if the leader had named the proposal's entry, without a response.
     pub(crate) fn named(&self, ticket: Ticket, proposal: PendingProposal) {
-        let outcome = ForwardOutcome::Applied {
-            index: proposal.id.index,
-            term: proposal.id.term,
-            response: Bytes::new(),
-        };
-        self.answered(std::iter::once(LeaderAnswer {
-            ticket,
-            sent: 0,
-            proposal: Box::new(proposal),
-            outcome,
-        }));
+        let outcome =
+            ForwardOutcome::Applied { index: proposal.id.index, term: proposal.id.term, response: Bytes::new() };
+        self.answered(std::iter::once(LeaderAnswer { ticket, sent: 0, proposal: Box::new(proposal), outcome }));
     }
 }
 
@@ -305,25 +281,12 @@ mod tests {
     }
 
     /// The leader says that it has applied the proposal at `index`.
-    fn name(
-        all: &ForwardedProposals,
-        ticket: Ticket,
-        index: LogIndex,
-        response: &'static [u8],
-    ) -> Answer {
+    fn name(all: &ForwardedProposals, ticket: Ticket, index: LogIndex, response: &'static [u8]) -> Answer {
         let (reply, answer) = oneshot::channel();
         let proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, 100);
-        let outcome = ForwardOutcome::Applied {
-            index,
-            term: 1,
-            response: response.into(),
-        };
-        let named = all.answered(std::iter::once(LeaderAnswer {
-            ticket,
-            sent: 0,
-            proposal: Box::new(proposal),
-            outcome,
-        }));
+        let outcome = ForwardOutcome::Applied { index, term: 1, response: response.into() };
+        let named =
+            all.answered(std::iter::once(LeaderAnswer { ticket, sent: 0, proposal: Box::new(proposal), outcome }));
         assert_eq!(named, Some(LogId::new(1, index)));
         answer
     }
@@ -356,10 +319,7 @@ mod tests {
         for last in [4, 8] {
             let waiting = [3, 2, 1, 0].map(|back| name(&all, all.ticket(), last - back, &HALF));
             // A snapshot brings all entries but the last.
-            all.applied(
-                last,
-                [(LogId::new(1, last), Ok(Some(AnyResponse::new(7_u64))))],
-            );
+            all.applied(last, [(LogId::new(1, last), Ok(Some(AnyResponse::new(7_u64))))]);
             let told = waiting.map(|mut answer| answer.try_recv().expect("answered"));
             assert_eq!(told, [Ok(0), Ok(0), Err(NO_RESPONSE), Ok(7)]);
         }

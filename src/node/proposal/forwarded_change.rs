@@ -71,11 +71,7 @@ impl Step {
             priority: member.priority,
             ..Self::default()
         });
-        Self {
-            kind,
-            number,
-            ..member
-        }
+        Self { kind, number, ..member }
     }
 
     fn into_change(self) -> Option<Change> {
@@ -96,10 +92,7 @@ impl Step {
             3 => Change::Promote(number),
             4 => Change::Demote(number),
             5 => Change::Remove(number),
-            6 => Change::Replace {
-                old: number,
-                new: member()?,
-            },
+            6 => Change::Replace { old: number, new: member()? },
             7 => Change::Update(member()?),
             8 => Change::Skip(number),
             _ => return None,
@@ -125,11 +118,7 @@ pub(crate) fn decode(query: &[u8]) -> Option<(Option<LogIndex>, Vec<Change>)> {
 pub(crate) fn outcome(result: Result<LogIndex, ChangeError>) -> ForwardOutcome {
     let (field, why) = match result {
         Ok(index) => {
-            return ForwardOutcome::Applied {
-                index,
-                term: 0,
-                response: Bytes::new(),
-            };
+            return ForwardOutcome::Applied { index, term: 0, response: Bytes::new() };
         }
         // A leader that stops may have appended the change.
         Err(ChangeError::Unknown | ChangeError::Stopped) => {
@@ -157,9 +146,7 @@ pub(crate) fn result(answer: Forwarded) -> Result<LogIndex, ChangeError> {
             // Also from a release that does not know the query: the caller has to go to the leader.
             _ => ChangeError::NotLeader,
         },
-        Err(Unsent) | Ok(ForwardOutcome::Deadline | ForwardOutcome::ShuttingDown) => {
-            ChangeError::NotLeader
-        }
+        Err(Unsent) | Ok(ForwardOutcome::Deadline | ForwardOutcome::ShuttingDown) => ChangeError::NotLeader,
         Ok(_) => ChangeError::Unknown,
     })
 }
@@ -216,22 +203,12 @@ mod tests {
     #[test]
     fn every_result_arrives_and_an_earlier_release_sends_the_caller_to_the_leader() {
         use ChangeError::{Busy, Changed, Invalid, NoRoom, NotLeader, Stopped, Unknown};
-        let errors = [
-            NotLeader,
-            Busy,
-            NoRoom,
-            Changed { now: 8 },
-            Invalid("there is no such member"),
-            Unknown,
-        ];
+        let errors = [NotLeader, Busy, NoRoom, Changed { now: 8 }, Invalid("there is no such member"), Unknown];
         for sent in errors.map(Err).into_iter().chain([Ok(7)]) {
             assert_eq!(result(Ok(outcome(sent))), sent);
         }
         assert_eq!(result(Ok(outcome(Err(Stopped)))), Err(Unknown));
-        let earlier = ForwardOutcome::Invalid {
-            field: "question".to_owned(),
-            why: "of a newer release".to_owned(),
-        };
+        let earlier = ForwardOutcome::Invalid { field: "question".to_owned(), why: "of a newer release".to_owned() };
         assert_eq!(result(Ok(earlier)), Err(NotLeader));
     }
 }

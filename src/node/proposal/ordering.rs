@@ -75,10 +75,7 @@ impl StreamPosition {
     /// The next position of a stream.
     pub(crate) fn next_of(stream: &Arc<OrderedStream>) -> Self {
         let position = stream.next();
-        Self {
-            stream: Arc::clone(stream),
-            position,
-        }
+        Self { stream: Arc::clone(stream), position }
     }
 
     /// Whether one before it did not enter the log.
@@ -131,17 +128,13 @@ impl StreamPosition {
             None
         } else {
             // Threads that submit at the same time may reach the driver in another order.
-            self.position
-                .checked_sub(route.first.load(Ordering::Relaxed))
+            self.position.checked_sub(route.first.load(Ordering::Relaxed))
         };
         let Some(sequence_number) = sequence_number else {
             self.settle(false);
             return None;
         };
-        (!self.is_overtaking()).then(|| InLine {
-            number: route.number.load(Ordering::Relaxed),
-            place: sequence_number,
-        })
+        (!self.is_overtaking()).then(|| InLine { number: route.number.load(Ordering::Relaxed), place: sequence_number })
     }
 }
 
@@ -166,9 +159,7 @@ impl PeerStreams {
     /// Streams with a proposal that waits here.
     pub(crate) fn held(&self) -> usize {
         let streams = self.0.values();
-        streams
-            .filter(|stream| Arc::strong_count(stream) > 1)
-            .count()
+        streams.filter(|stream| Arc::strong_count(stream) > 1).count()
     }
 
     /// The position of a proposal that `from` forwarded; none if it is not the next of its stream.

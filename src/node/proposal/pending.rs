@@ -91,12 +91,7 @@ impl<T: Send + 'static> From<oneshot::Sender<Result<T, ProposeError>>> for Reply
 
 impl PendingProposal {
     /// A proposal that is neither forwarded, ordered nor traced.
-    pub(crate) fn new(
-        kind: EntryKind,
-        payload: Bytes,
-        reply: impl Into<Reply>,
-        deadline: Micros,
-    ) -> Self {
+    pub(crate) fn new(kind: EntryKind, payload: Bytes, reply: impl Into<Reply>, deadline: Micros) -> Self {
         Self {
             kind,
             payload,
@@ -134,9 +129,7 @@ impl PendingProposal {
 
     /// Whether it may enter the log of this node now.
     pub(crate) fn may_append(&self) -> bool {
-        self.position
-            .as_ref()
-            .is_none_or(StreamPosition::may_append)
+        self.position.as_ref().is_none_or(StreamPosition::may_append)
     }
 
     /// Whether its pipeline has waited for room to forward it, so that no other limit applies.
@@ -180,10 +173,7 @@ impl PendingProposal {
 }
 
 fn unknown(id: LogId) -> ProposeError {
-    ProposeError::Unknown {
-        index: id.index,
-        term: id.term,
-    }
+    ProposeError::Unknown { index: id.index, term: id.term }
 }
 
 fn forward_outcome(id: LogId, outcome: Outcome, encode: EncodeResponse) -> ForwardOutcome {
@@ -211,18 +201,13 @@ pub(crate) struct PendingProposals {
 
 impl Default for PendingProposals {
     fn default() -> Self {
-        Self {
-            proposals: Mutex::default(),
-            next_deadline: AtomicU64::new(Micros::MAX),
-        }
+        Self { proposals: Mutex::default(), next_deadline: AtomicU64::new(Micros::MAX) }
     }
 }
 
 impl PendingProposals {
     fn lock(&self) -> MutexGuard<'_, VecDeque<PendingProposal>> {
-        self.proposals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.proposals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// When [`expire`](Self::expire) is to be called at the latest.
@@ -254,12 +239,7 @@ impl PendingProposals {
     }
 
     /// Calls `update` for each traced proposal from index `first` to `last`.
-    pub(crate) fn trace(
-        &self,
-        first: LogIndex,
-        last: LogIndex,
-        mut update: impl FnMut(&mut Trace),
-    ) {
+    pub(crate) fn trace(&self, first: LogIndex, last: LogIndex, mut update: impl FnMut(&mut Trace)) {
         let mut proposals = self.lock();
         let before = proposals.partition_point(|proposal| proposal.id.index < first);
         let from = proposals.range_mut(before..);

@@ -39,12 +39,7 @@ impl PipelineReply {
         timer: Option<(Arc<ProposalMetrics>, ProposalTimer)>,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self {
-            ticket,
-            outcomes: Some(outcomes),
-            timer,
-            permit,
-        }
+        Self { ticket, outcomes: Some(outcomes), timer, permit }
     }
 
     pub(crate) fn has_permit(&self) -> bool {

@@ -84,9 +84,7 @@ impl SystemEntry {
             (OPEN_SESSION, _) if body.is_empty() => Ok(Self::OpenSession),
             (CLOSE_SESSION, Ok(session)) => Ok(Self::CloseSession(u64::from_le_bytes(session))),
             (KEEP_SESSION, Ok(session)) => Ok(Self::KeepAlive(u64::from_le_bytes(session))),
-            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION, _) => {
-                Err(SystemEntryError::Length(*kind))
-            }
+            (OPEN_SESSION | CLOSE_SESSION | KEEP_SESSION, _) => Err(SystemEntryError::Length(*kind)),
             _ => Err(SystemEntryError::Kind(*kind)),
         }
     }
@@ -98,11 +96,7 @@ mod tests {
 
     #[test]
     fn system_entries_come_back_from_their_bytes() {
-        for entry in [
-            SystemEntry::OpenSession,
-            SystemEntry::CloseSession(1 << 40),
-            SystemEntry::KeepAlive(1 << 40),
-        ] {
+        for entry in [SystemEntry::OpenSession, SystemEntry::CloseSession(1 << 40), SystemEntry::KeepAlive(1 << 40)] {
             assert_eq!(SystemEntry::decode(&entry.encode()), Ok(entry));
         }
         assert_eq!(SystemEntry::OpenSession.encode(), [1, 1].as_slice());

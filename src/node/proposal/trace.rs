@@ -63,10 +63,7 @@ pub(crate) struct Trace {
 impl Trace {
     /// Starts with the stage `propose`.
     pub(crate) fn begin(command: &Span) -> Box<Self> {
-        Box::new(Self {
-            stage: stage!(command, "propose"),
-            command: command.clone(),
-        })
+        Box::new(Self { stage: stage!(command, "propose"), command: command.clone() })
     }
 
     /// Starts the trace of a command that another node forwarded.
@@ -114,10 +111,7 @@ pub(crate) fn acknowledged(node: NodeId, from: ReplicaId, ack: &AppendAck) {
 }
 
 /// The span of the sync of a follower's entries, if it is wanted.
-pub(crate) fn follower_sync(
-    node: NodeId,
-    (term, first, last): (Term, LogIndex, LogIndex),
-) -> Option<Span> {
+pub(crate) fn follower_sync(node: NodeId, (term, first, last): (Term, LogIndex, LogIndex)) -> Option<Span> {
     let span = trace_span!(target: target!(), parent: None, "sync", node, term, first, last);
     (!span.is_disabled()).then_some(span)
 }

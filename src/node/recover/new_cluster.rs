@@ -19,9 +19,7 @@ use crate::node::untyped::machine::DynMachine;
 use crate::snapshot::{Pace, SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, HardState, LogId, Micros, NodeId, ReplicaId, Term, WriteId};
-use crate::wal::{
-    Append, DirFiles, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, Write,
-};
+use crate::wal::{Append, DirFiles, LogIdentity, LogOptions, LogStorage, MappedDir, MediumEvent, Write};
 
 /// The smallest segment size; the node sets its own when it starts.
 const SEGMENT: u64 = 8 << 20;
@@ -44,12 +42,7 @@ pub struct NewCluster {
 impl NewCluster {
     /// A cluster that keeps the addresses of the surviving replica.
     pub fn new(cluster: ClusterId, node: NodeId) -> Self {
-        Self {
-            cluster,
-            node,
-            peer_address: None,
-            client_endpoint: None,
-        }
+        Self { cluster, node, peer_address: None, client_endpoint: None }
     }
 
     /// Checks that the cluster's ID differs from `old` and that the directory `into` does not exist. Changes nothing.
@@ -86,11 +79,7 @@ impl<S: StateMachine> Survivor<S> {
     ///
     /// # Errors
     /// As [`check`](Self::check), or if the directory cannot be written.
-    pub fn found(
-        self,
-        into: impl AsRef<Path>,
-        new: &NewCluster,
-    ) -> Result<ReplicaId, RecoverError> {
+    pub fn found(self, into: impl AsRef<Path>, new: &NewCluster) -> Result<ReplicaId, RecoverError> {
         self.directory.found(&*self.state, into.as_ref(), new)
     }
 }
@@ -151,11 +140,7 @@ impl<S: StateMachine> SavedState<S> {
     ///
     /// # Errors
     /// As [`NewCluster::check`], or if the directory cannot be written.
-    pub fn found(
-        self,
-        into: impl AsRef<Path>,
-        new: &NewCluster,
-    ) -> Result<ReplicaId, RecoverError> {
+    pub fn found(self, into: impl AsRef<Path>, new: &NewCluster) -> Result<ReplicaId, RecoverError> {
         let saved = SavedState {
             machine: (),
             cluster: self.cluster,
@@ -236,10 +221,7 @@ pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId,
         client_endpoint: Some(cluster.client_endpoint.clone()),
         ..NewCluster::new(cluster.credentials.cluster(), cluster.credentials.node())
     };
-    let oldest = Versions {
-        level: FEATURES.0,
-        machine: *S::VERSIONS.start(),
-    };
+    let oldest = Versions { level: FEATURES.0, machine: *S::VERSIONS.start() };
     let saved = SavedState {
         machine,
         cluster: ClusterId::default(),
@@ -263,12 +245,7 @@ struct Origin<'a> {
 }
 
 impl Origin<'_> {
-    fn make(
-        &self,
-        into: &Path,
-        new: &NewCluster,
-        pace: &mut Pace,
-    ) -> Result<ReplicaId, RecoverError> {
+    fn make(&self, into: &Path, new: &NewCluster, pace: &mut Pace) -> Result<ReplicaId, RecoverError> {
         let partial = aside(into);
         // Nothing is removed that existed before.
         create(&partial)?;
@@ -286,29 +263,16 @@ impl Origin<'_> {
         made
     }
 
-    fn write(
-        &self,
-        dir: &Path,
-        new: &NewCluster,
-        pace: &mut Pace,
-    ) -> Result<ReplicaId, RecoverError> {
+    fn write(&self, dir: &Path, new: &NewCluster, pace: &mut Pace) -> Result<ReplicaId, RecoverError> {
         let mut log = NewLog::open(dir, new)?;
         let me = ReplicaId::new(new.node, log.log.incarnation());
         let last = self.last;
-        let hard_state = HardState {
-            term: self.term.max(last.term),
-            voted_for: ReplicaId::default(),
-        };
+        let hard_state = HardState { term: self.term.max(last.term), voted_for: ReplicaId::default() };
         log.begin(me, hard_state)?;
-        let text =
-            "This cluster was made from saved state, so members of an earlier one do not stop it.";
-        mark(&**log.log.files(), RECOVERED, text)
-            .map_err(RecoverError::io("marking the directory"))?;
+        let text = "This cluster was made from saved state, so members of an earlier one do not stop it.";
+        mark(&**log.log.files(), RECOVERED, text).map_err(RecoverError::io("marking the directory"))?;
         let configuration = self.configuration_of(me, new)?;
-        let frozen = FrozenReplica {
-            machine: self.state.machine.freeze(),
-            sessions: self.state.sessions.clone(),
-        };
+        let frozen = FrozenReplica { machine: self.state.machine.freeze(), sessions: self.state.sessions.clone() };
         let head = SnapshotHead {
             cluster: new.cluster,
             genesis: me.incarnation,
@@ -332,11 +296,7 @@ impl Origin<'_> {
     }
 
     /// A configuration with one voter, without skipped entries or removed nodes.
-    fn configuration_of(
-        &self,
-        me: ReplicaId,
-        new: &NewCluster,
-    ) -> Result<Configuration, RecoverError> {
+    fn configuration_of(&self, me: ReplicaId, new: &NewCluster) -> Result<Configuration, RecoverError> {
         let old = self.member.clone();
         let level = Versions::unpack(self.feature_level).level;
         let configuration = Configuration {
@@ -351,8 +311,7 @@ impl Origin<'_> {
             ..Configuration::default()
         };
         // Checks it as its readers will.
-        Configuration::decode(&configuration.encode())
-            .map_err(|error| RecoverError::Member(error.to_string()))
+        Configuration::decode(&configuration.encode()).map_err(|error| RecoverError::Member(error.to_string()))
     }
 }
 
@@ -375,16 +334,9 @@ impl NewLog {
         // Events may arrive after the receiver is dropped.
         let sink = Arc::new(move |event| drop(sender.send(event)));
         let medium = MappedDir::open(dir, sink, &options).map_err(RecoverError::of)?;
-        let identity = LogIdentity {
-            cluster: new.cluster,
-            node: new.node,
-        };
+        let identity = LogIdentity { cluster: new.cluster, node: new.node };
         let log = LogStorage::open(medium, identity, options).map_err(RecoverError::of)?;
-        Ok(Self {
-            log,
-            events,
-            durable: 0,
-        })
+        Ok(Self { log, events, durable: 0 })
     }
 
     fn folder(&self) -> SnapshotFolder<DirFiles> {

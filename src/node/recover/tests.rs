@@ -12,8 +12,7 @@ use crate::quic::certs::{self, GeneratedCerts};
 use crate::snapshot::{SnapshotFolder, SnapshotHead, SnapshotOptions};
 use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, NodeId, ReplicaId};
 use crate::wal::{
-    Append, DirReader, EventSink, Files, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry,
-    Write, verify,
+    Append, DirReader, EventSink, Files, LogIdentity, LogOptions, LogStorage, MappedDir, NewEntry, Write, verify,
 };
 use crate::{Cluster, RaftConfig, RaftNode, RouterCommand, RouterStateMachine, StateMachine};
 
@@ -28,10 +27,7 @@ fn certificates() -> GeneratedCerts {
 
 impl Place {
     fn new() -> Self {
-        Self {
-            dir: tempfile::tempdir().expect("a folder"),
-            certs: certificates(),
-        }
+        Self { dir: tempfile::tempdir().expect("a folder"), certs: certificates() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -41,12 +37,8 @@ impl Place {
     async fn start(&self, name: &str, certs: &GeneratedCerts) -> RaftNode {
         let credentials = certs.credentials(1).expect("credentials");
         let cluster = Cluster::single(self.path(name), credentials);
-        let snapshots = SnapshotOptions {
-            every_entries: 30,
-            times_last: 0,
-            keep_tail_entries: 5,
-            ..SnapshotOptions::default()
-        };
+        let snapshots =
+            SnapshotOptions { every_entries: 30, times_last: 0, keep_tail_entries: 5, ..SnapshotOptions::default() };
         let builder = builder().snapshots(snapshots);
         let node = builder.start(RouterStateMachine::new(), cluster).await;
         let node = node.expect("starts");
@@ -130,10 +122,7 @@ async fn a_recovery_keeps_the_state_and_leaves_the_old_directory_unchanged() {
         assert!(!place.path("new.partial").exists());
         assert_ne!(me.incarnation, plan.replica.incarnation);
         let made = verify(&DirReader::open(&new).expect("opens"), false).expect("whole");
-        assert_eq!(
-            (made.cluster, made.incarnation),
-            (certs.ca.cluster(), me.incarnation)
-        );
+        assert_eq!((made.cluster, made.incarnation), (certs.ca.cluster(), me.incarnation));
         assert_eq!((made.start, made.last), (plan.last, plan.last));
         assert!(made.hard_state.term >= plan.term);
 
@@ -158,10 +147,7 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
     assert!(refusal(&old).contains("in use"));
     node.shutdown().await;
     let held = survivor(&old).expect("free again");
-    assert!(
-        refusal(&old).contains("in use"),
-        "a survivor holds the lock"
-    );
+    assert!(refusal(&old).contains("in use"), "a survivor holds the lock");
     drop(held);
 
     let segment = damaged.join("seg-0000000000000001.wal");
@@ -171,21 +157,13 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
     fs::write(&segment, all).expect("written");
     let before = bytes(&damaged);
     let said = refusal(&damaged);
-    assert!(
-        said.contains("wal repair") && !said.contains("replace"),
-        "{said}"
-    );
+    assert!(said.contains("wal repair") && !said.contains("replace"), "{said}");
     assert!(bytes(&damaged) == before);
 
     assert!(refusal(&place.path("nothing")).contains("nothing"));
     assert!(!place.path("nothing").exists());
     let credentials = certificates().credentials(1).expect("credentials");
-    let waits = Cluster::joining(
-        place.path("blank"),
-        credentials,
-        ([127, 0, 0, 1], 0).into(),
-        [],
-    );
+    let waits = Cluster::joining(place.path("blank"), credentials, ([127, 0, 0, 1], 0).into(), []);
     let node = builder().start(RouterStateMachine::new(), waits).await;
     node.expect("starts").shutdown().await;
     assert!(refusal(&place.path("blank")).contains("never a member"));
@@ -209,10 +187,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
     assert!(matches!(said, RecoverError::SameCluster(_)), "{said}");
     let nobody = NewCluster::new(ClusterId([9; 16]), 0);
     assert!(matches!(check("new", &nobody), RecoverError::Nobody));
-    assert!(matches!(
-        check("old/new", &cluster),
-        RecoverError::Within(_)
-    ));
+    assert!(matches!(check("old/new", &cluster), RecoverError::Within(_)));
     fs::create_dir(place.path("there")).expect("a folder");
     assert!(matches!(check("there", &cluster), RecoverError::Exists(_)));
     // As a crash leaves it.
@@ -221,10 +196,7 @@ async fn the_old_id_and_existing_directories_are_refused() {
         assert!(matches!(check(name, &cluster), RecoverError::Exists(_)));
     }
     assert!(matches!(check("no/new", &cluster), RecoverError::Io { .. }));
-    let long = NewCluster {
-        peer_address: Some("a".repeat(1000)),
-        ..cluster
-    };
+    let long = NewCluster { peer_address: Some("a".repeat(1000)), ..cluster };
     assert!(matches!(check("other", &long), RecoverError::Member(_)));
     assert!(!place.path("other").exists() && !place.path("other.partial").exists());
 }
@@ -233,16 +205,9 @@ async fn the_old_id_and_existing_directories_are_refused() {
 fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
     let (sender, events) = std::sync::mpsc::channel();
     let sink: EventSink = Arc::new(move |event| _ = sender.send(event));
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let medium = MappedDir::open(dir, sink, &options).expect("a directory");
-    let identity = LogIdentity {
-        cluster: ClusterId([1; 16]),
-        node: 7,
-    };
+    let identity = LogIdentity { cluster: ClusterId([1; 16]), node: 7 };
     let mut log = LogStorage::open(medium, identity, options).expect("opens");
     let founder = log.incarnation();
     log.write(Write {
@@ -251,11 +216,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
         hard_state: None,
         genesis: Some(founder),
         truncate_from: None,
-        append: Append::Entries {
-            first: 1,
-            term: 1,
-            entries,
-        },
+        append: Append::Entries { first: 1, term: 1, entries },
     })
     .expect("room");
     let durable = |log: &mut LogStorage<MappedDir>| {
@@ -288,20 +249,12 @@ fn members(skipped: &[LogIndex]) -> Vec<u8> {
         peer_address: format!("host-{node}:1"),
         ..MemberInfo::default()
     };
-    Configuration {
-        incoming: [7, 8, 9].map(member).into(),
-        skipped: skipped.to_vec(),
-        ..Configuration::default()
-    }
-    .encode()
+    Configuration { incoming: [7, 8, 9].map(member).into(), skipped: skipped.to_vec(), ..Configuration::default() }
+        .encode()
 }
 
 fn entry(kind: EntryKind, payload: Vec<u8>) -> NewEntry {
-    NewEntry {
-        kind,
-        time_us: 5,
-        payload: payload.into(),
-    }
+    NewEntry { kind, time_us: 5, payload: payload.into() }
 }
 
 /// Entry 3 is one that no state machine can apply.
@@ -327,11 +280,7 @@ fn skips_are_kept_and_uncertain_entries_are_listed() {
     let found = survivor(&good).expect("entry 3 is skipped");
     let plan = found.plan();
     assert_eq!((plan.last, &plan.skipped), (LogId::new(1, 4), &vec![3]));
-    assert_eq!(
-        plan.uncertain(),
-        Some((1, 4)),
-        "none is known to be committed"
-    );
+    assert_eq!(plan.uncertain(), Some((1, 4)), "none is known to be committed");
     assert_eq!((plan.members.0, plan.members.1.len()), (4, 3));
 
     // The new one has one member, with the address of the old one, and skips nothing.
@@ -341,10 +290,7 @@ fn skips_are_kept_and_uncertain_entries_are_listed() {
     let again = survivor(&new).expect("whole");
     let (index, members) = &again.plan().members;
     assert_eq!((*index, members.len()), (4, 1));
-    assert_eq!(
-        (members[0].replica, &*members[0].peer_address),
-        (me, "host-7:1")
-    );
+    assert_eq!((members[0].replica, &*members[0].peer_address), (me, "host-7:1"));
     assert!(again.plan().skipped.is_empty() && again.plan().uncertain().is_none());
 }
 
@@ -352,11 +298,7 @@ fn skips_are_kept_and_uncertain_entries_are_listed() {
 fn a_newer_snapshot_counts_more_than_the_log() {
     let dir = tempfile::tempdir().expect("a folder");
     let none = || entry(EntryKind::Noop, Vec::new());
-    let entries = [
-        entry(EntryKind::Configuration, members(&[])),
-        none(),
-        none(),
-    ];
+    let entries = [entry(EntryKind::Configuration, members(&[])), none(), none()];
     for (nth, last, superseded) in [
         // Within the log; behind its end; and where the log holds an entry of another term.
         (0, LogId::new(1, 2), None),
@@ -378,10 +320,7 @@ fn a_newer_snapshot_counts_more_than_the_log() {
 #[test]
 fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
     let place = Place::new();
-    let new = NewCluster {
-        peer_address: Some("host-1:1".to_owned()),
-        ..NewCluster::new(place.certs.ca.cluster(), 1)
-    };
+    let new = NewCluster { peer_address: Some("host-1:1".to_owned()), ..NewCluster::new(place.certs.ca.cluster(), 1) };
     for round in 0..10 {
         let into = place.path(&format!("new-{round}"));
         let at_once = Barrier::new(3);
@@ -398,10 +337,7 @@ fn only_one_of_two_concurrent_recoveries_creates_the_directory() {
                 saved.found(&into, &new)
             };
             let tries: Vec<_> = (0..3).map(|_| scope.spawn(found)).collect();
-            tries
-                .into_iter()
-                .map(|each| each.join().expect("no panic"))
-                .collect()
+            tries.into_iter().map(|each| each.join().expect("no panic")).collect()
         });
         let (made, refused): (Vec<_>, Vec<_>) = tries.into_iter().partition(Result::is_ok);
         assert_eq!(made.len(), 1, "{refused:?}");

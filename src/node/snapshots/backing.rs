@@ -37,10 +37,7 @@ impl Backing {
             let opened = shared.view.latest().filter(|at| at.id.index > 0);
             Self::Store(Box::new(Store::new(opened.map(|at| (at.id, at.time_us)))))
         } else {
-            Self::Files(Files {
-                newest,
-                ..Files::default()
-            })
+            Self::Files(Files { newest, ..Files::default() })
         }
     }
 

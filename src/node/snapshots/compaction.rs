@@ -55,8 +55,7 @@ impl Snapshots {
         let (wanted, bound) = self.retention.start(&situation, within);
         let start = core.log_start().index;
         // Each step updates META.
-        let are_few =
-            wanted < start + self.options.keep_tail_entries / 8 && situation.upgrade <= start;
+        let are_few = wanted < start + self.options.keep_tail_entries / 8 && situation.upgrade <= start;
         if wanted <= start || (are_few && log.stored_bytes(start, wanted) <= STEP_BYTES) {
             return None;
         }
@@ -107,8 +106,7 @@ fn needed_by_peers(core: &RaftCore, now: Micros, has_snapshot: bool) -> Option<L
     if !core.is_leader() {
         return None;
     }
-    let alive =
-        live_peers(core, now).filter(|(node, _)| has_snapshot || !core.needs_snapshot(*node));
+    let alive = live_peers(core, now).filter(|(node, _)| has_snapshot || !core.needs_snapshot(*node));
     let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
     needs.min()
 }
@@ -122,20 +120,10 @@ fn last_upgrade(facts: &Facts<'_, impl Medium>, covered: LogIndex) -> LogIndex {
     // After a start, the core knows no configuration before that of the snapshot.
     let known = facts.core.configurations();
     let mut earlier = facts.log.configurations();
-    earlier.retain(|entry| {
-        known
-            .first()
-            .is_some_and(|(first, _)| entry.id.index < *first)
-    });
+    earlier.retain(|entry| known.first().is_some_and(|(first, _)| entry.id.index < *first));
     let earlier = (earlier.iter()).map(|entry| (entry.id.index, versions_in(&entry.payload)));
-    let all = earlier.chain(
-        known
-            .iter()
-            .map(|(index, known)| (*index, known.versions())),
-    );
+    let all = earlier.chain(known.iter().map(|(index, known)| (*index, known.versions())));
     let all: Vec<_> = all.filter(|(index, _)| *index <= covered).collect();
-    let rise = all
-        .windows(2)
-        .rfind(|pair| pair[0].1.machine < pair[1].1.machine);
+    let rise = all.windows(2).rfind(|pair| pair[0].1.machine < pair[1].1.machine);
     rise.map_or(0, |pair| pair[1].0)
 }

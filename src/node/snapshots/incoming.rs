@@ -30,11 +30,7 @@ pub(super) struct Arrival {
 impl Incoming {
     pub(super) fn note_offer(&mut self, now: Micros, size: u64) {
         let resumed = self.arrival.take().filter(|arrival| arrival.size == size);
-        self.arrival = Some(Arrival {
-            received: resumed.map_or(0, |arrival| arrival.received),
-            size,
-            heard_at: now,
-        });
+        self.arrival = Some(Arrival { received: resumed.map_or(0, |arrival| arrival.received), size, heard_at: now });
     }
 
     pub(super) fn note_received(&mut self, now: Micros, bytes: u64) {
@@ -53,22 +49,14 @@ impl Incoming {
 
     pub(super) fn update(&mut self, now: Micros, last: LogIndex, free: Option<u64>) {
         if last != self.last {
-            *self = Self {
-                last,
-                ..Self::default()
-            };
+            *self = Self { last, ..Self::default() };
         }
         self.refusal.take_if(|_| self.failures.is_due(now, free));
-        self.arrival
-            .take_if(|arrival| now > arrival.heard_at + SILENCE_LIMIT);
+        self.arrival.take_if(|arrival| now > arrival.heard_at + SILENCE_LIMIT);
     }
 
     /// The answer to the leader's query whether an export is refused.
     pub(super) fn answer(&self) -> ForwardOutcome {
-        ForwardOutcome::Applied {
-            index: 0,
-            term: 0,
-            response: Bytes::from(self.refusal.clone().unwrap_or_default()),
-        }
+        ForwardOutcome::Applied { index: 0, term: 0, response: Bytes::from(self.refusal.clone().unwrap_or_default()) }
     }
 }

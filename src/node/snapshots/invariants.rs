@@ -65,11 +65,6 @@ impl Snapshots {
     pub(crate) fn has_unused_export(&self, core: &RaftCore) -> bool {
         let start = core.log_start().index;
         let served = peers(core).all(|(_, peer)| peer.match_index >= start);
-        self.backing
-            .store()
-            .and_then(Store::exported_after)
-            .is_some()
-            && core.is_leader()
-            && served
+        self.backing.store().and_then(Store::exported_after).is_some() && core.is_leader() && served
     }
 }

@@ -155,9 +155,7 @@ impl Snapshots {
 
     /// The size of the newest durable snapshot.
     pub(super) fn newest_bytes(&self) -> u64 {
-        self.backing
-            .newest_file()
-            .map_or(0, |stored| stored.sum.len)
+        self.backing.newest_file().map_or(0, |stored| stored.sum.len)
     }
 
     pub(super) fn counters(&self) -> SnapshotCounters {
@@ -265,19 +263,11 @@ impl Snapshots {
             SnapshotEvent::NoRoom(no_room) => self.refuse_exports(facts.now, no_room),
             SnapshotEvent::Written(written) => self.written(facts, written),
             SnapshotEvent::Removed(last) => self.removing.retain(|one| *one != last),
-            SnapshotEvent::Read {
-                to,
-                id,
-                offset,
-                bytes,
-            } => self.send_chunk(facts.core, to, id, offset, bytes),
+            SnapshotEvent::Read { to, id, offset, bytes } => self.send_chunk(facts.core, to, id, offset, bytes),
             SnapshotEvent::Checked { last, sum } => self.checked(last, sum),
-            SnapshotEvent::Took {
-                from,
-                id,
-                next_offset,
-                status,
-            } => self.took(facts.now, from, id, next_offset, status),
+            SnapshotEvent::Took { from, id, next_offset, status } => {
+                self.took(facts.now, from, id, next_offset, status)
+            }
             SnapshotEvent::Received { from, stored, head } => {
                 self.received(facts, from, stored, &head);
             }
@@ -315,8 +305,7 @@ impl Snapshots {
                 self.actions.push(Action::Apply(job));
             }
             Taking::WaitsForTheLog(frozen)
-                if frozen.id.index <= facts.core.durable()
-                    && !self.removing.contains(&frozen.id) =>
+                if frozen.id.index <= facts.core.durable() && !self.removing.contains(&frozen.id) =>
             {
                 self.taking = self.write(facts.core, facts.shared, *frozen, facts.now);
             }
@@ -324,13 +313,7 @@ impl Snapshots {
         }
     }
 
-    fn write(
-        &mut self,
-        core: &RaftCore,
-        shared: &NodeContext,
-        frozen: FrozenState,
-        now: Micros,
-    ) -> Taking {
+    fn write(&mut self, core: &RaftCore, shared: &NodeContext, frozen: FrozenState, now: Micros) -> Taking {
         let at = frozen.id;
         let known = core.configurations().iter();
         let Some((index, configuration)) = known.rev().find(|(index, _)| *index <= at.index) else {
@@ -375,14 +358,11 @@ impl Snapshots {
                 }
                 let mark = SnapshotInput::Stored(Some(stored.mark()));
                 self.actions.push(Action::Step(mark));
-                self.actions
-                    .extend(before.map(|before| Action::Release(before.last)));
+                self.actions.extend(before.map(|before| Action::Release(before.last)));
                 self.actions.push(Action::Compact);
             }
             Err(error) => {
-                let cause = error
-                    .get_ref()
-                    .and_then(|cause| cause.downcast_ref::<Unreadable>());
+                let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<Unreadable>());
                 let (why, pause) = match cause {
                     Some(cause) => (
                         format!("the state cannot be read back, so correct its type: {cause}"),

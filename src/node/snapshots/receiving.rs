@@ -14,10 +14,7 @@ use bytes::Bytes;
 use super::Snapshots;
 use super::action::Action;
 use super::backing::Backing;
-use crate::core::{
-    Configuration, RaftCore, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer,
-    SnapshotStatus,
-};
+use crate::core::{Configuration, RaftCore, SnapshotChunk, SnapshotInput, SnapshotMark, SnapshotOffer, SnapshotStatus};
 use crate::node::apply::applier::{ApplyJob, Restoring};
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::Put;
@@ -44,12 +41,7 @@ pub(super) struct Receiving {
 }
 
 impl Snapshots {
-    pub(crate) fn take_offer(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        from: ReplicaId,
-        offer: SnapshotOffer,
-    ) {
+    pub(crate) fn take_offer(&mut self, facts: &Facts<'_, impl Medium>, from: ReplicaId, offer: SnapshotOffer) {
         if offer.format != REPLICA_FORMAT {
             self.refuse_transfer(from, offer.id);
         } else if facts.core.may_have_lost_data() {
@@ -75,12 +67,7 @@ impl Snapshots {
     /// Takes no export for a while. The leader learns of that by a query, or when it repeats its offer.
     pub(super) fn refuse_exports(&mut self, now: Micros, NoRoom { why, free }: NoRoom) {
         let pause = self.incoming.refuse(now, why.clone(), free);
-        tracing::error!(
-            node = self.node,
-            why,
-            again_in_s = pause / 1_000_000,
-            "this node has no room for an export"
-        );
+        tracing::error!(node = self.node, why, again_in_s = pause / 1_000_000, "this node has no room for an export");
     }
 
     fn refuse_transfer(&mut self, from: ReplicaId, id: u128) {
@@ -102,24 +89,12 @@ impl Snapshots {
     }
 
     /// The snapshotter has handled an offer or a chunk.
-    pub(super) fn took(
-        &mut self,
-        now: Micros,
-        from: ReplicaId,
-        id: u128,
-        next_offset: u64,
-        status: SnapshotStatus,
-    ) {
+    pub(super) fn took(&mut self, now: Micros, from: ReplicaId, id: u128, next_offset: u64, status: SnapshotStatus) {
         if status == SnapshotStatus::Damaged {
             self.transfers.ended(Transfer::Damaged);
         }
         self.incoming.note_received(now, next_offset);
-        self.actions.push(Action::Step(SnapshotInput::Took {
-            from,
-            id,
-            next_offset,
-            status,
-        }));
+        self.actions.push(Action::Step(SnapshotInput::Took { from, id, next_offset, status }));
     }
 
     pub(super) fn received(
@@ -130,8 +105,7 @@ impl Snapshots {
         head: &SnapshotHead,
     ) {
         let ((index, payload), shared) = (&head.configuration, facts.shared);
-        let supported =
-            (shared.machine).check_versions(versions_in(payload), facts.core.packed_support());
+        let supported = (shared.machine).check_versions(versions_in(payload), facts.core.packed_support());
         if let Err(why) = supported {
             shared.show_failure(Retried::Restore, &why.to_string());
         }
@@ -171,18 +145,12 @@ impl Snapshots {
     }
 
     /// Puts the snapshot of `last` into a state, unless the node halts while it is read.
-    pub(super) fn put_snapshot(
-        &self,
-        log: &LogStorage<impl Medium>,
-        shared: &Arc<NodeContext>,
-        last: LogId,
-    ) -> Put {
+    pub(super) fn put_snapshot(&self, log: &LogStorage<impl Medium>, shared: &Arc<NodeContext>, last: LogId) -> Put {
         let (folder, shared) = (SnapshotFolder::new(log.files()), Arc::clone(shared));
         let cancels = move || shared.is_halted();
         let store = self.backing.store();
         let progress = store.map_or_else(Arc::default, |store| Arc::clone(&store.imported_bytes));
-        let open =
-            move || Ok::<_, LoadError>(folder.open(last)?.until(cancels).reporting_to(progress));
+        let open = move || Ok::<_, LoadError>(folder.open(last)?.until(cancels).reporting_to(progress));
         Box::new(move |state| match open() {
             file if state.machine.info().on_disk => state.import(&mut file?).map(Ok),
             Ok(mut file) => state.restore(&mut file),
@@ -203,17 +171,11 @@ impl Snapshots {
             put: self.put_snapshot(facts.log, facts.shared, last),
             done: Box::new(done),
         };
-        self.actions
-            .push(Action::Apply(ApplyJob::Restore(restoring)));
+        self.actions.push(Action::Apply(ApplyJob::Restore(restoring)));
     }
 
     /// The applier has restored or imported the snapshot of `last`, or has failed to.
-    pub(super) fn restored(
-        &mut self,
-        shared: &NodeContext,
-        last: LogId,
-        result: Result<(), LoadError>,
-    ) {
+    pub(super) fn restored(&mut self, shared: &NodeContext, last: LogId, result: Result<(), LoadError>) {
         match (&mut self.backing, result) {
             (Backing::Files(_), result) => self.restored_in_memory(shared, last, result),
             (Backing::Store(_), Err(why)) => {
@@ -221,10 +183,7 @@ impl Snapshots {
                 self.actions.push(Action::FailStore(why));
             }
             (Backing::Store(store), Ok(())) => {
-                let imported = store
-                    .imports
-                    .iter()
-                    .position(|(_, stored)| stored.last == last);
+                let imported = store.imports.iter().position(|(_, stored)| stored.last == last);
                 if let Some(nth) = imported {
                     store.imports.remove(nth);
                     store.imported_bytes.store(0, Ordering::Relaxed);
@@ -235,12 +194,7 @@ impl Snapshots {
         }
     }
 
-    fn restored_in_memory(
-        &mut self,
-        shared: &NodeContext,
-        last: LogId,
-        result: Result<(), LoadError>,
-    ) {
+    fn restored_in_memory(&mut self, shared: &NodeContext, last: LogId, result: Result<(), LoadError>) {
         let Some(stored) = self.receiving.whole.filter(|stored| stored.last == last) else {
             return;
         };
@@ -254,8 +208,7 @@ impl Snapshots {
         self.receiving.whole = None;
         self.drop_unless_needed(last);
         let mark = stored.mark();
-        self.actions
-            .push(Action::Step(SnapshotInput::Restored { mark, done: false }));
+        self.actions.push(Action::Step(SnapshotInput::Restored { mark, done: false }));
     }
 
     /// The snapshot that only waits for the log.
@@ -288,9 +241,10 @@ impl Snapshots {
                 }
             }
             Backing::Store(store) => {
-                let due = store.imports.iter_mut().filter_map(|(write, stored)| {
-                    write.take_if(|write| *write <= durable).map(|_| *stored)
-                });
+                let due = store
+                    .imports
+                    .iter_mut()
+                    .filter_map(|(write, stored)| write.take_if(|write| *write <= durable).map(|_| *stored));
                 for stored in Vec::from_iter(due) {
                     self.request_restore(facts, stored);
                     self.actions.push(Action::Apply(ApplyJob::Show));

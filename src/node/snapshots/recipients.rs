@@ -57,10 +57,8 @@ impl Recipients {
             if !peer.connected || !core.needs_snapshot(node) {
                 continue;
             }
-            let mut recipient = before.remove(&node).unwrap_or_else(|| Recipient {
-                advanced_at: now,
-                ..Recipient::default()
-            });
+            let mut recipient =
+                before.remove(&node).unwrap_or_else(|| Recipient { advanced_at: now, ..Recipient::default() });
             if !recipient.is_ready(now) {
                 recipient.received = 0;
                 recipient.advanced_at = now;
@@ -68,18 +66,11 @@ impl Recipients {
             if let Some(answer) = recipient.query.take_response() {
                 let why = String::from_utf8_lossy(&answer).into_owned();
                 if recipient.refusal.is_none() && !why.is_empty() {
-                    tracing::warn!(
-                        node = core.me().node,
-                        follower = node,
-                        why,
-                        "a follower has no room for an export"
-                    );
+                    tracing::warn!(node = core.me().node, follower = node, why, "a follower has no room for an export");
                 }
                 recipient.refusal = (!why.is_empty()).then_some((why, now));
             }
-            recipient
-                .refusal
-                .take_if(|(_, at)| now > *at + ANSWER_LIFETIME);
+            recipient.refusal.take_if(|(_, at)| now > *at + ANSWER_LIFETIME);
             if recipient.refusal.is_some() || now >= recipient.advanced_at + QUERY_DELAY {
                 let query = recipient.query.due(now, EXPORT_QUERY);
                 queries.extend(query.map(|query| (node, query)));
@@ -119,22 +110,12 @@ impl Recipients {
     }
 
     /// Makes the recipients wait if none of them advances. They are judged together, since one may wait for its turn.
-    pub(super) fn postpone_if_still(
-        &mut self,
-        core: &RaftCore,
-        now: Micros,
-        size: u64,
-        chunk: u32,
-    ) {
+    pub(super) fn postpone_if_still(&mut self, core: &RaftCore, now: Micros, size: u64, chunk: u32) {
         let limit = STANDSTILL_TIME.max(STANDSTILL_TIMEOUTS * core.stall_limit());
         let advances = |recipient: &Recipient| {
             // The last chunk is answered only when the file has been verified.
             let verifies = size.saturating_sub(recipient.received) <= chunk.into();
-            let seconds = if verifies {
-                size / SLOWEST_VERIFY_RATE
-            } else {
-                0
-            };
+            let seconds = if verifies { size / SLOWEST_VERIFY_RATE } else { 0 };
             recipient.is_ready(now) && now <= recipient.advanced_at + limit + seconds * 1_000_000
         };
         if self.0.values().any(advances) {

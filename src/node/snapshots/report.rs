@@ -16,11 +16,7 @@ impl Snapshots {
     /// The followers about which these sentences say why they get no entries.
     pub(crate) fn export_recipients(&self) -> Vec<NodeId> {
         let stores = self.backing.store().into_iter();
-        Vec::from_iter(
-            stores
-                .flat_map(|store| store.recipients.iter())
-                .map(|(node, _)| *node),
-        )
+        Vec::from_iter(stores.flat_map(|store| store.recipients.iter()).map(|(node, _)| *node))
     }
 
     /// Publishes how the copies of a store proceed.
@@ -29,8 +25,7 @@ impl Snapshots {
             return;
         };
         let free = facts.log.usable_room().map(|room| room.free);
-        self.incoming
-            .update(facts.now, facts.log.last().index, free);
+        self.incoming.update(facts.now, facts.log.last().index, free);
         let mut published = facts.shared.published();
         published.copy_troubles = self.copy_troubles(store, facts.now);
         published.copy_progress = self.copy_progress(store, facts.now);
@@ -47,17 +42,14 @@ impl Snapshots {
     fn copy_progress(&self, store: &Store, now: Micros) -> Option<String> {
         let recipients = store.recipients.iter();
         let healthy = recipients.filter(|(node, peer)| trouble(now, **node, peer).is_none());
-        let mut sentences =
-            Vec::from_iter(healthy.map(|(node, peer)| describe(store, *node, peer)));
+        let mut sentences = Vec::from_iter(healthy.map(|(node, peer)| describe(store, *node, peer)));
         if let Some(arrival) = &self.incoming.arrival {
             let progress = progress(arrival.received, arrival.size);
             sentences.push(format!("this node is receiving an export: {progress}"));
         }
         if let Some((read, size)) = store.import_progress() {
             let progress = progress(read, size);
-            sentences.push(format!(
-                "this node is importing an export: it has read {progress}"
-            ));
+            sentences.push(format!("this node is importing an export: it has read {progress}"));
         }
         (!sentences.is_empty()).then(|| sentences.join("; "))
     }
@@ -80,8 +72,7 @@ fn trouble(now: Micros, node: NodeId, recipient: &Recipient) -> Option<String> {
         return Some(format!("node {node} has no room for an export: {why}"));
     }
     let remedy = "check its status, its disk and its connections";
-    (!recipient.is_ready(now))
-        .then(|| format!("node {node} makes no progress with its export, so {remedy}"))
+    (!recipient.is_ready(now)).then(|| format!("node {node} makes no progress with its export, so {remedy}"))
 }
 
 fn progress(done: u64, size: u64) -> String {

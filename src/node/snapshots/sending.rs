@@ -39,11 +39,7 @@ impl Sending {
     }
 
     pub(super) fn deadline(&self) -> Micros {
-        if self.waiting.is_empty() {
-            Micros::MAX
-        } else {
-            self.next_at
-        }
+        if self.waiting.is_empty() { Micros::MAX } else { self.next_at }
     }
 }
 
@@ -70,13 +66,7 @@ impl Snapshots {
             }
             let time = len as u64 * 1_000_000 / self.options.send_bytes_per_second.max(1);
             sending.next_at = sending.next_at.max(now.saturating_sub(CATCH_UP)) + time;
-            self.actions.push(Action::Job(SnapshotJob::Read {
-                to,
-                stored,
-                export,
-                offset,
-                len,
-            }));
+            self.actions.push(Action::Job(SnapshotJob::Read { to, stored, export, offset, len }));
         }
     }
 
@@ -110,18 +100,13 @@ impl Snapshots {
             format: REPLICA_FORMAT,
         };
         self.actions.push(Action::WantBulk(to, true));
-        self.actions
-            .push(Action::Send(to, Message::SnapshotOffer(offer), None));
+        self.actions.push(Action::Send(to, Message::SnapshotOffer(offer), None));
     }
 
     /// A peer has everything before `offset` of the snapshot `id`.
     pub(crate) fn send_chunks(&mut self, now: Micros, to: NodeId, id: u128, offset: u64) {
         let sending = &mut self.sending;
-        let Some((_, window)) = sending
-            .to
-            .get_mut(&to)
-            .filter(|(sent, _)| sent.sum.id() == id)
-        else {
+        let Some((_, window)) = sending.to.get_mut(&to).filter(|(sent, _)| sent.sum.id() == id) else {
             return;
         };
         if !window.has_begun() {
@@ -138,14 +123,7 @@ impl Snapshots {
     }
 
     /// Sends a chunk that was read.
-    pub(super) fn send_chunk(
-        &mut self,
-        core: &RaftCore,
-        to: NodeId,
-        id: u128,
-        offset: u64,
-        bytes: io::Result<Bytes>,
-    ) {
+    pub(super) fn send_chunk(&mut self, core: &RaftCore, to: NodeId, id: u128, offset: u64, bytes: io::Result<Bytes>) {
         if core.snapshot_for(to).is_none_or(|mark| mark.id != id) {
             return;
         }
@@ -181,10 +159,7 @@ impl Snapshots {
 
     /// If the file is damaged, takes another snapshot and offers this one no more.
     pub(super) fn checked(&mut self, last: LogId, sum: Option<SnapshotSum>) {
-        let stored = self
-            .backing
-            .newest_file()
-            .filter(|stored| stored.last == last);
+        let stored = self.backing.newest_file().filter(|stored| stored.last == last);
         if stored.is_some_and(|stored| sum != Some(stored.sum)) {
             tracing::error!(node = self.node, %last, "the stored snapshot is damaged");
             self.wanted = true;
@@ -194,19 +169,16 @@ impl Snapshots {
 
     /// Ends transfers that the core does not want any more.
     pub(super) fn end_transfers(&mut self, core: &RaftCore) {
-        let ended = self.sending.to.iter().filter(|(to, (stored, _))| {
-            core.snapshot_for(**to)
-                .is_none_or(|mark| mark != stored.mark())
-        });
+        let ended = self
+            .sending
+            .to
+            .iter()
+            .filter(|(to, (stored, _))| core.snapshot_for(**to).is_none_or(|mark| mark != stored.mark()));
         let ended: Vec<_> = ended.map(|(to, (stored, _))| (*to, *stored)).collect();
         for (to, stored) in ended {
             let has_it = core.peer(to);
             let has_it = has_it.is_some_and(|peer| peer.match_index >= stored.last.index);
-            self.transfers.ended(if has_it {
-                Transfer::Sent
-            } else {
-                Transfer::GivenUp
-            });
+            self.transfers.ended(if has_it { Transfer::Sent } else { Transfer::GivenUp });
             self.sending.to.remove(&to);
             self.actions.push(Action::WantBulk(to, false));
             self.release_sent(stored);

@@ -14,9 +14,7 @@ use crate::node::apply::snapshotter::SnapshotJob;
 use crate::node::apply::store::StoreCut;
 use crate::node::facts::Facts;
 use crate::node::status::Retried;
-use crate::snapshot::{
-    CopyAttempts, Export, SnapshotOptions, StoredSnapshot, no_room, takes_reserve,
-};
+use crate::snapshot::{CopyAttempts, Export, SnapshotOptions, StoredSnapshot, no_room, takes_reserve};
 use crate::types::{LogId, LogIndex, Micros, WriteId};
 use crate::wal::Medium;
 
@@ -69,10 +67,7 @@ impl Exporting {
 
 impl Store {
     pub(super) fn new(durable: Option<(LogId, Micros)>) -> Self {
-        Self {
-            durable,
-            ..Self::default()
-        }
+        Self { durable, ..Self::default() }
     }
 
     pub(super) fn export(&self) -> Option<&Arc<Export>> {
@@ -97,22 +92,14 @@ impl Store {
     }
 
     /// Has the snapshotter read the view that the applier has opened for an export.
-    pub(super) fn read_view(
-        &self,
-        core: &RaftCore,
-        mut cut: Box<StoreCut>,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn read_view(&self, core: &RaftCore, mut cut: Box<StoreCut>, actions: &mut Vec<Action>) {
         let Some(exporting) = &self.exporting else {
             return;
         };
         cut.head.genesis = core.genesis();
         let (node, last) = (core.me().node, cut.head.last);
         tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
-        actions.push(Action::Job(SnapshotJob::Export(
-            cut,
-            Arc::clone(&exporting.read),
-        )));
+        actions.push(Action::Job(SnapshotJob::Export(cut, Arc::clone(&exporting.read))));
     }
 
     /// Begins an export when a peer can take one, and ends it when none can. Returns whether it has begun one.
@@ -138,11 +125,7 @@ impl Store {
         false
     }
 
-    fn begin_export_if_due(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        actions: &mut Vec<Action>,
-    ) -> bool {
+    fn begin_export_if_due(&mut self, facts: &Facts<'_, impl Medium>, actions: &mut Vec<Action>) -> bool {
         let (now, applied) = (facts.now, facts.shared.applied_index());
         let free = facts.log.usable_room().map(|room| room.free);
         let is_due = self.recipients.any_ready(now)
@@ -217,12 +200,7 @@ impl Store {
     }
 
     /// The store itself still works. To fail here would let one joining node stop each leader in turn.
-    pub(super) fn postpone_export(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        why: &str,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn postpone_export(&mut self, facts: &Facts<'_, impl Medium>, why: &str, actions: &mut Vec<Action>) {
         let failed = self.exporting.as_ref();
         if failed.is_some_and(|failed| failed.has_cost_little(facts.now)) {
             self.failures = CopyAttempts::default();
@@ -230,22 +208,12 @@ impl Store {
         let free = failed.and_then(|failed| failed.free_before);
         let again_in_s = self.failures.fail(facts.now, free) / 1_000_000;
         let node = facts.shared.me.node;
-        tracing::error!(
-            node,
-            why,
-            again_in_s,
-            "the store cannot be exported for a peer"
-        );
+        tracing::error!(node, why, again_in_s, "the store cannot be exported for a peer");
         facts.shared.show_failure(Retried::Export, why);
         self.end_export(actions);
     }
 
-    pub(super) fn exported(
-        &mut self,
-        facts: &Facts<'_, impl Medium>,
-        export: Arc<Export>,
-        actions: &mut Vec<Action>,
-    ) {
+    pub(super) fn exported(&mut self, facts: &Facts<'_, impl Medium>, export: Arc<Export>, actions: &mut Vec<Action>) {
         facts.shared.clear_failure(Retried::Export);
         if let Some(exporting) = &mut self.exporting {
             self.export_bytes = export.snapshot.sum.len;

@@ -27,9 +27,7 @@ use crate::node::handle::{AnyNode, RaftNode};
 use crate::node::inbox::{Inbox, Request};
 use crate::node::panics::panic_text;
 use crate::node::untyped::replica::{AnyReplica, any_replica};
-use crate::quic::{
-    RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads,
-};
+use crate::quic::{RaftTransport, TransportError, TransportObserver, TransportOptions, default_threads};
 use crate::released::DefaultStateMachine;
 use crate::snapshot::{SnapshotFolder, SnapshotOptions};
 use crate::state_machine::StateMachine;
@@ -275,11 +273,7 @@ impl NodeBuilder {
     /// # Errors
     /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
     /// nothing on disk was damaged.
-    pub async fn start<S: StateMachine>(
-        self,
-        state_machine: S,
-        cluster: Cluster,
-    ) -> Result<RaftNode<S>, StartError> {
+    pub async fn start<S: StateMachine>(self, state_machine: S, cluster: Cluster) -> Result<RaftNode<S>, StartError> {
         let started = self.start_untyped(any_replica(state_machine), cluster);
         started.await.map(AnyNode::into_typed)
     }
@@ -302,9 +296,7 @@ impl NodeBuilder {
         self,
         state_machine: S,
         cluster: Cluster,
-        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>
-        + Send
-        + 'static,
+        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
     ) -> Result<RaftNode<S>, StartError> {
         let started = self.start_bound(any_replica(state_machine), cluster, bind);
         started.await.map(AnyNode::into_typed)
@@ -314,20 +306,13 @@ impl NodeBuilder {
         self,
         mut replica: AnyReplica,
         cluster: Cluster,
-        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError>
-        + Send
-        + 'static,
+        bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
     ) -> Result<AnyNode, StartError> {
         let compression = cluster.compression;
         let attach = move |options, sink| {
             let (network, listening, observer) = bind(options, sink)?;
             observer.set_compression(compression);
-            Ok(Attached {
-                network,
-                listening,
-                transport: Some(observer),
-                hub: None,
-            })
+            Ok(Attached { network, listening, transport: Some(observer), hub: None })
         };
         let (dir, direct) = (cluster.data_dir.clone(), self.direct_writes);
         let node = self.config.node_id;
@@ -346,9 +331,7 @@ impl NodeBuilder {
         mut replica: AnyReplica,
         cluster: Cluster,
         open: impl FnOnce(wal::EventSink, &LogOptions) -> Result<M, OpenError> + Send + 'static,
-        attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError>
-        + Send
-        + 'static,
+        attach: impl FnOnce(TransportOptions, EventSink) -> Result<Attached<N>, TransportError> + Send + 'static,
     ) -> Result<AnyNode, StartError> {
         self.validate()?;
         if self.large_commands {
@@ -363,23 +346,14 @@ impl NodeBuilder {
         let start = move || {
             let _cluster = crate::labels::cluster_span(cluster.credentials.cluster()).entered();
             let start = || start_blocking(self, replica, cluster, open, attach);
-            let _ = done.send(
-                catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
-                    let why = format!("opening the node failed: {}", panic_text(&panic));
-                    Err(StartError::Storage(why))
-                }),
-            );
+            let _ = done.send(catch_unwind(AssertUnwindSafe(start)).unwrap_or_else(|panic| {
+                let why = format!("opening the node failed: {}", panic_text(&panic));
+                Err(StartError::Storage(why))
+            }));
         };
         let name = "raft-start".to_owned();
-        std::thread::Builder::new()
-            .name(name)
-            .spawn(start)
-            .map_err(StartError::Thread)?;
-        result.await.unwrap_or_else(|_| {
-            Err(StartError::Storage(
-                "opening the node ended without a result".to_owned(),
-            ))
-        })
+        std::thread::Builder::new().name(name).spawn(start).map_err(StartError::Thread)?;
+        result.await.unwrap_or_else(|_| Err(StartError::Storage("opening the node ended without a result".to_owned())))
     }
 }
 
@@ -424,11 +398,7 @@ impl<S: StateMachine> RaftNode<S> {
     ///
     /// # Errors
     /// As [`NodeBuilder::start`].
-    pub async fn new(
-        config: RaftConfig,
-        state_machine: S,
-        peers: Cluster,
-    ) -> Result<Self, StartError> {
+    pub async fn new(config: RaftConfig, state_machine: S, peers: Cluster) -> Result<Self, StartError> {
         RaftNode::builder(config).start(state_machine, peers).await
     }
 }
@@ -442,14 +412,8 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
 ) -> Result<AnyNode, StartError> {
     let config = &builder.config;
     let inbox = Arc::new(Inbox::default());
-    let options = LogOptions {
-        election_timeout_min_ms: config.election_timeout_min_ms as u32,
-        ..builder.log.clone()
-    };
-    let identity = LogIdentity {
-        cluster: cluster.credentials.cluster(),
-        node: config.node_id,
-    };
+    let options = LogOptions { election_timeout_min_ms: config.election_timeout_min_ms as u32, ..builder.log.clone() };
+    let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: config.node_id };
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
     let support = Support {
         newest: (replica.state().machine.info()).offered(builder.large_commands),
@@ -476,8 +440,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
         let inbox = Arc::clone(&inbox);
         Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
     };
-    let network =
-        attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
+    let network = attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
     let (files, transport) = (&**log.files(), network.transport.as_ref());
     if let Some(transport) = transport {
         let inbox = Arc::clone(&inbox);
@@ -552,22 +515,16 @@ fn launch<M: Medium, N: RaftNetwork>(
     let is_intact = log.repairing().is_none();
     shared.began_empty = is_intact && log.last().index == 0;
     shared.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !shared.began_empty);
-    shared
-        .may_found
-        .send_replace(shared.began_empty && !cluster.joins);
+    shared.may_found.send_replace(shared.began_empty && !cluster.joins);
     let shared = Arc::new(shared);
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&shared), new_applier, queue).map_err(StartError::Thread)?;
     let folder = SnapshotFolder::new(log.files());
     let snapshot_bytes = restored.stored.map_or(0, |stored| stored.sum.len);
     let (snapshot_jobs, snapshotters) =
-        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &shared)
-            .map_err(StartError::Thread)?;
+        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &shared).map_err(StartError::Thread)?;
     let runtime = network.runtime().filter(|_| !builder.separate_driver);
-    let settings = Settings {
-        lease_drift_ppm: builder.lease_drift_ppm,
-        ..settings(&builder.config, me)
-    };
+    let settings = Settings { lease_drift_ppm: builder.lease_drift_ppm, ..settings(&builder.config, me) };
     let listed = cluster.listed();
     let founding = cluster.founding(&listed, &facts);
     let mut core = restored.core(me, settings, founding, clock.now());
@@ -618,9 +575,7 @@ fn replay(shared: &NodeContext, last: LogIndex) {
 /// Differs for every node, so that their random timeouts do.
 fn seed(me: ReplicaId) -> u64 {
     let Incarnation(bytes) = me.incarnation;
-    bytes
-        .iter()
-        .fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
+    bytes.iter().fold(me.node, |seed, byte| seed.rotate_left(8) ^ u64::from(*byte))
 }
 
 pub(crate) fn settings(config: &RaftConfig, me: ReplicaId) -> Settings {
@@ -641,22 +596,15 @@ impl Cluster {
     fn listed(&self) -> Vec<PeerAddress> {
         let me = self.credentials.node();
         let others = self.members.iter().filter(|member| member.node != me);
-        let address = others.map(|member| PeerAddress {
-            node: member.node,
-            incarnation: None,
-            address: member.address.clone(),
-        });
+        let address =
+            others.map(|member| PeerAddress { node: member.node, incarnation: None, address: member.address.clone() });
         address.collect()
     }
 
     fn founding(&self, listed: &[PeerAddress], facts: &LocalFacts) -> BootstrapMembers {
         BootstrapMembers {
             // A node that joins never founds a cluster.
-            others: if self.joins {
-                Vec::new()
-            } else {
-                listed.iter().map(|peer| peer.node).collect()
-            },
+            others: if self.joins { Vec::new() } else { listed.iter().map(|peer| peer.node).collect() },
             single: self.single,
             peer_address: facts.peer_address.clone(),
             client_endpoint: facts.client_endpoint.clone(),
@@ -665,11 +613,7 @@ impl Cluster {
 
     /// The facts for the first hello to the peers.
     fn facts<M: Medium>(&self, log: &LogStorage<M>, restored: &Restored) -> LocalFacts {
-        restored.facts(
-            log.meta_seq(),
-            self.advertised(),
-            self.client_endpoint.clone(),
-        )
+        restored.facts(log.meta_seq(), self.advertised(), self.client_endpoint.clone())
     }
 
     /// The address that others dial; empty if it is known only once the listener is bound.
@@ -691,10 +635,7 @@ mod tests {
     /// The first member to start would wait for a quorum.
     #[test]
     fn a_start_does_not_wait_for_an_entry_with_an_uncommitted_skip() {
-        let skips = Configuration {
-            skipped: vec![5],
-            ..Configuration::default()
-        };
+        let skips = Configuration { skipped: vec![5], ..Configuration::default() };
         let recovered = Recovered {
             last: LogId::new(1, 9),
             terms: vec![LogId::new(1, 1)],
@@ -726,20 +667,12 @@ mod tests {
             let refused = builder.start(DefaultStateMachine::new(), cluster.clone());
             assert!(matches!(refused.await, Err(StartError::Config(_))));
         }
-        for (listen, advertised) in [
-            ("127.0.0.1:0", ""),
-            ("0.0.0.0:7", ""),
-            ("127.0.0.1:7", "127.0.0.1:7"),
-        ] {
+        for (listen, advertised) in [("127.0.0.1:0", ""), ("0.0.0.0:7", ""), ("127.0.0.1:7", "127.0.0.1:7")] {
             let cluster = cluster.clone().listen(listen.parse().expect("an address"));
             assert_eq!(cluster.advertised(), advertised);
             assert_eq!(cluster.advertise("a:1").advertised(), "a:1");
         }
-        valid = valid.log(LogOptions {
-            segment_bytes: 9 << 20,
-            allow_unsupported_fs: true,
-            ..LogOptions::default()
-        });
+        valid = valid.log(LogOptions { segment_bytes: 9 << 20, allow_unsupported_fs: true, ..LogOptions::default() });
         let builder = valid.digest_every(0).lease_reads(1000);
         let node = builder.start(DefaultStateMachine::new(), cluster).await;
         let node = node.expect("starts");

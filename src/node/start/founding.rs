@@ -50,10 +50,7 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
         return;
     }
     if recovered.hard_state.term < seen {
-        recovered.hard_state = HardState {
-            term: seen,
-            voted_for: ReplicaId::default(),
-        };
+        recovered.hard_state = HardState { term: seen, voted_for: ReplicaId::default() };
     }
 }
 
@@ -137,10 +134,7 @@ fn check_founder(
 }
 
 fn wait_for_claim(transport: &TransportObserver, node: NodeId, time: Duration) -> Option<Claim> {
-    tracing::info!(
-        node,
-        "listening for {time:?} for members of an existing cluster before founding one"
-    );
+    tracing::info!(node, "listening for {time:?} for members of an existing cluster before founding one");
     let begun = Instant::now();
     while begun.elapsed() < time {
         std::thread::sleep(POLL);
@@ -163,16 +157,10 @@ mod tests {
     const BLANK: Incarnation = Incarnation([0; 16]);
     const OWN: Incarnation = Incarnation([1; 16]);
     const OTHER: Incarnation = Incarnation([2; 16]);
-    const CLAIM: Claim = Claim {
-        by: 2,
-        genesis: OTHER,
-    };
+    const CLAIM: Claim = Claim { by: 2, genesis: OTHER };
 
     fn member(node: NodeId) -> MemberInfo {
-        MemberInfo {
-            replica: ReplicaId::new(node, OWN),
-            ..MemberInfo::default()
-        }
+        MemberInfo { replica: ReplicaId::new(node, OWN), ..MemberInfo::default() }
     }
 
     /// Node 1, which is the only member until `edit`.
@@ -180,11 +168,7 @@ mod tests {
         let mut members = Configuration::default();
         members.incoming.push(member(1));
         edit(&mut members);
-        let recovered = Recovered {
-            genesis,
-            configurations: vec![(1, Arc::new(members))],
-            ..Recovered::default()
-        };
+        let recovered = Recovered { genesis, configurations: vec![(1, Arc::new(members))], ..Recovered::default() };
         let settings = Settings {
             election_timeout_min: 150_000,
             election_timeout_max: 300_000,
@@ -195,13 +179,7 @@ mod tests {
             lease_drift_ppm: None,
             seed: 1,
         };
-        RaftCore::new(
-            member(1).replica,
-            settings,
-            recovered,
-            Default::default(),
-            0,
-        )
+        RaftCore::new(member(1).replica, settings, recovered, Default::default(), 0)
     }
 
     /// Whether node 1 starts, while a peer's claim arrives after the longest pause between its packets.
@@ -222,9 +200,7 @@ mod tests {
         assert!(!yields(running(OTHER, |_| ())));
         assert!(!yields(running(OWN, |it| it.incoming.push(member(2)))));
         assert!(!yields(running(OWN, |it| it.outgoing.push(member(2)))));
-        assert!(!yields(running(OWN, |it| it
-            .tombstones
-            .push(member(2).replica))));
+        assert!(!yields(running(OWN, |it| it.tombstones.push(member(2).replica))));
     }
 
     /// With a raised term the core would take the node for the leader of an established cluster.
@@ -233,20 +209,13 @@ mod tests {
         let certs = certs::generate("test", &[2], &[]).expect("certificates");
         let term_at_start = |list: [NodeId; 2], joins, last: LogId| {
             let credentials = certs.credentials(2).expect("credentials");
-            let (listen, list) = (
-                ([127, 0, 0, 1], 0).into(),
-                list.map(|id| (id, String::new())),
-            );
+            let (listen, list) = (([127, 0, 0, 1], 0).into(), list.map(|id| (id, String::new())));
             let mut cluster = Cluster::new("unused", credentials, listen, list);
             cluster.joins = joins;
             let mut alone = Configuration::default();
             alone.incoming.push(member(2));
-            let mut recovered = Recovered {
-                genesis: OWN,
-                last,
-                configurations: vec![(1, Arc::new(alone))],
-                ..Recovered::default()
-            };
+            let mut recovered =
+                Recovered { genesis: OWN, last, configurations: vec![(1, Arc::new(alone))], ..Recovered::default() };
             recovered.hard_state.term = last.term;
             raise_term(&cluster, member(2).replica, &mut recovered, 700);
             recovered.hard_state.term

@@ -31,11 +31,7 @@ impl NodeBuilder {
             })
         };
         let smallest = LogOptions {
-            segment_bytes: if self.large_commands {
-                limits::TWO_LARGE_FRAMES as u64
-            } else {
-                8 << 20
-            },
+            segment_bytes: if self.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
             ..LogOptions::default()
         };
         let builder = self.log(smallest);

@@ -31,10 +31,7 @@ type Jobs = Arc<Mutex<VecDeque<ApplyJob>>>;
 
 /// The owner of the log of `node`.
 pub(crate) fn identity(node: NodeId) -> LogIdentity {
-    LogIdentity {
-        cluster: CLUSTER,
-        node,
-    }
+    LogIdentity { cluster: CLUSTER, node }
 }
 
 /// Passes the events of a log to the inbox.
@@ -78,8 +75,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         let network = plug_in(me, &facts, sink);
         let (listen, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
         let view = Arc::new(StateView::new(state, restored.applied));
-        let mut shared =
-            NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
+        let mut shared = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
         shared.max_entry_bytes = log.max_entry_bytes();
         shared.large_commands = large_commands;
         let (shared, jobs) = (Arc::new(shared), Jobs::default());
@@ -90,10 +86,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             others: listed.iter().map(|peer| peer.node).collect(),
             ..BootstrapMembers::default()
         };
-        let config = RaftConfig {
-            node_id: node,
-            ..RaftConfig::default()
-        };
+        let config = RaftConfig { node_id: node, ..RaftConfig::default() };
         let settings = settings(&config, me);
         let driver = Driver::new(Parts {
             core: restored.core(me, settings, founding, now),
@@ -107,20 +100,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             facts,
             has_fixed_address: true,
             listed,
-            snapshots: SnapshotParts {
-                options,
-                stored: restored.stored,
-                unused: restored.unused,
-                jobs: snapshot_jobs,
-            },
+            snapshots: SnapshotParts { options, stored: restored.stored, unused: restored.unused, jobs: snapshot_jobs },
             auto_join: false,
         });
-        Ok(Self {
-            applier: Applier::alone(Arc::clone(&shared)),
-            shared,
-            driver,
-            jobs,
-        })
+        Ok(Self { applier: Applier::alone(Arc::clone(&shared)), shared, driver, jobs })
     }
 
     pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
@@ -190,10 +173,6 @@ fn address(node: NodeId) -> String {
 
 fn listed(node: NodeId, nodes: NodeId) -> Vec<PeerAddress> {
     let others = (1..=nodes).filter(|other| *other != node);
-    let listed = others.map(|node| PeerAddress {
-        node,
-        incarnation: None,
-        address: address(node),
-    });
+    let listed = others.map(|node| PeerAddress { node, incarnation: None, address: address(node) });
     listed.collect()
 }

@@ -5,17 +5,14 @@ use std::sync::Arc;
 
 use super::restore_error::ReplicaRestoreError;
 use crate::core::{
-    BootstrapMembers, Configuration, FEATURES, Input, RaftCore, Recovered, Settings, SnapshotInput,
-    SnapshotMark,
+    BootstrapMembers, Configuration, FEATURES, Input, RaftCore, Recovered, Settings, SnapshotInput, SnapshotMark,
 };
 use crate::network::LocalFacts;
 use crate::node::apply::replica_error::LoadError;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::machine::DynMachine;
-use crate::snapshot::{
-    ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot,
-};
+use crate::snapshot::{ChooseError, Intact, Refusal, SnapshotFile, SnapshotFolder, SnapshotHead, StoredSnapshot};
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, ReplicaId};
 use crate::wal::{Files, LogIdentity, LogStorage, Medium};
 
@@ -54,9 +51,7 @@ pub(crate) fn restore_replica<M: Medium>(
         let me = ReplicaId::new(node, log.incarnation());
         (None, state.open_store(log, (cluster, me))?)
     } else {
-        restore_snapshot(state, owner, &log.files().place(), |take| {
-            folder.choose(log.snapshot(), fits, take)
-        })?
+        restore_snapshot(state, owner, &log.files().place(), |take| folder.choose(log.snapshot(), fits, take))?
     };
     let mut unused = folder.list().map_err(ChooseError::Io)?;
     unused.retain(|last| stored.is_none_or(|stored| stored.last != *last));
@@ -80,11 +75,7 @@ pub const IN_MEMORY_FILE: &str = "IN-MEMORY";
 /// The mark is not synced here, since a snapshot syncs the directory before the log is first compacted.
 pub(super) fn mark_state_in_memory(files: &impl Files, is_in_memory: bool) {
     let changed = match (files.size(IN_MEMORY_FILE).is_ok(), is_in_memory) {
-        (false, true) => files.write(
-            IN_MEMORY_FILE,
-            0,
-            b"The state is rebuilt from the snapshot and the log.\n",
-        ),
+        (false, true) => files.write(IN_MEMORY_FILE, 0, b"The state is rebuilt from the snapshot and the log.\n"),
         (true, false) => files.remove(IN_MEMORY_FILE),
         _ => Ok(()),
     };
@@ -126,19 +117,13 @@ pub(crate) fn restore_snapshot<F: Files>(
     match incomplete {
         None => Ok((stored, head)),
         Some(LoadError::Unsupported(why)) => Err(why.into()),
-        Some(why) => Err(ReplicaRestoreError::PartlyRestored {
-            place: place.to_owned(),
-            why,
-        }),
+        Some(why) => Err(ReplicaRestoreError::PartlyRestored { place: place.to_owned(), why }),
     }
 }
 
 /// Reads the rest of a file that the state machine has refused, to tell a mistake in the program from damage.
 fn refusal<F: Files>(why: LoadError, mut file: SnapshotFile<F>) -> Refusal {
-    let by_machine = matches!(
-        why,
-        LoadError::Machine(_) | LoadError::Digest | LoadError::LeftOver
-    );
+    let by_machine = matches!(why, LoadError::Machine(_) | LoadError::Digest | LoadError::LeftOver);
     if by_machine && io::copy(&mut file, &mut io::sink()).is_ok() && file.is_read() {
         Intact(why.into()).into()
     } else {
@@ -161,10 +146,7 @@ fn recovered<M: Medium>(
     let mut configurations = Vec::new();
     let (known, payload) = &head.configuration;
     // A store is as a snapshot that cannot be sent.
-    let in_store = (head.last.index > 0).then_some(SnapshotMark {
-        last: head.last,
-        id: 0,
-    });
+    let in_store = (head.last.index > 0).then_some(SnapshotMark { last: head.last, id: 0 });
     let stored = stored.map(|stored| stored.mark()).or(in_store);
     if stored.is_some() {
         configurations.push(read(*known, payload)?);
@@ -186,11 +168,7 @@ fn recovered<M: Medium>(
     Ok(Recovered {
         hard_state: log.hard_state(),
         told_election_timeout: Micros::from(log.told_election_timeout_ms()) * 1000,
-        genesis: if blank && log.repairing().is_none() {
-            Incarnation::NONE
-        } else {
-            log.genesis()
-        },
+        genesis: if blank && log.repairing().is_none() { Incarnation::NONE } else { log.genesis() },
         snapshot: log.snapshot(),
         last: log.last(),
         terms: log.term_runs(),
@@ -202,22 +180,12 @@ fn recovered<M: Medium>(
 
 impl Restored {
     /// The core of the replica, which has committed all that the log proves.
-    pub(crate) fn core(
-        &self,
-        me: ReplicaId,
-        settings: Settings,
-        founding: BootstrapMembers,
-        now: Micros,
-    ) -> RaftCore {
+    pub(crate) fn core(&self, me: ReplicaId, settings: Settings, founding: BootstrapMembers, now: Micros) -> RaftCore {
         let mut core = RaftCore::new(me, settings, self.recovered.clone(), founding, now);
         core.set_features((FEATURES.0, self.knows_level));
         core.recover_commit(self.commit);
         if self.stored.is_none() {
-            core.step(
-                now,
-                Input::Snapshot(SnapshotInput::Stored(None)),
-                &mut Vec::new(),
-            );
+            core.step(now, Input::Snapshot(SnapshotInput::Stored(None)), &mut Vec::new());
         }
         core
     }
@@ -229,11 +197,7 @@ impl Restored {
             repairing: self.recovered.repairing.is_some(),
             genesis: self.recovered.genesis,
             knows_level: self.knows_level,
-            needs_level: self
-                .recovered
-                .configurations
-                .last()
-                .map_or(0, |(_, newest)| newest.feature_level),
+            needs_level: self.recovered.configurations.last().map_or(0, |(_, newest)| newest.feature_level),
             meta_seq,
             peer_address: at,
             client_endpoint,
@@ -244,9 +208,6 @@ impl Restored {
 impl StoredSnapshot {
     /// Identifies the snapshot for the core.
     pub(crate) fn mark(&self) -> SnapshotMark {
-        SnapshotMark {
-            last: self.last,
-            id: self.sum.id(),
-        }
+        SnapshotMark { last: self.last, id: self.sum.id() }
     }
 }

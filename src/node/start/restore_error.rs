@@ -21,10 +21,7 @@ pub(crate) enum ReplicaRestoreError {
     #[error("removing a snapshot: {0}")]
     RemoveSnapshot(io::Error),
     #[error("entry {index}: {why}")]
-    Configuration {
-        index: LogIndex,
-        why: ConfigurationError,
-    },
+    Configuration { index: LogIndex, why: ConfigurationError },
     #[error(transparent)]
     Level(#[from] Unsupported),
     #[error(

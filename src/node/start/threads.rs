@@ -25,10 +25,7 @@ const SNAPSHOT_STACK: usize = 32 << 20;
 /// that ended instead would leave a node that looks healthy and cannot be shut down.
 fn or_fail<T>(shared: &NodeContext, work: impl FnOnce() -> T) -> Option<T> {
     let fail = |panic| {
-        let why = format!(
-            "the state machine or its snapshot failed: {}",
-            panic_text(&panic)
-        );
+        let why = format!("the state machine or its snapshot failed: {}", panic_text(&panic));
         shared.inbox.request(Request::Fail(why));
     };
     catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
@@ -87,8 +84,7 @@ pub(super) fn start_snapshotters<F: Files>(
         let (jobs, queue) = mpsc::channel();
         let shared = Arc::clone(shared);
         let state_bytes = Arc::clone(&state_bytes);
-        let mut snapshotter =
-            Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
+        let mut snapshotter = Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
         if shared.machine.on_disk {
             let shared = Arc::clone(&shared);
             snapshotter = snapshotter.for_store(Box::new(move || shared.import_needs_room()));
@@ -117,11 +113,7 @@ pub(super) fn start_snapshotters<F: Files>(
     let writing = start("snapshot", writing_pace, heap::CAN_TRIM)?;
     let transfer = start("transfer", pace(u64::MAX, &stop), false)?;
     let sink = Box::new(move |job: SnapshotJob| {
-        let to = if job.is_transfer() {
-            &transfer
-        } else {
-            &writing
-        };
+        let to = if job.is_transfer() { &transfer } else { &writing };
         drop(to.send(job));
     });
     Ok((sink, Snapshotters { threads, stop }))
@@ -130,18 +122,13 @@ pub(super) fn start_snapshotters<F: Files>(
 /// The size of the snapshot that an event reports as written or received.
 fn new_size(event: &SnapshotEvent) -> Option<u64> {
     match event {
-        SnapshotEvent::Written(Ok(stored)) | SnapshotEvent::Received { stored, .. } => {
-            Some(stored.sum.len)
-        }
+        SnapshotEvent::Written(Ok(stored)) | SnapshotEvent::Received { stored, .. } => Some(stored.sum.len),
         _ => None,
     }
 }
 
 /// Waits for a job, until the driver is gone. The thread that is given `state_bytes` returns freed memory meanwhile.
-fn next_job(
-    queue: &mpsc::Receiver<SnapshotJob>,
-    state_bytes: Option<&AtomicU64>,
-) -> Option<SnapshotJob> {
+fn next_job(queue: &mpsc::Receiver<SnapshotJob>, state_bytes: Option<&AtomicU64>) -> Option<SnapshotJob> {
     let Some(state_bytes) = state_bytes else {
         return queue.recv().ok();
     };

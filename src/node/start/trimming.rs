@@ -48,11 +48,7 @@ struct Schedule {
 
 impl Schedule {
     const fn new() -> Self {
-        Self {
-            least: 0,
-            rests_until: None,
-            follow_up_at: None,
-        }
+        Self { least: 0, rests_until: None, follow_up_at: None }
     }
 
     fn is_due(&mut self, now: Instant, resident: u64) -> bool {

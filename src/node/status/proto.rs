@@ -39,10 +39,7 @@ impl NodeContext {
         let advice = advice.chain(self.other_addresses(&published));
         let advice = advice.chain(self.wrong_addresses(&published));
         let advice = advice.chain(self.contested_members(&published));
-        let advice = advice.chain(
-            self.may_be_stranded(&published)
-                .then(|| STRANDED.to_owned()),
-        );
+        let advice = advice.chain(self.may_be_stranded(&published).then(|| STRANDED.to_owned()));
         NodeStatus {
             id: self.me,
             cluster: self.cluster,
@@ -55,21 +52,14 @@ impl NodeContext {
             applied_index,
             log_time_us,
             peers: self.peers(&published),
-            certificates: transport
-                .map(TransportObserver::certificate_ends)
-                .unwrap_or_default(),
-            refusals: transport
-                .map(TransportObserver::refusals)
-                .unwrap_or_default(),
+            certificates: transport.map(TransportObserver::certificate_ends).unwrap_or_default(),
+            refusals: transport.map(TransportObserver::refusals).unwrap_or_default(),
             syncs: published.syncs,
             log_start: published.log_start,
             repairing: published.repairing,
             stopped_at: published.stopped_at,
             to_restart: published.to_restart(),
-            feature_level: published
-                .configuration
-                .as_ref()
-                .map_or(0, |in_force| in_force.versions().level),
+            feature_level: published.configuration.as_ref().map_or(0, |in_force| in_force.versions().level),
             snapshot: published.snapshot,
             snapshots: published.snapshots,
             advice: advice.reduce(|first, next| format!("{first}; {next}")),
@@ -126,9 +116,7 @@ impl NodeContext {
         };
         let replicas = members.members().map(|member| member.replica);
         let contested = replicas.filter(|replica| transport.is_contested(*replica));
-        let sentence = |replica| {
-            format!("{CONTESTED_ADVICE} {replica}, which has the same id: stop one of the two")
-        };
+        let sentence = |replica| format!("{CONTESTED_ADVICE} {replica}, which has the same id: stop one of the two");
         contested.map(sentence).collect()
     }
 
@@ -138,9 +126,8 @@ impl NodeContext {
         let sentences = members.filter_map(|member| {
             let (node, listed) = (member.replica.node, &member.peer_address);
             let reached = self.transport.as_ref()?.reached_elsewhere(node)?;
-            (reached.to_string() != *listed).then(|| {
-                format!("node {node} is listed at {listed}, but this node reaches it at {reached}")
-            })
+            (reached.to_string() != *listed)
+                .then(|| format!("node {node} is listed at {listed}, but this node reaches it at {reached}"))
         });
         sentences.collect()
     }
@@ -169,10 +156,7 @@ impl NodeContext {
                     transport: links(node),
                 }
             })
-            .chain(published.awaited.iter().map(|peer| PeerStatus {
-                transport: links(peer.node),
-                ..peer.clone()
-            }))
+            .chain(published.awaited.iter().map(|peer| PeerStatus { transport: links(peer.node), ..peer.clone() }))
             .collect()
     }
 }
@@ -184,9 +168,7 @@ fn encode(status: NodeStatus) -> StatusResponse {
         RaftRole::Candidate => proto::Role::Candidate,
         RaftRole::Leader => proto::Role::Leader,
     };
-    let now_ms = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as i64);
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
     let log_time_ms = status.log_time_us / 1000;
     StatusResponse {
         node_id: status.id.node,
@@ -240,11 +222,8 @@ fn encode(status: NodeStatus) -> StatusResponse {
 
 fn certificates(ends: Vec<(String, u64)>, now: i64) -> Vec<proto::CertificateEnd> {
     let ends = ends.into_iter();
-    ends.map(|(name, end)| proto::CertificateEnd {
-        name,
-        days_left: (end as i64 - now).div_euclid(24 * 60 * 60),
-    })
-    .collect()
+    ends.map(|(name, end)| proto::CertificateEnd { name, days_left: (end as i64 - now).div_euclid(24 * 60 * 60) })
+        .collect()
 }
 
 /// A row for each connection that the node dials, open or not, and for each that it accepted from the peer.
@@ -298,23 +277,12 @@ fn wanted(row: &mut proto::PeerLink, of: &DialledClass) {
 
 fn frames(peer: &PeerTransport) -> Vec<proto::FrameCount> {
     let frames = peer.frames.iter();
-    frames
-        .map(|of| proto::FrameCount {
-            kind: of.kind.to_owned(),
-            sent: of.sent,
-            received: of.received,
-        })
-        .collect()
+    frames.map(|of| proto::FrameCount { kind: of.kind.to_owned(), sent: of.sent, received: of.received }).collect()
 }
 
 fn reasons(counts: &[(&'static str, u64)]) -> Vec<proto::ReasonCount> {
     let counts = counts.iter();
-    counts
-        .map(|&(reason, count)| proto::ReasonCount {
-            reason: reason.to_owned(),
-            count,
-        })
-        .collect()
+    counts.map(|&(reason, count)| proto::ReasonCount { reason: reason.to_owned(), count }).collect()
 }
 
 #[cfg(test)]
@@ -337,10 +305,7 @@ mod tests {
         };
         let status = encode(status);
         assert_eq!((status.log_start_index, status.snapshot_index), (30, 40));
-        assert_eq!(
-            (status.repairing, status.stopped_at_index),
-            (true, Some(41))
-        );
+        assert_eq!((status.repairing, status.stopped_at_index), (true, Some(41)));
         assert_eq!(status.feature_level, 3);
     }
 
@@ -362,10 +327,7 @@ mod tests {
         assert_eq!((row.class.as_str(), row.dialled), ("data", true));
         assert_eq!(row.state(), proto::LinkState::Dialling);
         assert_eq!((row.connects, row.stalls), (2, 1));
-        assert_eq!(
-            (row.downs[0].reason.as_str(), row.downs[0].count),
-            ("timeout", 3)
-        );
+        assert_eq!((row.downs[0].reason.as_str(), row.downs[0].count), ("timeout", 3));
         assert_eq!((row.epoch, row.oldest_unanswered_ms), (0, None));
     }
 }

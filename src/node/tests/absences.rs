@@ -20,10 +20,7 @@ type Store = OnDisk<DiskLedger>;
 
 /// Three nodes, of which the returned one has missed more entries than the default tail holds.
 fn after_an_absence(edit: fn(&mut SnapshotOptions)) -> (Drivers<Store>, NodeId) {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(
         || DiskLedgerWorkload.machine(),
         3,
@@ -43,10 +40,7 @@ fn after_an_absence(edit: fn(&mut SnapshotOptions)) -> (Drivers<Store>, NodeId) 
             let payload = encode::<Store>(None, &0).expect("a command");
             let reply: oneshot::Sender<Result<u64, _>> = oneshot::channel().0;
             let deadline = drivers.now + SECOND;
-            drivers.submit(
-                leader,
-                PendingProposal::new(EntryKind::Command, payload, reply, deadline),
-            );
+            drivers.submit(leader, PendingProposal::new(EntryKind::Command, payload, reply, deadline));
         }
         drivers.run(SECOND / 2, |_| false);
     }
@@ -64,9 +58,7 @@ fn exports_at_return(drivers: &mut Drivers<Store>, absent: NodeId) -> u64 {
 #[test]
 fn an_absent_member_catches_up_from_the_log_even_under_a_new_leader() {
     let (mut drivers, absent) = after_an_absence(|_| ());
-    let starts = |drivers: &Drivers<Store>| {
-        [1, 2, 3].map(|node| drivers.node(node).shared.status().log_start.index)
-    };
+    let starts = |drivers: &Drivers<Store>| [1, 2, 3].map(|node| drivers.node(node).shared.status().log_start.index);
     assert_eq!(starts(&drivers), [0; 3]);
     let successor = Some(absent % 3 + 1);
     drivers.transfer(drivers.leader().expect("a leader"), successor);
@@ -94,10 +86,7 @@ fn a_store_of_unknown_size_is_copied_if_its_log_takes_long_to_apply() {
     for (seconds, exports) in [(4, 0), (6, 1)] {
         let (mut drivers, absent) = after_an_absence(|_| ());
         let leader = drivers.node(drivers.leader().expect("a leader"));
-        leader.shared.apply_time.add(Work {
-            entries: 13_000,
-            took: Duration::from_secs(seconds),
-        });
+        leader.shared.apply_time.add(Work { entries: 13_000, took: Duration::from_secs(seconds) });
         drivers.run(SECOND, |_| false);
         assert_eq!(exports_at_return(&mut drivers, absent), exports);
     }

@@ -65,11 +65,7 @@ fn commands_beyond_what_fits_the_deadline_are_refused_before_they_are_appended()
     for forwarded in [false, true] {
         let (mut drivers, leader) = measured();
         let propose = |_| {
-            if forwarded {
-                drivers.ask(leader % 3 + 1, "slow")
-            } else {
-                drivers.propose(leader, "slow")
-            }
+            if forwarded { drivers.ask(leader % 3 + 1, "slow") } else { drivers.propose(leader, "slow") }
         };
         let mut answers: Vec<_> = (0..1500).map(propose).collect();
         work(&mut drivers, leader, 10 * MILLISECOND, 2_000 * MILLISECOND);
@@ -77,10 +73,7 @@ fn commands_beyond_what_fits_the_deadline_are_refused_before_they_are_appended()
         assert_eq!(refused_early, 1000, "long before their deadline");
         work(&mut drivers, leader, 10 * MILLISECOND, 4_000 * MILLISECOND);
         let [applied, refused, unknown] = outcomes(&mut answers[..500]);
-        assert!(
-            applied >= 400 && unknown == 0,
-            "{applied} {refused} {unknown}"
-        );
+        assert!(applied >= 400 && unknown == 0, "{applied} {refused} {unknown}");
         assert_eq!(drivers.applied(leader).len(), applied);
     }
 }
@@ -128,12 +121,7 @@ fn an_idle_leader_forgets_one_slow_measurement_and_appends_a_first_window() {
 }
 
 /// Sends a command to any node. `edit` changes the proposal.
-fn send(
-    drivers: &Drivers,
-    to: NodeId,
-    command: &str,
-    edit: impl FnOnce(&mut PendingProposal),
-) -> Answer {
+fn send(drivers: &Drivers, to: NodeId, command: &str, edit: impl FnOnce(&mut PendingProposal)) -> Answer {
     let (reply, answer) = oneshot::channel();
     let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
     let mut proposal = drivers.proposal(EntryKind::Command, payload, reply);
@@ -185,11 +173,7 @@ fn commands_that_would_be_late_pass_an_import_at_any_node() {
 
 #[test]
 fn a_command_is_refused_rather_than_pass_one_of_its_own_proposer() {
-    let pairs = [
-        [Proposer::Connection(1); 2],
-        [Proposer::Submit; 2],
-        [Proposer::Submit, Proposer::Call],
-    ];
+    let pairs = [[Proposer::Connection(1); 2], [Proposer::Submit; 2], [Proposer::Submit, Proposer::Call]];
     for [importer, proposer] in pairs {
         for offset in [0, 1] {
             let (mut drivers, leader) = measured();

@@ -44,10 +44,7 @@ fn every_kind_of_failure_sets_the_metric() {
 fn a_panic_of_the_driver_sets_the_metric() {
     let figures = Figures::default();
     let alone = metrics::with_local_recorder(&figures, Alone::new);
-    let snapshotters = Snapshotters {
-        threads: Vec::new(),
-        stop: Arc::new(AtomicBool::new(false)),
-    };
+    let snapshotters = Snapshotters { threads: Vec::new(), stop: Arc::new(AtomicBool::new(false)) };
     let (jobs, _applier) = mpsc::channel();
     metrics::with_local_recorder(&figures, || {
         event_loop::stop::<Memory, Recording>(None, Arc::clone(&alone.shared), snapshotters, &jobs);
@@ -81,12 +78,10 @@ fn next_leader(drivers: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
     drivers.transfer(leader, Some(next));
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(next)));
     drivers.run(SECOND, |_| false);
-    let jump = drain(&mut events)
-        .into_iter()
-        .find_map(|event| match event {
-            NodeEvent::LogTimeJumps { seconds } => Some(seconds),
-            _ => None,
-        });
+    let jump = drain(&mut events).into_iter().find_map(|event| match event {
+        NodeEvent::LogTimeJumps { seconds } => Some(seconds),
+        _ => None,
+    });
     (next, jump)
 }
 
@@ -112,10 +107,7 @@ fn a_new_leader_reports_a_clock_far_from_log_time() {
         for node in 1..=3 {
             let skew = figures.gauge("log_time_skew_seconds", node);
             let ahead = (7_100.0..7_300.0).contains(&skew);
-            assert!(
-                if node == leader { ahead } else { skew == 0.0 },
-                "{node}: {skew}"
-            );
+            assert!(if node == leader { ahead } else { skew == 0.0 }, "{node}: {skew}");
         }
     });
 }
@@ -124,10 +116,7 @@ fn a_new_leader_reports_a_clock_far_from_log_time() {
 fn leases_that_ran_out_are_counted_by_kind() {
     let figures = Figures::default();
     metrics::with_local_recorder(&figures, || {
-        let leases = LeaseMetrics::new(
-            NodeLabels::new(Default::default(), 4),
-            &["sidecar", "service"],
-        );
+        let leases = LeaseMetrics::new(NodeLabels::new(Default::default(), 4), &["sidecar", "service"]);
         leases.count(&[2, 0]);
         leases.count(&[1, 5]);
         leases.count(&[]);
@@ -160,12 +149,7 @@ fn elections_and_refusals_are_counted_where_they_happen() {
     let figures = Figures::default();
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let (next, voter) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let names = [
-        "elections_started_total",
-        "hand_overs_total",
-        "hand_overs_failed_total",
-        "changes_refused_total",
-    ];
+    let names = ["elections_started_total", "hand_overs_total", "hand_overs_failed_total", "changes_refused_total"];
     let counted = |node| names.map(|name| figures.of(name, node));
     let before = [leader, next, voter].map(counted);
     next_leader(&mut drivers, leader);

@@ -52,19 +52,13 @@ impl World {
             self.shared.pending.add(std::iter::once(proposal));
             Stage::Appended
         };
-        self.callers.push(Caller {
-            index: self.last,
-            deadline,
-            stage,
-            answer,
-        });
+        self.callers.push(Caller { index: self.last, deadline, stage, answer });
     }
 
     fn leader_answers(&mut self, nth: usize) {
         let caller = self.callers.get_mut(nth);
         if let Some(caller) = caller.filter(|it| matches!(it.stage, Stage::Sent(..)))
-            && let Stage::Sent(ticket, proposal) =
-                std::mem::replace(&mut caller.stage, Stage::Named)
+            && let Stage::Sent(ticket, proposal) = std::mem::replace(&mut caller.stage, Stage::Named)
         {
             self.shared.forwarded.named(ticket, *proposal);
         }
@@ -72,14 +66,7 @@ impl World {
 
     fn apply_through(&mut self, last: LogIndex) {
         let payload = encode::<Journal>(None, &String::new()).expect("a command");
-        let entry = |index| {
-            frame(
-                LogId::new(1, index),
-                EntryKind::Command,
-                index * 7,
-                &payload,
-            )
-        };
+        let entry = |index| frame(LogId::new(1, index), EntryKind::Command, index * 7, &payload);
         let runs = (self.applied + 1..=last).map(entry).collect();
         assert_eq!(self.applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         self.applied = last;

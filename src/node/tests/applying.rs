@@ -82,11 +82,7 @@ fn on_disk(digests: bool) -> OnDisk<Length> {
 /// Entries 1 to 10 change the sessions in every way. Entry 4 is to be skipped, and 10 panics.
 fn entries() -> Vec<Bytes> {
     let command = |seq: Option<u64>, text: &str| {
-        let at = seq.map(|seq| InSession {
-            session: 1,
-            seq,
-            floor: 1,
-        });
+        let at = seq.map(|seq| InSession { session: 1, seq, floor: 1 });
         let payload = encode::<Journal>(at, &text.to_owned());
         (EntryKind::Command, payload.expect("a command"))
     };
@@ -103,8 +99,7 @@ fn entries() -> Vec<Bytes> {
         command(None, "half"),
     ];
     let numbered = all.into_iter().zip(1..);
-    let frames =
-        numbered.map(|((kind, payload), n)| frame(LogId::new(1, n), kind, n * n, &payload));
+    let frames = numbered.map(|((kind, payload), n)| frame(LogId::new(1, n), kind, n * n, &payload));
     frames.collect()
 }
 
@@ -114,11 +109,7 @@ fn replica<S: StateMachine>(
     machine: S,
     (batch, frozen, panics): (usize, LogIndex, bool),
 ) -> (Vec<(LogIndex, u128)>, (LogId, u64, u128)) {
-    let (me, at, state) = (
-        ReplicaId::default(),
-        ([127, 0, 0, 1], 1),
-        ReplicaState::new(machine),
-    );
+    let (me, at, state) = (ReplicaId::default(), ([127, 0, 0, 1], 1), ReplicaState::new(machine));
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
     let view = Arc::new(StateView::new(state, start));
     let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
@@ -135,9 +126,7 @@ fn replica<S: StateMachine>(
     }
     if panics {
         let (runs, last) = (entries[8..].to_vec(), 10);
-        applier
-            .run(ApplyJob::Entries { runs, last })
-            .expect_err("it panics");
+        applier.run(ApplyJob::Entries { runs, last }).expect_err("it panics");
         assert_eq!(shared.stopped_at(), Some(10));
         let (snapshot, runs) = (None, Box::new(entries.into_iter().map(Ok)));
         let rebuild = ApplyJob::Rebuild(History { snapshot, runs });
@@ -152,13 +141,7 @@ fn is_the_same_in_every_way<S: StateMachine>(machine: impl Fn() -> S) {
     let (digests, seen) = &expected;
     assert!(digests.iter().map(|(index, _)| *index).eq([2, 4, 6, 8]));
     assert_eq!(*seen, (LogId::new(1, 8), 64, digests[3].1));
-    for way in [
-        (3, 0, false),
-        (8, 0, true),
-        (1, 2, true),
-        (5, 5, true),
-        (4, 8, true),
-    ] {
+    for way in [(3, 0, false), (8, 0, true), (1, 2, true), (5, 5, true), (4, 8, true)] {
         assert_eq!(replica(machine(), way), expected, "{way:?}");
     }
 }
@@ -181,19 +164,12 @@ impl Frozen for Raw {
 fn restore<S: StateMachine>(machine: S, state: &'static [u8], digest: u128, tail: &[u8]) -> String {
     let disk = Arc::new(MemoryDisk::new());
     let folder = SnapshotFolder::new(&disk);
-    let head = SnapshotHead {
-        digest,
-        ..SnapshotHead::default()
-    };
-    let sum = folder
-        .write(&head, Box::new(Raw(state)), &mut |_| Ok(()))
-        .expect("written");
+    let head = SnapshotHead { digest, ..SnapshotHead::default() };
+    let sum = folder.write(&head, Box::new(Raw(state)), &mut |_| Ok(())).expect("written");
     folder.name_written(head.last).expect("named");
     let name = disk.list().expect("its name").remove(0);
     Files::write(&*disk, &name, sum.len, tail).expect("appended");
-    let restored = ReplicaState::new(machine)
-        .untyped()
-        .restore(&mut folder.open(head.last).expect("opens"));
+    let restored = ReplicaState::new(machine).untyped().restore(&mut folder.open(head.last).expect("opens"));
     restored.map_or_else(|why| why.to_string(), |taken| format!("{taken:?}"))
 }
 
@@ -257,10 +233,5 @@ fn an_entry_reports_one_change_for_each_record() {
         let entry = entries_in(&run).next().expect("one").expect("intact");
         assert!(state.apply(entry, 0, &mut changes).is_ok());
     }
-    assert!(
-        changes
-            .iter()
-            .map(|change| change.index)
-            .eq([2, 4, 7, 8, 9, 10])
-    );
+    assert!(changes.iter().map(|change| change.index).eq([2, 4, 7, 8, 9, 10]));
 }

@@ -40,12 +40,7 @@ fn learns(drivers: &Drivers, at: NodeId, who: ReplicaId) -> bool {
 fn told(events: &mut NodeEvents) -> Vec<NodeEvent> {
     let mut told = drain(events);
     told.retain(|event| {
-        matches!(
-            event,
-            NodeEvent::AddedByItself { .. }
-                | NodeEvent::LeftOut { .. }
-                | NodeEvent::ChangeRefused { .. }
-        )
+        matches!(event, NodeEvent::AddedByItself { .. } | NodeEvent::LeftOut { .. } | NodeEvent::ChangeRefused { .. })
     });
     told
 }
@@ -67,10 +62,7 @@ fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
     assert!(drivers.run(5 * SECOND, all));
     let added = |who| {
         let address = format!("node-{who}:1");
-        NodeEvent::AddedByItself {
-            who: me(&drivers, who),
-            address,
-        }
+        NodeEvent::AddedByItself { who: me(&drivers, who), address }
     };
     assert_eq!(told(&mut events), new.map(added));
     let caught_up = |drivers: &Drivers| new.iter().all(|node| !drivers.applied(*node).is_empty());
@@ -101,10 +93,7 @@ fn a_member_that_lost_its_disk_is_not_added_anew() {
     wipe(&mut drivers, voter);
     wipe(&mut drivers, learner);
     drivers.run(20 * SECOND, |_| false);
-    assert_eq!(
-        committed(&drivers, drivers.leader().expect("it leads")),
-        before
-    );
+    assert_eq!(committed(&drivers, drivers.leader().expect("it leads")), before);
 }
 
 #[test]
@@ -123,10 +112,7 @@ fn a_removed_node_is_not_added_and_reported_once() {
     assert!(committed(&drivers, leader).learners.is_empty());
     let first = told(&mut events);
     let wiped = me(&drivers, node);
-    assert!(
-        matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped),
-        "{first:?}"
-    );
+    assert!(matches!(&first[..], [NodeEvent::LeftOut { who, .. }] if *who == wiped), "{first:?}");
     for isolated in [true, false] {
         drivers.hub.isolate(node, isolated);
         drivers.run(3 * SECOND, |_| false);

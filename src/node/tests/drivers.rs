@@ -14,8 +14,7 @@ use crate::entry::EntryBatch;
 use crate::error::ProposeError;
 use crate::in_use::Resting;
 use crate::network::{
-    Forward, Held, InProcessHub, InProcessNetwork, LocalFacts, NetworkEvent, PeerAddress,
-    RaftNetwork, SendOutcome,
+    Forward, Held, InProcessHub, InProcessNetwork, LocalFacts, NetworkEvent, PeerAddress, RaftNetwork, SendOutcome,
 };
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::apply::snapshotter::{SnapshotEvent, SnapshotJob, Snapshotter};
@@ -31,9 +30,7 @@ use crate::node::start::restore::restore_replica;
 use crate::snapshot::{Export, SnapshotFolder, SnapshotOptions};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::{EntryKind, LogId, LogIndex, Micros, NodeId, ReplicaId};
-use crate::wal::{
-    Crash, Lane, LogOptions, LogStorage, Medium, Memory, MemoryDisk, Stepper, SyncPolicy,
-};
+use crate::wal::{Crash, Lane, LogOptions, LogStorage, Medium, Memory, MemoryDisk, Stepper, SyncPolicy};
 
 /// Whether "held" is being applied, and whether it may end. For one test.
 pub(super) static BEGUN: AtomicBool = AtomicBool::new(false);
@@ -56,10 +53,7 @@ impl StateMachine for Journal {
 
     fn decode(payload: &[u8]) -> Result<String, CommandError> {
         let text = std::str::from_utf8(payload);
-        let error = |_| CommandError {
-            field: "command".into(),
-            why: "not UTF-8".into(),
-        };
+        let error = |_| CommandError { field: "command".into(), why: "not UTF-8".into() };
         text.map(str::to_owned).map_err(error)
     }
 
@@ -111,10 +105,7 @@ impl StateMachine for Journal {
     }
 
     fn digest(&self) -> u128 {
-        self.0
-            .iter()
-            .map(|command| u128::from(crc32fast::hash(command.as_bytes())))
-            .sum()
+        self.0.iter().map(|command| u128::from(crc32fast::hash(command.as_bytes()))).sum()
     }
 }
 
@@ -264,21 +255,14 @@ impl<S: StateMachine> Node<S> {
     fn next_at(&self, now: Micros) -> Micros {
         let works = self.has_work();
         let work = if works { self.next_work } else { Micros::MAX };
-        let turn = if self.next_turn > now {
-            self.next_turn
-        } else {
-            Micros::MAX
-        };
+        let turn = if self.next_turn > now { self.next_turn } else { Micros::MAX };
         self.deadline.max(self.next_turn).min(work).min(turn)
     }
 
     /// Files of snapshots that the state has reached, other than the newest.
     fn replaced_snapshots(&self) -> usize {
         let files = SnapshotFolder::new(self.driver.log().files()).list();
-        let (newest, applied) = (
-            self.shared.published().snapshot,
-            self.shared.applied_index(),
-        );
+        let (newest, applied) = (self.shared.published().snapshot, self.shared.applied_index());
         let replaced = |last: &LogId| last.index <= applied && Some(*last) != newest;
         files.into_iter().flatten().filter(replaced).count()
     }
@@ -289,9 +273,7 @@ impl<S: StateMachine> Node<S> {
             match job {
                 SnapshotJob::Write(_) if self.writing_fails => {
                     let event = SnapshotEvent::Written(Err(std::io::Error::other("told to")));
-                    self.shared
-                        .inbox
-                        .enqueue(|queues| queues.snapshots.push(event));
+                    self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
                 }
                 SnapshotJob::Write(_) => self.stalled = Some(job),
                 _ => self.snapshotter.push(job),
@@ -382,13 +364,7 @@ impl<S: StateMachine> Drop for Drivers<S> {
 
 /// The event by which the transport hands a peer's message to a node.
 pub(super) fn arrival(from: ReplicaId, message: Message, entries: EntryBatch) -> NetworkEvent {
-    NetworkEvent::Message {
-        from,
-        message,
-        entries,
-        chunk: Vec::new(),
-        held: Held::default(),
-    }
+    NetworkEvent::Message { from, message, entries, chunk: Vec::new(), held: Held::default() }
 }
 
 /// Three nodes and their leader, whose term has begun.
@@ -406,11 +382,7 @@ pub(super) fn with_leader(mut drivers: Drivers) -> (Drivers, NodeId) {
 
 impl Drivers {
     pub(super) fn new(nodes: usize, sync: SyncPolicy) -> Self {
-        let options = LogOptions {
-            segment_bytes: 8 << 20,
-            sync,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: 8 << 20, sync, ..LogOptions::default() };
         Self::with_options(nodes, options)
     }
 
@@ -421,14 +393,9 @@ impl Drivers {
     /// Whether this release can start with what is on a disk.
     pub(super) fn begins(&self, id: NodeId) -> Result<(), String> {
         let (log, _) = self.open_log(id, &Arc::default());
-        restore_replica(
-            &log,
-            &mut ReplicaState::new(Journal::default()),
-            identity(id),
-            FEATURES.1,
-        )
-        .map(|_| ())
-        .map_err(|why| why.to_string())
+        restore_replica(&log, &mut ReplicaState::new(Journal::default()), identity(id), FEATURES.1)
+            .map(|_| ())
+            .map_err(|why| why.to_string())
     }
 
     pub(super) fn propose(&self, to: NodeId, command: &str) -> Answer {
@@ -444,49 +411,26 @@ impl Drivers {
         answer
     }
 
-    pub(super) fn propose_with(
-        &self,
-        to: NodeId,
-        command: &str,
-        reply: impl Into<Reply>,
-        timeout: Micros,
-    ) {
+    pub(super) fn propose_with(&self, to: NodeId, command: &str, reply: impl Into<Reply>, timeout: Micros) {
         let payload = encode::<Journal>(None, &command.to_owned()).expect("a command");
         let mut proposal = self.proposal(EntryKind::Command, payload, reply);
         proposal.deadline = self.now + timeout;
         self.submit(to, proposal);
     }
 
-    pub(super) fn open_session(
-        &self,
-        to: NodeId,
-    ) -> oneshot::Receiver<Result<LogIndex, ProposeError>> {
+    pub(super) fn open_session(&self, to: NodeId) -> oneshot::Receiver<Result<LogIndex, ProposeError>> {
         let (reply, answer) = oneshot::channel();
         let payload = SystemEntry::OpenSession.encode();
-        self.submit(
-            to,
-            self.proposal(EntryKind::System, payload, Reply::System(reply)),
-        );
+        self.submit(to, self.proposal(EntryKind::System, payload, Reply::System(reply)));
         answer
     }
 
-    pub(super) fn proposal(
-        &self,
-        kind: EntryKind,
-        payload: Bytes,
-        reply: impl Into<Reply>,
-    ) -> PendingProposal {
+    pub(super) fn proposal(&self, kind: EntryKind, payload: Bytes, reply: impl Into<Reply>) -> PendingProposal {
         PendingProposal::new(kind, payload, reply, self.now + TIMEOUT)
     }
 
     /// Proposes what the node forwards if it does not lead.
-    pub(super) fn pass_on(
-        &self,
-        to: NodeId,
-        kind: EntryKind,
-        payload: Bytes,
-        reply: impl Into<Reply>,
-    ) {
+    pub(super) fn pass_on(&self, to: NodeId, kind: EntryKind, payload: Bytes, reply: impl Into<Reply>) {
         let mut proposal = self.proposal(kind, payload, reply);
         proposal.forward = true;
         self.submit(to, proposal);
@@ -612,9 +556,7 @@ impl<S: StateMachine> Drivers<S> {
     pub(super) fn leader(&self) -> Option<NodeId> {
         let leads = |node: &&Node<S>| node.shared.published().role == RaftRole::Leader;
         let leaders = self.nodes.iter().flatten().filter(leads);
-        leaders
-            .max_by_key(|node| node.shared.published().term)
-            .map(|node| node.shared.me.node)
+        leaders.max_by_key(|node| node.shared.published().term).map(|node| node.shared.me.node)
     }
 
     /// Cuts all but the leader of three off, or lets them back.
@@ -655,10 +597,7 @@ impl<S: StateMachine> Drivers<S> {
 
     /// Whether anything happened.
     fn round(&mut self) -> bool {
-        let now = Now {
-            mono: self.now,
-            wall: self.wall + self.now,
-        };
+        let now = Now { mono: self.now, wall: self.wall + self.now };
         let mut busy = false;
         for node in self.nodes.iter_mut().flatten() {
             busy |= node.work_at(self.now);

@@ -26,9 +26,7 @@ struct Stalled {
 fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
     let mut drivers = Drivers::new(3, sync);
     assert!(drivers.run(5 * SECOND, |drivers| {
-        drivers
-            .leader()
-            .is_some_and(|leader| drivers.node(leader).shared.commit_index() >= 2)
+        drivers.leader().is_some_and(|leader| drivers.node(leader).shared.commit_index() >= 2)
     }));
     drivers.run(SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");
@@ -41,13 +39,7 @@ fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
     let answer = drivers.propose(leader, "x");
     // Shorter than an election timeout, so that nothing but the proposal goes on.
     drivers.run(100_000, |_| false);
-    Stalled {
-        drivers,
-        leader,
-        answer,
-        before,
-        syncs,
-    }
+    Stalled { drivers, leader, answer, before, syncs }
 }
 
 impl Stalled {
@@ -60,36 +52,20 @@ impl Stalled {
 }
 
 fn acks_beyond(drivers: &Drivers, node: NodeId, index: LogIndex) -> bool {
-    drivers
-        .node(node)
-        .sent
-        .lock()
-        .expect("sent")
-        .iter()
-        .any(|(_, message)| {
-            matches!(message, Message::AppendAck(ack)
+    drivers.node(node).sent.lock().expect("sent").iter().any(|(_, message)| {
+        matches!(message, Message::AppendAck(ack)
             if ack.status == AppendStatus::Matched && ack.match_index > index)
-        })
+    })
 }
 
 #[test]
 fn no_ack_and_no_answer_before_the_sync() {
     let mut stalled = propose_while_disks_stall(SyncPolicy::Sync);
     assert!(!stalled.promised_early());
-    let Stalled {
-        mut drivers,
-        leader,
-        mut answer,
-        before,
-        ..
-    } = stalled;
+    let Stalled { mut drivers, leader, mut answer, before, .. } = stalled;
     let followers = (1..=3).filter(|node| *node != leader);
     for node in followers {
-        assert_eq!(
-            drivers.node(node).shared.published().last.index,
-            before + 1,
-            "it has the entry"
-        );
+        assert_eq!(drivers.node(node).shared.published().last.index, before + 1, "it has the entry");
         // A majority without the leader's own disk is enough.
         drivers.node_mut(node).disk_stalls = false;
     }
@@ -127,16 +103,8 @@ fn a_late_answer_to_a_read_counts() {
     let inbox = &drivers.node(node).shared.inbox;
     inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
     for seq in 0..16 {
-        let heartbeat = Heartbeat {
-            term,
-            epoch: 1,
-            seq,
-            commit: 0,
-            sent_at: 0,
-            read_id: 0,
-            digest_index: 0,
-            digest: 0,
-        };
+        let heartbeat =
+            Heartbeat { term, epoch: 1, seq, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
         hears(&mut drivers, Message::Heartbeat(heartbeat));
     }
     let asked = |(_, message): &(NodeId, Message)| match message {
@@ -145,16 +113,9 @@ fn a_late_answer_to_a_read_counts() {
     };
     let sent = drivers.node(node).sent.lock().expect("sent").clone();
     let asked: Vec<_> = sent.iter().filter_map(asked).collect();
-    assert_eq!(
-        asked.len(),
-        3,
-        "again after two heartbeats without an answer"
-    );
+    assert_eq!(asked.len(), 3, "again after two heartbeats without an answer");
     let (id, index) = (asked[0], Some(1));
-    hears(
-        &mut drivers,
-        Message::ReadIndexReply(ReadIndexReply { term, id, index }),
-    );
+    hears(&mut drivers, Message::ReadIndexReply(ReadIndexReply { term, id, index }));
     assert_eq!(answer.try_recv(), Ok(Ok(1)));
 }
 
@@ -165,9 +126,7 @@ fn waiting_reads_are_limited() {
     let mut drivers = Drivers::new(3, SyncPolicy::Sync);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     (1..=3).for_each(|node| drivers.hub.isolate(node, true));
-    assert!(drivers.run(5 * SECOND, |drivers| {
-        drivers.node(1).shared.published().leader.is_none()
-    }));
+    assert!(drivers.run(5 * SECOND, |drivers| { drivers.node(1).shared.published().leader.is_none() }));
     let deadline = drivers.now + 60 * SECOND;
     let mut answers = Vec::new();
     for _ in 0..=limits::MAX_SUBMITTED / AT_ONCE {
@@ -179,9 +138,7 @@ fn waiting_reads_are_limited() {
         }
         drivers.run(1_000, |_| false);
     }
-    let refused = answers
-        .iter_mut()
-        .filter_map(|answer| answer.try_recv().ok());
+    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok());
     let refused: Vec<_> = refused.collect();
     assert_eq!(refused.len(), AT_ONCE);
     let full = |answer: &_| matches!(answer, Err(ReadError::Overloaded { .. }));
@@ -191,28 +148,11 @@ fn waiting_reads_are_limited() {
 /// A newer leader may have replaced the acknowledged entries, and the old leader would still count them.
 #[test]
 fn promises_of_an_older_term_are_void() {
-    let Stalled {
-        mut drivers,
-        leader,
-        ..
-    } = propose_while_disks_stall(SyncPolicy::Sync);
+    let Stalled { mut drivers, leader, .. } = propose_while_disks_stall(SyncPolicy::Sync);
     let (node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let term = drivers.node(leader).shared.published().term + 1;
-    let heartbeat = Heartbeat {
-        term,
-        epoch: 1,
-        seq: 0,
-        commit: 0,
-        sent_at: 0,
-        read_id: 0,
-        digest_index: 0,
-        digest: 0,
-    };
-    let event = arrival(
-        drivers.node(other).shared.me,
-        Message::Heartbeat(heartbeat),
-        EntryBatch::default(),
-    );
+    let heartbeat = Heartbeat { term, epoch: 1, seq: 0, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
+    let event = arrival(drivers.node(other).shared.me, Message::Heartbeat(heartbeat), EntryBatch::default());
     let inbox = &drivers.node(node).shared.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
     let follows = |drivers: &Drivers| drivers.node(node).shared.published().term == term;
@@ -222,10 +162,7 @@ fn promises_of_an_older_term_are_void() {
     drivers.run(20_000, |_| false);
     let sent = drivers.node(node).sent.lock().expect("sent").clone();
     assert!(!sent.is_empty(), "its disk is back");
-    let old: Vec<_> = sent
-        .iter()
-        .filter(|(_, message)| message.term() < term)
-        .collect();
+    let old: Vec<_> = sent.iter().filter(|(_, message)| message.term() < term).collect();
     assert!(old.is_empty(), "{old:?}");
 }
 
@@ -243,24 +180,15 @@ fn no_vote_leaves_before_it_is_durable() {
         let of = |node: &NodeId| {
             let sent = drivers.node(*node).sent.lock().expect("sent").clone();
             sent.into_iter().filter(|(_, message)| {
-                matches!(message, Message::Vote(_))
-                    || matches!(message, Message::VoteReply(reply) if reply.granted)
+                matches!(message, Message::Vote(_)) || matches!(message, Message::VoteReply(reply) if reply.granted)
             })
         };
         others.iter().flat_map(of).count()
     };
-    assert_eq!(
-        votes(&drivers),
-        0,
-        "a term or vote was told before it was durable"
-    );
+    assert_eq!(votes(&drivers), 0, "a term or vote was told before it was durable");
     assert!(drivers.leader().is_none_or(|who| who == leader));
-    others
-        .iter()
-        .for_each(|node| drivers.node_mut(*node).disk_stalls = false);
-    assert!(drivers.run(3 * SECOND, |drivers| {
-        drivers.leader().is_some_and(|who| who != leader)
-    }));
+    others.iter().for_each(|node| drivers.node_mut(*node).disk_stalls = false);
+    assert!(drivers.run(3 * SECOND, |drivers| { drivers.leader().is_some_and(|who| who != leader) }));
     assert!(votes(&drivers) > 0);
 }
 
@@ -285,11 +213,7 @@ fn a_short_disk_stall_does_not_interrupt_a_leader() {
     drivers.run(SECOND, |_| false);
     assert_eq!(outcome, Some(Ok(1)), "the majority's disks are enough");
     assert_eq!(drivers.leader(), Some(leader));
-    assert_eq!(
-        drivers.node(leader).shared.published().term,
-        term,
-        "no heartbeat was missed"
-    );
+    assert_eq!(drivers.node(leader).shared.published().term, term, "no heartbeat was missed");
 }
 
 #[test]
@@ -328,11 +252,7 @@ fn a_cluster_of_one_waits_for_its_disk() {
 
 /// For tests that fill a budget, after which a snapshot would take most of their time.
 fn led_without_snapshots() -> (Drivers, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        sync: SyncPolicy::Sync,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, sync: SyncPolicy::Sync, ..LogOptions::default() };
     with_leader(Drivers::of(Journal::default, 3, options, |snapshots| {
         snapshots.every_bytes = 128 << 20;
     }))
@@ -351,22 +271,14 @@ fn uncommitted_bytes_are_limited() {
         answers.push(drivers.propose(leader, &large));
         drivers.run(5_000, |_| false);
     }
-    let refused = answers
-        .iter_mut()
-        .filter_map(|answer| answer.try_recv().ok());
+    let refused = answers.iter_mut().filter_map(|answer| answer.try_recv().ok());
     let refused = refused.inspect(|outcome| {
-        assert!(
-            matches!(outcome, Err(ProposeError::Overloaded { .. })),
-            "{outcome:?}"
-        );
+        assert!(matches!(outcome, Err(ProposeError::Overloaded { .. })), "{outcome:?}");
     });
     let refused = refused.count();
     let budget = limits::MAX_UNCOMMITTED / MIB;
     assert!(refused >= 80 - budget, "{refused} of 80 were refused");
-    assert!(
-        refused < 80 - budget / 2,
-        "up to the budget, proposals are taken"
-    );
+    assert!(refused < 80 - budget / 2, "up to the budget, proposals are taken");
 }
 
 #[test]
@@ -388,17 +300,10 @@ fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
             (node.disk_stalls, node.room_stalls) = (false, false);
         }
         drivers.run(3 * SECOND, |_| false);
-        let outcomes = answers
-            .iter_mut()
-            .map(|answer| answer.try_recv().expect("answered"));
+        let outcomes = answers.iter_mut().map(|answer| answer.try_recv().expect("answered"));
         let errors = Vec::from_iter(outcomes.filter_map(Result::err));
         assert_eq!(errors.is_empty(), all_succeed, "{errors:?}");
-        assert!(
-            errors
-                .iter()
-                .all(|error| *error == Budget::UNCOMMITTED.used_up()),
-            "{errors:?}"
-        );
+        assert!(errors.iter().all(|error| *error == Budget::UNCOMMITTED.used_up()), "{errors:?}");
     }
 }
 
@@ -409,10 +314,7 @@ fn refusals_name_a_disk_that_does_not_answer() {
         let mut drivers = Drivers::new(1, SyncPolicy::Sync);
         assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
         drivers.run(SECOND, |_| false);
-        (
-            drivers.node_mut(1).disk_stalls,
-            drivers.node_mut(1).room_stalls,
-        ) = (true, room_stalls);
+        (drivers.node_mut(1).disk_stalls, drivers.node_mut(1).room_stalls) = (true, room_stalls);
         drop(drivers.propose(1, "x"));
         drivers.run(SECOND, |_| false);
         let large = "x".repeat(1 << 20);
@@ -449,20 +351,11 @@ fn a_proposal_without_room_expires_and_is_not_applied() {
     let mut answers: Vec<Answer> = (0..24).map(propose).collect();
     drivers.run(2 * SECOND, |_| false);
     let outcomes: Vec<_> = answers.iter_mut().map(|answer| answer.try_recv()).collect();
-    let applied = outcomes
-        .iter()
-        .filter(|outcome| matches!(outcome, Ok(Ok(_))))
-        .count();
-    let late = outcomes
-        .iter()
-        .filter(|outcome| **outcome == Ok(Err(ProposeError::Deadline)));
+    let applied = outcomes.iter().filter(|outcome| matches!(outcome, Ok(Ok(_)))).count();
+    let late = outcomes.iter().filter(|outcome| **outcome == Ok(Err(ProposeError::Deadline)));
     assert_eq!(applied + late.count(), 24, "{outcomes:?}");
     assert!((1..24).contains(&applied), "{applied} found room");
-    assert_eq!(
-        drivers.applied(leader).len(),
-        applied,
-        "nothing else was applied"
-    );
+    assert_eq!(drivers.applied(leader).len(), applied, "nothing else was applied");
 }
 
 /// The driver wakes at a proposal's deadline, so that it answers before the caller's own timer ends the call.
@@ -500,29 +393,15 @@ fn the_first_configuration_is_announced_once_durable() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
     drivers.node_mut(1).disk_stalls = true;
     drivers.run(SECOND, |_| false);
-    assert_eq!(
-        drivers.node(1).shared.published().last.index,
-        1,
-        "entry 1 is in the log"
-    );
+    assert_eq!(drivers.node(1).shared.published().last.index, 1, "entry 1 is in the log");
     let members = |drivers: &Drivers| {
         let told = drivers.node(1).told.lock().expect("told");
         told.iter().filter(|facts| !facts.blank).count()
     };
-    assert_eq!(
-        members(&drivers),
-        0,
-        "the update counter of META could be taken back by a crash"
-    );
+    assert_eq!(members(&drivers), 0, "the update counter of META could be taken back by a crash");
     drivers.node_mut(1).disk_stalls = false;
     assert!(drivers.run(SECOND, |drivers| members(drivers) > 0));
     restart(&mut drivers, &[1]);
-    let facts = drivers
-        .node(1)
-        .told
-        .lock()
-        .expect("told")
-        .pop()
-        .expect("facts");
+    let facts = drivers.node(1).told.lock().expect("told").pop().expect("facts");
     assert_eq!(facts.meta_seq, drivers.node(1).driver.log().meta_seq());
 }

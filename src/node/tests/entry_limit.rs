@@ -11,11 +11,7 @@ use crate::wal::LogOptions;
 const SECOND: Micros = 1_000_000;
 
 fn limited_to(max_entry_bytes: usize) -> (Drivers, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 1 << 20,
-        max_entry_bytes,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 1 << 20, max_entry_bytes, ..LogOptions::default() };
     with_leader(Drivers::with_options(3, options))
 }
 
@@ -40,15 +36,7 @@ fn a_command_above_the_limit_is_invalid_and_delays_no_other() {
     let mut opened = drivers.open_session(leader);
     let session = drivers.settle(&mut opened).expect("a session");
     let (seq, floor) = (1, 1);
-    let mut refused = drivers.propose_in(
-        leader,
-        InSession {
-            session,
-            seq,
-            floor,
-        },
-        &largest,
-    );
+    let mut refused = drivers.propose_in(leader, InSession { session, seq, floor }, &largest);
     assert_too_large(drivers.settle(&mut refused));
 }
 
@@ -69,9 +57,7 @@ fn a_member_with_a_higher_limit_stops_no_other() {
     drivers.pass(SECOND);
     // These cross the end of a segment.
     for _ in 0..12 {
-        drivers
-            .command(other, &command)
-            .expect("the followers store it");
+        drivers.command(other, &command).expect("the followers store it");
     }
 }
 

@@ -30,16 +30,11 @@ struct Transfer {
 
 impl Transfer {
     fn begin(voters: usize, keep_for_peers_entries: u64) -> Self {
-        Self::begin_with(voters, |it| {
-            it.keep_for_peers_entries = keep_for_peers_entries
-        })
+        Self::begin_with(voters, |it| it.keep_for_peers_entries = keep_for_peers_entries)
     }
 
     fn begin_with(voters: usize, edit: impl FnOnce(&mut SnapshotOptions)) -> Self {
-        let options = LogOptions {
-            segment_bytes: 8 << 20,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let machine = || DiskLedgerWorkload.machine();
         let mut drivers = Drivers::of(machine, voters, options, |it| {
             (it.chunk_bytes, it.send_bytes_per_second) = (64, 12);
@@ -48,11 +43,7 @@ impl Transfer {
         drivers.run(2 * SECOND, |_| false);
         let leader = drivers.leader().expect("a leader");
         let learner = drivers.start_another();
-        let mut transfer = Self {
-            drivers,
-            leader,
-            learner,
-        };
+        let mut transfer = Self { drivers, leader, learner };
         transfer.commit(100, SMALL);
         transfer.compact();
         let member = MemberInfo {
@@ -60,16 +51,11 @@ impl Transfer {
             peer_address: "learner".into(),
             ..MemberInfo::default()
         };
-        transfer
-            .drivers
-            .node(leader)
-            .shared
-            .inbox
-            .request(Request::Change {
-                expected: None,
-                changes: vec![Change::AddLearner(member)],
-                reply: oneshot::channel().0,
-            });
+        transfer.drivers.node(leader).shared.inbox.request(Request::Change {
+            expected: None,
+            changes: vec![Change::AddLearner(member)],
+            reply: oneshot::channel().0,
+        });
         assert_eq!(transfer.exports_after(2), [true]);
         let counters = transfer.drivers.node(leader).driver.snapshot_counters();
         assert!(counters.chunks_sent > 0);
@@ -106,13 +92,7 @@ impl Transfer {
 
     #[track_caller]
     fn assert_advice(&self, node: NodeId, start: &str) {
-        let advice = self
-            .drivers
-            .node(node)
-            .shared
-            .status()
-            .advice
-            .unwrap_or_default();
+        let advice = self.drivers.node(node).shared.status().advice.unwrap_or_default();
         assert!(advice.starts_with(start), "{advice}");
         assert!(!advice.contains("has acknowledged"), "{advice}");
     }
@@ -135,39 +115,26 @@ impl Transfer {
 fn one_export_serves_a_long_transfer_and_the_log_continues_from_it() {
     let mut transfer = Transfer::begin(1, 0);
     let (leader, learner) = (transfer.leader, transfer.learner);
-    let installed =
-        |drivers: &Drivers<Store>| drivers.node(learner).driver.snapshot_counters().installed;
+    let installed = |drivers: &Drivers<Store>| drivers.node(learner).driver.snapshot_counters().installed;
     for _ in 0..3 {
         transfer.commit(1, SMALL);
         transfer.compact();
         assert_eq!(transfer.exports_after(20), [true]);
     }
     assert_eq!(installed(&transfer.drivers), 0, "it is still under way");
-    assert!(
-        transfer
-            .drivers
-            .run(60 * SECOND, |drivers| installed(drivers) > 0)
-    );
+    assert!(transfer.drivers.run(60 * SECOND, |drivers| installed(drivers) > 0));
     assert_eq!(transfer.exports_after(1), [false]);
     let state = |node| {
         let applied = transfer.drivers.node(node).applied();
         (applied.id, applied.digest)
     };
-    assert_eq!(
-        (state(learner), installed(&transfer.drivers)),
-        (state(leader), 1)
-    );
+    assert_eq!((state(learner), installed(&transfer.drivers)), (state(leader), 1));
 }
 
 #[test]
 fn an_export_is_kept_for_a_minute_after_its_receiver_was_last_heard() {
     let mut transfer = Transfer::begin(1, 0);
-    for (silent, seconds, kept) in [
-        (true, 15, true),
-        (false, 2, true),
-        (true, 59, true),
-        (true, 6, false),
-    ] {
+    for (silent, seconds, kept) in [(true, 15, true), (false, 2, true), (true, 59, true), (true, 6, false)] {
         transfer.drivers.hub.isolate(transfer.learner, silent);
         assert_eq!(transfer.exports_after(seconds), [kept], "{seconds} s");
     }
@@ -239,14 +206,8 @@ fn an_export_is_dropped_when_its_node_installs_a_newer_snapshot() {
 #[test]
 fn a_transfer_that_stands_still_gives_up_its_export_and_is_tried_ever_more_rarely() {
     let mut transfer = Transfer::begin(1, 0);
-    transfer.assert_progress(
-        transfer.leader,
-        "node 2 is receiving an export: 64 bytes of",
-    );
-    transfer.assert_progress(
-        transfer.learner,
-        "this node is receiving an export: 64 bytes of",
-    );
+    transfer.assert_progress(transfer.leader, "node 2 is receiving an export: 64 bytes of");
+    transfer.assert_progress(transfer.learner, "this node is receiving an export: 64 bytes of");
     transfer.drivers.node_mut(transfer.learner).disk_stalls = true;
     assert_eq!(transfer.exports_after(55), [true]);
     assert_eq!(transfer.exports_after(8), [false]);
@@ -273,14 +234,8 @@ fn a_receiver_without_room_holds_neither_an_export_nor_the_log() {
         let status = transfer.drivers.node(transfer.leader).shared.status();
         assert_eq!(status.log_start.index, status.applied_index);
         assert_eq!(transfer.exports_after(pause - 4), given_up);
-        transfer.assert_advice(
-            transfer.leader,
-            "node 2 has no room for an export: its disk",
-        );
-        transfer.assert_advice(
-            transfer.learner,
-            "this node has no room for an export: its disk",
-        );
+        transfer.assert_advice(transfer.leader, "node 2 has no room for an export: its disk");
+        transfer.assert_advice(transfer.learner, "this node has no room for an export: its disk");
         assert_eq!(transfer.exports_after(3).last(), Some(&true));
     }
     transfer.abandon();
@@ -306,12 +261,7 @@ fn an_export_that_fails_at_once_keeps_its_short_pause() {
     let leader = transfer.leader;
     transfer.drivers.node_mut(leader).next_work = Micros::MAX;
     let exports = |drivers: &Drivers<Store>| {
-        let progress = drivers
-            .node(leader)
-            .shared
-            .published()
-            .copy_progress
-            .clone();
+        let progress = drivers.node(leader).shared.published().copy_progress.clone();
         progress.is_some_and(|text| text.contains("is exporting"))
     };
     for _ in 0..3 {

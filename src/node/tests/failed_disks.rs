@@ -14,10 +14,7 @@ fn assert_refused(drivers: &mut Drivers, leader: NodeId, mistake: Change, failed
     let configured = drivers.node(leader).driver.core().configured_at();
     let refused = change(drivers, leader, mistake);
     let cause = format!("count on node {failed} (its disk");
-    assert!(
-        matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&cause)),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&cause)), "{refused:?}");
     let core = drivers.node(leader).driver.core();
     assert_eq!(core.configured_at(), configured);
 }

@@ -50,19 +50,12 @@ fn failure(drivers: &mut Drivers, node: NodeId) -> Option<String> {
 fn a_node_that_cannot_read_committed_entries_fails() {
     let (mut drivers, leader) = with_leader(Drivers::with_options(
         3,
-        LogOptions {
-            segment_bytes: 8 << 20,
-            hot_bytes: 0,
-            ..LogOptions::default()
-        },
+        LogOptions { segment_bytes: 8 << 20, hot_bytes: 0, ..LogOptions::default() },
     ));
     let large = "x".repeat(1 << 20);
     for _ in 0..20 {
         let mut answer = drivers.propose(leader, &large);
-        assert!(matches!(
-            outcome(&mut drivers, SECOND, &mut answer),
-            Some(Ok(_))
-        ));
+        assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
     }
     let other = leader % 3 + 1;
     drivers.crash(other, Crash::Kill);
@@ -72,31 +65,21 @@ fn a_node_that_cannot_read_committed_entries_fails() {
     let why = failure(&mut drivers, other).expect("it has failed");
     assert!(why.contains("cannot read committed entries"), "{why}");
     let mut answer = drivers.propose(leader, "the others go on");
-    assert!(matches!(
-        outcome(&mut drivers, SECOND, &mut answer),
-        Some(Ok(_))
-    ));
+    assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
 }
 
 #[test]
 fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     let (mut drivers, leader) = with_leader(Drivers::with_options(
         3,
-        LogOptions {
-            segment_bytes: 8 << 20,
-            hot_bytes: 8 << 20,
-            ..LogOptions::default()
-        },
+        LogOptions { segment_bytes: 8 << 20, hot_bytes: 8 << 20, ..LogOptions::default() },
     ));
     let behind = leader % 3 + 1;
     drivers.hub.isolate(behind, true);
     let large = "x".repeat(1 << 20);
     for _ in 0..30 {
         let mut answer = drivers.propose(leader, &large);
-        assert!(matches!(
-            outcome(&mut drivers, SECOND, &mut answer),
-            Some(Ok(_))
-        ));
+        assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
     }
     let last = drivers.node(leader).shared.published().last;
     drivers.node(leader).sent.lock().expect("sent").clear();
@@ -104,14 +87,8 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     drivers.hub.isolate(behind, false);
     drivers.run(SECOND / 10, |_| false);
     let why = failure(&mut drivers, leader).expect("it has failed");
-    assert!(
-        why.contains(&format!("cannot read entries for node {behind}")),
-        "{why}"
-    );
-    assert_ne!(
-        drivers.node(leader).shared.published().role,
-        RaftRole::Leader
-    );
+    assert!(why.contains(&format!("cannot read entries for node {behind}")), "{why}");
+    assert_ne!(drivers.node(leader).shared.published().role, RaftRole::Leader);
     for (to, message) in drivers.node(leader).sent.lock().expect("sent").iter() {
         if let Message::Append(append) = message {
             assert!(
@@ -125,10 +102,7 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
     let late = outcome(&mut drivers, SECOND, &mut late);
     assert!(matches!(late, Some(Err(ProposeError::Failed(_)))));
     let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 30;
-    assert!(
-        drivers.run(10 * SECOND, caught_up),
-        "another one leads, and can read"
-    );
+    assert!(drivers.run(10 * SECOND, caught_up), "another one leads, and can read");
 }
 
 /// A follower that has asked its leader for readers, as often as it may at a time, leads itself before it
@@ -153,11 +127,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     };
     let target = drivers.node(next).shared.me.incarnation;
     let urge = TimeoutNow { term, target, last };
-    let event = arrival(
-        drivers.node(leader).shared.me,
-        Message::TimeoutNow(urge),
-        EntryBatch::default(),
-    );
+    let event = arrival(drivers.node(leader).shared.me, Message::TimeoutNow(urge), EntryBatch::default());
     let inbox = &drivers.node(next).shared.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
     assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
@@ -214,16 +184,12 @@ impl Alone {
             Arc::new(StateView::new(state, Default::default())),
             Default::default(),
         );
-        Self {
-            shared: Arc::new(shared),
-            answers: Vec::new(),
-        }
+        Self { shared: Arc::new(shared), answers: Vec::new() }
     }
 
     /// These commands as entries from `first` on, with a caller for each.
     fn job(&mut self, first: LogIndex, commands: &[&str]) -> ApplyJob {
-        let (replies, answers): (Vec<_>, Vec<_>) =
-            commands.iter().map(|_| oneshot::channel()).unzip();
+        let (replies, answers): (Vec<_>, Vec<_>) = commands.iter().map(|_| oneshot::channel()).unzip();
         self.answers.extend(answers);
         for (reply, index) in replies.into_iter().zip(first..) {
             self.append(LogId::new(1, index), reply);
@@ -270,10 +236,7 @@ fn history(commands: &[&str]) -> ApplyJob {
 }
 
 /// A snapshot up to `last` that changes nothing, and takes the state's place or cannot. How it went is told.
-fn restore(
-    last: LogIndex,
-    put: Result<(), LoadError>,
-) -> (ApplyJob, mpsc::Receiver<Result<(), LoadError>>) {
+fn restore(last: LogIndex, put: Result<(), LoadError>) -> (ApplyJob, mpsc::Receiver<Result<(), LoadError>>) {
     let (told, hears) = mpsc::channel();
     let restoring = Restoring {
         last: LogId::new(1, last),
@@ -323,10 +286,7 @@ fn readers_that_wait_for_a_rebuild_get_a_received_snapshot() {
     let (mut job, _hears) = restore(5, Ok(()));
     if let ApplyJob::Restore(restoring) = &mut job {
         restoring.put = Box::new(|state| {
-            state
-                .machine
-                .restore(&mut &b"a\nb"[..])
-                .expect("it is text");
+            state.machine.restore(&mut &b"a\nb"[..]).expect("it is text");
             Ok(Ok(()))
         });
     }
@@ -388,11 +348,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let why = applier.run(job).expect_err("it panics").to_string();
     assert!(why.contains("cannot apply entry 4"), "{why}");
     assert_eq!(applier.run(history(&["a", "b", "c", "half", "e"])), Ok(()));
-    assert_eq!(
-        alone.shows(),
-        (2, vec!["a".into(), "b".into()]),
-        "half an entry is nothing to show"
-    );
+    assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]), "half an entry is nothing to show");
     let expected = [Some(Ok(1)), Some(Ok(2)), unknown(3), unknown(4), unknown(5)];
     assert_eq!(alone.outcomes(), expected);
 }
@@ -420,14 +376,8 @@ fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (3, vec!["a".into(), "c".into()]));
     assert_eq!(alone.outcomes(), [Some(Ok(1)), unknown(2), Some(Ok(2))]);
-    let why = applier
-        .run(ApplyJob::Skip(3))
-        .expect_err("it is applied")
-        .to_string();
-    assert!(
-        why.contains("applied entry 3, which the cluster skips"),
-        "{why}"
-    );
+    let why = applier.run(ApplyJob::Skip(3)).expect_err("it is applied").to_string();
+    assert!(why.contains("applied entry 3, which the cluster skips"), "{why}");
     assert_eq!(alone.shared.stopped_at(), None, "nothing to be skipped");
 }
 
@@ -476,11 +426,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
     for poison in ["panic", "half"] {
         let mut alone = Alone::new();
         let (jobs, queue) = mpsc::channel();
-        let work = [
-            alone.job(1, &["a"]),
-            alone.job(2, &[poison, "c"]),
-            alone.job(4, &["d", "e"]),
-        ];
+        let work = [alone.job(1, &["a"]), alone.job(2, &[poison, "c"]), alone.job(4, &["d", "e"])];
         let shared = Arc::clone(&alone.shared);
         start_applier(shared, Applier::<Journal>::boxed, queue).expect("a thread");
         for job in work {
@@ -488,8 +434,7 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
         }
         let why = reported(&alone.shared).expect("it is reported");
         assert!(why.starts_with(reason), "{why}");
-        jobs.send(history(&["a", poison]))
-            .expect("the thread lives");
+        jobs.send(history(&["a", poison])).expect("the thread lives");
         jobs.send(ApplyJob::Stop).expect("the thread lives");
         let end = Instant::now() + Duration::from_secs(20);
         while !*alone.shared.stopped.borrow() && Instant::now() < end {
@@ -515,10 +460,7 @@ fn a_panic_while_making_a_view_is_reported() {
     let job = alone.job(2, &["blind", "c"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.outcomes(), [Some(Ok(1)), Some(Ok(2)), Some(Ok(3))]);
-    alone
-        .shared
-        .try_applied::<Journal>()
-        .expect_err("it panics");
+    alone.shared.try_applied::<Journal>().expect_err("it panics");
     assert_eq!(applier.run(history(&["a", "blind", "c"])), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]), "what was seen before");
     let read = alone.shared.try_applied::<Journal>();
@@ -549,9 +491,7 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
         assert_eq!(applier.run(replay(index, &["a"])), Ok(()));
     }
     for reader in readers {
-        reader
-            .join()
-            .expect("it sees enough, and does not wait for ever");
+        reader.join().expect("it sees enough, and does not wait for ever");
     }
 }
 
@@ -577,8 +517,7 @@ fn reads_do_not_wait_for_the_next_slow_command() {
     let nap = Duration::from_secs(3);
     let begun = Instant::now();
     for (command, index) in ["nap 20", "nap 3000"].into_iter().zip(1..) {
-        jobs.send(replay(index, &[command]))
-            .expect("the thread lives");
+        jobs.send(replay(index, &[command])).expect("the thread lives");
     }
     while alone.shared.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
@@ -604,12 +543,7 @@ fn the_applier_has_dropped_the_context_when_it_reports_the_stop() {
     let waker = Waker::from(Arc::new(Count(Arc::downgrade(&alone.shared), counts)));
     let mut stopped = alone.shared.stopped.subscribe();
     let mut changed = std::pin::pin!(stopped.changed());
-    assert!(
-        changed
-            .as_mut()
-            .poll(&mut Context::from_waker(&waker))
-            .is_pending()
-    );
+    assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     let (jobs, queue) = mpsc::channel();
     start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(ApplyJob::Stop).expect("the thread lives");
@@ -669,13 +603,9 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
 fn a_node_with_a_failed_state_machine_refuses_proposals() {
     for poison in ["panic", "half", "blind"] {
         let (mut drivers, leader) = led();
-        let mut answers: Vec<Answer> = ["a", poison, "c"]
-            .map(|command| drivers.propose(leader, command))
-            .into();
+        let mut answers: Vec<Answer> = ["a", poison, "c"].map(|command| drivers.propose(leader, command)).into();
         let each = answers.iter_mut();
-        let outcomes: Vec<_> = each
-            .map(|answer| outcome(&mut drivers, SECOND, answer))
-            .collect();
+        let outcomes: Vec<_> = each.map(|answer| outcome(&mut drivers, SECOND, answer)).collect();
         assert!(outcomes.iter().all(Option::is_some), "{outcomes:?}");
         // What panics only when it is looked at.
         drivers.applied(leader);
@@ -683,17 +613,11 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
         assert!(why.contains("the state machine"), "{why}");
         if poison == "blind" {
             // No entry that could be skipped.
-            assert_ne!(
-                drivers.node(leader).shared.published().role,
-                RaftRole::Leader
-            );
+            assert_ne!(drivers.node(leader).shared.published().role, RaftRole::Leader);
         }
         let mut later = drivers.propose(leader, "later");
         let later = outcome(&mut drivers, SECOND, &mut later);
-        assert!(
-            matches!(later, Some(Err(ProposeError::Failed(_)))),
-            "{later:?}"
-        );
+        assert!(matches!(later, Some(Err(ProposeError::Failed(_)))), "{later:?}");
     }
 }
 
@@ -713,9 +637,7 @@ fn a_failed_node_with_a_slow_state_machine_answers_by_the_deadline() {
     assert!(why.is_some(), "its log is broken");
     drivers.run(6 * SECOND, |_| false);
     let outcomes: Vec<_> = answers.iter_mut().map(|one| one.try_recv().ok()).collect();
-    let given_up = |outcome: &Option<Outcome>| {
-        matches!(outcome, Some(Ok(_) | Err(ProposeError::Unknown { .. })))
-    };
+    let given_up = |outcome: &Option<Outcome>| matches!(outcome, Some(Ok(_) | Err(ProposeError::Unknown { .. })));
     assert!(outcomes.iter().all(given_up), "{outcomes:?}");
     assert!(outcomes[1].as_ref().is_some_and(Result::is_err), "it waits");
 }
@@ -735,10 +657,7 @@ fn a_deposed_leader_with_a_slow_state_machine_answers_by_the_deadline() {
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
     drivers.run(5 * SECOND, |_| false);
     let waits = answers.pop().expect("two").try_recv();
-    assert!(
-        matches!(waits, Ok(Err(ProposeError::Unknown { .. }))),
-        "{waits:?}"
-    );
+    assert!(matches!(waits, Ok(Err(ProposeError::Unknown { .. }))), "{waits:?}");
 }
 
 /// One slow command does not delay the answers to the expired proposals behind it.

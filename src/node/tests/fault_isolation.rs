@@ -16,11 +16,7 @@ const SECOND: Micros = 1_000_000;
 
 /// As [`led`], with small segments and entries, so that disks fill up soon.
 pub(super) fn led_with_small_logs() -> (Drivers, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 1 << 20,
-        max_entry_bytes: 128 << 10,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 1 << 20, max_entry_bytes: 128 << 10, ..LogOptions::default() };
     super::drivers::with_leader(Drivers::with_options(3, options))
 }
 
@@ -77,11 +73,7 @@ impl Drivers {
     }
 
     fn use_session(&mut self, session: LogIndex, seq: u64) -> Result<usize, ProposeError> {
-        let at = InSession {
-            session,
-            seq,
-            floor: seq,
-        };
+        let at = InSession { session, seq, floor: seq };
         let mut answer = self.propose_in(self.leader().expect("a leader"), at, "in a session");
         self.settle(&mut answer)
     }
@@ -100,10 +92,7 @@ fn a_leader_with_a_full_disk_gives_up_leadership_despite_its_priority() {
     let leader = drivers.leader_soon();
     let term = drivers.term(leader);
     drivers.pass(30 * SECOND);
-    assert_eq!(
-        (drivers.leader(), drivers.term(leader)),
-        (Some(leader), term)
-    );
+    assert_eq!((drivers.leader(), drivers.term(leader)), (Some(leader), term));
     drivers.command(leader, &large).expect("two have room");
 
     drivers.set_full(&[full], false);
@@ -128,27 +117,16 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
     let refusal = drivers.fill(leader).to_string();
     assert!(refusal.contains("the disk is used up"), "{refusal}");
     drivers.pass(20 * SECOND);
-    assert_eq!(
-        (drivers.leader(), drivers.term(leader)),
-        (Some(leader), term)
-    );
+    assert_eq!((drivers.leader(), drivers.term(leader)), (Some(leader), term));
 
     let (reply, mut answer) = oneshot::channel::<Result<usize, _>>();
     let payload = encode::<Journal>(None, &"x".repeat(100)).expect("a command");
     drivers.pass_on(others(leader)[0], EntryKind::Command, payload, reply);
-    let refusal = drivers
-        .settle(&mut answer)
-        .expect_err("no room")
-        .to_string();
-    assert!(
-        refusal.contains("the leader's disk is used up"),
-        "{refusal}"
-    );
+    let refusal = drivers.settle(&mut answer).expect_err("no room").to_string();
+    assert!(refusal.contains("the leader's disk is used up"), "{refusal}");
 
     drivers.set_full(&others(leader), false);
-    assert!(drivers.run(5 * SECOND, |drivers| {
-        drivers.leader().is_some_and(|it| it != leader)
-    }));
+    assert!(drivers.run(5 * SECOND, |drivers| { drivers.leader().is_some_and(|it| it != leader) }));
     drivers.set_full(&[leader], false);
 }
 
@@ -156,10 +134,8 @@ fn without_a_voter_with_room_the_leader_stays_and_refusals_name_its_disk() {
 fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
     let (mut drivers, lone) = led();
     drivers.hub.isolate(lone, true);
-    let others_stale =
-        |drivers: &Drivers| others(lone).iter().any(|it| drivers.stale(*it).is_some());
-    assert!(!drivers.run(2 * SECOND, |drivers| others_stale(drivers)
-        || drivers.stale(lone).is_some()));
+    let others_stale = |drivers: &Drivers| others(lone).iter().any(|it| drivers.stale(*it).is_some());
+    assert!(!drivers.run(2 * SECOND, |drivers| others_stale(drivers) || drivers.stale(lone).is_some()));
     assert!(!drivers.run(3 * SECOND, others_stale));
     assert_eq!(drivers.stale(lone), Some(Stale::NoLeader));
     drivers.hub.isolate(lone, false);
@@ -170,9 +146,7 @@ fn a_node_that_is_cut_off_turns_stale_and_an_election_does_not_count() {
 fn a_pause_of_the_process_does_not_make_a_node_stale() {
     let (mut drivers, _) = led();
     drivers.now += 60 * SECOND;
-    assert!(!drivers.run(5 * SECOND, |drivers| {
-        (1..=3).any(|it| drivers.stale(it).is_some())
-    }));
+    assert!(!drivers.run(5 * SECOND, |drivers| { (1..=3).any(|it| drivers.stale(it).is_some()) }));
 }
 
 #[test]
@@ -181,18 +155,13 @@ fn a_follower_that_makes_no_progress_is_stale_and_both_statuses_name_it() {
     let [full, sound] = others(leader);
     drivers.set_full(&[full], true);
     for _ in 0..40 {
-        drivers
-            .command(leader, &"x".repeat(60_000))
-            .expect("a quorum");
+        drivers.command(leader, &"x".repeat(60_000)).expect("a quorum");
     }
     drivers.pass(8 * SECOND);
     assert_eq!(drivers.stale(full), Some(Stale::Behind));
     assert!(drivers.advice(full).contains("this node lags by"));
     let advice = drivers.advice(leader);
-    assert!(
-        advice.starts_with(&format!("node {full} makes no progress")),
-        "{advice}"
-    );
+    assert!(advice.starts_with(&format!("node {full} makes no progress")), "{advice}");
     assert_eq!((drivers.stale(sound), drivers.stale(leader)), (None, None));
 
     drivers.set_full(&[full], false);
@@ -327,20 +296,11 @@ fn an_idle_digest_is_noted_at_the_index_of_its_state() {
 #[test]
 fn a_full_follower_knows_whether_its_leader_has_room() {
     let (mut drivers, leader) = led_with_small_logs();
-    let room = |drivers: &Drivers, node| {
-        drivers
-            .node(node)
-            .shared
-            .published()
-            .standing
-            .leader_has_room
-    };
+    let room = |drivers: &Drivers, node| drivers.node(node).shared.published().standing.leader_has_room;
     drivers.set_full(&[1, 2, 3], true);
     drivers.fill(leader);
     drivers.pass(SECOND);
-    assert!(
-        (1..=3).all(|node| drivers.node(node).shared.status().disk_full && !room(&drivers, node))
-    );
+    assert!((1..=3).all(|node| drivers.node(node).shared.status().disk_full && !room(&drivers, node)));
     drivers.set_full(&[leader], false);
     assert!(drivers.run(3 * SECOND, |drivers| room(drivers, others(leader)[0])));
     drivers.set_full(&[1, 2, 3], false);

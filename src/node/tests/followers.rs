@@ -97,16 +97,10 @@ fn a_follower_that_lags_says_applied_at_the_deadline_unless_the_call_need_not_wa
         let begun = drivers.now;
         drivers.submit(follower, proposal);
         let answer = drivers.settle(&mut answer);
-        (
-            answer.map_err(|error| error.certainty()),
-            drivers.now - begun,
-        )
+        (answer.map_err(|error| error.certainty()), drivers.now - begun)
     };
     assert_eq!(ask(&mut drivers, false), (Ok(1), 0));
-    assert_eq!(
-        ask(&mut drivers, true),
-        (Err(Certainty::Applied), 5_000_000)
-    );
+    assert_eq!(ask(&mut drivers, true), (Err(Certainty::Applied), 5_000_000));
 }
 
 #[test]
@@ -190,10 +184,7 @@ impl StateMachine for Filler {
 
 #[test]
 fn a_forwarded_response_arrives_whatever_its_size() {
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(|| Filler, 3, options, |_| ());
     drivers.run(3_000_000, |_| false);
     let follower = drivers.leader().expect("a leader") % 3 + 1;
@@ -244,10 +235,7 @@ fn a_follower_with_a_slow_disk_is_sent_each_entry_once() {
 /// An earlier release goes on sending after a timeout, which the appends here stand for.
 #[test]
 fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
-    let options = LogOptions {
-        segment_bytes: 32 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 32 << 20, ..LogOptions::default() };
     let (mut drivers, leader) = with_leader(Drivers::with_options(3, options));
     let (hanging, command) = (leader % 3 + 1, "x".repeat(1_000_000));
     drivers.node_mut(hanging).disk_stalls = true;
@@ -268,15 +256,7 @@ fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
         let prev = LogId::new(term, index - 1);
         let read = drivers.node(leader).driver.log().read(index, index, 1);
         let entries = EntryBatch::verify(read.expect("there").runs, prev, 1, MAX_ENTRY);
-        let append = AppendEntries {
-            term,
-            epoch: 0,
-            seq: 0,
-            prev,
-            commit: 0,
-            sent_at: time,
-            count: 1,
-        };
+        let append = AppendEntries { term, epoch: 0, seq: 0, prev, commit: 0, sent_at: time, count: 1 };
         let event = NetworkEvent::Message {
             from,
             message: Message::Append(append),

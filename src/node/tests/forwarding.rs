@@ -44,12 +44,7 @@ impl Drivers {
     }
 
     /// As if a node had passed this on.
-    pub(super) fn hand_in(
-        &self,
-        to: NodeId,
-        kind: EntryKind,
-        payload: Bytes,
-    ) -> oneshot::Receiver<Forwarded> {
+    pub(super) fn hand_in(&self, to: NodeId, kind: EntryKind, payload: Bytes) -> oneshot::Receiver<Forwarded> {
         let (told, answer) = oneshot::channel();
         let forward = Forward {
             term: 1,
@@ -77,9 +72,7 @@ fn started() -> (Drivers, NodeId, NodeId) {
     let leader = drivers.leader_soon();
     let follower = drivers.follower_of(leader);
     // It learns the leader.
-    drivers.run(SECOND, |drivers| {
-        drivers.node(follower).shared.published().leader == Some(leader)
-    });
+    drivers.run(SECOND, |drivers| drivers.node(follower).shared.published().leader == Some(leader));
     (drivers, leader, follower)
 }
 
@@ -89,19 +82,10 @@ fn a_follower_forwards_a_proposal_and_returns_the_response() {
     let mut answer = drivers.ask(follower, "one");
     assert_eq!(drivers.settle(&mut answer), Ok(1));
     let mut answer = drivers.ask(leader, "two");
-    assert_eq!(
-        drivers.settle(&mut answer),
-        Ok(2),
-        "the leader forwards nothing"
-    );
+    assert_eq!(drivers.settle(&mut answer), Ok(2), "the leader forwards nothing");
     let mut answer = drivers.propose(follower, "three");
-    let refused = drivers
-        .settle(&mut answer)
-        .expect_err("it is not to be forwarded");
-    assert!(
-        matches!(&refused, ProposeError::NotLeader(hint) if hint.node == Some(leader)),
-        "{refused}"
-    );
+    let refused = drivers.settle(&mut answer).expect_err("it is not to be forwarded");
+    assert!(matches!(&refused, ProposeError::NotLeader(hint) if hint.node == Some(leader)), "{refused}");
     assert_eq!(drivers.applied(leader), ["one", "two"]);
 }
 
@@ -110,19 +94,11 @@ fn sessions_work_through_a_follower() {
     let (mut drivers, leader, follower) = started();
     let mut opened = drivers.ask_for_session(follower);
     let session = drivers.settle(&mut opened).expect("opened");
-    let at = |seq, floor| InSession {
-        session,
-        seq,
-        floor,
-    };
+    let at = |seq, floor| InSession { session, seq, floor };
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     for node in [follower, third.expect("of three"), leader] {
         let mut answer = drivers.ask_in(node, Some(at(1, 1)), "one");
-        assert_eq!(
-            drivers.settle(&mut answer),
-            Ok(1),
-            "the first answer at {node}"
-        );
+        assert_eq!(drivers.settle(&mut answer), Ok(1), "the first answer at {node}");
     }
     assert_eq!(drivers.applied(leader), ["one"]);
     let refused = |drivers: &mut Drivers, at| {
@@ -132,19 +108,13 @@ fn sessions_work_through_a_follower() {
             other => panic!("{other:?}"),
         }
     };
-    let far = SessionRefusal::TooFarAhead {
-        floor: 1,
-        window: 256,
-    };
+    let far = SessionRefusal::TooFarAhead { floor: 1, window: 256 };
     assert_eq!(refused(&mut drivers, at(257, 1)), far);
     let mut answer = drivers.ask_in(follower, Some(at(5, 5)), "five");
     assert_eq!(drivers.settle(&mut answer), Ok(2));
     let stale = SessionRefusal::Stale { floor: 5 };
     assert_eq!(refused(&mut drivers, at(4, 4)), stale);
-    let other = InSession {
-        session: session + 99,
-        ..at(1, 1)
-    };
+    let other = InSession { session: session + 99, ..at(1, 1) };
     assert_eq!(refused(&mut drivers, other), SessionRefusal::Expired);
 }
 
@@ -181,9 +151,7 @@ fn a_change_of_leader_in_between_leaves_it_unknown_and_applies_it_at_most_once()
     assert!(drivers.run(10 * SECOND, elsewhere));
     drivers.hub.isolate(leader, false);
     drivers.node_mut(leader).disk_stalls = false;
-    let told = drivers
-        .settle(&mut answer)
-        .expect_err("its outcome is unknown");
+    let told = drivers.settle(&mut answer).expect_err("its outcome is unknown");
     assert!(matches!(told, ProposeError::Unknown { .. }), "{told}");
     drivers.run(SECOND, |_| false);
     let now = drivers.leader_soon();
@@ -209,17 +177,11 @@ fn an_unreadable_entry_does_not_enter_the_log() {
     ] {
         let mut told = drivers.hand_in(leader, kind, payload);
         let told = drivers.settle(&mut told);
-        assert!(
-            matches!(told, Ok(ForwardOutcome::Invalid { .. })),
-            "{told:?}"
-        );
+        assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
     }
     let mut told = drivers.hand_in(leader, EntryKind::Command, sealed(b"fine"));
     let told = drivers.settle(&mut told);
-    assert!(
-        matches!(told, Ok(ForwardOutcome::Applied { .. })),
-        "{told:?}"
-    );
+    assert!(matches!(told, Ok(ForwardOutcome::Applied { .. })), "{told:?}");
     assert_eq!(drivers.applied(leader), ["fine"]);
 }
 
@@ -229,10 +191,7 @@ fn a_proposal_is_answered_when_the_leader_cannot_be_reached() {
     drivers.hub.isolate(leader, true);
     let mut answer = drivers.ask(follower, "lost");
     let told = drivers.settle(&mut answer).expect_err("there is no way");
-    assert!(
-        matches!(&told, ProposeError::NotLeader(hint) if hint.node == Some(leader)),
-        "{told}"
-    );
+    assert!(matches!(&told, ProposeError::NotLeader(hint) if hint.node == Some(leader)), "{told}");
 }
 
 #[test]
@@ -255,10 +214,7 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
     drivers.node_mut(follower).next_turn = begun + 20_000;
     let mut answer = ask(&drivers, "slow", 70_000);
     let told = drivers.settle(&mut answer);
-    assert!(
-        matches!(told, Err(ProposeError::Unknown { .. })),
-        "{told:?}"
-    );
+    assert!(matches!(told, Err(ProposeError::Unknown { .. })), "{told:?}");
     assert_eq!(drivers.now - begun, 70_000);
     (1..=3).for_each(|node| drivers.node_mut(node).disk_stalls = false);
     drivers.run(SECOND, |_| false);
@@ -267,11 +223,9 @@ fn a_forwarded_proposal_takes_the_rest_of_its_deadline_to_the_leader() {
 
 fn told_status(told: Forwarded) -> StatusResponse {
     match told {
-        Ok(ForwardOutcome::Applied {
-            index: 0,
-            term: 0,
-            response,
-        }) => StatusResponse::decode(response).expect("a status"),
+        Ok(ForwardOutcome::Applied { index: 0, term: 0, response }) => {
+            StatusResponse::decode(response).expect("a status")
+        }
         other => panic!("{other:?}"),
     }
 }
@@ -296,10 +250,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
     let newer = Bytes::from_static(&[0, 255]);
     let mut told = drivers.hand_in(follower, EntryKind::System, newer);
     let told = drivers.settle(&mut told);
-    assert!(
-        matches!(told, Ok(ForwardOutcome::Invalid { .. })),
-        "{told:?}"
-    );
+    assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
     drivers.run(SECOND, |_| false);
     assert_eq!(drivers.node(leader).shared.published().last, last);
 }
@@ -339,10 +290,7 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     };
     // A read makes the digest known.
     let digest = drivers.node(follower).applied().digest;
-    assert_eq!(
-        status_of(&mut drivers, follower).digest,
-        format!("{digest:032x}")
-    );
+    assert_eq!(status_of(&mut drivers, follower).digest, format!("{digest:032x}"));
     drivers.node_mut(follower).next_work = u64::MAX;
     let before = drivers.node(follower).shared.commit_index();
     let mut answer = drivers.propose(leader, "one");
@@ -371,12 +319,7 @@ struct Lined {
 impl Lined {
     fn new() -> Self {
         let (sender, receiver) = mpsc::unbounded_channel();
-        Self {
-            stream: Arc::default(),
-            sender,
-            receiver,
-            outcomes: Outcomes::new(),
-        }
+        Self { stream: Arc::default(), sender, receiver, outcomes: Outcomes::new() }
     }
 
     fn ask(&self, drivers: &Drivers, to: NodeId, ticket: u64, payload: Bytes, ordered: bool) {
@@ -384,13 +327,7 @@ impl Lined {
         drivers.submit(to, proposal);
     }
 
-    fn proposal(
-        &self,
-        drivers: &Drivers,
-        ticket: u64,
-        payload: Bytes,
-        ordered: bool,
-    ) -> PendingProposal {
+    fn proposal(&self, drivers: &Drivers, ticket: u64, payload: Bytes, ordered: bool) -> PendingProposal {
         let reply = PipelineReply::new(ticket, Arc::new(self.sender.clone()), None, None);
         let mut proposal = drivers.proposal(EntryKind::Command, payload, Reply::Pipeline(reply));
         proposal.forward = true;
@@ -438,10 +375,7 @@ fn forwarded_proposals_keep_their_order_and_stop_at_a_refusal() {
     let all: Vec<_> = (0..50).chain([60]).collect();
     assert_eq!(lined.appended(), all, "{:?}", lined.outcomes);
     let invalid = &lined.outcomes[&50];
-    assert!(
-        matches!(invalid, Err(ProposeError::Invalid(_))),
-        "{invalid:?}"
-    );
+    assert!(matches!(invalid, Err(ProposeError::Invalid(_))), "{invalid:?}");
     for ticket in 51..60 {
         assert_eq!(lined.outcomes[&ticket], Err(ProposeError::Overtaking));
     }
@@ -491,12 +425,7 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     }
     drivers.run(SECOND, |_| false);
     lined.known();
-    assert_eq!(
-        lined.appended(),
-        Vec::from_iter(0..9),
-        "{:?}",
-        lined.outcomes
-    );
+    assert_eq!(lined.appended(), Vec::from_iter(0..9), "{:?}", lined.outcomes);
     let expected: Vec<_> = (0..9).map(|ticket| format!("c{ticket}")).collect();
     assert_eq!(drivers.applied(follower), expected);
 }

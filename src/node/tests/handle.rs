@@ -84,11 +84,7 @@ fn not_leader(node: Option<NodeId>) -> ProposeError {
 }
 
 fn numbered(seq: u64) -> InSession {
-    InSession {
-        session: 9,
-        seq,
-        floor: seq,
-    }
+    InSession { session: 9, seq, floor: seq }
 }
 
 /// Proposes in the `nth` of eight ways.
@@ -156,10 +152,7 @@ async fn a_session_repeats_a_command_while_that_can_help() {
     let node = undriven();
     follow(&node, Some(2));
     let lost = || ProposeError::Unknown { index: 5, term: 1 };
-    let full = |retry_after_ms| ProposeError::Overloaded {
-        budget: "",
-        retry_after_ms,
-    };
+    let full = |retry_after_ms| ProposeError::Overloaded { budget: "", retry_after_ms };
     let (late, not_kept) = (|| ProposeError::Deadline, SessionRefusal::AnswerNotKept);
     let [nowhere, here, there] = [None, Some(2), Some(1)].map(|it| move || not_leader(it));
     let mut session = node.resume_session(9, 1);
@@ -199,9 +192,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     let ((pipeline, _outcomes), at) = (node.pipeline(), PipelineTicket::default());
     let submit = |len, forward| {
         let payload = Ok(vec![0; len].into());
-        pipeline
-            .untyped
-            .submit(at, 0, payload, for_a_minute(forward), true)
+        pipeline.untyped.submit(at, 0, payload, for_a_minute(forward), true)
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;
     let used = || all - node.shared().forward_permits.available_permits();
@@ -232,10 +223,7 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
     let node = metrics::with_local_recorder(&figures, undriven);
     let (shared, deadline) = (node.shared(), Some(MINUTE));
     let read = async |consistency| {
-        let read = node.read_with(ReadOptions {
-            consistency,
-            deadline,
-        });
+        let read = node.read_with(ReadOptions { consistency, deadline });
         read.await.map(|applied| applied.id.index)
     };
     let mut applier = Applier::<Router>::alone(node.shared_handle());
@@ -283,19 +271,13 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     assert_eq!(changed.await, Err(ChangeError::Unknown));
     let late = |wanted| Some(WaitError::Deadline { wanted, applied: 0 });
     assert_eq!(node.wait_applied(7, MINUTE).await.err(), late(7));
-    let peer = |node| PeerStatus {
-        node,
-        ..PeerStatus::default()
-    };
+    let peer = |node| PeerStatus { node, ..PeerStatus::default() };
     node.shared().published().awaited = [3, 1, 3].map(peer).into();
     let all = node.status_of_all(MINUTE).await;
     assert!(all.iter().map(|it| it.node_id).eq([1, 2, 3]), "{all:?}");
     assert_eq!(begun.elapsed(), 3 * MINUTE);
     assert_eq!(node.take_snapshot(MINUTE / 600).await.err(), late(1));
-    assert_eq!(
-        (node.leave().await, node.status().leaving),
-        (Ok(None), true)
-    );
+    assert_eq!((node.leave().await, node.status().leaving), (Ok(None), true));
     follow(&node, Some(2));
     assert_eq!(node.leave().await, Err(TransferError::TimedOut));
 }
@@ -308,15 +290,14 @@ async fn a_stop_ends_leadership_and_every_wait() {
     shared.leading.send_replace(Some(1));
     let leadership = node.wait_until_leading().await.expect("it leads");
     let mut watch = node.watch_status();
-    let [mut forwarded, mut queued] =
-        [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
+    let [mut forwarded, mut queued] = [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
     let third = node.submit(NOOP, for_a_minute(true)).err();
     assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
     let mut named = shared.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
     (shared.forwarded).named(shared.forwarded.ticket(), named);
-    let [query, forward] = [heard.clone(), heard]
-        .map(|heard| Forward::query(Vec::new(), MINUTE, move |it| drop(heard.send(it))));
+    let [query, forward] =
+        [heard.clone(), heard].map(|heard| Forward::query(Vec::new(), MINUTE, move |it| drop(heard.send(it))));
     shared.inbox.request(Request::Query(1, query));
     let from = shared.me;
     (shared.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
@@ -334,10 +315,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
     assert_eq!(node.propose(NOOP).await, Err(ProposeError::ShuttingDown));
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     assert_eq!(node.skip_entry(1).await, Err(ChangeError::Stopped));
-    assert_eq!(
-        node.transfer_within(None, MINUTE).await,
-        Err(TransferError::Stopped)
-    );
+    assert_eq!(node.transfer_within(None, MINUTE).await, Err(TransferError::Stopped));
 }
 
 #[test]
@@ -389,25 +367,13 @@ async fn a_call_without_options_has_five_seconds() {
     at_once(node.read(ReadConsistency::Linearizable));
     at_once(node.propose(NOOP));
     at_once(node.session());
-    let Queues {
-        proposals, reads, ..
-    } = take(&node);
-    for deadline in [
-        reads[0].deadline,
-        proposals[0].deadline,
-        proposals[1].deadline,
-    ] {
+    let Queues { proposals, reads, .. } = take(&node);
+    for deadline in [reads[0].deadline, proposals[0].deadline, proposals[1].deadline] {
         assert!((earliest..=shared.clock.after(five)).contains(&deadline));
     }
-    assert!(
-        !proposals[0].forward && proposals[1].forward,
-        "only a session forwards"
-    );
+    assert!(!proposals[0].forward && proposals[1].forward, "only a session forwards");
     assert_eq!(node.skip_entry(7).await, Err(ChangeError::Unknown));
-    assert_eq!(
-        node.transfer_leadership(Some(3)).await,
-        Err(TransferError::TimedOut)
-    );
+    assert_eq!(node.transfer_leadership(Some(3)).await, Err(TransferError::TimedOut));
     // The applier hangs in a command, and there is no view of the one before.
     shared.publish_applied(1, 1);
     let handle = node.shared_handle();
@@ -418,15 +384,8 @@ async fn a_call_without_options_has_five_seconds() {
         ends.recv().expect_err("the test ends");
     });
     holds.recv().expect("it holds the state");
-    for consistency in [
-        ReadConsistency::Local,
-        ReadConsistency::AtLeast(1),
-        ReadConsistency::AtLeast(2),
-    ] {
-        assert_eq!(
-            node.read(consistency).await.err(),
-            Some(ReadError::Deadline)
-        );
+    for consistency in [ReadConsistency::Local, ReadConsistency::AtLeast(1), ReadConsistency::AtLeast(2)] {
+        assert_eq!(node.read(consistency).await.err(), Some(ReadError::Deadline));
     }
     assert_eq!(begun.elapsed(), 5 * five);
     drop(end);
@@ -439,10 +398,7 @@ async fn later_steps_of_a_call_get_only_the_time_that_is_left() {
     let clock = node.shared().clock;
     follow(&node, Some(2));
     let (consistency, deadline) = (ReadConsistency::Linearizable, Some(MINUTE));
-    let mut read = pin!(node.read_with(ReadOptions {
-        consistency,
-        deadline
-    }));
+    let mut read = pin!(node.read_with(ReadOptions { consistency, deadline }));
     let mut session = node.resume_session(9, 1);
     let mut proposes = pin!(session.propose_with(NOOP, for_a_minute(false)));
     assert!(at_once(&mut read).is_none() && at_once(&mut proposes).is_none());
@@ -487,10 +443,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     // Only the state before the failure is left.
     shared.typed_view::<Router>().current().hidden = true;
-    assert_eq!(
-        node.wait_applied(6, MINUTE).await.err(),
-        Some(WaitError::Stopped)
-    );
+    assert_eq!(node.wait_applied(6, MINUTE).await.err(), Some(WaitError::Stopped));
     let read = node.read(ReadConsistency::AtLeast(6)).await;
     assert!(matches!(read, Err(ReadError::Failed(_))));
 
@@ -503,10 +456,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     assert_eq!(at_once(&mut all), None);
     shared.stopped.send_replace(true);
     let stopped = || Some(WaitError::Stopped);
-    assert_eq!(
-        at_once(all),
-        Some((stopped(), stopped(), Some(ReadError::Stopped)))
-    );
+    assert_eq!(at_once(all), Some((stopped(), stopped(), Some(ReadError::Stopped))));
 }
 
 #[test]
@@ -514,11 +464,7 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
     let certs = certs::generate("test", &[2, 3], &[]).expect("certificates");
     let (own, mut other) = (bind(&certs, 2), bind(&certs, 3));
     let (node, begun) = (undriven_over(&own), Instant::now());
-    other.set_peers(&[PeerAddress {
-        node: 2,
-        incarnation: None,
-        address: own.local_addr().to_string(),
-    }]);
+    other.set_peers(&[PeerAddress { node: 2, incarnation: None, address: own.local_addr().to_string() }]);
     while node.waiting_nodes().is_empty() {
         assert!(begun.elapsed() < MINUTE / 2, "node 3 does not connect");
         std::thread::sleep(Duration::from_millis(5));
@@ -526,12 +472,8 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
     for (incarnation, waits) in [(3, 0), (4, 1)] {
         let who = ReplicaId::new(3, Incarnation([incarnation; 16]));
         let mut known = [(); 3].map(|()| Configuration::default());
-        known[0]
-            .incoming
-            .push(member_info(who, &Default::default()));
-        known[1]
-            .learners
-            .push(member_info(who, &Default::default()));
+        known[0].incoming.push(member_info(who, &Default::default()));
+        known[1].learners.push(member_info(who, &Default::default()));
         known[2].tombstones.push(who);
         for configuration in known {
             node.shared().published().configuration = Some(Arc::new(configuration));
@@ -550,11 +492,9 @@ async fn only_a_quorum_confirms_leadership_and_only_within_one_term() {
     assert_eq!(early, Some(not_leading.clone()), "it has applied nothing");
 
     shared.set_lease(Some(u64::MAX));
-    for (answer, term_afterwards, expected) in [
-        (Ok(0), 1, Ok(1)),
-        (Ok(0), 3, not_leading),
-        (Err(ReadError::Deadline), 1, Err(ReadError::Deadline.into())),
-    ] {
+    for (answer, term_afterwards, expected) in
+        [(Ok(0), 1, Ok(1)), (Ok(0), 3, not_leading), (Err(ReadError::Deadline), 1, Err(ReadError::Deadline.into()))]
+    {
         shared.leading.send_replace(Some(1));
         let mut confirmation = pin!(node.confirm_leadership());
         assert_eq!(at_once(&mut confirmation), None, "the lease does not count");

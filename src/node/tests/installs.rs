@@ -115,11 +115,8 @@ fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
     commit(&mut drivers, leader, "c");
     // Without a look at the state, so that there is no view of it yet.
     let last = drivers.node(leader).shared.applied_index();
-    let applied =
-        |drivers: &Drivers, node: &NodeId| drivers.node(*node).shared.applied_index() >= last;
-    assert!(drivers.run(SECOND, |drivers| {
-        ALL.iter().all(|node| applied(drivers, node))
-    }));
+    let applied = |drivers: &Drivers, node: &NodeId| drivers.node(*node).shared.applied_index() >= last;
+    assert!(drivers.run(SECOND, |drivers| { ALL.iter().all(|node| applied(drivers, node)) }));
     poison(&mut drivers, leader, "half", &ALL);
     assert!(equal(&drivers, &ALL, &["a", "b", "c"]));
 }

@@ -27,11 +27,7 @@ fn log(has_setting: bool) -> LogOptions {
     LogOptions {
         segment_bytes: 9 << 20,
         ready_window_bytes: 9 << 20,
-        max_entry_bytes: if has_setting {
-            ABOVE_WINDOW + LEN
-        } else {
-            MAX_ENTRY
-        },
+        max_entry_bytes: if has_setting { ABOVE_WINDOW + LEN } else { MAX_ENTRY },
         ..LogOptions::default()
     }
 }
@@ -60,12 +56,7 @@ fn restart<S: StateMachine>(drivers: &mut Drivers<S>, node: NodeId, has_setting:
 }
 
 fn level<S: StateMachine>(drivers: &Drivers<S>, node: NodeId) -> u32 {
-    drivers
-        .node(node)
-        .shared
-        .published()
-        .upgrade()
-        .feature_level
+    drivers.node(node).shared.published().upgrade().feature_level
 }
 
 fn payload(len: usize) -> Bytes {
@@ -85,10 +76,7 @@ fn outcome(drivers: &mut Drivers, node: NodeId, len: usize) -> Result<usize, Pro
 
 #[track_caller]
 fn assert_invalid(outcome: Result<usize, ProposeError>, text: &str) {
-    assert!(
-        matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains(text)),
-        "{outcome:?}"
-    );
+    assert!(matches!(&outcome, Err(ProposeError::Invalid(error)) if error.why.contains(text)), "{outcome:?}");
 }
 
 /// The entries that the leader has sent to a node since the last call.
@@ -104,16 +92,8 @@ fn take_sent(drivers: &Drivers, leader: NodeId, node: NodeId) -> u32 {
 #[test]
 fn the_limits_are_exact_with_and_without_a_session() {
     let (session, seq, floor) = (1, 1, 1);
-    let at = InSession {
-        session,
-        seq,
-        floor,
-    };
-    for (len, large) in [
-        (SHORTEST_LARGE - 1, false),
-        (SHORTEST_LARGE, true),
-        (MAX_LARGE_COMMAND, true),
-    ] {
+    let at = InSession { session, seq, floor };
+    for (len, large) in [(SHORTEST_LARGE - 1, false), (SHORTEST_LARGE, true), (MAX_LARGE_COMMAND, true)] {
         let plain = payload(len);
         let in_session = reseal(at, &plain).expect("it still fits");
         assert_eq!([is_large(&plain), is_large(&in_session)], [large; 2]);
@@ -141,16 +121,11 @@ fn a_leader_appends_no_large_command_until_all_members_have_the_setting() {
 
     let (reply, mut answer) = oneshot::channel();
     let timeout = std::time::Duration::from_secs(1);
-    let mut forward = Forward::query(payload(SHORTEST_LARGE), timeout, |told| {
-        drop(reply.send(told))
-    });
+    let mut forward = Forward::query(payload(SHORTEST_LARGE), timeout, |told| drop(reply.send(told)));
     forward.kind = EntryKind::Command;
     let from = drivers.node(2).shared.me;
     (drivers.node(1).shared.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
-    assert!(matches!(
-        drivers.settle(&mut answer),
-        Ok(ForwardOutcome::Invalid { .. })
-    ));
+    assert!(matches!(drivers.settle(&mut answer), Ok(ForwardOutcome::Invalid { .. })));
     assert_eq!(outcome(&mut drivers, 1, SHORTEST_LARGE - 1), Ok(1));
 
     restart(&mut drivers, 3, true);
@@ -172,33 +147,21 @@ fn a_rise_that_is_not_committed_lets_no_follower_forward() {
     let mut drivers = mixed();
     send_uncommitted(&drivers, 1, 2, 4);
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
-    assert!(
-        matches!(refused, Err(ProposeError::NotLeader(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
 }
 
 #[test]
 fn a_hold_is_named_but_a_follower_that_may_have_missed_the_rise_has_the_call_repeated() {
     let mut drivers = mixed();
     let (newest, holds) = (Versions::unpack(4), true);
-    drivers
-        .node_mut(1)
-        .upgrade((1, Support { newest, holds }.pack()));
+    drivers.node_mut(1).upgrade((1, Support { newest, holds }.pack()));
     restart(&mut drivers, 3, true);
     drivers.pass(SECOND);
     assert_invalid(outcome(&mut drivers, 1, SHORTEST_LARGE), "node 1 holds");
     // Node 2 has the leader's hello from before the hold, so it sees no obstacle.
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
-    assert!(
-        matches!(refused, Err(ProposeError::NotLeader(_))),
-        "{refused:?}"
-    );
-    drivers
-        .node(1)
-        .shared
-        .inbox
-        .request(Request::Finalize(newest));
+    assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
+    drivers.node(1).shared.inbox.request(Request::Finalize(newest));
     assert!(drivers.run(SECOND, |drivers| level(drivers, 2) == 4));
 }
 
@@ -248,11 +211,7 @@ fn a_versioned_state_machine_applies_the_rise_and_restarts_from_a_snapshot() {
         assert_eq!((status.failure, status.feature_level), (None, 4));
         assert_eq!(status.applied_index, status.last.index);
         assert_eq!(status.snapshot.is_some(), from_snapshot);
-        drivers
-            .node(1)
-            .shared
-            .inbox
-            .request(Request::Snapshot(status.last.index));
+        drivers.node(1).shared.inbox.request(Request::Snapshot(status.last.index));
         drivers.run(SECOND, |_| false);
     }
 }
@@ -266,11 +225,7 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
         let node = drivers.start_another();
         // The second node connects only after the request.
         drivers.hub.isolate(node, has_setting);
-        let new = MemberInfo {
-            replica: drivers.node(node).shared.me,
-            features: (1, stated),
-            ..MemberInfo::default()
-        };
+        let new = MemberInfo { replica: drivers.node(node).shared.me, features: (1, stated), ..MemberInfo::default() };
         let mut added = request(&drivers, leader, Change::AddLearner(new));
         drivers.pass(SECOND);
         drivers.hub.isolate(node, false);
@@ -278,22 +233,14 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
         assert_eq!(added.is_ok(), has_setting, "{added:?}");
     }
     let unseen = change(&mut drivers, leader, Change::AddLearner(blank(9)));
-    assert!(
-        matches!(unseen, Some(Err(ChangeError::Invalid(why))) if why.contains("`large_commands`"))
-    );
+    assert!(matches!(unseen, Some(Err(ChangeError::Invalid(why))) if why.contains("`large_commands`")));
 }
 
 #[test]
 fn a_command_from_a_timer_is_never_large() {
     let (drivers, leader) = at_level_4(1);
     let command = "x".repeat(SHORTEST_LARGE);
-    assert!(
-        drivers
-            .node(leader)
-            .shared
-            .propose_due::<Journal>(&command)
-            .is_err()
-    );
+    assert!(drivers.node(leader).shared.propose_due::<Journal>(&command).is_err());
 }
 
 #[test]
@@ -306,9 +253,8 @@ fn a_follower_keeps_an_append_while_its_log_prepares_room_but_not_for_ever() {
     let payload = payload(ABOVE_WINDOW);
     let [.., mut last] = [(); 5].map(|()| propose(&drivers, leader, payload.clone()));
     drivers.pass(SECOND);
-    let keeps = |drivers: &Drivers, node| {
-        !(drivers.node(node).driver.in_use()).contains(&("appends that wait for room", 0))
-    };
+    let keeps =
+        |drivers: &Drivers, node| !(drivers.node(node).driver.in_use()).contains(&("appends that wait for room", 0));
     assert!(keeps(&drivers, slow) && keeps(&drivers, hanging));
     drivers.node_mut(slow).room_stalls = false;
     assert_eq!(drivers.settle(&mut last), Ok(5));
@@ -341,8 +287,7 @@ fn the_queue_takes_few_large_commands_and_still_takes_small_ones() {
     let (mut drivers, leader) = at_level_4(1);
     drivers.node_mut(leader).room_stalls = true;
     let payload = payload(ABOVE_WINDOW);
-    let [.., mut queued, mut excess] =
-        [(); 17].map(|()| propose(&drivers, leader, payload.clone()));
+    let [.., mut queued, mut excess] = [(); 17].map(|()| propose(&drivers, leader, payload.clone()));
     let mut small = drivers.propose(leader, "small");
     assert_eq!(drivers.settle(&mut excess), Err(Budget::QUEUE.used_up()));
     assert!(queued.try_recv().is_err() && small.try_recv().is_err());

@@ -88,14 +88,7 @@ impl Drivers {
                 let (reply, answer) = oneshot::channel();
                 let changes = vec![Change::Remove(follower)];
                 let expected = None;
-                request(
-                    leader,
-                    Request::Change {
-                        expected,
-                        changes,
-                        reply,
-                    },
-                );
+                request(leader, Request::Change { expected, changes, reply });
                 Box::new(answer)
             }
         }
@@ -111,22 +104,9 @@ impl Drivers {
 #[test]
 fn every_way_to_end_a_wait_releases_its_budget() {
     use {Asked as A, End as E};
-    let requests = [
-        A::Propose,
-        A::ProposeAtFollower,
-        A::Read,
-        A::ReadAtFollower,
-        A::Transfer,
-        A::Remove,
-    ];
+    let requests = [A::Propose, A::ProposeAtFollower, A::Read, A::ReadAtFollower, A::Transfer, A::Remove];
     for asked in requests {
-        for end in [
-            E::Answered,
-            E::AskerGone,
-            E::Deadline,
-            E::LeaderLost,
-            E::LeaderRestarts,
-        ] {
+        for end in [E::Answered, E::AskerGone, E::Deadline, E::LeaderLost, E::LeaderRestarts] {
             let (mut drivers, leader) = led();
             let follower = leader % 3 + 1;
             // Nothing is durable at the others, and a moment later nothing gets to them.
@@ -135,9 +115,7 @@ fn every_way_to_end_a_wait_releases_its_budget() {
             }
             drivers.isolate_others(leader, matches!(asked, A::Read));
             let waits = drivers.ask_for(asked, leader, follower);
-            let held = drivers.run(20 * MILLI, |drivers| {
-                drivers.held().contains_key(asked.holds())
-            });
+            let held = drivers.run(20 * MILLI, |drivers| drivers.held().contains_key(asked.holds()));
             assert!(held, "{asked:?} holds {:?}", drivers.held());
             match end {
                 E::Answered => drivers.isolate_others(leader, false),

@@ -59,9 +59,7 @@ impl Lines {
 }
 
 fn number(line: &str, field: &str) -> u64 {
-    let value = line
-        .split(' ')
-        .find_map(|word| word.strip_prefix(field)?.strip_prefix('='));
+    let value = line.split(' ').find_map(|word| word.strip_prefix(field)?.strip_prefix('='));
     value.and_then(|value| value.parse().ok()).expect(line)
 }
 
@@ -97,10 +95,7 @@ fn both_ends_of_a_cut_link_name_each_other_and_the_time() {
     wait(&mut drivers, SECOND);
     let lines = Lines::take(&logged, CLUSTER);
     let peer = format!("peer={away} leader={leader} silent_ms=");
-    lines.assert_are(
-        leader,
-        &[format!("{SILENT} {peer}"), format!("{HEARD} {peer}")],
-    );
+    lines.assert_are(leader, &[format!("{SILENT} {peer}"), format!("{HEARD} {peer}")]);
     assert!((5000..5200).contains(&number(lines.of(leader)[1], "silent_ms")));
     let unanswered = format!("{}, {}", leader.min(other), leader.max(other));
     let expected = [
@@ -210,12 +205,7 @@ fn a_follower_needs_a_snapshot_and_has_caught_up() {
     drivers.start(away);
     wait(&mut drivers, 2 * SECOND);
     let needs = "a follower needs a snapshot, since the log no longer has its next entry";
-    let texts = [
-        SILENT,
-        HEARD,
-        needs,
-        "a follower has caught up after a snapshot",
-    ];
+    let texts = [SILENT, HEARD, needs, "a follower has caught up after a snapshot"];
     let expected = texts.map(|text| format!("{text} peer={away} "));
     Lines::take(&logged, CLUSTER).assert_are(leader, &expected);
 }
@@ -318,17 +308,11 @@ fn the_protocol_is_logged_at_debug_without_the_commands() {
     let peer = format!("peer={behind} ");
     for round in ["pre_vote=true", "pre_vote=false"] {
         lines.assert_has(new, &["this node campaigns", round]);
-        lines.assert_has(
-            new,
-            &["a peer grants a vote", &peer, round, "reason=Granted"],
-        );
+        lines.assert_has(new, &["a peer grants a vote", &peer, round, "reason=Granted"]);
         lines.assert_has(behind, &["this node grants a vote", round]);
     }
     lines.assert_has(new, &["this node refuses a vote", &peer, "reason=Sticky"]);
-    lines.assert_has(
-        behind,
-        &["this node rejects an append", "status=Conflict conflict="],
-    );
+    lines.assert_has(behind, &["this node rejects an append", "status=Conflict conflict="]);
     lines.assert_has(new, &["a peer rejects an append", &peer, "conflict="]);
     for progress in ["progress=Probe", "progress=Replicate"] {
         lines.assert_has(new, &[&peer, progress]);

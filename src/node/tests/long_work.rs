@@ -40,16 +40,10 @@ fn a_leader_commits_while_its_disk_reads_old_entries_for_a_follower() {
     drivers.node_mut(leader).room_stalls = true;
     drivers.hub.isolate(behind, false);
     drivers.run(1_000_000, |_| false);
-    assert_eq!(
-        (commit(&mut drivers), drivers.applied(behind).len()),
-        (201, 0)
-    );
+    assert_eq!((commit(&mut drivers), drivers.applied(behind).len()), (201, 0));
     drivers.node_mut(leader).room_stalls = false;
     let caught_up = |drivers: &Drivers| drivers.applied(behind).len() == 201;
-    assert!(
-        drivers.run(60_000, caught_up),
-        "no fetch awaits a heartbeat"
-    );
+    assert!(drivers.run(60_000, caught_up), "no fetch awaits a heartbeat");
 }
 
 /// Blocks `decode` of long commands while it is locked.
@@ -110,12 +104,7 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
         let mut payload = Vec::new();
         seal(None, &mut payload);
         payload.extend_from_slice(command);
-        let mut proposal = PendingProposal::new(
-            EntryKind::Command,
-            payload.into(),
-            reply,
-            drivers.now + timeout,
-        );
+        let mut proposal = PendingProposal::new(EntryKind::Command, payload.into(), reply, drivers.now + timeout);
         proposal.forward = true;
         drivers.submit(to, proposal);
         answer
@@ -136,8 +125,5 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
         drivers.run(5_000, |_| false);
     }
     assert_eq!([large.try_recv(), small.try_recv()], [Ok(Ok(2)), Ok(Ok(3))]);
-    assert!(matches!(
-        invalid.try_recv(),
-        Ok(Err(ProposeError::Invalid(_)))
-    ));
+    assert!(matches!(invalid.try_recv(), Ok(Err(ProposeError::Invalid(_)))));
 }

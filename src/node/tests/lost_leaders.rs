@@ -40,11 +40,7 @@ fn outcomes(callers: &mut [Caller]) -> String {
 }
 
 impl Drivers {
-    fn ask_to_read(
-        &self,
-        at: NodeId,
-        timeout: Micros,
-    ) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
+    fn ask_to_read(&self, at: NodeId, timeout: Micros) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
         let (reply, answer) = oneshot::channel();
         let deadline = self.now + timeout;
         let inbox = &self.node(at).shared.inbox;
@@ -54,11 +50,7 @@ impl Drivers {
 
     fn ask_for_change(&self, at: NodeId, change: Change) -> Caller {
         let (reply, answer) = oneshot::channel();
-        self.node(at).shared.inbox.request(Request::Change {
-            expected: None,
-            changes: vec![change],
-            reply,
-        });
+        self.node(at).shared.inbox.request(Request::Change { expected: None, changes: vec![change], reply });
         caller(answer)
     }
 
@@ -103,11 +95,7 @@ fn each_caller_is_told_how_its_leader_ended() {
             "Empty Empty Empty ShuttingDown Stopped",
             "ShuttingDown Stopped UnderWay ShuttingDown Stopped",
         ),
-        (
-            Some(fail),
-            "Unknown Unknown Stopped Failed Failed",
-            "Failed Stopped Stopped Failed Failed",
-        ),
+        (Some(fail), "Unknown Unknown Stopped Failed Failed", "Failed Stopped Stopped Failed Failed"),
     ] {
         let (mut drivers, leader) = led();
         for other in (1..=3).filter(|node| *node != leader) {
@@ -144,9 +132,7 @@ fn a_leader_that_is_removed_under_load_lets_no_proposal_expire() {
     }
     drivers.run(100 * MILLI, |_| false);
     assert_eq!(removal(), "Ok");
-    let all = answers
-        .iter_mut()
-        .map(|it| it.try_recv().expect("answered"));
+    let all = answers.iter_mut().map(|it| it.try_recv().expect("answered"));
     let last = all.collect::<Vec<_>>().pop();
     assert!(matches!(last, Some(Err(ProposeError::NotLeader(_)))));
 }
@@ -192,8 +178,7 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
         assert!(!drivers.run(SECOND, confirmed), "nothing is applied");
         assert_eq!(drivers.requested_reads(node).len(), 1);
         if applies {
-            let applied =
-                |drivers: &Drivers| drivers.node(node).shared.applied_index() >= committed;
+            let applied = |drivers: &Drivers| drivers.node(node).shared.applied_index() >= committed;
             assert!(drivers.run(SECOND, applied) && confirmed(&drivers));
             drivers.run(SECOND / 2, |_| false);
             assert_eq!(drivers.requested_reads(node), [0; 0]);

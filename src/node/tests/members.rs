@@ -21,20 +21,12 @@ pub(super) fn request(
     change: Change,
 ) -> oneshot::Receiver<Result<LogIndex, ChangeError>> {
     let (reply, answer) = oneshot::channel();
-    let request = Request::Change {
-        expected: None,
-        changes: vec![change],
-        reply,
-    };
+    let request = Request::Change { expected: None, changes: vec![change], reply };
     drivers.node(at).shared.inbox.request(request);
     answer
 }
 
-pub(super) fn change(
-    drivers: &mut Drivers,
-    at: NodeId,
-    change: Change,
-) -> Option<Result<LogIndex, ChangeError>> {
+pub(super) fn change(drivers: &mut Drivers, at: NodeId, change: Change) -> Option<Result<LogIndex, ChangeError>> {
     let mut answer = request(drivers, at, change);
     let mut outcome = None;
     drivers.run(5 * SECOND, |_| {
@@ -52,13 +44,7 @@ fn removing_the_leader_succeeds() {
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
     assert!(drivers.run(SECOND, another));
-    let (_, committed) = drivers
-        .node(leader)
-        .shared
-        .published()
-        .committed
-        .clone()
-        .expect("one");
+    let (_, committed) = drivers.node(leader).shared.published().committed.clone().expect("one");
     assert_eq!(committed.members().count(), 2);
 }
 
@@ -69,11 +55,7 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let next = leader % 3 + 1;
     drivers.hub.isolate(leader, true);
     let (reply, mut answer) = oneshot::channel();
-    let request = Request::Change {
-        expected: None,
-        changes: vec![Change::AddLearner(blank(4))],
-        reply,
-    };
+    let request = Request::Change { expected: None, changes: vec![Change::AddLearner(blank(4))], reply };
     let (term, prev) = {
         let published = drivers.node(leader).shared.published();
         (published.term + 1, published.last)
@@ -85,20 +67,8 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
 
     let noop = frame(LogId::new(term, prev.index + 1), EntryKind::Noop, 1, &[]);
     let entries = EntryBatch::verify(vec![noop], prev, 1, limits::MAX_ENTRY);
-    let append = AppendEntries {
-        term,
-        epoch: 1,
-        seq: 0,
-        prev,
-        commit: prev.index,
-        sent_at: 0,
-        count: 1,
-    };
-    let event = arrival(
-        drivers.node(next).shared.me,
-        Message::Append(append),
-        entries.expect("an entry"),
-    );
+    let append = AppendEntries { term, epoch: 1, seq: 0, prev, commit: prev.index, sent_at: 0, count: 1 };
+    let event = arrival(drivers.node(next).shared.me, Message::Append(append), entries.expect("an entry"));
     let inbox = &drivers.node(leader).shared.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
     drivers.run(1_000, |_| false);
@@ -129,10 +99,7 @@ fn a_failed_transfer_can_be_repeated() {
     let (gone, behind) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let transfer = |drivers: &Drivers, to| {
         let (reply, answer) = oneshot::channel();
-        let request = Request::Transfer {
-            to: Some(to),
-            reply,
-        };
+        let request = Request::Transfer { to: Some(to), reply };
         let inbox = &drivers.node(leader).shared.inbox;
         inbox.request(request);
         answer
@@ -152,10 +119,7 @@ fn a_failed_transfer_can_be_repeated() {
 
     drivers.run(SECOND, |_| false);
     let in_use = drivers.node(leader).driver.in_use();
-    assert!(
-        in_use.contains(&("leadership transfers under way", 0)),
-        "{in_use:?}"
-    );
+    assert!(in_use.contains(&("leadership transfers under way", 0)), "{in_use:?}");
     let mut second = transfer(&drivers, behind);
     let mut outcome = None;
     drivers.run(SECOND, |_| {
@@ -169,32 +133,16 @@ fn a_failed_transfer_can_be_repeated() {
 fn leadership_goes_to_the_preferred_member_and_comes_back() {
     let (mut drivers, leader) = led();
     let wanted = leader % 3 + 1;
-    let (_, current) = drivers
-        .node(leader)
-        .shared
-        .published()
-        .committed
-        .clone()
-        .expect("one");
-    let preferred = MemberInfo {
-        priority: 5,
-        ..current.member(wanted).expect("a member").clone()
-    };
+    let (_, current) = drivers.node(leader).shared.published().committed.clone().expect("one");
+    let preferred = MemberInfo { priority: 5, ..current.member(wanted).expect("a member").clone() };
     let through = change(&mut drivers, leader, Change::Update(preferred));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let leads = |drivers: &Drivers| drivers.leader() == Some(wanted);
-    assert!(
-        !drivers.run(SECOND, leads),
-        "not before it has been fit for a while"
-    );
+    assert!(!drivers.run(SECOND, leads), "not before it has been fit for a while");
     assert!(drivers.run(4 * SECOND, leads));
     let term = drivers.node(wanted).shared.published().term;
     drivers.run(20 * SECOND, |_| false);
-    assert_eq!(
-        drivers.node(wanted).shared.published().term,
-        term,
-        "and stays there"
-    );
+    assert_eq!(drivers.node(wanted).shared.published().term, term, "and stays there");
 
     drivers.crash(wanted, Crash::PowerCut);
     let another = |drivers: &Drivers| drivers.leader().is_some();
@@ -211,12 +159,7 @@ fn entry(drivers: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
 }
 
 /// Changes a member as `members update` does.
-pub(super) fn update(
-    drivers: &mut Drivers,
-    leader: NodeId,
-    member: NodeId,
-    edit: impl FnOnce(&mut MemberInfo),
-) {
+pub(super) fn update(drivers: &mut Drivers, leader: NodeId, member: NodeId, edit: impl FnOnce(&mut MemberInfo)) {
     let mut new = entry(drivers, leader, member);
     edit(&mut new);
     let through = change(drivers, leader, Change::Update(new));
@@ -258,20 +201,11 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let (mut drivers, leader, member) = with_moved_member();
     let command = format!("members update {member} --address node-{member}:1");
     let advice = |drivers: &Drivers| drivers.node(member).shared.published().advice.clone();
-    let moved = |drivers: &Drivers| {
-        entry(drivers, leader, member).peer_address == format!("node-{member}:1")
-    };
-    assert!(
-        !drivers.run(20 * SECOND, moved),
-        "not before it is found there"
-    );
+    let moved = |drivers: &Drivers| entry(drivers, leader, member).peer_address == format!("node-{member}:1");
+    assert!(!drivers.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
     let alternatives = |drivers: &Drivers| {
-        let all = drivers
-            .node(leader)
-            .alternatives
-            .lock()
-            .expect("alternatives");
+        let all = drivers.node(leader).alternatives.lock().expect("alternatives");
         all.iter().map(|it| it.address.clone()).collect::<Vec<_>>()
     };
     assert_eq!(alternatives(&drivers), [format!("node-{member}:1")]);
@@ -283,10 +217,7 @@ fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     find_moved(&drivers, member);
     assert!(drivers.run(10 * SECOND, moved));
     assert!(alternatives(&drivers).is_empty());
-    assert_eq!(
-        entry(&drivers, leader, member).client_endpoint,
-        "https://new:2"
-    );
+    assert_eq!(entry(&drivers, leader, member).client_endpoint, "https://new:2");
     assert!(drivers.run(SECOND, |drivers| advice(drivers).is_none()));
     for id in 1..=3 {
         let (core, dialled) = (drivers.node(id).driver.core(), &drivers.node(id).dialled);
@@ -303,10 +234,7 @@ fn a_later_update_by_an_operator_stands() {
     });
     find_moved(&drivers, member);
     drivers.run(20 * SECOND, |_| false);
-    assert!(
-        drivers.moved.lock().expect("moved").is_empty(),
-        "it was asked"
-    );
+    assert!(drivers.moved.lock().expect("moved").is_empty(), "it was asked");
     assert_eq!(entry(&drivers, leader, member).peer_address, "planned:1");
 }
 
@@ -378,10 +306,7 @@ fn advice_disappears_once_followed() {
     drivers.disks[wiped as usize - 1] = MemoryDisk::new();
     drivers.start(wiped);
     let advised = |drivers: &Drivers| drivers.node(wiped).shared.published().advice.is_some();
-    assert!(
-        drivers.run(5 * SECOND, advised),
-        "it waits, and says for what"
-    );
+    assert!(drivers.run(5 * SECOND, advised), "it waits, and says for what");
     let new = MemberInfo {
         replica: drivers.node(wiped).shared.me,
         peer_address: format!("node-{wiped}:1"),
@@ -392,9 +317,7 @@ fn advice_disappears_once_followed() {
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let votes = |drivers: &Drivers| {
         let committed = drivers.node(wiped).shared.published().committed.clone();
-        committed.is_some_and(|(_, it)| {
-            it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).shared.me)
-        })
+        committed.is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).shared.me))
     };
     assert!(drivers.run(5 * SECOND, votes), "it votes again");
     assert_eq!(drivers.node(wiped).shared.published().advice, None);
@@ -427,12 +350,7 @@ fn a_node_whose_addition_was_dropped_says_that_it_needs_an_empty_directory() {
     drivers.pass(2 * SECOND);
     drivers.hub.heal();
     assert!(drivers.run(10 * SECOND, |drivers| is_told_to_start_empty(drivers, new)));
-    let members = drivers
-        .node(former)
-        .shared
-        .published()
-        .configuration
-        .clone();
+    let members = drivers.node(former).shared.published().configuration.clone();
     assert!(members.expect("a voter").member(new).is_none());
     // The driver's advice is the one that raises events.
     assert_eq!(drivers.node(new).shared.published().advice, None);
@@ -458,10 +376,7 @@ fn only_a_learner_gets_that_advice_and_only_while_it_hears_no_leader() {
 
 /// A node with a new data directory.
 pub(super) fn blank(node: NodeId) -> MemberInfo {
-    MemberInfo {
-        replica: ReplicaId::new(node, Incarnation([77; 16])),
-        ..MemberInfo::default()
-    }
+    MemberInfo { replica: ReplicaId::new(node, Incarnation([77; 16])), ..MemberInfo::default() }
 }
 
 /// The voter is lost at the moment of the request, so its last answer is recent.
@@ -474,19 +389,13 @@ fn a_change_that_needs_a_lost_voter_is_refused_and_names_it() {
             0 => Change::Remove(living),
             1 => Change::Demote(living),
             2 => Change::Remove(leader),
-            _ => Change::Replace {
-                old: living,
-                new: blank(living),
-            },
+            _ => Change::Replace { old: living, new: blank(living) },
         };
         let last = drivers.node(leader).driver.core().last();
         drivers.crash(lost, Crash::Kill);
         let refused = change(&mut drivers, leader, mistake);
         let name = format!("node {lost}");
-        assert!(
-            matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)),
-            "{case}: {refused:?}"
-        );
+        assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains(&name)), "{case}: {refused:?}");
         assert_eq!(drivers.node(leader).driver.core().last(), last);
         let removed = change(&mut drivers, leader, Change::Remove(lost));
         assert!(matches!(removed, Some(Ok(_))), "{removed:?}");
@@ -518,9 +427,7 @@ fn a_held_change_is_refused_for_certain_once_its_leader_steps_down() {
 fn the_preferred_voter_takes_over_while_commands_flow() {
     let (mut drivers, leader) = led();
     let preferred = leader % 3 + 1;
-    update(&mut drivers, leader, preferred, |member| {
-        member.priority = 1
-    });
+    update(&mut drivers, leader, preferred, |member| member.priority = 1);
     drivers.node_mut(preferred).pace = 37_000;
     assert!((0..400).any(|_| {
         drop(drivers.propose(leader, "busy"));
@@ -532,9 +439,7 @@ fn the_preferred_voter_takes_over_while_commands_flow() {
 fn the_preferred_voter_takes_over_an_idle_cluster_soon_after_a_slow_catch_up() {
     let (mut drivers, leader) = led();
     let preferred = leader % 3 + 1;
-    update(&mut drivers, leader, preferred, |member| {
-        member.priority = 1
-    });
+    update(&mut drivers, leader, preferred, |member| member.priority = 1);
     drivers.stop(preferred);
     drivers.pass(SECOND);
     drivers.command(leader, "missed").expect("a quorum");

@@ -6,36 +6,21 @@ use crate::network::InLine;
 use crate::node::proposal::ordering::{OrderedStream, PeerStreams, REMEMBERED, StreamPosition};
 
 fn at(number: u64, sequence_number: u64) -> InLine {
-    InLine {
-        number,
-        place: sequence_number,
-    }
+    InLine { number, place: sequence_number }
 }
 
 #[test]
 fn a_stream_at_the_leader_takes_positions_in_sequence() {
     let mut streams = PeerStreams::default();
-    assert!(
-        streams.enter(1, at(7, 1)).is_none(),
-        "a stream must begin at position 0"
-    );
+    assert!(streams.enter(1, at(7, 1)).is_none(), "a stream must begin at position 0");
     let first = streams.enter(1, at(7, 0)).expect("the first");
-    assert!(
-        streams.enter(1, at(7, 0)).is_none(),
-        "a position must be accepted only once"
-    );
-    assert!(
-        streams.enter(1, at(7, 2)).is_none(),
-        "a position after a gap must be refused"
-    );
+    assert!(streams.enter(1, at(7, 0)).is_none(), "a position must be accepted only once");
+    assert!(streams.enter(1, at(7, 2)).is_none(), "a position after a gap must be refused");
     let second = streams.enter(1, at(7, 1)).expect("the second");
     assert!(!second.is_overtaking());
     first.settle(false);
     assert!(second.is_overtaking() && !first.is_overtaking());
-    assert!(
-        streams.enter(2, at(7, 1)).is_none(),
-        "another node's stream of that number must begin at position 0"
-    );
+    assert!(streams.enter(2, at(7, 1)).is_none(), "another node's stream of that number must begin at position 0");
     let other = streams.enter(2, at(7, 0)).expect("another sequence");
     assert!(!other.is_overtaking());
 }
@@ -50,10 +35,7 @@ fn idle_streams_are_forgotten() {
     }
     drop(held);
     let next = streams.enter(1, at(1, 1));
-    assert!(
-        next.is_some(),
-        "a stream with a waiting proposal must be remembered"
-    );
+    assert!(next.is_some(), "a stream with a waiting proposal must be remembered");
 }
 
 #[test]
@@ -61,10 +43,7 @@ fn a_stream_changes_its_route_only_between_answers() {
     let stream = Arc::default();
     let next_position = || StreamPosition::next_of(&stream);
     let first = next_position();
-    let number = first
-        .forward_to(2, None)
-        .expect("nothing is under way")
-        .number;
+    let number = first.forward_to(2, None).expect("nothing is under way").number;
     let second = next_position();
     assert_eq!(second.forward_to(2, None), Some(at(number, 1)));
     first.settle(true);
@@ -76,25 +55,15 @@ fn a_stream_changes_its_route_only_between_answers() {
     let here = next_position();
     assert!(here.may_append());
     let fifth = next_position();
-    assert!(
-        fifth.may_append(),
-        "a proposal may be appended while earlier ones wait in the same log"
-    );
+    assert!(fifth.may_append(), "a proposal may be appended while earlier ones wait in the same log");
     let sixth = next_position();
-    assert_eq!(
-        sixth.forward_to(2, None),
-        None,
-        "nothing may be forwarded while proposals wait in the local log"
-    );
+    assert_eq!(sixth.forward_to(2, None), None, "nothing may be forwarded while proposals wait in the local log");
     assert!(next_position().is_overtaking());
     let stream = Arc::default();
     let there = StreamPosition::next_of(&stream);
     assert!(there.forward_to(2, None).is_some());
     let next = StreamPosition::next_of(&stream);
-    assert!(
-        !next.may_append(),
-        "nothing may be appended while a forwarded proposal is unanswered"
-    );
+    assert!(!next.may_append(), "nothing may be appended while a forwarded proposal is unanswered");
     assert_eq!(StreamPosition::next_of(&stream).forward_to(2, None), None);
 }
 
@@ -103,10 +72,7 @@ fn a_stream_does_not_follow_to_another_leader_while_a_proposal_is_under_way() {
     let stream = Arc::<OrderedStream>::default();
     let [first, second, third] = [(); 3].map(|()| StreamPosition::next_of(&stream));
     assert!(first.forward_to(2, None).is_some());
-    assert_eq!(
-        [second.forward_to(3, None), third.forward_to(2, None)],
-        [None, None]
-    );
+    assert_eq!([second.forward_to(3, None), third.forward_to(2, None)], [None, None]);
     // Nor back to its former leader, from the log of this node.
     let stream = Arc::<OrderedStream>::default();
     let [there, here, back] = [(); 3].map(|()| StreamPosition::next_of(&stream));
@@ -121,10 +87,7 @@ fn idle_streams_continue_while_there_is_room() {
     let mut streams = PeerStreams::default();
     for sequence_number in 0..2 {
         for number in 1..=REMEMBERED as u64 {
-            assert!(
-                streams.enter(1, at(number, sequence_number)).is_some(),
-                "{number}"
-            );
+            assert!(streams.enter(1, at(number, sequence_number)).is_some(), "{number}");
         }
     }
 }
@@ -138,8 +101,5 @@ fn a_position_that_arrives_late_is_refused() {
     third.settle(true);
     assert_eq!(second.forward_to(2, None).map(|at| at.place), Some(0));
     assert_eq!(late.forward_to(2, None), None);
-    assert!(
-        second.is_overtaking(),
-        "the positions after the late one must be refused"
-    );
+    assert!(second.is_overtaking(), "the positions after the late one must be refused");
 }

@@ -15,8 +15,7 @@ type Answer = oneshot::Receiver<Result<u8, ProposeError>>;
 /// Proposals with these deadlines, appended from index 10 on in term 3.
 fn pending(deadlines: &[Micros]) -> (PendingProposals, Vec<Answer>) {
     let pending = PendingProposals::default();
-    let (senders, receivers): (Vec<_>, Vec<_>) =
-        deadlines.iter().map(|_| oneshot::channel()).unzip();
+    let (senders, receivers): (Vec<_>, Vec<_>) = deadlines.iter().map(|_| oneshot::channel()).unzip();
     let appended = senders.into_iter().zip(deadlines).zip(10..);
     pending.add(appended.map(|((reply, &deadline), index)| {
         let (kind, payload) = (EntryKind::Command, Bytes::new());

@@ -80,10 +80,7 @@ fn after_a_command_expires_nothing_of_its_pipeline_is_appended() {
     assert_eq!(outcomes.len(), 42);
     assert_eq!(outcomes[&30], Err(ProposeError::Deadline));
     assert_eq!(outcomes[&40], Err(ProposeError::Overtaking));
-    assert!(
-        outcomes[&0].is_ok() && outcomes[&41].is_ok(),
-        "{outcomes:?}"
-    );
+    assert!(outcomes[&0].is_ok() && outcomes[&41].is_ok(), "{outcomes:?}");
     let appended = outcomes.iter().filter(|(_, outcome)| outcome.is_ok());
     let appended: Vec<_> = appended.map(|(ticket, _)| *ticket).collect();
     let all_before: Vec<_> = (0..30).chain([41]).collect();
@@ -103,10 +100,7 @@ fn after_an_unknown_outcome_nothing_of_the_pipeline_is_appended() {
     commands.propose(&drivers, leader, 0, "a", SECOND / 10);
     drivers.run(SECOND / 5, |_| false);
     let first = receiver.try_recv();
-    let unknown = matches!(
-        first,
-        Ok((0, Err(ProposeError::Unknown { index: 1.., .. })))
-    );
+    let unknown = matches!(first, Ok((0, Err(ProposeError::Unknown { index: 1.., .. }))));
     assert!(unknown, "appended, and not committed in time: {first:?}");
     commands.propose(&drivers, leader, 1, "b", SECOND);
     drivers.run(SECOND / 10, |_| false);

@@ -32,12 +32,7 @@ pub(super) fn failure(drivers: &Drivers, node: NodeId) -> Option<String> {
 }
 
 /// Proposes `command`, which makes state machines panic, until those of `nodes` have stopped. Its index.
-pub(super) fn poison(
-    drivers: &mut Drivers,
-    leader: NodeId,
-    command: &str,
-    nodes: &[NodeId],
-) -> LogIndex {
+pub(super) fn poison(drivers: &mut Drivers, leader: NodeId, command: &str, nodes: &[NodeId]) -> LogIndex {
     let mut answer = drivers.propose(leader, command);
     let outcome = outcome(drivers, &mut answer);
     let stopped = |drivers: &Drivers| nodes.iter().all(|node| failure(drivers, *node).is_some());
@@ -71,9 +66,7 @@ pub(super) fn equal(drivers: &Drivers, nodes: &[NodeId], commands: &[&str]) -> b
 }
 
 pub(super) fn restart(drivers: &mut Drivers, nodes: &[NodeId]) {
-    nodes
-        .iter()
-        .for_each(|node| drivers.crash(*node, Crash::PowerCut));
+    nodes.iter().for_each(|node| drivers.crash(*node, Crash::PowerCut));
     nodes.iter().for_each(|node| drivers.start(*node));
 }
 
@@ -90,10 +83,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     assert!(again);
 
     for node in ALL {
-        assert_eq!(
-            drivers.node(node).shared.published().stopped_at,
-            Some(index)
-        );
+        assert_eq!(drivers.node(node).shared.published().stopped_at, Some(index));
     }
 
     // They keep a leader, which serves nothing.
@@ -102,10 +92,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     let refused = outcome(&mut drivers, &mut refused);
     assert!(matches!(refused, Some(Err(ProposeError::Failed(_)))));
     let other = change(&mut drivers, leader, Change::Skip(index - 1));
-    assert!(
-        matches!(other, Some(Err(ChangeError::Invalid(_)))),
-        "{other:?}"
-    );
+    assert!(matches!(other, Some(Err(ChangeError::Invalid(_)))), "{other:?}");
     let member = change(&mut drivers, leader, Change::Demote(leader));
     assert_eq!(member, Some(Err(ChangeError::Stopped)));
 
@@ -152,10 +139,7 @@ fn an_entry_that_a_majority_can_apply_is_not_skipped() {
     commit(&mut drivers, leader, "a");
     let index = drivers.node(leader).applied().id.index;
     let refused = change(&mut drivers, leader, Change::Skip(index));
-    assert!(
-        matches!(refused, Some(Err(ChangeError::Invalid(_)))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Some(Err(ChangeError::Invalid(_)))), "{refused:?}");
     commit(&mut drivers, leader, "b");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }

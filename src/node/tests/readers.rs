@@ -95,15 +95,7 @@ impl Fixture {
         state.restored_bytes = bytes;
         let view = Arc::new(StateView::new(state, start));
         let (clock, inbox) = (Clock::start(), Arc::default());
-        let shared = Arc::new(NodeContext::new(
-            me,
-            CLUSTER,
-            at.into(),
-            clock,
-            inbox,
-            view,
-            start,
-        ));
+        let shared = Arc::new(NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start));
         let applier = Applier::new(Arc::clone(&shared));
         Self { shared, applier }
     }
@@ -178,10 +170,7 @@ fn a_reader_is_waited_for_only_briefly_if_a_snapshot_shares_the_state() {
     let mut fixture = Fixture::taught(cost);
     COST.take();
     let _held = fixture.read();
-    assert_eq!(
-        fixture.applier.run(ApplyJob::Freeze(Box::new(drop))),
-        Ok(())
-    );
+    assert_eq!(fixture.applier.run(ApplyJob::Freeze(Box::new(drop))), Ok(()));
     let begun = Instant::now();
     fixture.apply(1);
     assert!(begun.elapsed() < cost / 2, "{:?}", begun.elapsed());
@@ -217,10 +206,7 @@ fn a_cheap_state_is_read_during_a_burst_that_outlasts_a_slice() {
         // This ends the slice, whose commands are still fast on average.
         std::thread::sleep(Duration::from_millis(55));
         let mut answer = shared.typed_view::<Machine>().applied_later();
-        answer
-            .try_recv()
-            .expect("the view is kept")
-            .expect("no panic");
+        answer.try_recv().expect("the view is kept").expect("no panic");
         read_during_command(shared, 140);
     })));
     fixture.apply(150);
@@ -270,10 +256,7 @@ fn a_command_cancels_the_fingerprint_of_a_costly_state_instead_of_copying_it() {
         matches!(snapshotter.step(), Some(SnapshotEvent::Fingerprinted(None)))
     });
     fixture.apply(1);
-    assert!(
-        fingerprint.join().expect("no panic"),
-        "it was not cancelled"
-    );
+    assert!(fingerprint.join().expect("no panic"), "it was not cancelled");
     assert_eq!(COPIES.get(), 0);
 }
 
@@ -289,10 +272,7 @@ fn after_a_rebuild(during_replay: fn(&NodeContext)) -> (Option<u64>, u64) {
     failed.expect_err("it panics");
     let shared = Arc::clone(&fixture.shared);
     DURING_APPLY.set(Some(Box::new(move || during_replay(&shared))));
-    let history = History {
-        snapshot: None,
-        runs: Box::new(commands(1, 201).into_iter().map(Ok)),
-    };
+    let history = History { snapshot: None, runs: Box::new(commands(1, 201).into_iter().map(Ok)) };
     assert_eq!(fixture.applier.run(ApplyJob::Rebuild(history)), Ok(()));
     let read = fixture.shared.try_applied::<Machine>().ok();
     (read.map(|read| read.view.0), fixture.read().view.0)

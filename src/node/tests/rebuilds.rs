@@ -12,11 +12,7 @@ const SECOND: u64 = 1_000_000;
 
 /// One node, whose log keeps little in memory.
 fn alone() -> Drivers {
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        hot_bytes: 0,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, hot_bytes: 0, ..LogOptions::default() };
     with_leader(Drivers::with_options(1, options)).0
 }
 
@@ -32,9 +28,7 @@ fn after_a_snapshot() -> Drivers {
     commit(&mut drivers, 1, "a");
     drivers.compact(&[1]);
     commit(&mut drivers, 1, "b");
-    assert!(drivers.run(SECOND, |it| {
-        it.node(1).shared.published().snapshot.is_some()
-    }));
+    assert!(drivers.run(SECOND, |it| { it.node(1).shared.published().snapshot.is_some() }));
     drivers
 }
 
@@ -60,9 +54,7 @@ fn a_snapshot_that_ends_during_the_rebuild_does_not_remove_its_base() {
     let mut drivers = after_a_snapshot();
     let shared = Arc::clone(&drivers.node(1).shared);
     drivers.node_mut(1).writing_stalls = true;
-    shared
-        .inbox
-        .request(Request::Snapshot(shared.applied_index()));
+    shared.inbox.request(Request::Snapshot(shared.applied_index()));
     drivers.run(SECOND, |_| false);
     let base = shared.published().snapshot;
     drivers.node_mut(1).apply_pace = 10 * SECOND;

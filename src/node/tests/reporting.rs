@@ -27,18 +27,10 @@ fn each_published_value_has_its_own_metric_and_field() {
         log_start: LogId::new(1, 20),
         snapshot: Some(LogId::new(1, 30)),
         configured: 40,
-        snapshots: SnapshotCounters {
-            taken: 5,
-            installed: 6,
-            chunks_sent: 7,
-        },
+        snapshots: SnapshotCounters { taken: 5, installed: 6, chunks_sent: 7 },
         ..PublishedStatus::default()
     };
-    let budgets = Budgets {
-        queued: 8,
-        uncommitted_bytes: 9,
-        ..Budgets::default()
-    };
+    let budgets = Budgets { queued: 8, uncommitted_bytes: 9, ..Budgets::default() };
     shared.metrics.show(&published, &budgets, (70, 60));
     DriverMetrics::new(shared.labels()).show_disk(DiskRoom { free: 11, size: 12 });
     let gauges = "is_leader 0, leader 2, term 3, last_index 90, durable_index 80, commit_index 70, \
@@ -56,12 +48,7 @@ fn each_published_value_has_its_own_metric_and_field() {
     let it = shared.status_proto(None);
     let terms = [it.leader_id, it.term, it.last_term, it.log_time_ms];
     assert_eq!(terms, [2, 3, 4, 13]);
-    let indexes = [
-        it.last_index,
-        it.durable_index,
-        it.commit_index,
-        it.applied_index,
-    ];
+    let indexes = [it.last_index, it.durable_index, it.commit_index, it.applied_index];
     assert_eq!(indexes, [90, 80, 70, 60]);
     assert_eq!([it.log_start_index, it.snapshot_index], [20, 30]);
 }
@@ -74,10 +61,7 @@ fn each_event_and_transfer_has_its_own_counter() {
     let shared = Alone::new().shared;
     let (who, why, index, configuration) = (shared.me, "", 1, Arc::default());
     let (address, refused, busy) = (String::new(), TransferError::Refused, ChangeError::Busy);
-    let configured = Of::Configured {
-        index,
-        configuration,
-    };
+    let configured = Of::Configured { index, configuration };
     for (event, name) in [
         (Of::BecameLeader { term: 1 }, "elections_won"),
         (Of::SteppedDown { term: 1, why }, "step_downs"),

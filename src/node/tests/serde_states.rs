@@ -56,14 +56,7 @@ impl SerdeStateMachine for Shop {
     fn apply(&mut self, _: &ApplyContext, command: Command) {
         match command {
             Command::Tags(count) => {
-                let item = |key| {
-                    (
-                        key,
-                        Item {
-                            tags: (0..count).collect(),
-                        },
-                    )
-                };
+                let item = |key| (key, Item { tags: (0..count).collect() });
                 self.items = (0..9).map(item).collect();
             }
             Command::Null(is) => self.note = is.then_some(serde_json::Value::Null),
@@ -81,10 +74,7 @@ type Shops = Drivers<InMemory<Shop>>;
 
 impl Shops {
     fn after(nodes: usize, command: Command) -> Self {
-        let options = LogOptions {
-            segment_bytes: 8 << 20,
-            ..LogOptions::default()
-        };
+        let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let mut drivers = Self::of(InMemory::default, nodes, options, |_| ());
         drivers.commit_command(command);
         drivers
@@ -94,10 +84,7 @@ impl Shops {
         assert!(self.run(10 * SECOND, |drivers| drivers.leader().is_some()));
         self.run(SECOND / 5, |_| false);
         let leader = self.node(self.leader().expect("a leader"));
-        leader
-            .shared
-            .propose_due::<InMemory<Shop>>(&command)
-            .expect("valid");
+        leader.shared.propose_due::<InMemory<Shop>>(&command).expect("valid");
         self.run(SECOND / 5, |_| false);
     }
 
@@ -105,9 +92,7 @@ impl Shops {
     fn try_snapshot(&mut self, id: NodeId) -> bool {
         let index = self.node(id).shared.applied_index();
         self.node(id).shared.inbox.request(Request::Snapshot(index));
-        self.run(SECOND / 2, |drivers| {
-            drivers.node(id).shared.published().log_start.index == index
-        })
+        self.run(SECOND / 2, |drivers| drivers.node(id).shared.published().log_start.index == index)
     }
 
     fn advice_of(&self, id: NodeId) -> String {
@@ -183,19 +168,14 @@ fn a_correct_state_gets_no_advice_and_one_fingerprint_in_a_pause() {
     PASSES.set(0);
     (1..9).for_each(|count| drivers.commit_command(Command::Tags(count)));
     assert_eq!(PASSES.get(), 0);
-    assert!(!drivers.run(5 * SECOND, |drivers| {
-        (1..=3).any(|id| !drivers.advice_of(id).is_empty())
-    }));
+    assert!(!drivers.run(5 * SECOND, |drivers| { (1..=3).any(|id| !drivers.advice_of(id).is_empty()) }));
     assert_eq!(PASSES.get(), 3);
 }
 
 #[test]
 fn ignored_fields_are_advice_after_a_start_and_after_an_install() {
     let mut drivers = Shops::after(3, Command::Forgotten);
-    let (leader, started) = (
-        drivers.leader().expect("a leader"),
-        drivers.restore_follower(),
-    );
+    let (leader, started) = (drivers.leader().expect("a leader"), drivers.restore_follower());
     let behind = 6 - leader - started;
     drivers.stop(behind);
     drivers.commit_command(Command::Forgotten);
@@ -241,11 +221,7 @@ fn a_state_does_not_rest_alone_or_before_the_end_of_its_log() {
 fn a_replica_that_has_failed_is_asked_for_no_digest() {
     let mut drivers = Shops::after(3, Command::Tags(1));
     let failed = drivers.leader().expect("a leader") % 3 + 1;
-    drivers
-        .node(failed)
-        .shared
-        .inbox
-        .request(Request::Fail("told to".to_owned()));
+    drivers.node(failed).shared.inbox.request(Request::Fail("told to".to_owned()));
     drivers.node_mut(failed).next_work = drivers.now + 9 * SECOND;
     for _ in 0..20 {
         drivers.node(failed).shared.inbox.request_turn();

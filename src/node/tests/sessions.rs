@@ -22,11 +22,7 @@ use crate::wal::{Crash, MemoryDisk, SyncPolicy};
 const SECOND: u64 = 1_000_000;
 
 fn at(session: LogIndex, seq: u64) -> InSession {
-    InSession {
-        session,
-        seq,
-        floor: 1,
-    }
+    InSession { session, seq, floor: 1 }
 }
 
 impl Drivers {
@@ -66,14 +62,8 @@ fn a_command_sent_again_after_a_change_of_leader_and_a_power_cut_is_applied_once
     assert_eq!(drivers.send(at(session, 1), "one"), Ok(1));
     assert_eq!(drivers.send(at(session, 2), "two"), Ok(2));
     drivers.crash(leader, Crash::PowerCut);
-    assert!(drivers.run(10 * SECOND, |drivers| {
-        drivers.leader().is_some_and(|other| other != leader)
-    }));
-    assert_eq!(
-        drivers.send(at(session, 1), "one"),
-        Ok(1),
-        "the first answer"
-    );
+    assert!(drivers.run(10 * SECOND, |drivers| { drivers.leader().is_some_and(|other| other != leader) }));
+    assert_eq!(drivers.send(at(session, 1), "one"), Ok(1), "the first answer");
     for node in (1..=3).filter(|node| *node != leader) {
         drivers.crash(node, Crash::PowerCut);
     }
@@ -95,24 +85,13 @@ struct Replica<S> {
 
 impl<S: StateMachine> Replica<S> {
     fn new(machine: S) -> Self {
-        Self {
-            state: ReplicaState::new(machine),
-            index: 0,
-            time_us: 0,
-        }
+        Self { state: ReplicaState::new(machine), index: 0, time_us: 0 }
     }
 
     fn apply(&mut self, kind: EntryKind, payload: Bytes) -> Result<Outcome<S::Response>, String> {
         self.index += 1;
-        let entry = Entry {
-            id: LogId::new(1, self.index),
-            kind,
-            time_us: self.time_us + 1,
-            payload,
-        };
-        let outcome = self
-            .state
-            .apply((&entry).into(), self.time_us, &mut Changes::disabled());
+        let entry = Entry { id: LogId::new(1, self.index), kind, time_us: self.time_us + 1, payload };
+        let outcome = self.state.apply((&entry).into(), self.time_us, &mut Changes::disabled());
         self.time_us += 1;
         outcome.map_err(|why| why.to_string())
     }
@@ -148,13 +127,8 @@ fn sessions_go_through_a_snapshot_with_the_state() {
         configuration: (1, vec![1]),
         ..SnapshotHead::default()
     };
-    let frozen = Box::new(FrozenReplica {
-        sessions: one.state.sessions.clone(),
-        machine: one.state.machine.freeze(),
-    });
-    folder
-        .write(&head, frozen, &mut |_| Ok(()))
-        .expect("written");
+    let frozen = Box::new(FrozenReplica { sessions: one.state.sessions.clone(), machine: one.state.machine.freeze() });
+    folder.write(&head, frozen, &mut |_| Ok(())).expect("written");
     folder.name_written(last).expect("named");
     let mut other = Replica::new(RouterStateMachine::new());
     let mut file = folder.open(last).expect("whole");
@@ -177,10 +151,7 @@ fn without_sessions_the_digest_is_that_of_the_state_machine() {
     let session = one.open();
     assert_ne!(one.state.digest(), one.state.machine.digest());
     let close = SystemEntry::CloseSession(session).encode();
-    assert!(matches!(
-        one.apply(EntryKind::System, close.clone()),
-        Ok(Ok(None))
-    ));
+    assert!(matches!(one.apply(EntryKind::System, close.clone()), Ok(Ok(None))));
     assert!(matches!(one.apply(EntryKind::System, close), Ok(Err(_))));
     assert_eq!(one.state.digest(), one.state.machine.digest());
     assert_eq!(one.state.sessions.encode(), Vec::<u8>::new());
@@ -188,10 +159,7 @@ fn without_sessions_the_digest_is_that_of_the_state_machine() {
 
 #[test]
 fn a_session_that_is_kept_is_the_same_on_every_replica() {
-    let (mut kept, mut quiet) = (
-        Replica::new(RouterStateMachine::new()),
-        Replica::new(RouterStateMachine::new()),
-    );
+    let (mut kept, mut quiet) = (Replica::new(RouterStateMachine::new()), Replica::new(RouterStateMachine::new()));
     let session = kept.open();
     quiet.open();
     let keep = SystemEntry::KeepAlive(session).encode();
@@ -228,12 +196,7 @@ fn time_without_a_leader_ends_no_session_and_no_lease() {
     let service = RouterCommand::register_service("a", "t", "10.0.0.1:1");
     assert!(one.command(at(session, 1), &service).is_some());
     let later = 2 * limits::SESSION_IDLE_US;
-    let noop = Entry {
-        id: LogId::new(2, 3),
-        kind: EntryKind::Noop,
-        time_us: later,
-        payload: Bytes::new(),
-    };
+    let noop = Entry { id: LogId::new(2, 3), kind: EntryKind::Noop, time_us: later, payload: Bytes::new() };
     let changes = &mut Changes::disabled();
     let begun = one.state.apply((&noop).into(), one.time_us, changes);
     assert_eq!(begun, Ok(Ok(None)));
@@ -263,9 +226,7 @@ fn a_start_takes_no_snapshot_of_another_cluster_or_with_a_wrong_digest() {
                 ..SnapshotHead::default()
             };
             let written = folder.write(&head, Journal::default().freeze(), &mut |_| Ok(()));
-            written
-                .and_then(|_| folder.name_written(head.last))
-                .expect("written");
+            written.and_then(|_| folder.name_written(head.last)).expect("written");
         }
         let mut state = ReplicaState::new(Journal::default());
         let restored = restore_snapshot(&mut state, Default::default(), "", |take| {

@@ -96,9 +96,6 @@ fn one_slow_peer_costs_the_others_little() {
         let at = healthy.len() * share / 100;
         let (healthy, slow) = (healthy[at], slow[at]);
         eprintln!("{share} % within {healthy} us, with a slow peer {slow} us");
-        assert!(
-            slow * 10 <= healthy * 12,
-            "{share} %: {slow} us instead of {healthy} us"
-        );
+        assert!(slow * 10 <= healthy * 12, "{share} %: {slow} us instead of {healthy} us");
     }
 }

@@ -20,15 +20,10 @@ type Cluster = Drivers<Store>;
 
 /// Voters with stores, and their leader.
 fn cluster(voters: usize, hand_over_when_slow: bool) -> (Cluster, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(|| DiskLedgerWorkload.machine(), voters, options, |_| ());
     for node in drivers.nodes.iter_mut().flatten() {
-        node.driver
-            .core_mut()
-            .set_hand_over_when_slow(hand_over_when_slow);
+        node.driver.core_mut().set_hand_over_when_slow(hand_over_when_slow);
     }
     drivers.run(2 * SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");
@@ -72,12 +67,7 @@ fn load(drivers: &mut Cluster, seconds: u64, trouble: Trouble, nodes: &[NodeId])
 }
 
 fn advice(drivers: &Cluster, node: NodeId) -> String {
-    drivers
-        .node(node)
-        .shared
-        .status()
-        .advice
-        .unwrap_or_default()
+    drivers.node(node).shared.status().advice.unwrap_or_default()
 }
 
 fn term(drivers: &Cluster) -> u64 {
@@ -98,11 +88,9 @@ fn prefer(drivers: &Cluster, node: NodeId) {
 
 #[test]
 fn by_default_a_slow_leader_names_the_cause_and_stays() {
-    for (trouble, cause) in [
-        (Trouble::Pause, "wakes late"),
-        (Trouble::Apply, "its state machine"),
-        (Trouble::Sync, "its disk"),
-    ] {
+    for (trouble, cause) in
+        [(Trouble::Pause, "wakes late"), (Trouble::Apply, "its state machine"), (Trouble::Sync, "its disk")]
+    {
         let (mut drivers, leader) = cluster(3, false);
         load(&mut drivers, 5, trouble, &[leader]);
         assert_eq!(advice(&drivers, leader), "", "it is too early");
@@ -181,11 +169,7 @@ fn a_priority_waits_until_its_node_may_hand_over_again() {
 
 #[test]
 fn with_the_setting_only_a_request_brings_the_lead_back_to_a_slow_node() {
-    for (trouble, setting) in [
-        (Trouble::Pause, true),
-        (Trouble::Apply, true),
-        (Trouble::Apply, false),
-    ] {
+    for (trouble, setting) in [(Trouble::Pause, true), (Trouble::Apply, true), (Trouble::Apply, false)] {
         let (mut drivers, preferred) = cluster(3, setting);
         prefer(&drivers, preferred);
         load(&mut drivers, 3, trouble, &[preferred]);
@@ -209,10 +193,7 @@ fn a_pause_is_no_stall_of_the_disk_and_hides_none() {
     let stalls = |drivers: &Cluster| drivers.node(follower).shared.published().disk_stalls;
     drivers.node_mut(follower).next_turn = drivers.now + SECOND;
     assert!(!drivers.run(SECOND + 100 * MILLI, stalls));
-    let disk_time = drivers
-        .node(follower)
-        .driver
-        .without_pauses(std::time::Duration::from_secs(1));
+    let disk_time = drivers.node(follower).driver.without_pauses(std::time::Duration::from_secs(1));
     assert!(disk_time.is_zero(), "{disk_time:?}");
     drivers.node_mut(follower).pace = 100 * MILLI;
     assert!(drivers.run(2 * SECOND, stalls));
@@ -267,9 +248,7 @@ fn with_importer(is_preferred: bool) -> (Cluster, NodeId, NodeId) {
     load(&mut drivers, 1, Trouble::Apply, &[]);
     drivers.run(15 * SECOND, |_| false);
     let shared = &drivers.node(leader).shared;
-    shared
-        .inbox
-        .request(Request::Snapshot(shared.applied_index()));
+    shared.inbox.request(Request::Snapshot(shared.applied_index()));
     drivers.run(SECOND, |_| false);
     drivers.node_mut(absent).next_work = Micros::MAX;
     drivers.hub.isolate(absent, false);

@@ -13,10 +13,7 @@ fn answered(answer: &mut Answer) -> Option<Result<usize, ProposeError>> {
 }
 
 fn commit(drivers: &mut Drivers, command: &str) {
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()),
-        "a leader within 5 s"
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()), "a leader within 5 s");
     let leader = drivers.leader().expect("a leader");
     let mut answer = drivers.propose(leader, command);
     let mut outcome = None;
@@ -42,22 +39,11 @@ fn three_drivers_in_one_thread_and_virtual_time() {
     drivers.hub.isolate(old, true);
     let others: Vec<NodeId> = (1..=3).filter(|node| *node != old).collect();
     let elsewhere = |drivers: &Drivers| drivers.leader().is_some_and(|leader| leader != old);
-    assert!(
-        drivers.run(2 * SECOND, elsewhere),
-        "the others elect a leader"
-    );
+    assert!(drivers.run(2 * SECOND, elsewhere), "the others elect a leader");
     commit(&mut drivers, "c");
-    assert!(drivers.run(SECOND, |drivers| all_have(
-        drivers,
-        &others,
-        &["a", "b", "c"]
-    )));
+    assert!(drivers.run(SECOND, |drivers| all_have(drivers, &others, &["a", "b", "c"])));
     drivers.hub.isolate(old, false);
-    assert!(drivers.run(2 * SECOND, |drivers| all_have(
-        drivers,
-        &[1, 2, 3],
-        &["a", "b", "c"]
-    )));
+    assert!(drivers.run(2 * SECOND, |drivers| all_have(drivers, &[1, 2, 3], &["a", "b", "c"])));
 }
 
 /// A log that was closed cleanly proves its commit index.
@@ -67,11 +53,7 @@ fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
     for command in ["a", "b", "c"] {
         commit(&mut drivers, command);
     }
-    assert!(drivers.run(SECOND, |drivers| all_have(
-        drivers,
-        &[1, 2, 3],
-        &["a", "b", "c"]
-    )));
+    assert!(drivers.run(SECOND, |drivers| all_have(drivers, &[1, 2, 3], &["a", "b", "c"])));
     (1..=3).for_each(|node| drivers.stop(node));
     drivers.start(2);
     drivers.run(1_000, |_| false);
@@ -91,18 +73,13 @@ fn keeps_what_it_acknowledged(sync: SyncPolicy) -> bool {
     (1..=3).for_each(|node| drivers.crash(node, Crash::PowerCut));
     (1..=3).for_each(|node| drivers.start(node));
     commit(&mut drivers, "d");
-    drivers.run(SECOND, |drivers| {
-        all_have(drivers, &[1, 2, 3], &["a", "b", "c", "d"])
-    })
+    drivers.run(SECOND, |drivers| all_have(drivers, &[1, 2, 3], &["a", "b", "c", "d"]))
 }
 
 #[test]
 fn all_killed_at_once_and_restarted_have_everything_acknowledged() {
     assert!(keeps_what_it_acknowledged(SyncPolicy::Sync));
-    assert!(
-        !keeps_what_it_acknowledged(SyncPolicy::UnsafeNoSync),
-        "the check must bite"
-    );
+    assert!(!keeps_what_it_acknowledged(SyncPolicy::UnsafeNoSync), "the check must bite");
 }
 
 #[test]
@@ -130,15 +107,8 @@ fn a_wiped_directory_neither_votes_nor_counts() {
     drivers.nodes[third as usize - 1] = None;
     let mut answer = drivers.propose(leader, "b");
     drivers.run(3 * SECOND, |_| false);
-    assert!(matches!(
-        answered(&mut answer),
-        Some(Err(ProposeError::Unknown { .. }))
-    ));
-    assert_eq!(
-        drivers.leader(),
-        None,
-        "no candidate wins with a vote that does not count"
-    );
+    assert!(matches!(answered(&mut answer), Some(Err(ProposeError::Unknown { .. }))));
+    assert_eq!(drivers.leader(), None, "no candidate wins with a vote that does not count");
     assert!(drivers.applied(wiped).is_empty());
     drivers.start(third);
     commit(&mut drivers, "c");
@@ -154,22 +124,10 @@ fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
         outcome = outcome.take().or_else(|| answered(&mut answer));
         outcome.is_some()
     });
-    assert!(
-        matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. }))),
-        "{outcome:?}"
-    );
+    assert!(matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. }))), "{outcome:?}");
     drivers.run(SECOND, |_| false);
-    let failure = drivers
-        .node(1)
-        .shared
-        .published()
-        .failure
-        .clone()
-        .expect("a failure");
-    assert!(
-        failure.contains("entry 4") && failure.contains("told to"),
-        "{failure}"
-    );
+    let failure = drivers.node(1).shared.published().failure.clone().expect("a failure");
+    assert!(failure.contains("entry 4") && failure.contains("told to"), "{failure}");
     assert_eq!(drivers.applied(1), ["a"]);
 }
 

@@ -4,9 +4,7 @@ use super::drivers::{Drivers, arrival, led, with_leader};
 use super::quarantine::{commit, equal, restart};
 use super::snapshots::receive;
 use super::watching::drain;
-use crate::core::{
-    Class, Configuration, FEATURES, Heartbeat, Message, SnapshotOffer, SnapshotStatus,
-};
+use crate::core::{Class, Configuration, FEATURES, Heartbeat, Message, SnapshotOffer, SnapshotStatus};
 use crate::entry::EntryBatch;
 use crate::network::{LocalFacts, NetworkEvent, PeerFacts};
 use crate::node::apply::snapshotter::SnapshotEvent;
@@ -125,10 +123,7 @@ fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once()
     let (mut drivers, leader) = with_leader(drivers);
     drivers.snapshots_during(leader, 65, COMMAND);
     let waits = indexes(&drivers).map(|index| index - requested);
-    assert!(
-        waits.iter().all(|wait| (49..=66).contains(wait)),
-        "{waits:?}"
-    );
+    assert!(waits.iter().all(|wait| (49..=66).contains(wait)), "{waits:?}");
     assert!(waits.iter().any(|wait| *wait != waits[0]), "{waits:?}");
 }
 
@@ -137,10 +132,7 @@ fn the_files_that_a_snapshot_frees_stay_although_the_log_is_quiet() {
     let (mut drivers, node) = led_with(&[1], |it| it.keep_tail_entries = 0);
     let free_files = |drivers: &Drivers| {
         let names = drivers.disks[0].list().expect("names");
-        names
-            .iter()
-            .filter(|name| name.starts_with("pool-"))
-            .count()
+        names.iter().filter(|name| name.starts_with("pool-")).count()
     };
     for _ in 0..36 {
         commit(&mut drivers, node, &"x".repeat(1 << 20));
@@ -284,32 +276,24 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
         drivers.hub.isolate(away, true);
         let before = drivers.node(away).driver.snapshot_counters();
         drivers.snapshots_during(leader, 2, 1_000);
-        let (name, disk) = (
-            drivers.snapshot_file(leader),
-            &drivers.disks[leader as usize - 1],
-        );
+        let (name, disk) = (drivers.snapshot_file(leader), &drivers.disks[leader as usize - 1]);
         let len = disk.size(&name).expect("a file");
         match trouble {
             FileDamaged => assert!(disk.rot(&name, len / 2, 1)),
             FileLost => disk.remove(&name).expect("a file"),
             Nothing | Reconnect => {}
         }
-        let chunks =
-            |drivers: &Drivers| drivers.node(leader).driver.snapshot_counters().chunks_sent;
+        let chunks = |drivers: &Drivers| drivers.node(leader).driver.snapshot_counters().chunks_sent;
         let first = chunks(&drivers);
         drivers.hub.isolate(away, false);
-        assert!(
-            drivers.run(5 * SECOND, |drivers| chunks(drivers) > first),
-            "{trouble:?}"
-        );
+        assert!(drivers.run(5 * SECOND, |drivers| chunks(drivers) > first), "{trouble:?}");
         let begun = drivers.now;
         if trouble == Reconnect {
             drivers.run(30 * MILLI, |_| false);
             drivers.hub.isolate(away, true);
             drivers.hub.isolate(away, false);
         }
-        let installed =
-            |drivers: &Drivers| drivers.node(away).driver.snapshot_counters().installed == nth;
+        let installed = |drivers: &Drivers| drivers.node(away).driver.snapshot_counters().installed == nth;
         assert!(drivers.run(5 * SECOND, installed), "{trouble:?}");
         if trouble != FileDamaged {
             let count = len.div_ceil(512);
@@ -319,10 +303,7 @@ fn transfers_keep_their_rate_get_over_trouble_and_are_counted() {
         drivers.run(SECOND, |_| false);
         assert_eq!(drivers.snapshot_file(away), name);
         let after = drivers.node(away).driver.snapshot_counters();
-        assert_eq!(
-            after.taken, before.taken,
-            "thresholds count from the install"
-        );
+        assert_eq!(after.taken, before.taken, "thresholds count from the install");
         assert_eq!((ended(leader, "sent"), ended(away, "received")), (nth, nth));
         assert!(nth > 2 || ended(leader, "given_up") == 0);
         assert_eq!(figures.gauge("snapshot_bytes", away), len as f64);
@@ -343,10 +324,7 @@ fn a_transfer_does_not_wait_for_the_answer_to_each_chunk() {
     drivers.node_mut(away).pace = 30 * MILLI;
     drivers.hub.isolate(away, false);
     let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
-    assert!(
-        drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent
-            > 0)
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent > 0));
     assert!(drivers.run(SECOND, |drivers| counters(drivers, away).installed == 1));
     assert!(counters(&drivers, leader).chunks_sent > 150);
 }
@@ -358,25 +336,15 @@ fn transfers_to_two_peers_share_the_rate() {
         (it.every_entries, it.every_bytes, it.times_last) = (2, 0, 0);
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
-    away.iter()
-        .for_each(|node| drivers.hub.isolate(*node, true));
+    away.iter().for_each(|node| drivers.hub.isolate(*node, true));
     drivers.snapshots_during(leader, 4, 1_000);
     let name = drivers.snapshot_file(leader);
-    let len = drivers.disks[leader as usize - 1]
-        .size(&name)
-        .expect("a file");
+    let len = drivers.disks[leader as usize - 1].size(&name).expect("a file");
     let counters = |drivers: &Drivers, node| drivers.node(node).driver.snapshot_counters();
-    away.iter()
-        .for_each(|node| drivers.hub.isolate(*node, false));
-    assert!(
-        drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent
-            > 0)
-    );
+    away.iter().for_each(|node| drivers.hub.isolate(*node, false));
+    assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, leader).chunks_sent > 0));
     let begun = drivers.now;
-    let installed = |drivers: &Drivers| {
-        away.iter()
-            .all(|node| counters(drivers, *node).installed == 1)
-    };
+    let installed = |drivers: &Drivers| away.iter().all(|node| counters(drivers, *node).installed == 1);
     assert!(drivers.run(5 * SECOND, installed));
     let count = 2 * len.div_ceil(512);
     assert_eq!(counters(&drivers, leader).chunks_sent, count);
@@ -393,14 +361,11 @@ fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
         it.keep_for_peers_entries = 2;
     });
     let away = [leader % 5 + 1, (leader + 1) % 5 + 1];
-    away.iter()
-        .for_each(|node| drivers.hub.isolate(*node, true));
+    away.iter().for_each(|node| drivers.hub.isolate(*node, true));
     drivers.snapshots_during(leader, 8, 1_000);
     drivers.request_snapshot(leader);
     let name = drivers.snapshot_file(leader);
-    let len = drivers.disks[leader as usize - 1]
-        .size(&name)
-        .expect("a file");
+    let len = drivers.disks[leader as usize - 1].size(&name).expect("a file");
     for node in away {
         drivers.hub.isolate(node, false);
         drivers.run(600 * MILLI, |_| false);
@@ -414,10 +379,7 @@ fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
         assert!(drivers.run(5 * SECOND, |drivers| counters(drivers, node).installed == 1));
     }
     drivers.run(SECOND, |_| false);
-    assert_eq!(
-        counters(&drivers, leader).chunks_sent,
-        2 * len.div_ceil(512)
-    );
+    assert_eq!(counters(&drivers, leader).chunks_sent, 2 * len.div_ceil(512));
     assert_ne!(drivers.snapshot_file(leader), name);
     for node in away {
         assert_eq!(drivers.snapshot_file(node), name);
@@ -432,10 +394,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     let (from, node) = (drivers.node(leader).shared.me, leader % 3 + 1);
     let core = drivers.node(node).driver.core();
     let (held, current) = (core.last(), core.configuration().expect("one"));
-    let newer = Configuration {
-        feature_level: FEATURES.1 + 1,
-        ..Configuration::clone(current)
-    };
+    let newer = Configuration { feature_level: FEATURES.1 + 1, ..Configuration::clone(current) };
     let sound = SnapshotHead {
         cluster: CLUSTER,
         genesis: core.genesis(),
@@ -494,9 +453,9 @@ fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_lo
         let mut is_taken_after = |message| {
             let event = arrival(from, message, EntryBatch::default());
             let sent = drivers.reaction(node, event);
-            sent.iter().any(|(_, message)| {
-                matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving)
-            })
+            sent.iter().any(
+                |(_, message)| matches!(message, Message::SnapshotAck(ack) if ack.status == SnapshotStatus::Receiving),
+            )
         };
         assert!(!is_taken_after(Message::SnapshotOffer(SnapshotOffer {
             term: held.term,
@@ -533,27 +492,14 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
     let offered = |drivers: &Drivers| drivers.node(leader).driver.core().snapshot_for(away);
     assert!(drivers.run(5 * SECOND, |drivers| offered(drivers).is_some()));
     let id = offered(&drivers).expect("just seen").id;
-    for (node, expected) in [
-        (away, &[(away, id)][..]),
-        (other, &[]),
-        (away, &[(away, id)]),
-    ] {
-        let told = drivers
-            .node(node)
-            .told
-            .lock()
-            .expect("told")
-            .last()
-            .cloned();
+    for (node, expected) in [(away, &[(away, id)][..]), (other, &[]), (away, &[(away, id)])] {
+        let told = drivers.node(node).told.lock().expect("told").last().cloned();
         let facts: LocalFacts = told.expect("its facts");
         let up = NetworkEvent::Up {
             peer: drivers.node(node).shared.me,
             class: Class::Bulk,
             epoch: 1,
-            facts: PeerFacts {
-                facts,
-                remote: None,
-            },
+            facts: PeerFacts { facts, remote: None },
         };
         let offer = |(to, message)| match message {
             Message::SnapshotOffer(offer) => Some((to, offer.id)),
@@ -580,11 +526,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             chunk: 512,
             format: REPLICA_FORMAT + newer,
         };
-        let event = arrival(
-            drivers.node(leader).shared.me,
-            Message::SnapshotOffer(offer),
-            EntryBatch::default(),
-        );
+        let event = arrival(drivers.node(leader).shared.me, Message::SnapshotOffer(offer), EntryBatch::default());
         let answer = |(to, message)| match message {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
             _ => None,

@@ -11,19 +11,14 @@ use crate::node::apply::sessions::Sessions;
 use crate::snapshot::{SnapshotFolder, SnapshotHead};
 use crate::state_machine::StateMachine;
 use crate::types::{ClusterId, LogId};
-use crate::wal::{
-    Crash, LogIdentity, LogOptions, LogStorage, MediumEvent, Memory, MemoryDisk, SyncPolicy,
-};
+use crate::wal::{Crash, LogIdentity, LogOptions, LogStorage, MediumEvent, Memory, MemoryDisk, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
 
 /// Puts a snapshot on the disk, as receiving one does.
 pub(super) fn receive(disk: &MemoryDisk, head: &SnapshotHead) -> SnapshotFolder<MemoryDisk> {
     let folder = SnapshotFolder::new(&Arc::new(disk.clone()));
-    let frozen = FrozenReplica {
-        sessions: Sessions::default(),
-        machine: Journal::default().freeze(),
-    };
+    let frozen = FrozenReplica { sessions: Sessions::default(), machine: Journal::default().freeze() };
     let written = folder.write(head, Box::new(frozen), &mut |_| Ok(()));
     written.expect("written");
     folder.sync_written().expect("synced");
@@ -37,18 +32,9 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
     receive(disk, head);
     let events: Arc<Mutex<VecDeque<MediumEvent>>> = Arc::default();
     let sink = Arc::clone(&events);
-    let medium = Memory::new(
-        disk,
-        Arc::new(move |event| sink.lock().expect("lock").push_back(event)),
-    );
-    let identity = LogIdentity {
-        cluster: ClusterId([7; 16]),
-        node: 1,
-    };
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let medium = Memory::new(disk, Arc::new(move |event| sink.lock().expect("lock").push_back(event)));
+    let identity = LogIdentity { cluster: ClusterId([7; 16]), node: 1 };
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut log = LogStorage::open(medium, identity, options).expect("the log opens");
     let settle = |log: &mut LogStorage<Memory>| {
         log.pump();
@@ -67,10 +53,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 #[test]
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
-            >= 2)
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
     let core = drivers.node(1).driver.core();
     let (index, configuration) = core.configurations().last().expect("its own");
     // Later than this node's clock will be.
@@ -86,26 +69,16 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
-            > 50)
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() > 50));
     let applied = drivers.node(1).applied();
-    assert!(
-        applied.time_us > time_us,
-        "log time fell to {}",
-        applied.time_us
-    );
+    assert!(applied.time_us > time_us, "log time fell to {}", applied.time_us);
 }
 
 /// The applier is not told to skip an entry that the snapshot covers, since that would fail the replica.
 #[test]
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
-            >= 2)
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
     let core = drivers.node(1).driver.core();
     let (index, founding) = core.configurations().last().expect("its own");
     let mut configuration = Configuration::clone(founding);
@@ -120,14 +93,8 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
-            > 50)
-    );
-    let preferred = MemberInfo {
-        priority: 1,
-        ..configuration.incoming[0].clone()
-    };
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() > 50));
+    let preferred = MemberInfo { priority: 1, ..configuration.incoming[0].clone() };
     let changed = change(&mut drivers, 1, Change::Update(preferred));
     assert!(matches!(changed, Some(Ok(51..))), "{changed:?}");
     drivers.run(SECOND, |_| false);
@@ -141,15 +108,9 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
 #[test]
 fn of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(
-        drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index()
-            >= 2)
-    );
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
     drivers.crash(1, Crash::PowerCut);
-    let heads = [20, 30].map(|index| SnapshotHead {
-        last: LogId::new(1, index),
-        ..SnapshotHead::default()
-    });
+    let heads = [20, 30].map(|index| SnapshotHead { last: LogId::new(1, index), ..SnapshotHead::default() });
     receive(&drivers.disks[0], &heads[0]);
     let folder = receive(&drivers.disks[0], &heads[1]);
     drivers.start(1);

@@ -14,16 +14,9 @@ use crate::wal::{DirReader, Files, LogOptions, MappedDir, Medium, plan_repair, r
 async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirmed() {
     let dir = tempfile::tempdir().expect("a folder");
     let certs = certs::generate("test", &[1], &[]).expect("certificates");
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
     let start = async || {
-        let config = RaftConfig {
-            node_id: 1,
-            ..RaftConfig::default()
-        };
+        let config = RaftConfig { node_id: 1, ..RaftConfig::default() };
         let cluster = Cluster::single(dir.path(), certs.credentials(1).expect("credentials"));
         let (hello, hears) = mpsc::channel();
         let builder = RaftNode::builder(config).log(options.clone());
@@ -35,11 +28,7 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
         });
         let node = node.await.expect("starts");
         let (facts, confirmed) = (hears.recv().expect("facts"), &node.shared().confirmed);
-        let said = [
-            facts.blank,
-            facts.repairing,
-            confirmed.load(Ordering::Relaxed),
-        ];
+        let said = [facts.blank, facts.repairing, confirmed.load(Ordering::Relaxed)];
         (node, said, facts.genesis)
     };
     let (node, said, _) = start().await;

@@ -20,9 +20,7 @@ use crate::node::proposal::envelope::encode;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::start::one_thread::CLUSTER;
 use crate::node::watch::{StateWatch, WatchEvent, WatchFrom, WatchOptions};
-use crate::state_machine::{
-    Batch, Cause, CommandError, DiskStateMachine, OnDisk, StoreError, TemporaryError,
-};
+use crate::state_machine::{Batch, Cause, CommandError, DiskStateMachine, OnDisk, StoreError, TemporaryError};
 use crate::types::{EntryKind, LogId, Micros, NodeId, ReplicaId};
 
 const SECOND: Micros = 1_000_000;
@@ -85,11 +83,7 @@ impl DiskStateMachine for Text {
 }
 
 fn full_if(is_full: bool) -> Result<(), StoreError> {
-    if is_full {
-        Err(TemporaryError::new("the disk is full").into())
-    } else {
-        Ok(())
-    }
+    if is_full { Err(TemporaryError::new("the disk is full").into()) } else { Ok(()) }
 }
 
 /// An applier that counts its pauses without waiting them out.
@@ -102,33 +96,17 @@ struct Fixture {
 impl Fixture {
     fn new(verdict: impl Fn(usize, &str) -> Result<(), StoreError> + Send + 'static) -> Self {
         let attempts = Arc::default();
-        let store = Text {
-            text: String::new(),
-            attempts: Arc::clone(&attempts),
-            verdict: Box::new(verdict),
-        };
+        let store = Text { text: String::new(), attempts: Arc::clone(&attempts), verdict: Box::new(verdict) };
         let state = ReplicaState::new(OnDisk::new(store).expect("a view"));
         let start = Default::default();
         let view = Arc::new(StateView::new(state, start));
         let address = ([127, 0, 0, 1], 1).into();
         let me = ReplicaId::default();
-        let mut shared = NodeContext::new(
-            me,
-            CLUSTER,
-            address,
-            Clock::start(),
-            Arc::default(),
-            view,
-            start,
-        );
+        let mut shared = NodeContext::new(me, CLUSTER, address, Clock::start(), Arc::default(), view, start);
         shared.digests.every = 1_000;
         shared.published().standing.log_is_current = true;
         let shared = Arc::new(shared);
-        Self {
-            applier: Applier::alone(Arc::clone(&shared)),
-            shared,
-            attempts,
-        }
+        Self { applier: Applier::alone(Arc::clone(&shared)), shared, attempts }
     }
 
     /// Applies each letter as an entry, all in one job.
@@ -137,10 +115,7 @@ impl Fixture {
             let payload = encode::<Journal>(None, &letter.to_string()).expect("a command");
             frame(LogId::new(1, index), EntryKind::Command, index, &payload)
         });
-        self.applier.run(ApplyJob::Entries {
-            runs: frames.collect(),
-            last: letters.len() as u64,
-        })
+        self.applier.run(ApplyJob::Entries { runs: frames.collect(), last: letters.len() as u64 })
     }
 
     fn text(&self) -> String {
@@ -152,13 +127,8 @@ impl Fixture {
 fn no_response_or_change_of_a_failed_attempt_gets_out() {
     // The attempts are abcd, a, bc, b and cd.
     let mut node = Fixture::new(|attempt, _| full_if([1, 3].contains(&attempt)));
-    let options = WatchOptions {
-        prefixes: vec!["/".into()],
-        from: WatchFrom::After(0),
-        renewals: false,
-    };
-    let mut watch =
-        StateWatch::<OnDisk<Text>>::new(Arc::clone(&node.shared), &options).expect("a watch");
+    let options = WatchOptions { prefixes: vec!["/".into()], from: WatchFrom::After(0), renewals: false };
+    let mut watch = StateWatch::<OnDisk<Text>>::new(Arc::clone(&node.shared), &options).expect("a watch");
     let answers = [1, 2, 3, 4].map(|index| {
         let (reply, answer): (_, Answer) = tokio::sync::oneshot::channel();
         let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
@@ -223,10 +193,7 @@ fn no_attempt_follows_once_the_log_has_a_skip() {
     let shared = Arc::<OnceLock<Weak<NodeContext>>>::default();
     let of_store = Arc::clone(&shared);
     let mut node = Fixture::new(move |attempt, _| {
-        let skipping = Configuration {
-            skipped: vec![2],
-            ..Configuration::default()
-        };
+        let skipping = Configuration { skipped: vec![2], ..Configuration::default() };
         let shared = of_store.get().and_then(Weak::upgrade).expect("a node");
         shared.published().configuration = Some(Arc::new(skipping));
         full_if(attempt == 1)
@@ -275,17 +242,10 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     drivers.pass(5 * SECOND);
     let leader = drivers.leader().expect("a leader");
     assert_ne!(leader, trying);
-    drivers
-        .node(leader)
-        .shared
-        .stopped_retrying
-        .store(true, SeqCst);
+    drivers.node(leader).shared.stopped_retrying.store(true, SeqCst);
     drivers.pass(SECOND);
     let refused = change(&mut drivers, leader, Change::Skip(index));
-    assert!(
-        matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying")),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying")), "{refused:?}");
     drivers.node_mut(trying).next_work = 0;
     set_failing(&mut drivers, &[trying], false);
     assert!(failure(&drivers, trying).is_some());
@@ -294,11 +254,7 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
 
 fn set_failing(drivers: &mut Drivers, nodes: &[NodeId], is_failing: bool) {
     for node in nodes {
-        drivers
-            .node(*node)
-            .shared
-            .store_is_failing
-            .store(is_failing, SeqCst);
+        drivers.node(*node).shared.store_is_failing.store(is_failing, SeqCst);
     }
     drivers.pass(3 * SECOND);
 }

@@ -9,10 +9,7 @@ const COMMANDS: LogIndex = 20;
 /// A leader with a backlog of 20 MB, whose next sync has just begun. Its disk and those of so many followers only sync when
 /// told to.
 fn backlog(nodes: usize, waiting_followers: u64) -> (Drivers, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 32 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 32 << 20, ..LogOptions::default() };
     let (mut drivers, leader) = with_leader(Drivers::with_options(nodes, options));
     for offset in 0..=waiting_followers {
         let node = (leader - 1 + offset) % nodes as NodeId + 1;
@@ -57,10 +54,7 @@ fn a_sync_covers_all_entries_for_which_no_other_disk_is_missing() {
 fn only_a_sole_voter_gives_a_large_sync_more_time() {
     for (nodes, timeouts) in [(1, 3), (3, 1)] {
         let (mut drivers, leader) = backlog(nodes, 0);
-        let (began, limit) = (
-            drivers.now,
-            drivers.node(leader).driver.core().stall_limit(),
-        );
+        let (began, limit) = (drivers.now, drivers.node(leader).driver.core().stall_limit());
         let stalls = |drivers: &Drivers| drivers.node(leader).shared.published().disk_stalls;
         assert!(drivers.run(5 * limit, stalls));
         let waited = (drivers.now - began + limit / 10) / limit;

@@ -10,10 +10,7 @@ use crate::types::{Micros, NodeId};
 
 const MILLI: Micros = 1_000;
 impl Drivers {
-    fn transfer_soon(
-        &mut self,
-        leader: NodeId,
-    ) -> oneshot::Receiver<Result<NodeId, TransferError>> {
+    fn transfer_soon(&mut self, leader: NodeId) -> oneshot::Receiver<Result<NodeId, TransferError>> {
         let (reply, answer) = oneshot::channel();
         let inbox = &self.node(leader).shared.inbox;
         inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
@@ -41,9 +38,7 @@ fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
     let (mut drivers, leader) = led();
     let others = (1..=3).filter(|node| *node != leader);
     // No other node gets the whole log for a moment.
-    others
-        .clone()
-        .for_each(|node| drivers.node_mut(node).disk_stalls = true);
+    others.clone().for_each(|node| drivers.node_mut(node).disk_stalls = true);
     let _waits = drivers.propose(leader, "a");
     let mut asked = drivers.transfer_soon(leader);
     drivers.node(leader).shared.inbox.request(Request::Shutdown);

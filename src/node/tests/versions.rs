@@ -31,19 +31,13 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
         let committed = drivers.node(leader).shared.published().committed.clone();
         committed.is_some_and(|(_, it)| it.feature_level == READ_LEVEL + 1)
     };
-    assert!(
-        drivers.run(2 * SECOND, raised),
-        "all members know the level"
-    );
+    assert!(drivers.run(2 * SECOND, raised), "all members know the level");
     let told = drivers.node(leader).told.lock().expect("told").clone();
     let newest = told.last().expect("facts");
     assert_eq!(newest.needs_level, READ_LEVEL + 1);
     drivers.crash(leader, Crash::PowerCut);
     let why = drivers.begins(leader).expect_err("an older release");
-    assert!(
-        why.contains("use a newer release, which knows level"),
-        "{why}"
-    );
+    assert!(why.contains("use a newer release, which knows level"), "{why}");
 }
 
 /// Gives a follower a configuration with these packed versions, as if from its leader.
@@ -54,22 +48,11 @@ pub(super) fn send_uncommitted<S: StateMachine>(
     feature_level: u32,
 ) {
     let published = drivers.node(leader).shared.published().clone();
-    let newer = Configuration {
-        feature_level,
-        ..Configuration::clone(&published.configuration.expect("one"))
-    };
+    let newer = Configuration { feature_level, ..Configuration::clone(&published.configuration.expect("one")) };
     let prev = published.last;
     let id = LogId::new(published.term, prev.index + 1);
     let bytes = frame(id, EntryKind::Configuration, u64::MAX, &newer.encode());
-    let append = AppendEntries {
-        term: published.term,
-        epoch: 1,
-        seq: 0,
-        prev,
-        commit: 0,
-        sent_at: 0,
-        count: 1,
-    };
+    let append = AppendEntries { term: published.term, epoch: 1, seq: 0, prev, commit: 0, sent_at: 0, count: 1 };
     let event = arrival(
         drivers.node(leader).shared.me,
         Message::Append(append),
@@ -87,10 +70,7 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
     drivers.run(SECOND, |_| false);
     let why = drivers.node(node).shared.published().failure.clone();
     let why = why.expect("it stopped");
-    assert!(
-        why.contains(&format!("feature level {}", READ_LEVEL + 1)),
-        "{why}"
-    );
+    assert!(why.contains(&format!("feature level {}", READ_LEVEL + 1)), "{why}");
 }
 
 /// Each command is the version that it needs.
@@ -114,10 +94,7 @@ pub(super) type Ahead = InMemory<Versioned>;
 
 /// A cluster at version 1 whose program supports version 2, and its leader.
 fn at_version_1(nodes: usize) -> (Drivers<Ahead>, NodeId) {
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let mut drivers = Drivers::of(Ahead::default, nodes, options, |_| ());
     (1..=nodes as NodeId).for_each(|node| drivers.node_mut(node).upgrade(FEATURES));
     drivers.run(3 * SECOND, |_| false);
@@ -138,8 +115,7 @@ fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
     for version in [1, 2] {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Ahead>(None, &version).expect("encoded");
-        let mut forward =
-            Forward::query(payload, Duration::from_secs(1), |it| drop(reply.send(it)));
+        let mut forward = Forward::query(payload, Duration::from_secs(1), |it| drop(reply.send(it)));
         forward.kind = EntryKind::Command;
         deliver(&mut drivers, from, leader, forward);
         let refused = matches!(answer.try_recv(), Ok(Ok(ForwardOutcome::Invalid { .. })));
@@ -152,52 +128,25 @@ fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
 fn a_follower_forwards_no_new_command_until_the_rise_is_committed() {
     let (mut drivers, leader) = at_version_1(3);
     let node = leader % 3 + 1;
-    send_uncommitted(
-        &drivers,
-        leader,
-        node,
-        MachineInfo::of::<Ahead>().newest().pack(),
-    );
+    send_uncommitted(&drivers, leader, node, MachineInfo::of::<Ahead>().newest().pack());
     let (reply, mut answer) = oneshot::channel::<Result<(), ProposeError>>();
     let payload = encode::<Ahead>(None, &2).expect("encoded");
-    let mut proposal =
-        PendingProposal::new(EntryKind::Command, payload, reply, drivers.now + SECOND);
+    let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, drivers.now + SECOND);
     proposal.forward = true;
     drivers.submit(node, proposal);
     drivers.run(SECOND, |_| false);
     let answer = answer.try_recv();
-    assert!(
-        matches!(answer, Ok(Err(ProposeError::NotLeader(_)))),
-        "{answer:?}"
-    );
+    assert!(matches!(answer, Ok(Err(ProposeError::NotLeader(_)))), "{answer:?}");
 }
 
 #[test]
 fn only_a_member_can_ask_the_leader_to_finalise() {
     let (mut drivers, leader) = at_version_1(1);
     let (newest, holds) = (MachineInfo::of::<Ahead>().newest(), true);
-    drivers
-        .node_mut(leader)
-        .upgrade((1, Support { newest, holds }.pack()));
-    for (from, version) in [
-        (ReplicaId::default(), 1),
-        (drivers.node(leader).shared.me, 2),
-    ] {
+    drivers.node_mut(leader).upgrade((1, Support { newest, holds }.pack()));
+    for (from, version) in [(ReplicaId::default(), 1), (drivers.node(leader).shared.me, 2)] {
         let query = [&[0, 5][..], &newest.pack().to_le_bytes()].concat();
-        deliver(
-            &mut drivers,
-            from,
-            leader,
-            Forward::query(query, Duration::ZERO, drop),
-        );
-        assert_eq!(
-            drivers
-                .node(leader)
-                .shared
-                .published()
-                .upgrade()
-                .machine_version,
-            version
-        );
+        deliver(&mut drivers, from, leader, Forward::query(query, Duration::ZERO, drop));
+        assert_eq!(drivers.node(leader).shared.published().upgrade().machine_version, version);
     }
 }

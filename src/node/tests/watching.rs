@@ -31,9 +31,7 @@ fn change(watch: &mut NodeWatch) -> Option<NodeView> {
 
 /// What has happened since.
 pub(super) fn drain(events: &mut NodeEvents) -> Vec<NodeEvent> {
-    std::iter::from_fn(|| at_once(events.next()))
-        .map(|event| event.expect("none is missed"))
-        .collect()
+    std::iter::from_fn(|| at_once(events.next())).map(|event| event.expect("none is missed")).collect()
 }
 
 #[test]
@@ -42,15 +40,8 @@ fn a_watch_reports_every_kind_of_change() {
     let follower = leader % 3 + 1;
     let mut watch = drivers.node(follower).shared.watch_status();
     let first = watch.current();
-    assert_eq!(
-        (first.role, first.leader),
-        (RaftRole::Follower, Some(leader))
-    );
-    let members = first
-        .membership
-        .as_ref()
-        .expect("a configuration")
-        .members();
+    assert_eq!((first.role, first.leader), (RaftRole::Follower, Some(leader)));
+    let members = first.membership.as_ref().expect("a configuration").members();
     assert_eq!((members.count(), first.configured), (3, 1));
     drivers.run(SECOND, |_| false);
     assert_eq!(change(&mut watch), None, "nothing but heartbeats");
@@ -58,10 +49,7 @@ fn a_watch_reports_every_kind_of_change() {
     drop(drivers.propose(leader, "a"));
     drivers.run(SECOND, |_| false);
     let second = change(&mut watch).expect("a change");
-    assert_eq!(
-        (second.commit, second.applied),
-        (first.commit + 1, first.applied + 1)
-    );
+    assert_eq!((second.commit, second.applied), (first.commit + 1, first.applied + 1));
     assert_eq!(second.commit, second.applied);
     assert_eq!(change(&mut watch), None, "it was seen");
 
@@ -103,8 +91,7 @@ fn listeners_get_events_of_leadership_and_the_disk() {
     drivers.node_mut(leader).disk_stalls = false;
     drivers.run(SECOND, |_| false);
     let heard = drain(&mut events);
-    let stepped_down =
-        |event: &NodeEvent| matches!(event, NodeEvent::SteppedDown { term: of, .. } if *of == term);
+    let stepped_down = |event: &NodeEvent| matches!(event, NodeEvent::SteppedDown { term: of, .. } if *of == term);
     assert_eq!(heard.first(), Some(&NodeEvent::DiskStalls), "{heard:?}");
     assert!(heard.iter().any(stepped_down), "{heard:?}");
     assert!(heard.contains(&NodeEvent::DiskAnswers), "{heard:?}");
@@ -120,19 +107,9 @@ fn a_transfer_event_names_the_new_leader() {
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
     drivers.run(SECOND, |_| false);
     let heard = drain(&mut events);
-    assert_eq!(
-        heard.last(),
-        Some(&NodeEvent::HandedOver { to }),
-        "{heard:?}"
-    );
+    assert_eq!(heard.last(), Some(&NodeEvent::HandedOver { to }), "{heard:?}");
     let heard = drain(&mut elsewhere);
-    assert!(
-        matches!(
-            heard[..],
-            [NodeEvent::BecameLeader { .. }, NodeEvent::Leading { .. }]
-        ),
-        "{heard:?}"
-    );
+    assert!(matches!(heard[..], [NodeEvent::BecameLeader { .. }, NodeEvent::Leading { .. }]), "{heard:?}");
 }
 
 #[test]
@@ -148,10 +125,7 @@ fn a_slow_listener_learns_how_many_events_it_missed() {
     assert_eq!(at_once(events.next()), Some(Ok(next)));
     sink.close();
     assert_eq!(drain_to_end(&mut events), KEPT - 1);
-    assert_eq!(
-        at_once(sink.listen().next()),
-        Some(Err(EventsError::Stopped))
-    );
+    assert_eq!(at_once(sink.listen().next()), Some(Err(EventsError::Stopped)));
 }
 
 fn drain_to_end(events: &mut NodeEvents) -> usize {
@@ -252,9 +226,7 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
         drivers.run(2 * SECOND, |_| false);
         assert!(figures.gauge("peer_last_contact_seconds", of(lost)) > 1.0);
         drivers.hub.isolate(leader, true);
-        drivers.run(5 * SECOND, |drivers| {
-            drivers.node(leader).shared.published().role != RaftRole::Leader
-        });
+        drivers.run(5 * SECOND, |drivers| drivers.node(leader).shared.published().role != RaftRole::Leader);
         drivers.run(SECOND, |_| false);
         for peer in others {
             assert_eq!(figures.gauge("peer_match_index", of(peer)), 0.0);

@@ -72,22 +72,12 @@ impl MachineInfo {
 
     /// The newest versions that this program supports with default settings.
     pub(crate) fn newest(&self) -> Versions {
-        Versions {
-            level: FEATURES.1,
-            machine: self.newest_version,
-        }
+        Versions { level: FEATURES.1, machine: self.newest_version }
     }
 
     /// Checks that this program can use a log or a state of these versions. `knows_level` is as in its hello.
-    pub(crate) fn check_versions(
-        &self,
-        found: Versions,
-        knows_level: u32,
-    ) -> Result<(), Unsupported> {
-        found.check(Versions {
-            level: Versions::unpack(knows_level).level,
-            ..self.newest()
-        })?;
+    pub(crate) fn check_versions(&self, found: Versions, knows_level: u32) -> Result<(), Unsupported> {
+        found.check(Versions { level: Versions::unpack(knows_level).level, ..self.newest() })?;
         if found.machine < self.oldest_version {
             return Err(Unsupported::Older(found.machine, self.oldest_version));
         }

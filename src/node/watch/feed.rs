@@ -51,12 +51,7 @@ pub(super) enum Next {
 
 impl Feed {
     /// A feed of the changes after `start`. `behind`: bytes that may wait for a slow watcher.
-    pub(crate) fn with_limits(
-        start: LogIndex,
-        time_us: Micros,
-        history: usize,
-        behind: usize,
-    ) -> Self {
+    pub(crate) fn with_limits(start: LogIndex, time_us: Micros, history: usize, behind: usize) -> Self {
         Self {
             state: Mutex::new(State {
                 history: History::new(start, history),
@@ -138,12 +133,7 @@ impl Feed {
     pub(super) fn join(&self, filter: &Filter) -> Cursor {
         let mut state = self.state();
         let (topic, at) = state.topics.join(filter);
-        Cursor {
-            topic,
-            at,
-            restored: state.restored,
-            news: state.topics.news(topic).unwrap_or_default(),
-        }
+        Cursor { topic, at, restored: state.restored, news: state.topics.news(topic).unwrap_or_default() }
     }
 
     pub(super) fn leave(&self, cursor: &Cursor) {
@@ -187,12 +177,7 @@ impl Feed {
 
     /// Takes the segment `number` of the history, or without a number the first with a change after `index`. After
     /// [`Next::Nothing`] the watcher has caught up, and continues with [`take`](Self::take).
-    pub(super) fn replay(
-        &self,
-        cursor: &mut Cursor,
-        number: &mut Option<u64>,
-        index: LogIndex,
-    ) -> Next {
+    pub(super) fn replay(&self, cursor: &mut Cursor, number: &mut Option<u64>, index: LogIndex) -> Next {
         let mut state = self.state();
         if let Some(restored) = state.restored_since(cursor) {
             return restored;

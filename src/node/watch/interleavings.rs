@@ -9,11 +9,7 @@ use crate::state_machine::{Cause, Changes};
 use crate::types::LogIndex;
 use sync::{AtomicU64, Ordering, block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "feed.rs"]
 mod feed;
 
@@ -29,10 +25,7 @@ struct Node {
 
 impl Node {
     fn new() -> Arc<Self> {
-        Arc::new(Self {
-            feed: Feed::with_limits(0, 0, 1 << 20, 1 << 20),
-            state: AtomicU64::new(0),
-        })
+        Arc::new(Self { feed: Feed::with_limits(0, 0, 1 << 20, 1 << 20), state: AtomicU64::new(0) })
     }
 
     /// Shows each entry in the state, then tells its change, as the applier does.
@@ -54,11 +47,8 @@ impl Node {
             let news = Arc::clone(&cursor.news);
             let mut news = pin!(news.notified());
             news.as_mut().enable();
-            let found = if replay {
-                self.feed.replay(&mut cursor, &mut number, seen)
-            } else {
-                self.feed.take(&mut cursor)
-            };
+            let found =
+                if replay { self.feed.replay(&mut cursor, &mut number, seen) } else { self.feed.take(&mut cursor) };
             match found {
                 Next::Segment(segment) => {
                     for change in segment.iter() {

@@ -24,6 +24,5 @@ pub(crate) use watcher::OwnWatch;
 #[cfg(feature = "grpc")]
 pub(crate) use watcher::STALL;
 pub use watcher::{
-    ChangedEntry, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom,
-    WatchOptions,
+    ChangedEntry, StateRecords, StateWatch, WatchEnded, WatchError, WatchEvent, WatchFrom, WatchOptions,
 };

@@ -42,14 +42,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn new(start: LogIndex, limit: usize) -> Self {
-        Self {
-            limit,
-            start,
-            segments: VecDeque::new(),
-            aged: 0,
-            first: 0,
-            bytes: 0,
-        }
+        Self { limit, start, segments: VecDeque::new(), aged: 0, first: 0, bytes: 0 }
     }
 
     /// Drops everything; the next changes follow on `start`.
@@ -65,11 +58,7 @@ impl History {
         let number = self.next();
         let (bytes, now) = (changes.size(), changes.last_time_us().unwrap_or_default());
         self.bytes += bytes;
-        self.segments.push_back(Kept {
-            last_index: changes.last_index(),
-            form: Form::Whole(Arc::new(changes)),
-            bytes,
-        });
+        self.segments.push_back(Kept { last_index: changes.last_index(), form: Form::Whole(Arc::new(changes)), bytes });
         while self.bytes > self.limit
             && let Some(oldest) = self.segments.pop_front()
         {
@@ -149,13 +138,7 @@ mod tests {
         assert!(history.get(3).is_none());
         for number in 4..12 {
             assert_eq!(history.after(number * PACKED_AFTER / 2 - 1), number);
-            assert!(
-                history
-                    .get(number)
-                    .expect("kept")
-                    .iter()
-                    .eq(nth(number).iter())
-            );
+            assert!(history.get(number).expect("kept").iter().eq(nth(number).iter()));
         }
     }
 
@@ -163,10 +146,7 @@ mod tests {
     fn the_history_is_limited_and_knows_its_start() {
         let mut history = History::new(10, 10_000);
         assert_eq!(history.push(changes(11..=12, 3000)), 0);
-        assert_eq!(
-            (history.start(), history.after(10), history.after(11)),
-            (10, 0, 0)
-        );
+        assert_eq!((history.start(), history.after(10), history.after(11)), (10, 0, 0));
         assert_eq!(history.after(12), 1);
         assert_eq!(history.push(changes(13..=13, 6000)), 1);
         assert_eq!(history.start(), 12);

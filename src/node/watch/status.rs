@@ -44,10 +44,7 @@ impl NodeWatch {
     ///
     /// # Errors
     /// If the node stops first.
-    pub async fn wait_for(
-        &mut self,
-        wanted: impl Fn(&NodeView) -> bool,
-    ) -> Result<NodeView, WaitError> {
+    pub async fn wait_for(&mut self, wanted: impl Fn(&NodeView) -> bool) -> Result<NodeView, WaitError> {
         let mut view = self.current();
         while !wanted(&view) {
             view = self.changed().await?;
@@ -75,10 +72,7 @@ impl<S> RaftNode<S> {
 
 impl NodeContext {
     pub(crate) fn watch_status(&self) -> NodeWatch {
-        let watch = NodeWatch {
-            views: self.views.subscribe(),
-            stopped: self.stopped.subscribe(),
-        };
+        let watch = NodeWatch { views: self.views.subscribe(), stopped: self.stopped.subscribe() };
         self.refresh_views();
         watch
     }

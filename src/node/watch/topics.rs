@@ -30,9 +30,7 @@ impl Filter {
         prefixes.sort_unstable();
         // After sorting, the strings that start with a prefix follow it directly.
         prefixes.dedup_by(|next, kept| next.starts_with(*kept));
-        let overlaps = |own: &&str| {
-            (deferred.iter()).any(|other| own.starts_with(other) || other.starts_with(own))
-        };
+        let overlaps = |own: &&str| (deferred.iter()).any(|other| own.starts_with(other) || other.starts_with(own));
         Self {
             deferred: prefixes.iter().any(overlaps),
             prefixes: prefixes.into_iter().map(Box::from).collect(),
@@ -106,17 +104,8 @@ impl Topics {
 
     /// Watchers and the entries that are kept for them.
     pub(super) fn held(&self) -> usize {
-        let Self {
-            topics,
-            by_filter,
-            by_prefix,
-            lengths,
-            last: _,
-            touched,
-            with_renewals,
-            with_deferred,
-            watchers,
-        } = self;
+        let Self { topics, by_filter, by_prefix, lengths, last: _, touched, with_renewals, with_deferred, watchers } =
+            self;
         let found = by_filter.len() + by_prefix.len() + lengths.len();
         topics.len() + found + touched.len() + with_renewals + with_deferred + watchers
     }
@@ -204,12 +193,7 @@ impl Topics {
     }
 
     /// Adds a segment to the topics that it has changes for. Returns whom to wake.
-    pub(super) fn publish(
-        &mut self,
-        segment: u64,
-        changes: &mut Changes,
-        most: usize,
-    ) -> Vec<Arc<Notify>> {
+    pub(super) fn publish(&mut self, segment: u64, changes: &mut Changes, most: usize) -> Vec<Arc<Notify>> {
         if self.topics.is_empty() {
             return Vec::new();
         }
@@ -274,9 +258,7 @@ impl Topics {
 
     /// Whether the next segment at `position` was dropped.
     pub(super) fn is_behind(&self, id: TopicId, position: u64) -> bool {
-        self.topics
-            .get(&id)
-            .is_some_and(|topic| position < topic.base)
+        self.topics.get(&id).is_some_and(|topic| position < topic.base)
     }
 
     /// Advances a watcher that has read everything from the history.
@@ -303,11 +285,7 @@ impl Topic {
     fn push(&mut self, segment: u64, most: usize) {
         let bytes = std::mem::take(&mut self.fresh);
         self.bytes += bytes;
-        self.waiting.push_back(Waiting {
-            segment,
-            bytes,
-            watchers: self.watchers,
-        });
+        self.waiting.push_back(Waiting { segment, bytes, watchers: self.watchers });
         // A single segment never makes a watcher fall behind, however large it is.
         while self.bytes > most && self.waiting.len() > 1 {
             self.pop();
@@ -345,11 +323,7 @@ impl Topic {
     }
 
     fn forget_taken(&mut self) {
-        while self
-            .waiting
-            .front()
-            .is_some_and(|first| first.watchers == 0)
-        {
+        while self.waiting.front().is_some_and(|first| first.watchers == 0) {
             self.pop();
         }
     }
@@ -363,11 +337,7 @@ mod tests {
         let mut changes = Changes::recording(true);
         changes.begin(1, 1);
         for key in keys {
-            let cause = if key.starts_with("/r") {
-                Cause::Renewal
-            } else {
-                Cause::Command
-            };
+            let cause = if key.starts_with("/r") { Cause::Renewal } else { Cause::Command };
             changes.put(cause, key, |out| out.extend([0; 100]));
         }
         changes.end();
@@ -460,11 +430,7 @@ mod tests {
         topics.leave(id, slow);
         assert_eq!(topics.topics[&id].waiting.len(), 0);
         // One large change is not.
-        topics.publish(
-            10,
-            &mut changes(&["/a1", "/a2", "/a3", "/a4", "/a5", "/a6"]),
-            500,
-        );
+        topics.publish(10, &mut changes(&["/a1", "/a2", "/a3", "/a4", "/a5", "/a6"]), 500);
         assert_eq!(take(&mut topics, &mut quick), Some(10));
     }
 
@@ -473,8 +439,7 @@ mod tests {
     fn watchers_that_come_and_go_are_served_as_by_queues_of_their_own() {
         const MOST: usize = 450;
         const FILTERS: [&[&str]; 4] = [&["/a"], &["/b"], &["/a1", "/b"], &["/"]];
-        let (mut random, mut topics) =
-            (crate::sim::Random::named(1, "topics", 0), Topics::default());
+        let (mut random, mut topics) = (crate::sim::Random::named(1, "topics", 0), Topics::default());
         let mut all = Vec::new();
         for number in 0..5000 {
             let nth = random.below(7) as usize;
@@ -483,16 +448,11 @@ mod tests {
                     let keys = ["/a1", "/a2", "/b1"].into_iter();
                     let keys: Vec<_> = keys.filter(|_| random.chance(400)).collect();
                     topics.publish(number, &mut changes(&keys), MOST);
-                    all.iter_mut()
-                        .for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
+                    all.iter_mut().for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
                 }
                 (_, None) => {
                     let prefixes = random.pick(&FILTERS).expect("one");
-                    all.push(Watcher(
-                        join(&mut topics, prefixes, false),
-                        prefixes,
-                        Some([].into()),
-                    ));
+                    all.push(Watcher(join(&mut topics, prefixes, false), prefixes, Some([].into())));
                 }
                 (6 | 7, Some(_)) => {
                     let Watcher((id, position), ..) = all.remove(nth);
@@ -519,10 +479,7 @@ mod tests {
                 assert_eq!(topics.is_behind(*id, *position), queue.is_none());
             }
             for (id, topic) in &topics.topics {
-                assert_eq!(
-                    topic.bytes,
-                    topic.waiting.iter().map(|it| it.bytes).sum::<usize>()
-                );
+                assert_eq!(topic.bytes, topic.waiting.iter().map(|it| it.bytes).sum::<usize>());
                 for (waiting, position) in topic.waiting.iter().zip(topic.base..) {
                     let lacking = all.iter().filter(|it| it.0.0 == *id && it.0.1 <= position);
                     assert!(waiting.watchers > 0 && waiting.watchers == lacking.count());
@@ -533,11 +490,7 @@ mod tests {
         assert_eq!(topics.held(), 0);
     }
 
-    struct Watcher(
-        (TopicId, u64),
-        &'static [&'static str],
-        Option<VecDeque<(u64, usize)>>,
-    );
+    struct Watcher((TopicId, u64), &'static [&'static str], Option<VecDeque<(u64, usize)>>);
 
     impl Watcher {
         fn add(&mut self, segment: u64, keys: &[&str], most: usize) {
@@ -546,8 +499,7 @@ mod tests {
             if let Some(queue) = self.2.as_mut().filter(|_| bytes > 0) {
                 queue.push_back((segment, bytes));
             }
-            self.2
-                .take_if(|queue| queue.iter().map(|it| it.1).sum::<usize>() > most);
+            self.2.take_if(|queue| queue.iter().map(|it| it.1).sum::<usize>() > most);
         }
     }
 }

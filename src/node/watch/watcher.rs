@@ -143,13 +143,8 @@ pub struct ChangedEntry {
 impl ChangedEntry {
     /// The changes, one for each record.
     pub fn changes(&self) -> impl ExactSizeIterator<Item = Change<'_>> {
-        let nothing = Change {
-            index: self.index,
-            time_us: self.time_us,
-            key: "".into(),
-            value: None,
-            cause: Cause::Command,
-        };
+        let nothing =
+            Change { index: self.index, time_us: self.time_us, key: "".into(), value: None, cause: Cause::Command };
         let each = self.which.iter();
         each.map(move |nth| {
             let change = self.segment.get(*nth as usize);
@@ -183,11 +178,7 @@ enum Phase<S: StateMachine> {
     /// Waits for a view of the state, since the applier was busy.
     Opening(oneshot::Receiver<Opened<Applied<S::View>>>),
     /// Reads the state: the records of this prefix, after this key.
-    Reading {
-        state: Arc<Applied<S::View>>,
-        prefix: usize,
-        after: Option<String>,
-    },
+    Reading { state: Arc<Applied<S::View>>, prefix: usize, after: Option<String> },
     /// Searches the history from this segment on.
     Replaying(Option<u64>),
     /// Takes changes as they are published.
@@ -205,10 +196,7 @@ enum Step {
 
 impl<S: StateMachine> std::fmt::Debug for StateWatch<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("StateWatch")
-            .field("filter", &self.filter)
-            .field("seen", &self.seen)
-            .finish_non_exhaustive()
+        f.debug_struct("StateWatch").field("filter", &self.filter).field("seen", &self.seen).finish_non_exhaustive()
     }
 }
 
@@ -296,10 +284,7 @@ impl Drop for OwnWatch {
 }
 
 impl<S: StateMachine> StateWatch<S> {
-    pub(crate) fn new(
-        shared: Arc<NodeContext>,
-        options: &WatchOptions,
-    ) -> Result<Self, WatchError> {
+    pub(crate) fn new(shared: Arc<NodeContext>, options: &WatchOptions) -> Result<Self, WatchError> {
         if !S::TELLS_CHANGES {
             return Err(WatchError::NotTold);
         }
@@ -363,11 +348,7 @@ impl<S: StateMachine> StateWatch<S> {
     fn begin_reading(&mut self, opened: Opened<Applied<S::View>>) {
         match self.shared.reported(opened) {
             Ok(state) => {
-                self.phase = Phase::Reading {
-                    state,
-                    prefix: 0,
-                    after: None,
-                };
+                self.phase = Phase::Reading { state, prefix: 0, after: None };
             }
             Err(why) => self.fail(&why.into()),
         }
@@ -436,10 +417,7 @@ impl<S: StateMachine> StateWatch<S> {
             return;
         };
         // The first request waits for the readers of the present view, which may need this very thread.
-        *answer = self
-            .shared
-            .typed_view::<S>()
-            .applied_later_on_shared_thread();
+        *answer = self.shared.typed_view::<S>().applied_later_on_shared_thread();
         block_within(FIRST_VIEW_WAIT, self.wait_for_view());
     }
 
@@ -461,10 +439,7 @@ impl<S: StateMachine> StateWatch<S> {
 
     fn progress(&mut self) -> WatchEvent {
         self.progress_due = Instant::now() + PROGRESS_INTERVAL;
-        WatchEvent::Progress {
-            index: self.seen,
-            time_us: self.time_us,
-        }
+        WatchEvent::Progress { index: self.seen, time_us: self.time_us }
     }
 
     fn step(&mut self) -> Result<Step, WatchEnded> {
@@ -561,22 +536,12 @@ impl<S: StateMachine> StateWatch<S> {
             self.segment = None;
             return None;
         };
-        Some(ChangedEntry {
-            index,
-            time_us,
-            segment: Arc::clone(segment),
-            which,
-        })
+        Some(ChangedEntry { index, time_us, segment: Arc::clone(segment), which })
     }
 
     /// The next part of the state.
     fn read_some(&mut self) -> Option<WatchEvent> {
-        let Phase::Reading {
-            state,
-            prefix,
-            after,
-        } = &mut self.phase
-        else {
+        let Phase::Reading { state, prefix, after } = &mut self.phase else {
             return None;
         };
         let (index, time_us) = (state.id.index, state.time_us);
@@ -616,12 +581,7 @@ impl<S: StateMachine> StateWatch<S> {
             self.phase = Phase::Following;
         }
         self.progress_due = Instant::now() + PROGRESS_INTERVAL;
-        Some(WatchEvent::State(StateRecords {
-            index,
-            time_us,
-            complete,
-            records,
-        }))
+        Some(WatchEvent::State(StateRecords { index, time_us, complete, records }))
     }
 }
 
@@ -643,9 +603,8 @@ impl<S: StateMachine> StateWatch<S> {
         loop {
             tokio::time::sleep(STALL).await;
             // The view also holds the records that are not watched, so changes of any key make it cost memory.
-            let is_costly = |index: LogIndex| {
-                index < feed.start() || must_give_up_view(index < self.shared.applied_index())
-            };
+            let is_costly =
+                |index: LogIndex| index < feed.start() || must_give_up_view(index < self.shared.applied_index());
             let holds_costly_view = match &self.phase {
                 Phase::Opening(answer) => !answer.is_empty() && is_costly(asked_at),
                 Phase::Reading { state, .. } => is_costly(state.id.index),
@@ -678,16 +637,11 @@ fn check(prefixes: &[String]) -> Result<(), WatchError> {
     }
     for prefix in prefixes {
         if !prefix.starts_with('/') {
-            return refuse(format!(
-                "{prefix:?} does not begin with a slash, as all keys do"
-            ));
+            return refuse(format!("{prefix:?} does not begin with a slash, as all keys do"));
         }
         if prefix.len() > limits::WATCH_PREFIX_BYTES {
             let most = limits::WATCH_PREFIX_BYTES;
-            return refuse(format!(
-                "one has {} bytes, at most {most} are taken",
-                prefix.len()
-            ));
+            return refuse(format!("one has {} bytes, at most {most} are taken", prefix.len()));
         }
     }
     Ok(())

@@ -16,8 +16,6 @@ pub fn cluster_id(name: &str) -> Result<ClusterId, CertsError> {
     }
     let hash = digest(&SHA256, format!("conveyor-raft cluster {name}").as_bytes());
     let mut id = [0; 16];
-    id.iter_mut()
-        .zip(hash.as_ref())
-        .for_each(|(to, from)| *to = *from);
+    id.iter_mut().zip(hash.as_ref()).for_each(|(to, from)| *to = *from);
     Ok(ClusterId(id))
 }

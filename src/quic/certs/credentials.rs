@@ -101,8 +101,7 @@ impl Parts {
     /// Also checks a company's certificate, since every peer would otherwise refuse it later.
     fn check_and_build(self) -> Result<Credentials, CompanyError> {
         if self.is_company {
-            let (Some(company), Some(chain)) = (self.trust.company(), Chain::of(&self.key.cert))
-            else {
+            let (Some(company), Some(chain)) = (self.trust.company(), Chain::of(&self.key.cert)) else {
                 let why = "the company's CAs are not trusted yet";
                 return Err(CompanyError::Refused(why.to_owned()));
             };
@@ -133,10 +132,7 @@ impl Credentials {
         access.check(&files.key)?;
         let read = |path: &PathBuf| match std::fs::read(path) {
             Ok(text) => Ok((text, path.display().to_string())),
-            Err(source) => Err(CredentialsError::Read {
-                path: path.clone(),
-                source,
-            }),
+            Err(source) => Err(CredentialsError::Read { path: path.clone(), source }),
         };
         let (ca, cert) = (read(&files.ca)?, read(&files.cert)?);
         let (key, crl) = (read(&files.key)?, read(&files.crl)?);
@@ -148,12 +144,7 @@ impl Credentials {
     ///
     /// # Errors
     /// As [`Credentials::load`], without the files.
-    pub fn from_pem(
-        ca: &[u8],
-        cert: &[u8],
-        key: &[u8],
-        crl: &[u8],
-    ) -> Result<Self, CredentialsError> {
+    pub fn from_pem(ca: &[u8], cert: &[u8], key: &[u8], crl: &[u8]) -> Result<Self, CredentialsError> {
         Self::from_pem_with_clock(ca, cert, key, crl, Clock::system().0)
     }
 
@@ -170,12 +161,7 @@ impl Credentials {
         crl: &[u8],
         clock: Arc<dyn Fn() -> SystemTime + Send + Sync>,
     ) -> Result<Self, CredentialsError> {
-        let texts = [
-            (ca, "CA bundle"),
-            (cert, "certificate"),
-            (key, "private key"),
-            (crl, "revocation lists"),
-        ];
+        let texts = [(ca, "CA bundle"), (cert, "certificate"), (key, "private key"), (crl, "revocation lists")];
         Self::build(texts, Clock(clock))
     }
 
@@ -214,14 +200,8 @@ impl Credentials {
         let chain = Chain::of(&key.cert).ok_or(IdentityError::Unreadable)?;
         own.verify(chain, Holder::Dialer(None), clock.now())
             .map_err(|error| CredentialsError::Untrusted(error.to_string()))?;
-        let parts = Parts {
-            cluster: identity.cluster,
-            node,
-            key,
-            is_company: false,
-            trust: PeerTrust::Own(own),
-            clock,
-        };
+        let parts =
+            Parts { cluster: identity.cluster, node, key, is_company: false, trust: PeerTrust::Own(own), clock };
         parts.build()
     }
 
@@ -256,10 +236,7 @@ impl Credentials {
     /// If `cas` has one of the cluster's own CAs, or refuses a company's certificate that these credentials present.
     pub fn with_company_trust(self, cas: CaBundle, name: PeerName) -> Result<Self, CompanyError> {
         let (parts, company) = (&self.0.parts, CompanyTrust { cas, name });
-        let parts = Parts {
-            trust: parts.trust.with_company(company.clone())?,
-            ..parts.clone()
-        };
+        let parts = Parts { trust: parts.trust.with_company(company.clone())?, ..parts.clone() };
         let credentials = parts.check_and_build()?;
         let Some(renew) = self.1 else {
             return Ok(credentials);
@@ -276,10 +253,7 @@ impl Credentials {
     ///
     /// # Errors
     /// As [`from_company`](Self::from_company), and without [trust in the company](Self::with_company_trust).
-    pub fn with_company_certificate(
-        self,
-        certificate: CompanyCertificate,
-    ) -> Result<Self, CompanyError> {
+    pub fn with_company_certificate(self, certificate: CompanyCertificate) -> Result<Self, CompanyError> {
         let parts = Parts {
             key: Arc::new(certificate.certified_key().map_err(CredentialsError::Tls)?),
             is_company: true,
@@ -291,10 +265,7 @@ impl Credentials {
     /// Presents a certificate that no constructor would take, as a stranger's program can.
     #[cfg(test)]
     pub(crate) fn presenting(&self, certificate: &CompanyCertificate) -> Self {
-        let parts = Parts {
-            key: Arc::new(certificate.certified_key().expect("a pair")),
-            ..self.0.parts.clone()
-        };
+        let parts = Parts { key: Arc::new(certificate.certified_key().expect("a pair")), ..self.0.parts.clone() };
         parts.build().expect("built")
     }
 
@@ -341,11 +312,7 @@ impl Credentials {
         let now = self.clock().now();
         let verify = |at| self.0.parts.trust.verify(chain, holder, at);
         verify_without_dates(chain.leaf, now, verify)?;
-        if strict {
-            verify(now).map_err(|error| TrustError::Untrusted(error.to_string()))
-        } else {
-            Ok(())
-        }
+        if strict { verify(now).map_err(|error| TrustError::Untrusted(error.to_string())) } else { Ok(()) }
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -382,10 +349,7 @@ impl fmt::Debug for Credentials {
 }
 
 /// Everything of one kind in a PEM text; at least one.
-fn read_all<T: PemObject>(
-    (text, from): (&[u8], &str),
-    what: &'static str,
-) -> Result<Vec<T>, CredentialsError> {
+fn read_all<T: PemObject>((text, from): (&[u8], &str), what: &'static str) -> Result<Vec<T>, CredentialsError> {
     pem_objects(text).map_err(|why| pem_error(what, from, why.to_string()))
 }
 

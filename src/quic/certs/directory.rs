@@ -55,10 +55,7 @@ pub(super) fn crls(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError> {
 
 /// The blocks of a PEM text with this label.
 fn blocks(text: &str, label: &str) -> Vec<String> {
-    let (begin, end) = (
-        format!("-----BEGIN {label}-----"),
-        format!("-----END {label}-----"),
-    );
+    let (begin, end) = (format!("-----BEGIN {label}-----"), format!("-----END {label}-----"));
     let mut found = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once(&begin)
@@ -74,25 +71,16 @@ pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
     let read = |name: &str| read_text(dir.join(name));
     let authority = |stem: &str| {
         let next = issues_next(dir) && dir.join(next_stem(stem) + ".key").exists();
-        let of = if next {
-            next_stem(stem)
-        } else {
-            stem.to_owned()
-        };
+        let of = if next { next_stem(stem) } else { stem.to_owned() };
         let first = certificates(dir, &of)?.into_iter().next();
         let none = || CertsError::Content(dir.join(format!("{of}.pem")));
-        let pair = PemPair {
-            cert: first.ok_or_else(none)?,
-            key: read(&format!("{of}.key"))?,
-        };
+        let pair = PemPair { cert: first.ok_or_else(none)?, key: read(&format!("{of}.key"))? };
         Authority::load(pair, read(&format!("{stem}.crl"))?)
     };
     let about = read("cluster.toml")?;
     let value = |key: &str| {
         let line = about.lines().find_map(|line| line.strip_prefix(key))?;
-        line.trim_start()
-            .strip_prefix('=')
-            .map(|it| it.trim().trim_matches('"'))
+        line.trim_start().strip_prefix('=').map(|it| it.trim().trim_matches('"'))
     };
     let cluster = value("cluster_id").and_then(|id| id.parse().ok());
     let cluster = cluster.ok_or_else(|| CertsError::Read {
@@ -136,11 +124,7 @@ pub(super) fn make_dir(path: &Path) -> Result<(), CertsError> {
 
 pub(super) fn write_new(path: &Path, text: &str, secret: bool) -> io::Result<()> {
     let mode = if secret { 0o600 } else { 0o644 };
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }

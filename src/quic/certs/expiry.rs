@@ -43,10 +43,7 @@ impl End {
     pub(crate) fn of_company(name: &str, certificate: &CertificateDer<'_>) -> Option<Self> {
         let (from, at) = validity(certificate)?;
         let life = at.as_secs().saturating_sub(from.as_secs());
-        Some(Self {
-            warning: (life / LAST_PART).min(MONTH),
-            ..Self::new(name.to_owned(), at)
-        })
+        Some(Self { warning: (life / LAST_PART).min(MONTH), ..Self::new(name.to_owned(), at) })
     }
 
     /// The Unix time from which each level holds, in rising order. A certificate is valid through its last second.
@@ -77,18 +74,13 @@ pub(crate) fn ends(name: &str, all: &[CertificateDer<'_>]) -> Vec<End> {
 
 /// When a company's certificate expires, and the intermediate that has issued it: `name` and `name-issuer`.
 pub(crate) fn company_ends(name: &str, chain: &[CertificateDer<'_>]) -> Vec<End> {
-    let named = [name.to_owned(), format!("{name}-issuer")]
-        .into_iter()
-        .zip(chain);
+    let named = [name.to_owned(), format!("{name}-issuer")].into_iter().zip(chain);
     let ends = named.filter_map(|(name, certificate)| End::of_company(&name, certificate));
     ends.collect()
 }
 
 /// When each revocation list was issued: `ca`, then `ca-2` and so on, in the order of the file.
-pub(crate) fn lists(
-    ca: &str,
-    crls: &[CertificateRevocationListDer<'_>],
-) -> Vec<(String, UnixTime)> {
+pub(crate) fn lists(ca: &str, crls: &[CertificateRevocationListDer<'_>]) -> Vec<(String, UnixTime)> {
     dates(ca, crls, issued)
 }
 
@@ -143,10 +135,7 @@ impl ExpiryMonitor {
     /// Sets the gauges, and warns of each certificate that passed another threshold. Returns when to look again.
     pub(crate) fn look(&mut self, node: NodeLabels, ends: &[End], now: UnixTime) -> Duration {
         describe_gauge!(GAUGE, "when a certificate expires, in Unix time");
-        describe_gauge!(
-            WARNING,
-            "how long before a certificate's expiry the warnings begin"
-        );
+        describe_gauge!(WARNING, "how long before a certificate's expiry the warnings begin");
         let [shown_ends, shown_warnings, _] = &mut self.shown;
         let values = ends.iter().map(|end| (end.name.clone(), end.at.as_secs()));
         show(node, (GAUGE, "cert"), values, shown_ends);
@@ -180,12 +169,7 @@ impl ExpiryMonitor {
     }
 
     /// Sets the gauges for the age of revocation lists.
-    pub(crate) fn look_at_lists(
-        &mut self,
-        node: NodeLabels,
-        lists: &[(String, UnixTime)],
-        now: UnixTime,
-    ) {
+    pub(crate) fn look_at_lists(&mut self, node: NodeLabels, lists: &[(String, UnixTime)], now: UnixTime) {
         describe_gauge!(AGE, "how long ago a revocation list was issued");
         let age = |since: &UnixTime| now.as_secs().saturating_sub(since.as_secs());
         let values = lists.iter().map(|(crl, since)| (crl.clone(), age(since)));
@@ -207,8 +191,7 @@ impl ExpiryMonitor {
             }
             self.said.insert(cert.clone(), (end, near.max(before)));
         }
-        self.said
-            .retain(|said, _| ends.iter().any(|end| end.name == *said));
+        self.said.retain(|said, _| ends.iter().any(|end| end.name == *said));
         due
     }
 }
@@ -226,10 +209,7 @@ mod tests {
     #[test]
     fn expiry_is_said_once_at_30_7_and_1_days_and_when_it_has_come() {
         let mut expiry = ExpiryMonitor::default();
-        let ends = [
-            End::new("peer".to_owned(), at(365)),
-            End::new("peer-ca".to_owned(), at(3650)),
-        ];
+        let ends = [End::new("peer".to_owned(), at(365)), End::new("peer-ca".to_owned(), at(3650))];
         let mut said = Vec::new();
         for day in 300..=370 {
             for (cert, near, left) in expiry.due(&ends, at(day)) {
@@ -303,19 +283,10 @@ mod tests {
         for today in [5, 7] {
             for (issued, ages) in [
                 // A list from the future has age 0.
-                (
-                    &[("peer-ca", 3), ("peer-ca-2", 9)][..],
-                    &[("peer-ca", today - 3), ("peer-ca-2", 0)][..],
-                ),
+                (&[("peer-ca", 3), ("peer-ca-2", 9)][..], &[("peer-ca", today - 3), ("peer-ca-2", 0)][..]),
                 (&[("peer-ca", 4)], &[("peer-ca", today - 4)]),
             ] {
-                let look = || {
-                    expiry.look_at_lists(
-                        NodeLabels::new(Default::default(), 7),
-                        &dates(issued),
-                        at(today),
-                    )
-                };
+                let look = || expiry.look_at_lists(NodeLabels::new(Default::default(), 7), &dates(issued), at(today));
                 metrics::with_local_recorder(&gauges, look);
                 assert_eq!(shown_days(&gauges, AGE, "crl"), days(ages));
             }

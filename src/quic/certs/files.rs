@@ -77,12 +77,7 @@ pub fn add_nodes(
 ///
 /// # Errors
 /// As for [`add_nodes`], and if the name is malformed.
-pub fn add_client(
-    dir: impl AsRef<Path>,
-    role: ClientRole,
-    name: &str,
-    days: u32,
-) -> Result<CertsReport, CertsError> {
+pub fn add_client(dir: impl AsRef<Path>, role: ClientRole, name: &str, days: u32) -> Result<CertsReport, CertsError> {
     let dir = dir.as_ref();
     let ca = load(dir)?.days(days)?;
     write_all(dir, ca.cluster(), &ca.client_files(role, name)?)
@@ -138,11 +133,7 @@ impl ClusterCa {
 
     fn client_files(&self, role: ClientRole, name: &str) -> Result<Plan, CertsError> {
         let mut plan = Plan::new();
-        pair(
-            &mut plan,
-            &format!("clients/{name}"),
-            &self.issue_client(role, name)?,
-        );
+        pair(&mut plan, &format!("clients/{name}"), &self.issue_client(role, name)?);
         Ok(plan)
     }
 }
@@ -165,29 +156,16 @@ pub fn renew(
         let found = all.iter().filter(|info| info.role.as_ref().is_some_and(is));
         let before = meant.len();
         meant.extend(found);
-        if meant.len() > before {
-            Ok(())
-        } else {
-            Err(CertsError::Nobody(who))
-        }
+        if meant.len() > before { Ok(()) } else { Err(CertsError::Nobody(who)) }
     };
     for node in nodes {
-        find(
-            format!("node {node}"),
-            &|role| matches!(role, Role::Peer(of) | Role::Edge(of) if of == node),
-        )?;
+        find(format!("node {node}"), &|role| matches!(role, Role::Peer(of) | Role::Edge(of) if of == node))?;
     }
     for name in clients {
-        find(
-            format!("client {name}"),
-            &|role| matches!(role, Role::Client(_, of) if of == name),
-        )?;
+        find(format!("client {name}"), &|role| matches!(role, Role::Client(_, of) if of == name))?;
     }
     let files = reissue(dir, &ca, &meant)?;
-    Ok(CertsReport {
-        cluster: ca.cluster(),
-        files,
-    })
+    Ok(CertsReport { cluster: ca.cluster(), files })
 }
 
 fn write_all(dir: &Path, cluster: ClusterId, plan: &Plan) -> Result<CertsReport, CertsError> {
@@ -215,18 +193,11 @@ fn plan(certs: &GeneratedCerts) -> Plan {
         node_pairs(&mut plan, certs);
     }
     pair(&mut plan, "clients/operator", &certs.operator);
-    for (name, crl) in [
-        ("peer-ca.crl", ca.peer_crl()),
-        ("client-ca.crl", ca.client_crl()),
-    ] {
+    for (name, crl) in [("peer-ca.crl", ca.peer_crl()), ("client-ca.crl", ca.client_crl())] {
         plan.push((name.into(), crl.to_owned(), false));
     }
     // The label is a name, so it needs no escaping.
-    let about = format!(
-        "cluster_id = \"{}\"\nlabel = \"{}\"\n",
-        ca.cluster(),
-        ca.label()
-    );
+    let about = format!("cluster_id = \"{}\"\nlabel = \"{}\"\n", ca.cluster(), ca.label());
     plan.push(("cluster.toml".into(), about, false));
     plan
 }

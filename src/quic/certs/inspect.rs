@@ -80,10 +80,7 @@ pub fn show(dir: impl AsRef<Path>) -> Result<Vec<CertificateInfo>, CertsError> {
 
 /// The files of the nodes' and clients' certificates, with their CA.
 fn leaves(dir: &Path) -> Result<Vec<(String, &'static str)>, CertsError> {
-    let mut nodes: Vec<u64> = names(dir)?
-        .iter()
-        .filter_map(|name| name.strip_prefix("node-")?.parse().ok())
-        .collect();
+    let mut nodes: Vec<u64> = names(dir)?.iter().filter_map(|name| name.strip_prefix("node-")?.parse().ok()).collect();
     nodes.sort_unstable();
     let mut found = Vec::new();
     for node in nodes {
@@ -103,10 +100,7 @@ fn leaves(dir: &Path) -> Result<Vec<(String, &'static str)>, CertsError> {
 }
 
 pub(super) fn names(dir: &Path) -> Result<Vec<String>, CertsError> {
-    let failed = |source| CertsError::Read {
-        path: dir.to_owned(),
-        source,
-    };
+    let failed = |source| CertsError::Read { path: dir.to_owned(), source };
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
@@ -173,10 +167,7 @@ fn key_ids(parsed: &X509Certificate<'_>) -> (Vec<u8>, Vec<u8>) {
     for extension in parsed.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(id) => {
-                signer = id
-                    .key_identifier
-                    .as_ref()
-                    .map_or(Vec::new(), |id| id.0.to_vec());
+                signer = id.key_identifier.as_ref().map_or(Vec::new(), |id| id.0.to_vec());
             }
             ParsedExtension::SubjectKeyIdentifier(id) => own = id.0.to_vec(),
             _ => {}

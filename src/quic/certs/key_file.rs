@@ -32,11 +32,7 @@ impl KeyAccess {
             return Err(CredentialsError::Mode { path, mode });
         }
         let (owner, me) = (metadata.uid(), rustix::process::geteuid().as_raw());
-        if may_use(owner, me) {
-            Ok(())
-        } else {
-            Err(CredentialsError::Owner { path, owner, me })
-        }
+        if may_use(owner, me) { Ok(()) } else { Err(CredentialsError::Owner { path, owner, me }) }
     }
 }
 

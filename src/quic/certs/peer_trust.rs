@@ -12,14 +12,10 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName,
 
 use super::credentials_error::CredentialsError;
 use super::expiry::{self, End};
-use crate::quic::company::verifier::{
-    Chain, Usage, client_verifier, either_trust, refusal, verify_servers,
-};
+use crate::quic::company::verifier::{Chain, Usage, client_verifier, either_trust, refusal, verify_servers};
 use crate::quic::company::{CaBundle, CompanyError, PeerName};
 use crate::quic::identity::{Identity, IdentityError, node_of_dns_name, peer_dns_name};
-use crate::quic::tls::{
-    Clock, PeerVerifier, acceptor_verifier, client_config, dialer_verifier, server_config,
-};
+use crate::quic::tls::{Clock, PeerVerifier, acceptor_verifier, client_config, dialer_verifier, server_config};
 use crate::types::{ClusterId, NodeId};
 
 /// The names of the bundles in logs and metrics.
@@ -62,9 +58,7 @@ impl OwnTrust {
     ) -> Result<Self, CredentialsError> {
         let mut roots = RootCertStore::empty();
         for ca in &cas {
-            roots
-                .add(ca.clone())
-                .map_err(|error| CredentialsError::Trust(error.to_string()))?;
+            roots.add(ca.clone()).map_err(|error| CredentialsError::Trust(error.to_string()))?;
         }
         let roots = Arc::new(roots);
         Ok(Self {
@@ -76,12 +70,7 @@ impl OwnTrust {
         })
     }
 
-    pub(super) fn verify(
-        &self,
-        chain: Chain<'_>,
-        holder: Holder,
-        at: UnixTime,
-    ) -> Result<(), Error> {
+    pub(super) fn verify(&self, chain: Chain<'_>, holder: Holder, at: UnixTime) -> Result<(), Error> {
         let (leaf, intermediates) = (chain.leaf, chain.intermediates);
         if let Holder::Acceptor(node) = holder {
             let name = ServerName::try_from(peer_dns_name(self.cluster, node))
@@ -106,12 +95,7 @@ pub(super) struct CompanyTrust {
 }
 
 impl CompanyTrust {
-    pub(super) fn verify(
-        &self,
-        chain: Chain<'_>,
-        holder: Holder,
-        at: UnixTime,
-    ) -> Result<(), Error> {
+    pub(super) fn verify(&self, chain: Chain<'_>, holder: Holder, at: UnixTime) -> Result<(), Error> {
         let usage = match holder {
             Holder::Dialer(_) => Usage::Client,
             Holder::Acceptor(_) => Usage::Server,
@@ -151,12 +135,7 @@ impl PeerTrust {
     }
 
     /// The rule for handshakes, hellos and rechecks alike.
-    pub(super) fn verify(
-        &self,
-        chain: Chain<'_>,
-        holder: Holder,
-        at: UnixTime,
-    ) -> Result<(), Error> {
+    pub(super) fn verify(&self, chain: Chain<'_>, holder: Holder, at: UnixTime) -> Result<(), Error> {
         match self {
             Self::Own(own) => own.verify(chain, holder, at),
             Self::Company(company, own) => {
@@ -178,13 +157,8 @@ impl PeerTrust {
             Self::Own(own) => own.dialers.clone(),
             Self::Company(company, own) => {
                 let (mut hints, trust) = (company.cas.subjects(), self.clone());
-                hints.extend(
-                    own.iter()
-                        .flat_map(|own| own.dialers.root_hint_subjects().to_vec()),
-                );
-                client_verifier(hints, true, move |chain, now| {
-                    trust.verify(chain, Holder::Dialer(None), now)
-                })
+                hints.extend(own.iter().flat_map(|own| own.dialers.root_hint_subjects().to_vec()));
+                client_verifier(hints, true, move |chain, now| trust.verify(chain, Holder::Dialer(None), now))
             }
         };
         server_config(key, clock, verifier)
@@ -208,9 +182,7 @@ impl PeerTrust {
     /// When the CAs expire, for a node that presents `chain`.
     pub(super) fn ends(&self, chain: &[CertificateDer<'_>]) -> Vec<End> {
         let own = self.own().map(|own| expiry::ends(OWN_CA, &own.cas));
-        let company = self
-            .company()
-            .and_then(|trust| trust.cas.end(COMPANY_CA, chain));
+        let company = self.company().and_then(|trust| trust.cas.end(COMPANY_CA, chain));
         own.into_iter().flatten().chain(company).collect()
     }
 

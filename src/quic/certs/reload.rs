@@ -88,11 +88,7 @@ impl Shared {
     }
 
     /// Does nothing if `generation` is given and is no longer in force.
-    fn replace(
-        &self,
-        new: Credentials,
-        generation: Option<u64>,
-    ) -> Result<ReloadReport, ReloadError> {
+    fn replace(&self, new: Credentials, generation: Option<u64>) -> Result<ReloadReport, ReloadError> {
         let (cluster, node, me) = (new.cluster(), new.node(), self.me.node);
         if cluster != self.cluster || node != me {
             return Err(ReloadError::Other { node, cluster, me });
@@ -193,9 +189,7 @@ impl Shared {
         for link in self.open_links() {
             match self.judge(&link, true) {
                 Ok(()) => {}
-                Err(expired) if self.judge(&link, false).is_ok() => {
-                    self.disconnect(&link, &expired)
-                }
+                Err(expired) if self.judge(&link, false).is_ok() => self.disconnect(&link, &expired),
                 // Those of a retired CA wait for their turn, as do those that are backdated to before their intermediate.
                 Err(_) => self.untrusted.notify_one(),
             }
@@ -205,17 +199,13 @@ impl Shared {
         let all = links.iter().flat_map(|link| chain_of(&link.connection));
         let ends = all.filter_map(|certificate| Some(validity(&certificate)?.1.as_secs()));
         // A certificate is valid through its last second.
-        let next = ends
-            .map(|end| end + 1)
-            .filter(|end| *end > now.as_secs())
-            .min()?;
+        let next = ends.map(|end| end + 1).filter(|end| *end > now.as_secs()).min()?;
         Some(Duration::from_secs(next - now.as_secs()))
     }
 
     /// Judges a live connection by the credentials in force, and closes it if it falls.
     pub(crate) fn reverify(&self, link: &Link) -> Result<(), TrustError> {
-        self.judge(link, self.strict_expiry)
-            .inspect_err(|error| self.disconnect(link, error))
+        self.judge(link, self.strict_expiry).inspect_err(|error| self.disconnect(link, error))
     }
 
     fn judge(&self, link: &Link, with_dates: bool) -> Result<(), TrustError> {
@@ -231,11 +221,7 @@ impl Shared {
             TrustError::Untrusted(why) => (CloseCode::Rotating, why.as_str()),
         };
         link.close(code);
-        let who = if link.dialled {
-            Remote::Dialled(link.peer.node)
-        } else {
-            Remote::Node(link.peer.node)
-        };
+        let who = if link.dialled { Remote::Dialled(link.peer.node) } else { Remote::Node(link.peer.node) };
         let reason = Reason::Ours(code, explain(why));
         let at = link.connection.remote_address();
         if reason.is_refusal() {

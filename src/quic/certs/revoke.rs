@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rcgen::{
-    CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber,
-    date_time_ymd,
+    CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
@@ -45,9 +44,7 @@ pub fn revoke(dir: impl AsRef<Path>, whom: &Revoke) -> Result<RevokeReport, Cert
     let found = find(dir, &show(dir)?, whom)?;
     let mut files = Vec::new();
     for stem in STEMS {
-        let of_stem = found
-            .iter()
-            .filter(|(of, ..)| of.is_none_or(|of| of == stem));
+        let of_stem = found.iter().filter(|(of, ..)| of.is_none_or(|of| of == stem));
         let mut new: Vec<_> = of_stem.map(|(_, serial, _)| serial.clone()).collect();
         let before = revoked(dir, stem)?;
         new.retain(|serial| !before.contains(serial));
@@ -56,10 +53,7 @@ pub fn revoke(dir: impl AsRef<Path>, whom: &Revoke) -> Result<RevokeReport, Cert
         }
     }
     let serials = found.into_iter().map(|(_, serial, who)| (serial, who));
-    Ok(RevokeReport {
-        serials: serials.collect(),
-        files,
-    })
+    Ok(RevokeReport { serials: serials.collect(), files })
 }
 
 /// CA, serial number and holder. An unknown serial number may belong to either CA; since numbers are

@@ -7,8 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::directory::{
-    ISSUING, NEXT, Plan, RETIRING, certificates, crls, load, make_dir, next_stem, pair, replace,
-    stage, sync_dir,
+    ISSUING, NEXT, Plan, RETIRING, certificates, crls, load, make_dir, next_stem, pair, replace, stage, sync_dir,
 };
 use super::inspect::{CertificateInfo, STEMS, hex, read_text, show};
 use super::{Authority, CertsError, ClusterCa, PemPair, first_crl, random_serial};
@@ -81,11 +80,7 @@ pub fn rotation(dir: impl AsRef<Path>) -> Result<Rotation, CertsError> {
 ///
 /// # Errors
 /// If another step comes first, which the error names.
-pub fn rotate(
-    dir: impl AsRef<Path>,
-    step: RotationStep,
-    days: u32,
-) -> Result<Vec<PathBuf>, CertsError> {
+pub fn rotate(dir: impl AsRef<Path>, step: RotationStep, days: u32) -> Result<Vec<PathBuf>, CertsError> {
     use Rotation::{Issued, Issuing, Rest, Retiring, Trusted, Trusting};
     let dir = dir.as_ref();
     match (step, rotation(dir)?) {
@@ -94,9 +89,7 @@ pub fn rotate(
         (RotationStep::Trust, Issuing(_)) => Err(CertsError::Turn("issue")),
         (RotationStep::Trust, Issued) => Err(CertsError::Turn("retire")),
         (RotationStep::Issue, Trusted | Issuing(_)) => issue(dir, days),
-        (RotationStep::Issue | RotationStep::Retire, Rest | Trusting) => {
-            Err(CertsError::Turn("trust"))
-        }
+        (RotationStep::Issue | RotationStep::Retire, Rest | Trusting) => Err(CertsError::Turn("trust")),
         (RotationStep::Retire, Trusted) => Err(CertsError::Turn("issue")),
         (RotationStep::Retire, Issuing(files)) => Err(CertsError::Lagging(files)),
         (RotationStep::Retire, Issued | Retiring) => retire(dir),
@@ -116,10 +109,7 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
             cert: certificates(dir, &next_stem(stem))?.concat(),
             key: read_text(dir.join(next_stem(stem) + ".key"))?,
         };
-        let (pem, crl) = (
-            dir.join(format!("{stem}.pem")),
-            dir.join(format!("{stem}.crl")),
-        );
+        let (pem, crl) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.crl")));
         let (bundle, lists) = (certificates(dir, stem)?, crls(dir, stem)?);
         // The list first: rustls refuses the certificates of a CA without one.
         if lists.len() < 2 {
@@ -155,10 +145,7 @@ fn issue(dir: &Path, days: u32) -> Result<Vec<PathBuf>, CertsError> {
         return Ok(Vec::new());
     };
     let all = show(dir)?;
-    let old: Vec<_> = all
-        .iter()
-        .filter(|info| lagging.contains(&info.file) && !info.is_ca)
-        .collect();
+    let old: Vec<_> = all.iter().filter(|info| lagging.contains(&info.file) && !info.is_ca).collect();
     reissue(dir, &load(dir)?.days(days)?, &old)
 }
 
@@ -166,10 +153,7 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
     mark(dir, RETIRING)?;
     let mut files = Vec::new();
     for stem in STEMS {
-        let (pem, crl) = (
-            dir.join(format!("{stem}.pem")),
-            dir.join(format!("{stem}.crl")),
-        );
+        let (pem, crl) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.crl")));
         let last = |path: &PathBuf, all: Vec<String>| {
             let last = all.into_iter().last();
             last.ok_or_else(|| CertsError::Content(path.clone()))
@@ -179,10 +163,7 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         // The bundle first, so that each of its CAs has a list.
         replace(&pem, &new, false)?;
         replace(&crl, &list, false)?;
-        let (key, next) = (
-            dir.join(format!("{stem}.key")),
-            dir.join(next_stem(stem) + ".key"),
-        );
+        let (key, next) = (dir.join(format!("{stem}.key")), dir.join(next_stem(stem) + ".key"));
         if next.exists() {
             keep_old(dir, &key, &format!("{stem}-{}", short_name(&key)?))?;
             rename(&next, &key)?;
@@ -197,11 +178,7 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
 }
 
 /// Reissues certificates for the same holders with new keys. The old keys move to `old`.
-pub(super) fn reissue(
-    dir: &Path,
-    ca: &ClusterCa,
-    old: &[&CertificateInfo],
-) -> Result<Vec<PathBuf>, CertsError> {
+pub(super) fn reissue(dir: &Path, ca: &ClusterCa, old: &[&CertificateInfo]) -> Result<Vec<PathBuf>, CertsError> {
     let mut files = Vec::new();
     for info in old {
         let pair = match &info.role {
@@ -232,9 +209,7 @@ fn keep_old(dir: &Path, key: &Path, name: &str) -> Result<(), CertsError> {
     }
     match fs::hard_link(key, &path) {
         // The file system has no links.
-        Err(_) if path.symlink_metadata().is_err() => {
-            replace(&path, &read_text(key.to_owned())?, true)
-        }
+        Err(_) if path.symlink_metadata().is_err() => replace(&path, &read_text(key.to_owned())?, true),
         // An interrupted step may have kept it already.
         _ => Ok(()),
     }
@@ -263,12 +238,7 @@ mod tests {
     #[test]
     fn revoked_certificates_are_not_reissued_and_do_not_block_the_rotation() {
         let dir = tempfile::tempdir().expect("directory");
-        let options = InitOptions {
-            label: "test".to_owned(),
-            nodes: vec![1, 2],
-            hosts: Vec::new(),
-            days: LEAF_DAYS,
-        };
+        let options = InitOptions { label: "test".to_owned(), nodes: vec![1, 2], hosts: Vec::new(), days: LEAF_DAYS };
         init(&dir, &options).expect("certificates");
         for name in ["gone", "back"] {
             add_client(&dir, ClientRole::Reader, name, LEAF_DAYS).expect("client");
@@ -280,26 +250,15 @@ mod tests {
         for _ in 0..2 {
             rotate(&dir, RotationStep::Trust, LEAF_DAYS).expect("trusted");
             let issued = rotate(&dir, RotationStep::Issue, LEAF_DAYS).expect("issued");
-            let mut names: Vec<_> = issued
-                .iter()
-                .filter_map(|it| it.strip_prefix(&dir).ok())
-                .collect();
+            let mut names: Vec<_> = issued.iter().filter_map(|it| it.strip_prefix(&dir).ok()).collect();
             names.retain(|name| name.extension().is_some_and(|it| it == "pem"));
             names.sort();
-            let wanted = [
-                "clients/back.pem",
-                "clients/operator.pem",
-                "node-1/edge.pem",
-                "node-1/peer.pem",
-            ];
+            let wanted = ["clients/back.pem", "clients/operator.pem", "node-1/edge.pem", "node-1/peer.pem"];
             assert_eq!(names, wanted.map(Path::new));
             rotate(&dir, RotationStep::Retire, LEAF_DAYS).expect("retired");
         }
         let all = show(&dir).expect("readable");
-        let trusted = |name: &str| {
-            all.iter()
-                .any(|it| it.file == Path::new(name) && it.trusted)
-        };
+        let trusted = |name: &str| all.iter().any(|it| it.file == Path::new(name) && it.trusted);
         assert!(trusted("clients/back.pem") && !trusted("clients/gone.pem"));
     }
 }

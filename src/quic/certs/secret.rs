@@ -56,9 +56,7 @@ pub enum SecretError {
     #[error("the secret is empty; generate one with `conveyor-raft certs secret`")]
     Empty,
     /// The secret at this position, counted from 1, was not generated or was copied wrongly.
-    #[error(
-        "secret number {0} is incomplete or not from `conveyor-raft certs secret`; passphrases are not accepted"
-    )]
+    #[error("secret number {0} is incomplete or not from `conveyor-raft certs secret`; passphrases are not accepted")]
     Malformed(usize),
     /// A secret was given in place of the name of its file.
     #[error("expected the name of a file, got a secret")]
@@ -100,12 +98,8 @@ impl Secret {
     /// If the operating system's random numbers fail.
     pub fn generate() -> Result<Self, SecretError> {
         let mut issuing = [0; KEY_LEN];
-        getrandom::fill(&mut issuing)
-            .map_err(|error| CertsError::Random(std::io::Error::other(error)))?;
-        Ok(Self {
-            issuing,
-            also_trusted: Vec::new(),
-        })
+        getrandom::fill(&mut issuing).map_err(|error| CertsError::Random(std::io::Error::other(error)))?;
+        Ok(Self { issuing, also_trusted: Vec::new() })
     }
 
     /// Reads a file of secrets.
@@ -125,10 +119,8 @@ impl Secret {
         if path.to_string_lossy().contains(Self::PREFIX) {
             return Err(SecretError::NotAPath);
         }
-        let text = std::fs::read_to_string(path).map_err(|source| SecretError::Read {
-            path: path.to_owned(),
-            source,
-        })?;
+        let text =
+            std::fs::read_to_string(path).map_err(|source| SecretError::Read { path: path.to_owned(), source })?;
         access.check(path)?;
         text.trim_start_matches('\u{feff}').parse()
     }
@@ -168,10 +160,7 @@ impl FromStr for Secret {
     fn from_str(text: &str) -> Result<Self, SecretError> {
         let words = text.split(',').flat_map(str::split_whitespace).zip(1..);
         let mut keys = words.map(|(word, nth)| decode(word).ok_or(SecretError::Malformed(nth)));
-        Ok(Self {
-            issuing: keys.next().ok_or(SecretError::Empty)??,
-            also_trusted: keys.collect::<Result<_, _>>()?,
-        })
+        Ok(Self { issuing: keys.next().ok_or(SecretError::Empty)??, also_trusted: keys.collect::<Result<_, _>>()? })
     }
 }
 
@@ -208,16 +197,10 @@ fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, Certs
     let key = KeyPair::try_from([ED25519_PKCS8, &expand("key")?].concat())?;
     // A revocation list is matched to its CA by name, so the CAs of two secrets need different names.
     let [a, b, c, d, ..] = expand("name")?;
-    let name = format!(
-        "{cluster} {purpose} CA {:08x}",
-        u32::from_be_bytes([a, b, c, d])
-    );
+    let name = format!("{cluster} {purpose} CA {:08x}", u32::from_be_bytes([a, b, c, d]));
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    Ok(Authority {
-        backdate: BACKDATE,
-        ..Authority::self_signed(&name, params, key)?
-    })
+    Ok(Authority { backdate: BACKDATE, ..Authority::self_signed(&name, params, key)? })
 }
 
 impl ClusterCa {

@@ -21,10 +21,10 @@ use crate::quic::certs::expiry::{self, End};
 use crate::quic::tls::{ring_provider, verify_without_dates};
 
 /// Why a certificate whose status is unknown is refused.
-pub(crate) const NO_LIST: &str = "an issuer in its chain has no revocation list: once a trust has any list, every issuer needs one";
+pub(crate) const NO_LIST: &str =
+    "an issuer in its chain has no revocation list: once a trust has any list, every issuer needs one";
 /// webpki finds a list by its issuer's name, so it would refuse all certificates of one of the two.
-const SAME_SUBJECT: &str =
-    "two CAs have the same subject, so their revocation lists cannot be told apart";
+const SAME_SUBJECT: &str = "two CAs have the same subject, so their revocation lists cannot be told apart";
 
 /// The CAs of a company. They need no revocation list. If there is any, every issuer needs one, intermediates too: a
 /// certificate whose status is unknown is refused. Cheap to clone.
@@ -120,28 +120,16 @@ impl CaBundle {
             added.map_err(|error| ca.error(error))?;
         }
         for (root, certificate) in roots.roots.iter().zip(&cas).filter(|_| crl.is_some()) {
-            if !parsed_crls
-                .iter()
-                .any(|list| list.issuer() == &*root.subject)
-            {
+            if !parsed_crls.iter().any(|list| list.issuer() == &*root.subject) {
                 return Err(CompanyError::MissingList(subject(certificate)));
             }
             if roots.roots.iter().any(|other| {
-                other.subject == root.subject
-                    && other.subject_public_key_info != root.subject_public_key_info
+                other.subject == root.subject && other.subject_public_key_info != root.subject_public_key_info
             }) {
                 return Err(ca.error(SAME_SUBJECT));
             }
         }
-        Ok(Inner {
-            cas,
-            roots,
-            crls,
-            parsed_crls,
-            withdrawn,
-            verbatim: None,
-            skipped: None,
-        })
+        Ok(Inner { cas, roots, crls, parsed_crls, withdrawn, verbatim: None, skipped: None })
     }
 
     /// The warning that joined texts were left out, if any were.
@@ -152,12 +140,7 @@ impl CaBundle {
     /// Verifies signatures, dates, usage and revocation, but no name.
     ///
     /// This is the call that rustls' verifiers make. That for servers cannot be used without a host name.
-    pub(crate) fn verify(
-        &self,
-        chain: Chain<'_>,
-        usage: Usage,
-        now: UnixTime,
-    ) -> Result<(), rustls::Error> {
+    pub(crate) fn verify(&self, chain: Chain<'_>, usage: Usage, now: UnixTime) -> Result<(), rustls::Error> {
         // A path through one of the cluster's own CAs would let stated names count under it.
         if keys(chain.intermediates).any(|key| self.1.contains(&key)) {
             return Err(CertificateError::UnknownIssuer.into());
@@ -165,10 +148,7 @@ impl CaBundle {
         let lists: Vec<_> = self.0.parsed_crls.iter().collect();
         // The builder fails only if there is no list.
         let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
-            options
-                .with_depth(RevocationCheckDepth::Chain)
-                .with_status_policy(UnknownStatusPolicy::Deny)
-                .build()
+            options.with_depth(RevocationCheckDepth::Chain).with_status_policy(UnknownStatusPolicy::Deny).build()
         });
         let key_usage = match usage {
             Usage::Client => KeyUsage::client_auth(),
@@ -216,9 +196,7 @@ impl CaBundle {
     pub(crate) fn check_absent(&self, chain: Chain<'_>) -> Result<(), rustls::Error> {
         let ours = || keys(self.cas()).chain(keys(&self.0.withdrawn));
         if keys(chain.intermediates).any(|key| ours().any(|ours| ours == key)) {
-            return Err(refusal(
-                "its chain leads through a company's CA to the cluster's own",
-            ));
+            return Err(refusal("its chain leads through a company's CA to the cluster's own"));
         }
         Ok(())
     }
@@ -235,10 +213,7 @@ impl CaBundle {
     /// bundle is renewed by adding a CA, and often keeps the old one beyond its end.
     pub(crate) fn end(&self, name: &str, chain: &[CertificateDer<'_>]) -> Option<End> {
         let now = UnixTime::now();
-        let ends = self
-            .cas()
-            .iter()
-            .filter_map(|ca| Some((leads_to(chain, ca, now), End::of_company(name, ca)?)));
+        let ends = self.cas().iter().filter_map(|ca| Some((leads_to(chain, ca, now), End::of_company(name, ca)?)));
         let last = ends.max_by_key(|(is_in_use, end)| (*is_in_use, end.at));
         last.map(|(_, end)| end)
     }
@@ -251,26 +226,18 @@ impl CaBundle {
 
 impl fmt::Debug for CaBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CaBundle")
-            .field("cas", &self.0.cas.len())
-            .field("crls", &self.0.crls.len())
-            .finish()
+        f.debug_struct("CaBundle").field("cas", &self.0.cas.len()).field("crls", &self.0.crls.len()).finish()
     }
 }
 
-fn parse_lists(
-    crls: &[CertificateRevocationListDer<'_>],
-) -> Result<Vec<CertRevocationList<'static>>, &'static str> {
+fn parse_lists(crls: &[CertificateRevocationListDer<'_>]) -> Result<Vec<CertRevocationList<'static>>, &'static str> {
     let mut lists = Vec::<CertRevocationList<'static>>::new();
     for crl in crls {
-        let list = CertRevocationList::from(OwnedCertRevocationList::from_der(crl).map_err(|_| {
-            "a revocation list is malformed, or is not a complete list of version 2 with a next update"
-        })?);
+        let list = CertRevocationList::from(OwnedCertRevocationList::from_der(crl).map_err(
+            |_| "a revocation list is malformed, or is not a complete list of version 2 with a next update",
+        )?);
         // webpki reads only the first list that covers a certificate, and would miss what a later one revokes.
-        if lists
-            .iter()
-            .any(|earlier| earlier.issuer() == list.issuer())
-        {
+        if lists.iter().any(|earlier| earlier.issuer() == list.issuer()) {
             return Err(
                 "two revocation lists name the same issuer: give one complete list for each CA, and each CA a \
                  subject of its own",
@@ -295,13 +262,9 @@ fn drop_revoked(
             let Ok(ca) = EndEntityCert::try_from(certificate) else {
                 return true;
             };
-            let is_revoked =
-                dropped.iter().any(|subject| subject == ca.issuer()) || is_named(certificate);
+            let is_revoked = dropped.iter().any(|subject| subject == ca.issuer()) || is_named(certificate);
             if is_revoked {
-                tracing::warn!(
-                    ca = subject(certificate),
-                    "a CA of the bundle is revoked, and is not trusted"
-                );
+                tracing::warn!(ca = subject(certificate), "a CA of the bundle is revoked, and is not trusted");
                 dropped.push(ca.subject().to_vec());
                 removed.push(certificate.clone());
             }
@@ -320,20 +283,9 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime
     };
     let algorithms = ring_provider().signature_verification_algorithms.all;
     let verify = |at| {
-        let (roots, usage) = (
-            [webpki::anchor_from_trusted_cert(ca)?],
-            KeyUsage::server_auth(),
-        );
+        let (roots, usage) = ([webpki::anchor_from_trusted_cert(ca)?], KeyUsage::server_auth());
         let leaf = EndEntityCert::try_from(chain.leaf)?;
-        let path = leaf.verify_for_usage(
-            algorithms,
-            &roots,
-            chain.intermediates,
-            at,
-            usage,
-            None,
-            None,
-        );
+        let path = leaf.verify_for_usage(algorithms, &roots, chain.intermediates, at, usage, None, None);
         path.map(drop)
     };
     let verify = |at| verify(at).map_err(|error| cause(error, Usage::Server));
@@ -344,8 +296,7 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime
 fn is_listed(certificate: &CertificateDer<'_>, lists: &[CertRevocationList<'_>]) -> bool {
     lists.iter().any(|list| {
         EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
-            list.issuer() == parsed.issuer()
-                && !matches!(list.find_serial(parsed.serial()), Ok(None))
+            list.issuer() == parsed.issuer() && !matches!(list.find_serial(parsed.serial()), Ok(None))
         })
     })
 }
@@ -364,30 +315,28 @@ fn subject(certificate: &CertificateDer<'_>) -> String {
 fn cause(error: webpki::Error, usage: Usage) -> rustls::Error {
     use webpki::Error;
     match error {
-        Error::CertExpired { time, not_after } => {
-            CertificateError::ExpiredContext { time, not_after }.into()
-        }
-        Error::CertNotValidYet { time, not_before } => {
-            CertificateError::NotValidYetContext { time, not_before }.into()
-        }
+        Error::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after }.into(),
+        Error::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before }.into(),
         Error::CertRevoked => CertificateError::Revoked.into(),
         Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
         Error::RequiredEkuNotFoundContext(_) => refusal(usage.missing()),
         Error::UnknownRevocationStatus => refusal(NO_LIST),
-        Error::InvalidCrlSignatureForPublicKey
-        | Error::UnsupportedCrlSignatureAlgorithmForPublicKeyContext(_) => refusal(
-            "a revocation list has the name of an issuer in its chain, but is signed by another key: give that \
+        Error::InvalidCrlSignatureForPublicKey | Error::UnsupportedCrlSignatureAlgorithmForPublicKeyContext(_) => {
+            refusal(
+                "a revocation list has the name of an issuer in its chain, but is signed by another key: give that \
              issuer's own list",
-        ),
+            )
+        }
         Error::InvalidSignatureForPublicKey => refusal(
             "a CA has the name of its issuer, but another key: trust both the old and the new CA while one \
              replaces the other",
         ),
-        Error::UnsupportedSignatureAlgorithmContext(_)
-        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => refusal(
-            "a signature in its chain is of an unsupported kind, or does not fit the key of the trusted CA: a CA \
+        Error::UnsupportedSignatureAlgorithmContext(_) | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
+            refusal(
+                "a signature in its chain is of an unsupported kind, or does not fit the key of the trusted CA: a CA \
              needs RSA with SHA-2, ECDSA (P-256 or P-384) with SHA-256 or SHA-384, or Ed25519",
-        ),
+            )
+        }
         Error::CaUsedAsEndEntity => {
             refusal("it is the certificate of a CA: use one that a CA has issued, with CA:FALSE")
         }

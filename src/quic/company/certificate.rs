@@ -26,11 +26,7 @@ impl CompanyCertificate {
     /// # Errors
     /// If a file is unreadable or malformed, if more users can read the key than `access` allows, or if it is not the
     /// certificate's.
-    pub fn load(
-        cert: impl AsRef<Path>,
-        key: impl AsRef<Path>,
-        access: KeyAccess,
-    ) -> Result<Self, CompanyError> {
+    pub fn load(cert: impl AsRef<Path>, key: impl AsRef<Path>, access: KeyAccess) -> Result<Self, CompanyError> {
         let (cert, text) = (Pem::read(cert.as_ref())?, Pem::read(key.as_ref())?);
         access.check(key.as_ref()).map_err(|error| match error {
             CredentialsError::Mode { mode, .. } => text.error(format!(
@@ -94,10 +90,7 @@ impl CompanyCertificate {
 
     /// Checks the dates and the usage, as clients would of a node's certificate.
     #[cfg(feature = "client")]
-    pub(crate) fn check_for_edge(
-        &self,
-        now: rustls_pki_types::UnixTime,
-    ) -> Result<(), CompanyError> {
+    pub(crate) fn check_for_edge(&self, now: rustls_pki_types::UnixTime) -> Result<(), CompanyError> {
         use crate::quic::tls::validity;
         let checked = match validity(&self.chain()[0]) {
             Some((from, _)) if now < from => Err("it is not valid yet"),

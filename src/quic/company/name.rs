@@ -27,17 +27,11 @@ pub struct StatedName {
 
 impl StatedName {
     fn dns(text: &str) -> Self {
-        Self {
-            text: text.to_ascii_lowercase(),
-            is_uri: false,
-        }
+        Self { text: text.to_ascii_lowercase(), is_uri: false }
     }
 
     fn uri(text: &str) -> Self {
-        Self {
-            text: text.to_owned(),
-            is_uri: true,
-        }
+        Self { text: text.to_owned(), is_uri: true }
     }
 
     fn parse(text: &str) -> Result<Self, &'static str> {
@@ -56,28 +50,20 @@ impl StatedName {
         let host = text.strip_suffix('.').unwrap_or(text);
         match DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)) {
             Ok(_) => Ok(Self::dns(host)),
-            Err(_) => {
-                Err("write a DNS name without a port, or a URI such as spiffe://example.org/shop")
-            }
+            Err(_) => Err("write a DNS name without a port, or a URI such as spiffe://example.org/shop"),
         }
     }
 
     /// Checks that a certificate has this name.
     pub(crate) fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         let found = names_in(leaf);
-        if found.contains(self) {
-            Ok(())
-        } else {
-            Err(refusal(Self::mismatch(&format!("the name {self}"), &found)))
-        }
+        if found.contains(self) { Ok(()) } else { Err(refusal(Self::mismatch(&format!("the name {self}"), &found))) }
     }
 
     /// Says what was expected, and which names were found.
     pub(crate) fn mismatch(expected: &str, found: &[Self]) -> String {
         let shown = found.iter().take(SHOWN_NAMES);
-        let shown: Vec<_> = shown
-            .map(|name| name.text.escape_debug().to_string())
-            .collect();
+        let shown: Vec<_> = shown.map(|name| name.text.escape_debug().to_string()).collect();
         let found = match found.len() {
             0 => "no DNS or URI name (a common name does not count)".to_owned(),
             1..=SHOWN_NAMES => shown.join(", "),
@@ -156,16 +142,10 @@ impl PeerName {
     }
 
     /// Checks that a certificate has the name of `node`, or of any node while that is not known.
-    pub(crate) fn check(
-        &self,
-        leaf: &CertificateDer<'_>,
-        node: Option<NodeId>,
-    ) -> Result<(), rustls::Error> {
+    pub(crate) fn check(&self, leaf: &CertificateDer<'_>, node: Option<NodeId>) -> Result<(), rustls::Error> {
         if let Some(node) = node {
             let name = self.of(node);
-            return name
-                .ok_or_else(|| refusal("no node has the id 0"))?
-                .check(leaf);
+            return name.ok_or_else(|| refusal("no node has the id 0"))?.check(leaf);
         }
         let found = names_in(leaf);
         if found.iter().any(|name| self.fits(name)) {
@@ -182,20 +162,11 @@ impl FromStr for PeerName {
 
     fn from_str(text: &str) -> Result<Self, CompanyError> {
         let text = text.trim();
-        let placeholder = PLACEHOLDERS
-            .into_iter()
-            .find(|(name, _)| text.contains(name));
+        let placeholder = PLACEHOLDERS.into_iter().find(|(name, _)| text.contains(name));
         let example = placeholder.map_or(text.to_owned(), |(name, _)| text.replacen(name, "1", 1));
         let example = StatedName::parse(&example).map_err(|why| malformed(text, why))?;
-        let pattern = if example.is_uri {
-            StatedName::uri(text)
-        } else {
-            StatedName::dns(text.trim_end_matches('.'))
-        };
-        Ok(Self {
-            pattern,
-            placeholder,
-        })
+        let pattern = if example.is_uri { StatedName::uri(text) } else { StatedName::dns(text.trim_end_matches('.')) };
+        Ok(Self { pattern, placeholder })
     }
 }
 

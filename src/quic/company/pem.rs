@@ -19,10 +19,7 @@ impl Pem {
         // The parser would silently skip an object whose first line begins with a byte order mark. Joined files have
         // one for each part.
         let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
-        Self {
-            from: from.to_owned(),
-            text: text.into_bytes(),
-        }
+        Self { from: from.to_owned(), text: text.into_bytes() }
     }
 
     pub(super) fn read(path: &Path) -> Result<Self, CompanyError> {
@@ -40,9 +37,7 @@ impl Pem {
         for line in String::from_utf8_lossy(&self.text).split_inclusive(['\n', '\r']) {
             match line.find("-----BEGIN ").map(|at| line.split_at(at)) {
                 // A text that is commented out must stay so.
-                Some((end, begin))
-                    if end.starts_with("-----END ") && end.trim_end().ends_with("-----") =>
-                {
+                Some((end, begin)) if end.starts_with("-----END ") && end.trim_end().ends_with("-----") => {
                     text.extend([end, "\n", begin].concat().bytes());
                 }
                 _ => text.extend(line.bytes()),
@@ -64,16 +59,12 @@ impl Pem {
     }
 
     pub(super) fn error(&self, why: impl Display) -> CompanyError {
-        CompanyError::Source {
-            from: self.from.clone(),
-            why: why.to_string(),
-        }
+        CompanyError::Source { from: self.from.clone(), why: why.to_string() }
     }
 }
 
 /// The warning about joined texts among the cluster's own CAs. They do not count, since such a CA can issue any identity.
 pub(crate) fn skipped_own_cas(from: &str, text: &[u8]) -> Option<String> {
     let pem = Pem::new(from, text);
-    (pem.separated() != pem)
-        .then(|| pem.skipped("add the line break if that CA is the cluster's own"))
+    (pem.separated() != pem).then(|| pem.skipped("add the line break if that CA is the cluster's own"))
 }

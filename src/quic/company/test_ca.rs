@@ -4,9 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SanType,
-    SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 
 use super::{CaBundle, CompanyCertificate};
@@ -132,10 +131,7 @@ impl TestCa {
             revoked_certs: revoked.iter().map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.issuer)
-            .expect("signed")
-            .pem()
-            .expect("PEM")
+        list.signed_by(&self.issuer).expect("signed").pem().expect("PEM")
     }
 }
 
@@ -160,11 +156,7 @@ impl Request<'_> {
         let (key, serial) = (KeyPair::generate().expect("a key"), next_serial());
         self.params.serial_number = Some(serial.into());
         let signed = self.params.signed_by(&key, &self.ca.issuer);
-        Leaf {
-            cert: signed.expect("signed").pem() + &self.ca.intermediates,
-            key: key.serialize_pem(),
-            serial,
-        }
+        Leaf { cert: signed.expect("signed").pem() + &self.ca.intermediates, key: key.serialize_pem(), serial }
     }
 }
 

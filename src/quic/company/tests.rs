@@ -23,18 +23,9 @@ fn placeholders_stand_for_the_id_or_the_ordinal() {
         ("shop-{ordinal}.shop.prod.svc", "shop-0.shop.prod.svc", 1),
         ("raft-{id}.example.org", "raft-12.example.org", 12),
         (" Raft-{id}.Example.org.\n", "rAFT-2.example.ORG", 2),
-        (
-            "spiffe://example.org/Shop/{id}",
-            "spiffe://example.org/Shop/3",
-            3,
-        ),
+        ("spiffe://example.org/Shop/{id}", "spiffe://example.org/Shop/3", 3),
     ] {
-        let names = [
-            "a.example.org",
-            name,
-            "spiffe://example.org/other",
-            "10.0.0.1",
-        ];
+        let names = ["a.example.org", name, "spiffe://example.org/other", "10.0.0.1"];
         assert!(matches(pattern, &names, Some(node)), "{pattern}");
         assert!(matches(pattern, &names, None), "{pattern}");
         assert!(!matches(pattern, &names, Some(node + 1)), "{pattern}");
@@ -63,11 +54,9 @@ fn similar_names_do_not_match() {
         "spiffe://example.org/sho",
     ];
     let ordinals = ["s://a/+0", "s://a/00", "s://a/18446744073709551615"];
-    for (pattern, names) in [
-        ("raft-{id}.example.org", &dns[..]),
-        ("spiffe://example.org/shop", &uris),
-        ("s://a/{ordinal}", &ordinals),
-    ] {
+    for (pattern, names) in
+        [("raft-{id}.example.org", &dns[..]), ("spiffe://example.org/shop", &uris), ("s://a/{ordinal}", &ordinals)]
+    {
         for name in names {
             assert!(!matches(pattern, &[name], Some(1)), "{name}");
             assert!(!matches(pattern, &[name], None), "{name}");
@@ -127,20 +116,14 @@ fn lists_are_optional_but_an_unknown_status_is_never_allowed() {
         (root.list(&[]) + &issuer.list(&[leaf.serial]), "Revoked"),
         (root.list(&[issuer.serial]) + &issuer.list(&[]), "Revoked"),
         (root.list(&[]), "has no revocation list"),
-        (
-            root.list(&[]) + &TestCa::new("issuer").list(&[]),
-            "signed by another key",
-        ),
+        (root.list(&[]) + &TestCa::new("issuer").list(&[]), "signed by another key"),
     ] {
         let verdict = verdict(&root.bundle_with(&lists), &leaf);
         assert!(verdict.contains(expected), "{verdict}");
     }
     for (lists, expected) in [
         (issuer.list(&[]), "\"CN=root\" has no revocation list"),
-        (
-            root.list(&[]) + &root.list(&[issuer.serial]),
-            "one complete list",
-        ),
+        (root.list(&[]) + &root.list(&[issuer.serial]), "one complete list"),
         (String::new(), "no revocation list in PEM form"),
     ] {
         let loaded = CaBundle::from_pem(root.pem.as_bytes(), Some(lists.as_bytes()));
@@ -203,43 +186,24 @@ fn a_node_names_the_cause_for_which_peers_would_refuse_its_certificate() {
             "refused: expected the name raft-2.test, found raft-3.test, spiffe://test/a",
         ),
         (ca.issue(&[]), "a common name does not count"),
-        (
-            ca.leaf(&name).only_for(ServerAuth).issue(),
-            "client authentication",
-        ),
-        (
-            ca.leaf(&name).only_for(ClientAuth).issue(),
-            "server authentication",
-        ),
+        (ca.leaf(&name).only_for(ServerAuth).issue(), "client authentication"),
+        (ca.leaf(&name).only_for(ClientAuth).issue(), "server authentication"),
         (ca.leaf(&name).expired().issue(), "expired"),
         (TestCa::new("other").issue(&name), "UnknownIssuer"),
         (
-            TestCa::below(Some(&ca), "issuer")
-                .issue(&name)
-                .without_intermediates(),
+            TestCa::below(Some(&ca), "issuer").issue(&name).without_intermediates(),
             "\"CN=issuer\": put all intermediates",
         ),
-        (
-            TestCa::new("company").issue(&name),
-            "trust both the old and the new CA",
-        ),
+        (TestCa::new("company").issue(&name), "trust both the old and the new CA"),
     ] {
-        let (cluster, name) = (
-            Default::default(),
-            "raft-{id}.test".parse().expect("a name"),
-        );
+        let (cluster, name) = (Default::default(), "raft-{id}.test".parse().expect("a name"));
         let made = Credentials::from_company(cluster, 2, leaf.certificate(), ca.bundle(), name);
         let error = made.expect_err(cause).to_string();
         assert!(error.contains(cause), "{error}");
     }
     let (one, other) = (ca.issue(&name), ca.issue(&name));
     let mixed = CompanyCertificate::from_pem(one.cert.as_bytes(), other.key.as_bytes());
-    assert!(
-        mixed
-            .expect_err("mixed")
-            .to_string()
-            .contains("does not belong")
-    );
+    assert!(mixed.expect_err("mixed").to_string().contains("does not belong"));
 }
 
 #[test]
@@ -312,28 +276,20 @@ fn the_root_in_use_gives_the_expiry_and_is_trusted_beyond_it() {
         let mut leaf = TestCa::below(Some(root), "issuer").issue(&["a.test"]);
         leaf.cert += &root.pem;
         let (leaf, name) = (leaf.certificate(), "a.test".parse().expect("a name"));
-        let made =
-            Credentials::from_company(Default::default(), 1, leaf.clone(), cas.clone(), name);
+        let made = Credentials::from_company(Default::default(), 1, leaf.clone(), cas.clone(), name);
         let made = made.expect("credentials");
         let of_ca = made.ends().last().expect("an end");
-        assert_eq!(
-            (&*of_ca.name, of_ca.at.as_secs()),
-            ("peer-company-ca", *end)
-        );
+        assert_eq!((&*of_ca.name, of_ca.at.as_secs()), ("peer-company-ca", *end));
         assert_eq!(made.reverify(leaf.chain(), 2, true, true), Ok(()));
     }
-    assert_eq!(
-        cas.end("unused", &[]).expect("the last").at.as_secs(),
-        1 << 33
-    );
+    assert_eq!(cas.end("unused", &[]).expect("the last").at.as_secs(), 1 << 33);
 }
 
 #[test]
 fn an_unusable_key_is_refused_with_the_kinds_that_work() {
     let leaf = TestCa::new("company").issue(&["a.test"]);
     let key = leaf.cert.replace("CERTIFICATE", "PRIVATE KEY");
-    let error =
-        CompanyCertificate::from_pem(leaf.cert.as_bytes(), key.as_bytes()).expect_err("no key");
+    let error = CompanyCertificate::from_pem(leaf.cert.as_bytes(), key.as_bytes()).expect_err("no key");
     assert!(error.to_string().contains("P-256 or P-384"), "{error}");
 }
 
@@ -342,10 +298,7 @@ fn an_unusable_key_is_refused_with_the_kinds_that_work() {
 fn an_old_list_is_kept_only_for_an_issuer_that_is_still_trusted() {
     let [root, next_root] = ["root"; 2].map(TestCa::new);
     let [issuer, next] = ["issuer"; 2].map(|name| TestCa::below(Some(&root), name));
-    let (own, old) = (
-        issuer.issue(&["a.test"]),
-        root.bundle_with(&(root.list(&[]) + &issuer.list(&[]))),
-    );
+    let (own, old) = (issuer.issue(&["a.test"]), root.bundle_with(&(root.list(&[]) + &issuer.list(&[]))));
     for (ca, lists, is_kept) in [
         (&root, root.list(&[]) + &next.list(&[]), true),
         (&root, next_root.list(&[]) + &issuer.list(&[]), true),
@@ -354,14 +307,8 @@ fn an_old_list_is_kept_only_for_an_issuer_that_is_still_trusted() {
         (&root, root.list(&[]), false),
         (&next_root, next_root.list(&[]) + &next.list(&[]), false),
     ] {
-        let mixed = ca.bundle_with(&lists).keeping_lists_of(
-            &old,
-            own.certificate().chain(),
-            rustls_pki_types::UnixTime::now(),
-        );
-        assert_eq!(
-            mixed.map(|cas| verdict(&cas, &own)).as_deref(),
-            is_kept.then_some("ok")
-        );
+        let mixed =
+            ca.bundle_with(&lists).keeping_lists_of(&old, own.certificate().chain(), rustls_pki_types::UnixTime::now());
+        assert_eq!(mixed.map(|cas| verdict(&cas, &own)).as_deref(), is_kept.then_some("ok"));
     }
 }

@@ -8,8 +8,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, Error,
-    OtherError, SignatureScheme, WantsVerifier,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, Error, OtherError,
+    SignatureScheme, WantsVerifier,
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
@@ -25,10 +25,7 @@ pub(crate) struct Chain<'a> {
 impl<'a> Chain<'a> {
     pub(crate) fn of(all: &'a [CertificateDer<'a>]) -> Option<Self> {
         let (leaf, intermediates) = all.split_first()?;
-        Some(Self {
-            leaf,
-            intermediates,
-        })
+        Some(Self { leaf, intermediates })
     }
 }
 
@@ -43,12 +40,8 @@ impl Usage {
     /// Why a certificate without this usage is refused.
     pub(super) const fn missing(self) -> &'static str {
         match self {
-            Self::Client => {
-                "it lacks the extended key usage for client authentication (clientAuth)"
-            }
-            Self::Server => {
-                "it lacks the extended key usage for server authentication (serverAuth)"
-            }
+            Self::Client => "it lacks the extended key usage for client authentication (clientAuth)",
+            Self::Server => "it lacks the extended key usage for server authentication (serverAuth)",
         }
     }
 }
@@ -71,8 +64,9 @@ pub(crate) fn either_trust(
         Some(Err(revoked @ Error::InvalidCertificate(CertificateError::Revoked))) => Err(revoked),
         own => match (company(), own) {
             (Ok(()), _) => Ok(TrustKind::Company),
-            (Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)), Some(Err(error)))
-            | (Err(error), _) => Err(error),
+            (Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)), Some(Err(error))) | (Err(error), _) => {
+                Err(error)
+            }
         },
     }
 }
@@ -148,13 +142,9 @@ pub(crate) fn verify_servers(
     builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     rule: impl Fn(Chain<'_>, &ServerName<'_>, UnixTime) -> Result<(), Error> + Send + Sync + 'static,
 ) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-    let verifier = Arc::new(OfServers {
-        rule: Box::new(rule),
-        algorithms: ring_provider().signature_verification_algorithms,
-    });
-    builder
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
+    let verifier =
+        Arc::new(OfServers { rule: Box::new(rule), algorithms: ring_provider().signature_verification_algorithms });
+    builder.dangerous().with_custom_certificate_verifier(verifier)
 }
 
 struct OfClients {
@@ -196,10 +186,7 @@ impl ClientCertVerifier for OfClients {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let chain = Chain {
-            leaf,
-            intermediates,
-        };
+        let chain = Chain { leaf, intermediates };
         (self.rule)(chain, now).map(|()| ClientCertVerified::assertion())
     }
 
@@ -235,10 +222,7 @@ impl ServerCertVerifier for OfServers {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let chain = Chain {
-            leaf,
-            intermediates,
-        };
+        let chain = Chain { leaf, intermediates };
         (self.rule)(chain, dialled, now).map(|()| ServerCertVerified::assertion())
     }
 

@@ -33,10 +33,7 @@ struct Least {
 
 impl Least {
     fn new(since: Instant, sample: Duration) -> Self {
-        Self {
-            since,
-            samples: [sample; 2],
-        }
+        Self { since, samples: [sample; 2] }
     }
 
     fn add(&mut self, now: Instant, sample: Duration, period: Duration) {
@@ -100,13 +97,7 @@ impl Delay {
 
     /// Takes the newest packet of an acknowledgement, and the bytes in flight if the window limited them. Returns
     /// whether the window may grow.
-    pub(super) fn acked(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        window: u64,
-        flight: Option<u64>,
-    ) -> bool {
+    pub(super) fn acked(&mut self, now: Instant, sent: Instant, window: u64, flight: Option<u64>) -> bool {
         let sample = now - sent;
         self.path.add(now, sample, PATH_MEMORY);
         self.drained.add(now, sample, PATH_MEMORY);

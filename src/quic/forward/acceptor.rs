@@ -14,18 +14,14 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 
 use crate::concurrency::lock;
-use crate::network::{
-    Forward, ForwardOutcome, ForwardReply, NetworkEvent, TAKES_OWN_RESPONSE, is_question,
-};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, NetworkEvent, TAKES_OWN_RESPONSE, is_question};
 use crate::quic::limits::{FORWARD_BYTES, FORWARDS, FORWARDS_IN_FLIGHT, QUESTIONS, RESPONSE_BYTES};
 use crate::quic::link::Link;
 use crate::quic::link::send_queue::splice;
 use crate::quic::link::stream::{End, READ_CHUNKS, read_some, write_all};
 use crate::quic::state::Shared;
 use crate::types::ReplicaId;
-use crate::wire::{
-    ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed, encode_reply,
-};
+use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Kind, Malformed, encode_reply};
 
 /// What a stream limits. Queries have a budget of their own, so that they do not wait for proposals.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,12 +123,7 @@ impl Answers {
 }
 
 /// Serves one stream until it ends.
-pub(crate) async fn answer(
-    shared: &Shared,
-    link: &Link,
-    send: &mut SendStream,
-    recv: &mut RecvStream,
-) -> End {
+pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, recv: &mut RecvStream) -> End {
     let answers = Arc::new(Answers {
         state: Mutex::default(),
         limits: shared.frame_limits,
@@ -143,24 +134,15 @@ pub(crate) async fn answer(
     in_use.declare_budget("proposals that peers passed on", &answers, |it| {
         it.held(Budget::Proposals) + it.held(Budget::OfEarlierRelease)
     });
-    in_use.declare_budget("questions of peers", &answers, |it| {
-        it.held(Budget::Queries)
-    });
-    in_use.declare_budget("responses that peers have not read", &answers, |it| {
-        it.held(Budget::Responses)
-    });
+    in_use.declare_budget("questions of peers", &answers, |it| it.held(Budget::Queries));
+    in_use.declare_budget("responses that peers have not read", &answers, |it| it.held(Budget::Responses));
     tokio::select! {
         end = take_requests(shared, link, recv, &answers) => end,
         end = send_answers(link, send, &answers) => end,
     }
 }
 
-async fn take_requests(
-    shared: &Shared,
-    link: &Link,
-    recv: &mut RecvStream,
-    answers: &Arc<Answers>,
-) -> End {
+async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answers: &Arc<Answers>) -> End {
     let frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
     let mut frames = frames.with(link.extensions);
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
@@ -178,9 +160,7 @@ async fn take_requests(
         let malformed = loop {
             match frames.next_frame() {
                 Ok(None) => break None,
-                Ok(Some(ForwardFrame::Request(request, payload))) => {
-                    requests.push_back((request, payload))
-                }
+                Ok(Some(ForwardFrame::Request(request, payload))) => requests.push_back((request, payload)),
                 Ok(Some(ForwardFrame::Batch(commands))) => {
                     link.peer.counters.received(Kind::ForwardBatch, 1);
                     requests = commands.into();
@@ -231,12 +211,7 @@ fn admit(
     true
 }
 
-fn forward_of(
-    request: ForwardRequest,
-    payload: Bytes,
-    budget: Budget,
-    answers: Arc<Answers>,
-) -> Forward {
+fn forward_of(request: ForwardRequest, payload: Bytes, budget: Budget, answers: Arc<Answers>) -> Forward {
     let (id, len) = (request.id, payload.len());
     Forward {
         term: request.term,

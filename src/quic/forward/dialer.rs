@@ -12,12 +12,7 @@ use crate::quic::state::Shared;
 use crate::wire::{Extensions, ForwardAssembler, ForwardFrame, FrameLimits, Kind, Malformed};
 
 /// Forwards proposals on a connection's only stream until it ends or is idle.
-pub(crate) async fn forward(
-    shared: &Shared,
-    link: &Link,
-    send: &mut SendStream,
-    recv: &mut RecvStream,
-) -> End {
+pub(crate) async fn forward(shared: &Shared, link: &Link, send: &mut SendStream, recv: &mut RecvStream) -> End {
     tokio::select! {
         end = write(link, shared.sends_with(link), send) => end,
         end = read(link, shared.frame_limits, recv) => end,

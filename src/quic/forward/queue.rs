@@ -13,9 +13,7 @@ use tokio::sync::Notify;
 use super::burst::Burst;
 use crate::concurrency::lock;
 use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, Unsent};
-use crate::quic::limits::{
-    FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT,
-};
+use crate::quic::limits::{FORWARD_BYTES, FORWARD_GRACE, FORWARD_IDLE, FORWARDS, FORWARDS_IN_FLIGHT};
 use crate::wire::query::STATUS_QUERY;
 use crate::wire::{ForwardRequest, Malformed};
 
@@ -208,10 +206,7 @@ impl Forwards {
         }
     }
 
-    pub(crate) fn answered(
-        &self,
-        outcomes: impl IntoIterator<Item = (u64, ForwardOutcome)>,
-    ) -> Result<(), Malformed> {
+    pub(crate) fn answered(&self, outcomes: impl IntoIterator<Item = (u64, ForwardOutcome)>) -> Result<(), Malformed> {
         let (now, mut outcomes) = (Instant::now(), outcomes.into_iter());
         let mut answers = Answers::with_capacity(outcomes.size_hint().0);
         let mut state = lock(&self.state);
@@ -260,11 +255,8 @@ impl State {
         if self.ended || self.refused_until.is_some_and(|until| now < until) {
             return Some(Err(Unsent));
         }
-        let is_over =
-            !forward.waits && !forward.is_question() && self.is_full(forward.payload.len());
-        is_over.then_some(Ok(ForwardOutcome::Overloaded {
-            retry_after_ms: RETRY_MS,
-        }))
+        let is_over = !forward.waits && !forward.is_question() && self.is_full(forward.payload.len());
+        is_over.then_some(Ok(ForwardOutcome::Overloaded { retry_after_ms: RETRY_MS }))
     }
 
     fn queue(&mut self, forward: Forward, now: Instant) {
@@ -298,9 +290,7 @@ impl State {
         (self.bytes, self.sent_bytes) = (0, 0);
         (self.wanted, self.next_deadline) = (false, None);
         let waiting = self.waiting.drain(..);
-        waiting
-            .map(|(forward, _)| (forward.reply, Err(Unsent)))
-            .collect()
+        waiting.map(|(forward, _)| (forward.reply, Err(Unsent))).collect()
     }
 
     fn expire(&mut self, now: Instant) -> Answers {
@@ -312,11 +302,7 @@ impl State {
         };
         for (forward, deadline) in std::mem::take(&mut self.waiting) {
             if deadline <= now {
-                late(
-                    forward.reply,
-                    forward.payload.len(),
-                    ForwardOutcome::Deadline,
-                )
+                late(forward.reply, forward.payload.len(), ForwardOutcome::Deadline)
             } else {
                 self.waiting.push_back((forward, deadline))
             }
@@ -339,13 +325,8 @@ impl State {
     fn next_to_leave(&mut self) -> Option<(Forward, Instant)> {
         let (forward, _) = self.waiting.front()?;
         let (count, len) = (self.in_flight.len(), forward.payload.len());
-        let full =
-            count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
-        if full && !forward.is_question() {
-            None
-        } else {
-            self.waiting.pop_front()
-        }
+        let full = count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
+        if full && !forward.is_question() { None } else { self.waiting.pop_front() }
     }
 
     /// Encodes proposals. From here on each may have reached the leader.
@@ -361,11 +342,7 @@ impl State {
                 sequenced: forward.line,
             };
             burst.add(&request, &forward.payload);
-            let sent = Sent {
-                reply: forward.reply,
-                bytes: forward.payload.len(),
-                deadline: deadline + FORWARD_GRACE,
-            };
+            let sent = Sent { reply: forward.reply, bytes: forward.payload.len(), deadline: deadline + FORWARD_GRACE };
             self.sent_bytes += sent.bytes;
             self.in_flight.insert(self.next_id, sent);
             self.next_id += 1;
@@ -478,10 +455,7 @@ mod tests {
         assert!(!ends_within(SILENCE / 2).await);
         for probe in 2..6 {
             assert_eq!(write(), 1);
-            assert_eq!(
-                forwards.answered([(probe, ForwardOutcome::Deadline)]),
-                Ok(())
-            );
+            assert_eq!(forwards.answered([(probe, ForwardOutcome::Deadline)]), Ok(()));
             assert!(!ends_within(SILENCE).await);
         }
         assert_eq!(forwards.answered([(0, ForwardOutcome::Overtaking)]), Ok(()));
@@ -551,15 +525,7 @@ mod tests {
             (self.wanted, self.used) = (true, true);
             let place = if asks { 0 } else { self.waiting.len() };
             let deadline = lock(&self.real.state).waiting[place].1;
-            self.waiting.insert(
-                place,
-                Proposal {
-                    number,
-                    len,
-                    asks,
-                    deadline,
-                },
-            );
+            self.waiting.insert(place, Proposal { number, len, asks, deadline });
         }
 
         fn take(&mut self) {
@@ -618,8 +584,7 @@ mod tests {
             let lengths = [1, 1, FORWARD_BYTES / 2, FORWARD_BYTES / 2, zeros.len()];
             let payload = zeros.slice(..lengths[random.up_to(4) as usize]);
             match random.up_to(99) {
-                0 => (0..2 * FORWARDS)
-                    .for_each(|_| model.push(zeros.slice(..1), &mut random, told.clone())),
+                0 => (0..2 * FORWARDS).for_each(|_| model.push(zeros.slice(..1), &mut random, told.clone())),
                 1..=20 => model.push(payload, &mut random, told.clone()),
                 21..=40 => model.take(),
                 41..=55 => model.answer(model.ids.saturating_sub(random.up_to(3))),
@@ -630,9 +595,7 @@ mod tests {
                 }
                 63..=67 => {
                     model.refuses = random.up_to(2) == 0;
-                    model
-                        .real
-                        .down(Duration::from_secs(3600) * model.refuses.into());
+                    model.real.down(Duration::from_secs(3600) * model.refuses.into());
                     model.end(|_| true, &Err(Unsent));
                     model.wanted = false;
                 }

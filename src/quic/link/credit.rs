@@ -29,12 +29,7 @@ pub(in crate::quic) struct Permit {
 
 impl Credits {
     pub(in crate::quic) fn new(frames: usize, bytes: usize) -> Arc<Self> {
-        Arc::new(Self {
-            frames,
-            bytes,
-            used: Mutex::default(),
-            freed: Notify::new(),
-        })
+        Arc::new(Self { frames, bytes, used: Mutex::default(), freed: Notify::new() })
     }
 
     fn used(&self) -> MutexGuard<'_, Used> {

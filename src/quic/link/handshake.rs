@@ -28,9 +28,7 @@ pub(in crate::quic) type Opened = (Arc<Link>, SendStream, RecvStream);
 
 /// The certificate chain that the peer presented.
 pub(in crate::quic) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'static>> {
-    let chain = connection
-        .peer_identity()
-        .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let chain = connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     chain.map(|chain| *chain).unwrap_or_default()
 }
 
@@ -45,19 +43,14 @@ pub(in crate::quic) fn refuse(connection: &Connection, reason: &Reason) {
 }
 
 /// Fails with a timeout after the limit for a handshake with both hellos.
-pub(in crate::quic) async fn in_time<T>(
-    work: impl Future<Output = Result<T, Reason>>,
-) -> Result<T, Reason> {
+pub(in crate::quic) async fn in_time<T>(work: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
     match tokio::time::timeout(HELLO_TIMEOUT, work).await {
         Ok(result) => result,
         Err(_) => Err(Reason::Timeout),
     }
 }
 
-pub(in crate::quic) async fn send_hello(
-    send: &mut SendStream,
-    hello: &Hello,
-) -> Result<(), Reason> {
+pub(in crate::quic) async fn send_hello(send: &mut SendStream, hello: &Hello) -> Result<(), Reason> {
     match send.write_chunk(hello.encode()).await {
         Ok(()) => Ok(()),
         Err(WriteError::ConnectionLost(error)) => Err(error.into()),
@@ -77,9 +70,7 @@ pub(in crate::quic) async fn read_hello(recv: &mut RecvStream) -> Result<Hello, 
 async fn read_exact(recv: &mut RecvStream, out: &mut [u8]) -> Result<(), Reason> {
     match recv.read_exact(out).await {
         Ok(()) => Ok(()),
-        Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => {
-            Err(error.into())
-        }
+        Err(ReadExactError::ReadError(quinn::ReadError::ConnectionLost(error))) => Err(error.into()),
         Err(ReadExactError::FinishedEarly(_)) => {
             let why = "the stream ended within the hello".to_owned();
             Err(Reason::Ours(CloseCode::BadHello, why))
@@ -92,10 +83,7 @@ impl Shared {
     /// The node that the peer's certificate names by its URI. TLS has verified the chain, but rustls' verifier of the
     /// dialer does not know that name. None if the chain may be a company's: then [`check_holder`](Self::check_holder)
     /// has to follow.
-    pub(in crate::quic) fn named_node(
-        &self,
-        connection: &Connection,
-    ) -> Result<Option<NodeId>, Reason> {
+    pub(in crate::quic) fn named_node(&self, connection: &Connection) -> Result<Option<NodeId>, Reason> {
         if self.has_trusted_company.load(Ordering::SeqCst) {
             return Ok(None);
         }
@@ -162,12 +150,8 @@ impl Shared {
     ) -> Result<(), Reason> {
         let (genesis, theirs) = (lock(&self.facts).genesis, hello.facts.genesis);
         let known = Versions::unpack(lock(&self.facts).knows_level);
-        let known = Versions {
-            level: known.level.max(FEATURES.1),
-            ..known
-        };
-        let expects_another =
-            !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
+        let known = Versions { level: known.level.max(FEATURES.1), ..known };
+        let expects_another = !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
         let (code, why) = if !(hello.proto_min..=hello.proto_max).contains(&PROTOCOL) {
             let (min, max) = (hello.proto_min, hello.proto_max);
             let why = format!("the peer supports versions {min} to {max}, this node {PROTOCOL}");
@@ -179,23 +163,13 @@ impl Shared {
             let theirs = hello.node;
             let why = format!("the hello names node {theirs}, the certificate node {node}");
             (CloseCode::HelloMismatch, why)
-        } else if expects_another
-            && hello.to_node == self.me.node
-            && !theirs.is_none()
-            && genesis != theirs
-        {
-            *lock(&self.claim) = Some(Claim {
-                by: node,
-                genesis: theirs,
-            });
+        } else if expects_another && hello.to_node == self.me.node && !theirs.is_none() && genesis != theirs {
+            *lock(&self.claim) = Some(Claim { by: node, genesis: theirs });
             let expected = hello.to_incarnation;
-            let why = format!(
-                "the peer expects incarnation {expected}, of the cluster founded by {theirs}"
-            );
+            let why = format!("the peer expects incarnation {expected}, of the cluster founded by {theirs}");
             (CloseCode::WrongDestination, why)
         } else if !genesis.is_none() && !theirs.is_none() && genesis != theirs {
-            let why =
-                format!("the peer's cluster was founded by {theirs}, this node's by {genesis}");
+            let why = format!("the peer's cluster was founded by {theirs}, this node's by {genesis}");
             (CloseCode::WrongCluster, why)
         } else if hello.to_node != self.me.node {
             let why = format!("the peer expects node {}", hello.to_node);
@@ -234,11 +208,7 @@ impl Shared {
 
     /// Refuses a data directory whose counter fell: it was restored from an old copy and could vote twice.
     /// A counter that rose while this hello was in flight is no evidence.
-    fn check_meta_seq(
-        &self,
-        hello: &Hello,
-        before: &HashMap<ReplicaId, u64>,
-    ) -> Result<(), Reason> {
+    fn check_meta_seq(&self, hello: &Hello, before: &HashMap<ReplicaId, u64>) -> Result<(), Reason> {
         let id = ReplicaId::new(hello.node, hello.incarnation);
         let stated = hello.facts.meta_seq;
         if let Some(known) = before.get(&id).filter(|known| stated < **known) {
@@ -258,8 +228,7 @@ impl Shared {
         }
         // Larger frames are sent only at a feature level that the peer offers.
         let expected = FrameLimits::at_level(hello.facts.knows_level);
-        let smaller = (hello.max_frame_body as usize) < expected.body
-            || (hello.max_entry as usize) < expected.entry;
+        let smaller = (hello.max_frame_body as usize) < expected.body || (hello.max_entry as usize) < expected.entry;
         if smaller {
             tracing::warn!(
                 node = hello.node,

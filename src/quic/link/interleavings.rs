@@ -6,11 +6,7 @@ use crate::concurrency::modelled as sync;
 use crate::quic::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 use sync::{block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the transport's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the transport's own, with loom's primitives")]
 #[path = "credit.rs"]
 mod credit;
 

@@ -20,9 +20,7 @@ pub(in crate::quic) struct Progress {
 
 impl Progress {
     pub(in crate::quic) fn of(connection: &Connection) -> Self {
-        Self {
-            reached: through(connection),
-        }
+        Self { reached: through(connection) }
     }
 
     /// Whether more bytes were delivered since this last returned true.

@@ -14,9 +14,7 @@ use tokio::sync::Notify;
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
 use crate::network::SendOutcome;
-use crate::quic::limits::{
-    CHUNK, COPY_BELOW, QUEUE_BYTES, QUEUE_CONTROL, QUEUE_FRAMES, QUEUE_REPLIES, UNANSWERED,
-};
+use crate::quic::limits::{CHUNK, COPY_BELOW, QUEUE_BYTES, QUEUE_CONTROL, QUEUE_FRAMES, QUEUE_REPLIES, UNANSWERED};
 use crate::wire::{Compressor, HEADER, Kind, MAX_FIXED, encode_into, mark_compressed};
 
 #[derive(Debug)]
@@ -71,12 +69,7 @@ pub(in crate::quic) fn numbers(message: &Message) -> Option<(u64, u64)> {
 
 impl SendQueue {
     pub(in crate::quic) fn new(class: Class, replies: bool) -> Self {
-        Self {
-            class,
-            replies,
-            state: Mutex::default(),
-            wake: Notify::new(),
-        }
+        Self { class, replies, state: Mutex::default(), wake: Notify::new() }
     }
 
     /// Begins `epoch` with an empty queue.
@@ -85,17 +78,9 @@ impl SendQueue {
     }
 
     /// As [`open`](Self::open), for a stream whose bodies may be compressed.
-    pub(in crate::quic) fn open_with(
-        &self,
-        epoch: u64,
-        compressor: Option<Arc<Mutex<Compressor>>>,
-    ) {
+    pub(in crate::quic) fn open_with(&self, epoch: u64, compressor: Option<Arc<Mutex<Compressor>>>) {
         let mut state = lock(&self.state);
-        *state = State {
-            epoch: Some(epoch),
-            compressor,
-            ..State::default()
-        };
+        *state = State { epoch: Some(epoch), compressor, ..State::default() };
         drop(state);
         self.wake.notify_one();
     }
@@ -148,11 +133,7 @@ impl SendQueue {
     }
 
     const fn frame_limit(&self) -> usize {
-        if self.replies {
-            QUEUE_REPLIES
-        } else {
-            QUEUE_FRAMES
-        }
+        if self.replies { QUEUE_REPLIES } else { QUEUE_FRAMES }
     }
 
     /// Waits for frames and moves all into `burst`.
@@ -475,11 +456,7 @@ mod tests {
         assert_eq!(queue.push(&append(7), big), SendOutcome::Full);
         let (_, burst) = take_all(&queue);
         let total: usize = burst.iter().map(Bytes::len).sum();
-        assert_eq!(
-            queue.push(&append(7), big),
-            SendOutcome::Full,
-            "not written yet"
-        );
+        assert_eq!(queue.push(&append(7), big), SendOutcome::Full, "not written yet");
         assert!(!queue.written(7, 1), "still no room");
         assert!(queue.written(7, total - 1), "told once");
         assert!(!queue.written(7, 0));
@@ -499,11 +476,7 @@ mod tests {
         queue.open(8);
         let mut burst = Vec::new();
         assert_eq!(queue.try_take(7, &mut burst), Some(Dequeued::Closed));
-        assert_eq!(
-            queue.try_take(8, &mut burst),
-            None,
-            "nothing of the old epoch"
-        );
+        assert_eq!(queue.try_take(8, &mut burst), None, "nothing of the old epoch");
         queue.close(7);
         assert_eq!(queue.push(&append(8), &[]), SendOutcome::Sent, "still open");
         queue.reopen();
@@ -567,11 +540,7 @@ mod tests {
         }
         queue.answered(&reply(6, 3));
         queue.answered(&reply(7, 2));
-        assert_eq!(
-            lock(&queue.state).unanswered.len(),
-            1,
-            "an answer of this epoch"
-        );
+        assert_eq!(lock(&queue.state).unanswered.len(), 1, "an answer of this epoch");
         std::thread::sleep(Duration::from_millis(2));
         assert!(queue.unanswered_for() >= Some(Duration::from_millis(2)));
         for seq in 4..2 * UNANSWERED as u64 {

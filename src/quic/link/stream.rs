@@ -74,12 +74,7 @@ pub(in crate::quic) struct Io<'a> {
 impl<'a> Io<'a> {
     /// Creates the state for the current stream of a connection.
     pub(in crate::quic) fn new(shared: &'a Shared, link: &'a Link, class: Class) -> Self {
-        Self {
-            shared,
-            link,
-            class,
-            epoch: link.epoch(),
-        }
+        Self { shared, link, class, epoch: link.epoch() }
     }
 
     /// Reads and writes until either ends.
@@ -107,10 +102,7 @@ impl<'a> Io<'a> {
             };
             let written = |bytes| {
                 if queue.written(self.epoch, bytes) && self.link.dialled {
-                    self.shared.emit(NetworkEvent::Writable {
-                        node: self.link.peer.node,
-                        epoch: self.epoch,
-                    });
+                    self.shared.emit(NetworkEvent::Writable { node: self.link.peer.node, epoch: self.epoch });
                 }
             };
             if let Err(end) = write_all(self.link, send, &mut burst, written).await {
@@ -133,18 +125,14 @@ impl<'a> Io<'a> {
             tokio::time::sleep(LOOK).await;
             let owed = self.send_queue().unanswered_for();
             if owed.is_some_and(|long| long >= LOOK) && progress.goes_on(connection) {
-                self.shared.emit(NetworkEvent::GetsThrough {
-                    node: self.link.peer.node,
-                    epoch: self.epoch,
-                });
+                self.shared.emit(NetworkEvent::GetsThrough { node: self.link.peer.node, epoch: self.epoch });
             }
         }
     }
 
     async fn read(&self, recv: &mut RecvStream) -> End {
         let (class, limits) = (self.class, self.shared.frame_limits);
-        let mut frames =
-            Assembler::new(class, self.link.dialled, limits).with(self.link.extensions);
+        let mut frames = Assembler::new(class, self.link.dialled, limits).with(self.link.extensions);
         let mut order = Order::new(self.epoch);
         let mut events = Vec::new();
         let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
@@ -169,25 +157,20 @@ impl<'a> Io<'a> {
     ) -> Result<(), Malformed> {
         while let Some(len) = frames.ready()? {
             let held = match (self.class, self.link.dialled) {
-                (Class::Data | Class::Bulk, false) => {
-                    Held::new(match self.link.credits.try_take(len) {
-                        Some(room) => room,
-                        None => {
-                            self.deliver(events);
-                            self.link.credits.take(len).await
-                        }
-                    })
-                }
+                (Class::Data | Class::Bulk, false) => Held::new(match self.link.credits.try_take(len) {
+                    Some(room) => room,
+                    None => {
+                        self.deliver(events);
+                        self.link.credits.take(len).await
+                    }
+                }),
                 _ => Held::default(),
             };
             let Some(frame) = frames.next_frame()? else {
                 break;
             };
             order.check(&frame.message)?;
-            self.link
-                .peer
-                .counters
-                .received(Kind::of(&frame.message), 1);
+            self.link.peer.counters.received(Kind::of(&frame.message), 1);
             if self.link.dialled {
                 self.send_queue().answered(&frame.message);
             }
@@ -235,11 +218,7 @@ pub(in crate::quic) async fn write_all(
 }
 
 /// Writes what quinn accepts. Fails if the peer reads nothing.
-async fn write_some(
-    connection: &Connection,
-    send: &mut SendStream,
-    rest: &mut [Bytes],
-) -> Result<Written, End> {
+async fn write_some(connection: &Connection, send: &mut SendStream, rest: &mut [Bytes]) -> Result<Written, End> {
     let mut writing = pin!(send.write_chunks(rest));
     let mut progress = None;
     loop {
@@ -309,15 +288,7 @@ mod tests {
     use crate::types::LogId;
 
     fn append(epoch: u64, seq: u64) -> Message {
-        Message::Append(AppendEntries {
-            term: 1,
-            epoch,
-            seq,
-            prev: LogId::default(),
-            commit: 0,
-            sent_at: 0,
-            count: 0,
-        })
+        Message::Append(AppendEntries { term: 1, epoch, seq, prev: LogId::default(), commit: 0, sent_at: 0, count: 0 })
     }
 
     fn heartbeat(epoch: u64, seq: u64) -> Message {

@@ -12,9 +12,7 @@ fn an_only_frame_fits_and_the_bound_holds() {
     assert!(credits.try_take(1).is_none());
     drop(big);
     for _ in 0..2 {
-        let held: Vec<_> = (0..UNREAD_FRAMES)
-            .map(|_| credits.try_take(1).expect("room"))
-            .collect();
+        let held: Vec<_> = (0..UNREAD_FRAMES).map(|_| credits.try_take(1).expect("room")).collect();
         assert!(credits.try_take(1).is_none());
         drop(held);
     }
@@ -23,9 +21,7 @@ fn an_only_frame_fits_and_the_bound_holds() {
 
 #[test]
 fn a_reader_that_waits_is_woken() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .expect("runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(async {
         let credits = Credits::new(UNREAD_FRAMES, UNREAD_BYTES);
         let first = credits.take(UNREAD_BYTES).await;
@@ -37,9 +33,7 @@ fn a_reader_that_waits_is_woken() {
 
 #[test]
 fn both_streams_of_a_peer_go_on_when_there_is_room_for_both() {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .build()
-        .expect("runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().expect("runtime");
     runtime.block_on(async {
         let credits = Credits::new(UNREAD_FRAMES, UNREAD_BYTES);
         let handled = credits.take(UNREAD_BYTES).await;

@@ -48,10 +48,7 @@ fn segment(transmit: &Transmit<'_>) -> usize {
 
 impl Joiner {
     pub(super) fn new(socket: Arc<dyn AsyncUdpSocket>) -> Self {
-        Self {
-            socket,
-            state: Mutex::default(),
-        }
+        Self { socket, state: Mutex::default() }
     }
 
     /// Returns whether it has taken the datagrams. If not, all earlier ones to that destination have left.
@@ -150,14 +147,7 @@ impl State {
             None => Vec::with_capacity(MAX_BATCH),
         };
         bytes.extend_from_slice(first.contents);
-        self.batches.push(Batch {
-            header: Transmit {
-                contents: &[],
-                ..*first
-            },
-            bytes,
-            grew: true,
-        });
+        self.batches.push(Batch { header: Transmit { contents: &[], ..*first }, bytes, grew: true });
         if let Some(flusher) = self.flusher.take() {
             flusher.wake();
         }

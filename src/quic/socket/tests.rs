@@ -29,10 +29,7 @@ struct Recorder(Arc<Mutex<Device>>);
 impl Recorder {
     fn socket() -> (Self, Arc<BatchSocket>) {
         let recorder = Self::default();
-        (
-            recorder.clone(),
-            BatchSocket::over(Arc::new(recorder), 1472, [&Handle::current()]),
-        )
+        (recorder.clone(), BatchSocket::over(Arc::new(recorder), 1472, [&Handle::current()]))
     }
 
     /// The number of datagrams in each call since this was last asked.
@@ -79,12 +76,7 @@ impl AsyncUdpSocket for Recorder {
         Ok(())
     }
 
-    fn poll_recv(
-        &self,
-        _: &mut Context<'_>,
-        _: &mut [IoSliceMut<'_>],
-        _: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
+    fn poll_recv(&self, _: &mut Context<'_>, _: &mut [IoSliceMut<'_>], _: &mut [RecvMeta]) -> Poll<io::Result<usize>> {
         Poll::Pending
     }
 
@@ -99,9 +91,7 @@ impl AsyncUdpSocket for Recorder {
 
 fn datagrams(of: &Transmit<'_>) -> Vec<Datagram> {
     let parts = of.contents.chunks(of.segment_size.unwrap_or(usize::MAX));
-    parts
-        .map(|it| (of.destination, of.ecn, it.to_vec()))
-        .collect()
+    parts.map(|it| (of.destination, of.ecn, it.to_vec())).collect()
 }
 
 fn batch(port: u16, segment: usize, contents: &[u8]) -> Transmit<'_> {
@@ -147,11 +137,7 @@ async fn only_full_batches_wait_and_not_for_a_timer() {
 
 #[test]
 fn each_runtime_joins_and_flushes_only_its_own_batches() {
-    let runtimes = [(); 2].map(|()| {
-        runtime::Builder::new_current_thread()
-            .build()
-            .expect("a runtime")
-    });
+    let runtimes = [(); 2].map(|()| runtime::Builder::new_current_thread().build().expect("a runtime"));
     let recorder = Recorder::default();
     let handles = runtimes.iter().map(runtime::Runtime::handle);
     let socket = BatchSocket::over(Arc::new(recorder.clone()), 1472, handles);

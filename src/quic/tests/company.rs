@@ -50,11 +50,7 @@ fn options(credentials: Credentials) -> TransportOptions {
 impl Site {
     fn new() -> Self {
         let ca = TestCa::new("company");
-        Self {
-            own: generate("test", &[1, 2, 3], &[]).expect("certificates"),
-            cas: ca.bundle(),
-            ca,
-        }
+        Self { own: generate("test", &[1, 2, 3], &[]).expect("certificates"), cas: ca.bundle(), ca }
     }
 
     fn credentials(&self, node: NodeId, step: Step) -> Credentials {
@@ -65,9 +61,7 @@ impl Site {
             Step::Own => Ok(own),
             Step::TrustsBoth => both,
             Step::Switched => both.and_then(|both| both.with_company_certificate(leaf)),
-            Step::Company => {
-                Credentials::from_company(own.cluster(), node, leaf, self.cas.clone(), pattern())
-            }
+            Step::Company => Credentials::from_company(own.cluster(), node, leaf, self.cas.clone(), pattern()),
         };
         made.expect("credentials")
     }
@@ -159,10 +153,7 @@ fn nodes_connect_while_they_are_at_most_one_step_of_a_move_apart() {
 #[tokio::test]
 async fn the_last_step_drops_the_old_trust() {
     let site = Site::new();
-    let (one, two) = (
-        site.credentials(1, Step::Company),
-        site.credentials(2, Step::TrustsBoth),
-    );
+    let (one, two) = (site.credentials(1, Step::Company), site.credentials(2, Step::TrustsBoth));
     assert!(dial(one.clone(), two.clone()).await.is_err());
     assert!(greet(&Node::start(options(one)), two).await.is_err());
 }
@@ -172,15 +163,11 @@ async fn another_name_or_a_wildcard_is_refused_in_the_handshake() {
     let site = Site::new();
     for name in ["billing.test", "*.test", "*.a.test"] {
         let leaf = site.ca.issue(&[name]);
-        site.assert_refused(&leaf, "expected the name raft-2.test, found")
-            .await;
+        site.assert_refused(&leaf, "expected the name raft-2.test, found").await;
         // A stranger does not get as far as a hello.
         let node = Node::start(options(site.credentials(1, Step::Company)));
         let refused = greet(&node, site.claimant(&leaf)).await.expect_err(name);
-        assert!(
-            refused.to_string().contains("certificate unknown"),
-            "{refused}"
-        );
+        assert!(refused.to_string().contains("certificate unknown"), "{refused}");
     }
 }
 
@@ -188,8 +175,7 @@ async fn another_name_or_a_wildcard_is_refused_in_the_handshake() {
 async fn the_name_of_another_node_is_refused() {
     let site = Site::new();
     let leaf = site.ca.issue(&["raft-3.test"]);
-    site.assert_refused(&leaf, "expected the name raft-2.test, found raft-3.test")
-        .await;
+    site.assert_refused(&leaf, "expected the name raft-2.test, found raft-3.test").await;
 }
 
 #[tokio::test]
@@ -197,13 +183,8 @@ async fn our_uri_does_not_count_under_the_companys_ca() {
     let site = Site::new();
     let [uri, dns] = site.own_names(2);
     // The last is a real node's, which passes the handshake as node 3.
-    for names in [
-        &[&*uri, &*dns][..],
-        &[&*uri],
-        &[&*uri, &*dns, "raft-3.test"],
-    ] {
-        site.assert_refused(&site.ca.issue(names), "expected the name raft-2.test")
-            .await;
+    for names in [&[&*uri, &*dns][..], &[&*uri], &[&*uri, &*dns, "raft-3.test"]] {
+        site.assert_refused(&site.ca.issue(names), "expected the name raft-2.test").await;
     }
 }
 
@@ -229,19 +210,14 @@ fn a_signature_that_is_in_neither_bundle_does_not_join_the_trusts() {
     let (leaf, list) = (own.issue(&[&uri, &dns]), own.list(&[]) + &site.ca.list(&[]));
     let [ca, cert, key, list] = [&own.pem, &leaf.cert, &leaf.key, &list].map(String::as_bytes);
     let credentials = Credentials::from_pem(ca, cert, key, list).expect("credentials");
-    let both = credentials
-        .clone()
-        .with_company_trust(site.cas.clone(), pattern());
+    let both = credentials.clone().with_company_trust(site.cas.clone(), pattern());
     let both = both.expect("apart");
     let [uri, dns] = site.own_names(2);
     let (mut by_company, mut by_own) = (site.ca.issue(&[&uri, &dns]), own.issue(&["raft-2.test"]));
     by_company.cert += &own.cross_sign(&site.ca, "company");
     by_own.cert += &site.ca.cross_sign(&own, "own");
     // Each passes one trust alone.
-    for (leaf, alone) in [
-        (by_company, credentials),
-        (by_own, site.credentials(1, Step::Company)),
-    ] {
+    for (leaf, alone) in [(by_company, credentials), (by_own, site.credentials(1, Step::Company))] {
         let certificate = leaf.certificate();
         assert_eq!(alone.reverify(certificate.chain(), 2, false, true), Ok(()));
         assert!(both.reverify(certificate.chain(), 2, false, true).is_err());
@@ -251,8 +227,7 @@ fn a_signature_that_is_in_neither_bundle_does_not_join_the_trusts() {
 #[tokio::test]
 async fn an_expired_or_revoked_certificate_is_refused() {
     let (mut site, name) = (Site::new(), ["raft-2.test"]);
-    site.assert_refused(&site.ca.leaf(&name).expired().issue(), "expired")
-        .await;
+    site.assert_refused(&site.ca.leaf(&name).expired().issue(), "expired").await;
     let leaf = site.ca.issue(&name);
     site.cas = site.ca.bundle_with(&site.ca.list(&[leaf.serial]));
     site.assert_refused(&leaf, "Revoked").await;
@@ -278,9 +253,7 @@ async fn a_shared_name_is_that_of_every_node() {
         Credentials::from_company(Default::default(), node, leaf, cas, name).expect("credentials")
     });
     dial(one.clone(), two.clone()).await.expect("accepted");
-    greet(&Node::start(options(one)), two)
-        .await
-        .expect("accepted");
+    greet(&Node::start(options(one)), two).await.expect("accepted");
 }
 
 #[tokio::test]
@@ -304,14 +277,9 @@ fn a_recheck_has_the_rules_of_the_handshake() {
     let revoked = site.ca.issue(&["raft-2.test"]);
     site.cas = site.ca.bundle_with(&site.ca.list(&[revoked.serial]));
     let expired = site.ca.leaf(&["raft-2.test"]).expired().issue();
-    for (step, dialled) in STEPS[1..]
-        .iter()
-        .flat_map(|step| [(*step, false), (*step, true)])
-    {
+    for (step, dialled) in STEPS[1..].iter().flat_map(|step| [(*step, false), (*step, true)]) {
         let credentials = site.credentials(1, step);
-        let recheck = |leaf: &Leaf, strict| {
-            credentials.reverify(leaf.certificate().chain(), 2, dialled, strict)
-        };
+        let recheck = |leaf: &Leaf, strict| credentials.reverify(leaf.certificate().chain(), 2, dialled, strict);
         assert_eq!(recheck(&site.ca.issue(&["raft-2.test"]), true), Ok(()));
         assert!(recheck(&site.ca.issue(&["raft-3.test"]), false).is_err());
         assert!(recheck(&site.ca.issue(&[&uri, &dns]), false).is_err());
@@ -342,14 +310,11 @@ fn a_certificate_that_is_issued_anew_from_the_secret_keeps_both_trusts() {
 fn a_certificate_that_is_backdated_to_before_its_intermediate_counts_only_until_it_expires() {
     let mut site = Site::new();
     let issuer = TestCa::valid(Some(&site.ca), "issuer", 1030, 1 << 33);
-    let [valid, expired, revoked, never_valid] = [1 << 32, 2000, 2000, 1010]
-        .map(|end| issuer.leaf(&["raft-2.test"]).valid(1000, end).issue());
-    site.cas = site
-        .ca
-        .bundle_with(&(site.ca.list(&[]) + &issuer.list(&[revoked.serial])));
+    let [valid, expired, revoked, never_valid] =
+        [1 << 32, 2000, 2000, 1010].map(|end| issuer.leaf(&["raft-2.test"]).valid(1000, end).issue());
+    site.cas = site.ca.bundle_with(&(site.ca.list(&[]) + &issuer.list(&[revoked.serial])));
     let credentials = site.credentials(1, Step::Company);
-    let recheck =
-        |leaf: &Leaf, strict| credentials.reverify(leaf.certificate().chain(), 2, true, strict);
+    let recheck = |leaf: &Leaf, strict| credentials.reverify(leaf.certificate().chain(), 2, true, strict);
     for strict in [false, true] {
         assert_eq!(recheck(&valid, strict), Ok(()));
         for leaf in [&expired, &revoked, &never_valid] {

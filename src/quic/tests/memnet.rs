@@ -156,10 +156,7 @@ impl MemNet {
 
     pub(crate) fn socket(&self, local: SocketAddr) -> Arc<dyn AsyncUdpSocket> {
         self.lock().inboxes.insert(local, Inbox::default());
-        Arc::new(MemSocket {
-            net: self.clone(),
-            local,
-        })
+        Arc::new(MemSocket { net: self.clone(), local })
     }
 }
 
@@ -215,13 +212,7 @@ impl AsyncUdpSocket for MemSocket {
                 };
                 let len = bytes.len().min(bufs[count].len());
                 bufs[count][..len].copy_from_slice(&bytes[..len]);
-                meta[count] = RecvMeta {
-                    addr: from,
-                    len,
-                    stride: len,
-                    ecn: None,
-                    dst_ip: None,
-                };
+                meta[count] = RecvMeta { addr: from, len, stride: len, ecn: None, dst_ip: None };
                 count += 1;
             }
             if count > 0 {

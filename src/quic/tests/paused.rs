@@ -71,21 +71,11 @@ impl LocalNode {
         options.facts.genesis = Incarnation([7; 16]);
         options.strict_expiry = true;
         let (sender, events) = unbounded_channel();
-        let sink = move |batch: &mut Vec<NetworkEvent>| {
-            batch.drain(..).for_each(|it| drop(sender.send(it)))
-        };
+        let sink = move |batch: &mut Vec<NetworkEvent>| batch.drain(..).for_each(|it| drop(sender.send(it)));
         let shared = Shared::new(&options, Default::default(), Arc::new(sink));
-        let endpoint = new_endpoint(&options, Default::default(), net.socket(at(1)), None)
-            .expect("an endpoint");
+        let endpoint = new_endpoint(&options, Default::default(), net.socket(at(1)), None).expect("an endpoint");
         let peer = shared.peer(2);
-        Self {
-            certs,
-            net,
-            shared,
-            endpoint,
-            peer,
-            events,
-        }
+        Self { certs, net, shared, endpoint, peer, events }
     }
 
     /// Node 2, with a window that a frame of 64 KiB fills.
@@ -97,11 +87,8 @@ impl LocalNode {
     }
 
     fn configure(&self, port: u16) {
-        *lock(&self.peer.target) = Some(PeerAddress {
-            node: 2,
-            incarnation: Some(Incarnation([2; 16])),
-            address: at(port).to_string(),
-        });
+        *lock(&self.peer.target) =
+            Some(PeerAddress { node: 2, incarnation: Some(Incarnation([2; 16])), address: at(port).to_string() });
         self.peer.wake();
     }
 
@@ -134,11 +121,7 @@ impl LocalNode {
         send_hello(&mut streams.0, &mine).await.expect("sent");
         let hello = read_hello(&mut streams.1).await.expect("an answer");
         sleep(MOMENT).await;
-        Call {
-            connection,
-            streams,
-            hello,
-        }
+        Call { connection, streams, hello }
     }
 
     /// Changes the credentials in force, as a reload does before it verifies the registered connections.
@@ -186,21 +169,15 @@ impl Call {
         assert_eq!(tls.server_name, None, "it would travel unencrypted");
         let mut streams = connection.accept_bi().await.expect("a stream");
         let hello = read_hello(&mut streams.1).await.expect("a hello");
-        Self {
-            connection,
-            streams,
-            hello,
-        }
+        Self { connection, streams, hello }
     }
 
     /// The code with which node 1 has closed it.
     fn code(&self) -> Option<CloseCode> {
-        self.connection
-            .close_reason()
-            .map(|error| match error.into() {
-                Reason::Theirs(code) => code,
-                other => panic!("{other}"),
-            })
+        self.connection.close_reason().map(|error| match error.into() {
+            Reason::Theirs(code) => code,
+            other => panic!("{other}"),
+        })
     }
 }
 
@@ -212,15 +189,10 @@ async fn only_a_node_with_large_commands_accepts_a_peer_at_their_level() {
         let two = local.listen(2);
         local.dial(LinkClass::Control, 2);
         let mut call = Call::next(&two).await;
-        local
-            .answer(&mut call, |hello| hello.facts.needs_level = 4)
-            .await;
+        local.answer(&mut call, |hello| hello.facts.needs_level = 4).await;
         assert_eq!(call.code(), code);
         let advice = lock(&local.shared.unsupported).clone();
-        assert_eq!(
-            advice.is_some_and(|why| why.contains("`large_commands`")),
-            code.is_some()
-        );
+        assert_eq!(advice.is_some_and(|why| why.contains("`large_commands`")), code.is_some());
     }
 }
 
@@ -229,44 +201,19 @@ async fn only_a_node_with_large_commands_accepts_a_peer_at_their_level() {
 async fn a_member_does_not_take_the_versions_of_a_peer_for_those_of_the_cluster() {
     let newer_machine = 3 | 1 << 16;
     for (blank, needed, beginning, cure) in [
-        (
-            false,
-            4,
-            "the log of node 2 has feature level 4",
-            "`large_commands`",
-        ),
-        (
-            false,
-            5,
-            "the log of node 2 has feature level 5",
-            "knows level 5",
-        ),
-        (
-            false,
-            newer_machine,
-            "the log of node 2 has version 2",
-            "supports version 2",
-        ),
-        (
-            true,
-            4,
-            "the cluster is at feature level 4",
-            "`large_commands`",
-        ),
+        (false, 4, "the log of node 2 has feature level 4", "`large_commands`"),
+        (false, 5, "the log of node 2 has feature level 5", "knows level 5"),
+        (false, newer_machine, "the log of node 2 has version 2", "supports version 2"),
+        (true, 4, "the cluster is at feature level 4", "`large_commands`"),
     ] {
         let local = LocalNode::new();
         lock(&local.shared.facts).blank = blank;
         let two = local.listen(2);
         local.dial(LinkClass::Control, 2);
         let mut call = Call::next(&two).await;
-        local
-            .answer(&mut call, |hello| hello.facts.needs_level = needed)
-            .await;
+        local.answer(&mut call, |hello| hello.facts.needs_level = needed).await;
         let advice = lock(&local.shared.unsupported).take().expect("refused");
-        assert!(
-            advice.starts_with(beginning) && advice.contains(cure),
-            "{advice}"
-        );
+        assert!(advice.starts_with(beginning) && advice.contains(cure), "{advice}");
         assert_eq!(advice.contains("replace"), !blank, "{advice}");
 
         let mut call = Call::next(&two).await;
@@ -284,15 +231,9 @@ async fn a_dialer_checks_every_field_of_the_answering_hello() {
         (|it| it.facts.meta_seq -= 1, CloseCode::RolledBack),
         (|it| it.proto_min -= 1, CloseCode::BadHello),
         (|it| it.proto_max += 1, CloseCode::BadHello),
-        (
-            |it| (it.proto_min, it.proto_max) = (8, 9),
-            CloseCode::NoCommonVersion,
-        ),
+        (|it| (it.proto_min, it.proto_max) = (8, 9), CloseCode::NoCommonVersion),
         (|it| it.class = LinkClass::Bulk, CloseCode::BadHello),
-        (
-            |it| it.cluster = ClusterId([9; 16]),
-            CloseCode::WrongCluster,
-        ),
+        (|it| it.cluster = ClusterId([9; 16]), CloseCode::WrongCluster),
         (|it| it.facts.genesis = OTHER, CloseCode::WrongCluster),
         (|it| it.node = 3, CloseCode::HelloMismatch),
         (|it| it.incarnation = OTHER, CloseCode::WrongDestination),
@@ -360,12 +301,7 @@ async fn the_backoff_grows_at_one_address_and_begins_anew_at_the_next() {
 /// `s`: the stream stalls. `r`: the core asks for the next one.
 #[tokio::test(start_paused = true)]
 async fn only_consecutive_stalls_close_a_data_connection_and_any_stall_the_others() {
-    let chunk = Message::SnapshotChunk(SnapshotChunk {
-        term: 1,
-        id: 1,
-        offset: 0,
-        crc: 0,
-    });
+    let chunk = Message::SnapshotChunk(SnapshotChunk { term: 1, id: 1, offset: 0, crc: 0 });
     for (class, ends, code) in [
         (LinkClass::Data, "ssrsss", CloseCode::Stalled),
         (LinkClass::Control, "s", CloseCode::Shutdown),
@@ -469,10 +405,7 @@ async fn a_handshake_that_was_given_up_is_no_refusal_once_its_dialer_has_connect
         let two = local.listen(2).adjusted(|config| {
             config.initial_rtt(Duration::from_millis(1));
         });
-        let cut = Link {
-            cut: true,
-            ..Link::default()
-        };
+        let cut = Link { cut: true, ..Link::default() };
         local.net.set(at(1), at(2), cut);
         let mut attempt = Box::pin(connect(&two));
         assert!(timeout(MOMENT, &mut attempt).await.is_err());
@@ -507,19 +440,11 @@ async fn beyond_the_connection_limit_only_a_member_is_admitted_until_it_is_refus
     // Attempts that get no answer fill all places but one.
     let credentials = local.certs.credentials(1).expect("credentials");
     let config = client_config(credentials.client(), Default::default());
-    let attempt = |_| {
-        local
-            .endpoint
-            .connect_with(config.clone(), at(9), "nowhere")
-    };
+    let attempt = |_| local.endpoint.connect_with(config.clone(), at(9), "nowhere");
     let places = 2 * (2 * CONNECTIONS_PER_PEER + CONNECTIONS_OVER);
     let attempts: Result<Vec<_>, _> = (1..places).map(attempt).collect();
     let (_attempts, mut open) = (attempts.expect("begun"), Vec::new());
-    for (from, admitted, retries) in [
-        (&stranger, true, 0),
-        (&stranger, false, 0),
-        (&member, true, 1),
-    ] {
+    for (from, admitted, retries) in [(&stranger, true, 0), (&stranger, false, 0), (&member, true, 1)] {
         let dialled = from.dial(at(1), 1, LinkClass::Control).await;
         let retried = local.net.take_retries();
         assert_eq!((dialled.is_ok(), retried), (admitted, retries));
@@ -540,22 +465,14 @@ async fn a_connection_whose_hello_spans_a_reload_is_verified_by_the_new_credenti
         local.accept();
         local.dial(LinkClass::Control, 2);
         let (mut dialled, accepted) = (Call::next(&two).await, connect(&two).await);
-        local.trust(if trusted {
-            local.certs.credentials(1).expect("credentials")
-        } else {
-            of_another_ca()
-        });
+        local.trust(if trusted { local.certs.credentials(1).expect("credentials") } else { of_another_ca() });
         local.answer(&mut dialled, |_| ()).await;
         let mut streams = accepted.open_bi().await.expect("a stream");
         let mut hello = hello(&local.certs, 2, 1, 7);
         hello.facts.meta_seq = 5;
         send_hello(&mut streams.0, &hello).await.expect("sent");
         sleep(MOMENT).await;
-        let accepted = Call {
-            connection: accepted,
-            streams,
-            hello,
-        };
+        let accepted = Call { connection: accepted, streams, hello };
         let code = (!trusted).then_some(CloseCode::Rotating);
         assert_eq!([dialled.code(), accepted.code()], [code; 2]);
     }
@@ -567,10 +484,7 @@ async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() 
     let two = local.listen(2);
     local.accept();
     let call = local.greet(connect(&two).await, 2).await;
-    for (credentials, code) in [
-        (of_another_ca(), None),
-        (local.in_a_century(), Some(CloseCode::Rotating)),
-    ] {
+    for (credentials, code) in [(of_another_ca(), None), (local.in_a_century(), Some(CloseCode::Rotating))] {
         local.trust(credentials);
         local.shared.cut_expired(UnixTime::now());
         sleep(MOMENT).await;
@@ -582,18 +496,10 @@ async fn an_expired_certificate_is_cut_at_once_and_one_of_a_retired_ca_is_not() 
 async fn a_backdated_certificate_is_cut_when_it_or_its_intermediate_expires() {
     let (root, end) = (TestCa::new("root"), 1 << 32);
     let stale = TestCa::valid(Some(&root), "issuer", 0, 10).pem;
-    for (leaf_end, issuer_end, unused) in [
-        (end, 2 * end, ""),
-        (2 * end, end, ""),
-        (end, 2 * end, &*stale),
-    ] {
+    for (leaf_end, issuer_end, unused) in [(end, 2 * end, ""), (2 * end, end, ""), (end, 2 * end, &*stale)] {
         let local = LocalNode::new();
         let issuer = TestCa::valid(Some(&root), "issuer", 1030, issuer_end);
-        let mut leaf = issuer
-            .leaf(&["raft.test"])
-            .valid(1000, leaf_end)
-            .issue()
-            .without_intermediates();
+        let mut leaf = issuer.leaf(&["raft.test"]).valid(1000, leaf_end).issue().without_intermediates();
         leaf.cert = [&leaf.cert, unused, &issuer.pem].join("\n");
         let mut theirs = options(&local.certs, 2);
         theirs.credentials = theirs.credentials.presenting(&leaf.certificate());
@@ -646,12 +552,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
     let listed: Vec<_> = links.iter().map(|it| (it.class, it.dialled)).collect();
     let (control, data) = (LinkClass::Control, LinkClass::Data);
     assert_eq!(listed, [(control, true), (data, true), (data, false)]);
-    calls[1]
-        .streams
-        .0
-        .write_all(&[0xff; 64])
-        .await
-        .expect("sent");
+    calls[1].streams.0.write_all(&[0xff; 64]).await.expect("sent");
     // Node 2 ends no stream, so that node 1 cannot open a third one.
     for _ in 0..2 {
         local.peer.send_queue(Class::Data, false).reopen();
@@ -659,11 +560,7 @@ async fn connections_are_listed_in_order_and_a_dialer_says_why_it_closes_one() {
     }
     sleep(HELLO_TIMEOUT).await;
     assert_eq!(calls[0].code(), Some(CloseCode::Stalled));
-    assert!(
-        calls[1]
-            .code()
-            .is_some_and(|code| code != CloseCode::Shutdown)
-    );
+    assert!(calls[1].code().is_some_and(|code| code != CloseCode::Shutdown));
 }
 
 #[tokio::test(start_paused = true)]

@@ -60,10 +60,7 @@ pub(super) fn decide(
             let offered = edge_identity(offer.own, offer.cas, certificate)?;
             return match refusal {
                 Some(refusal) => after_refusal(old, &offered, refusal, now),
-                None => Ok(Decision {
-                    identity: offered,
-                    kept: None,
-                }),
+                None => Ok(Decision { identity: offered, kept: None }),
             };
         }
         Err(why) => why,
@@ -102,16 +99,11 @@ fn after_refusal(
     if let Some((cas, old_cas)) = cas.zip(old.company_parts().1)
         && let Some(mixed) = cas.keeping_lists_of(old_cas, chain, now)
     {
-        identity = identity
-            .with_company_trust(mixed)
-            .context("[edge] company_ca")?;
+        identity = identity.with_company_trust(mixed).context("[edge] company_ca")?;
         kept.push("an old revocation list (its issuer has not signed the new one)");
     }
     if kept.is_empty() {
-        return Ok(Decision {
-            identity,
-            kept: None,
-        });
+        return Ok(Decision { identity, kept: None });
     }
     let kept = kept.join(" and ");
     Ok(Decision {
@@ -130,8 +122,7 @@ fn certificate_to_keep<'a>(
     let (certificate, old_cas) = old.company_parts();
     let certificate = certificate?;
     let fits = |cas: &CaBundle| {
-        old_cas.is_some_and(|old_cas| cas.has_same_cas(old_cas))
-            || cas.has_root_of(certificate.chain(), now)
+        old_cas.is_some_and(|old_cas| cas.has_same_cas(old_cas)) || cas.has_root_of(certificate.chain(), now)
     };
     (certificate.check_for_edge(now).is_ok() && cas.is_none_or(fits)).then_some(certificate)
 }
@@ -153,15 +144,9 @@ fn preferred_certificate<'a>(
     let certificate = certificate_to_keep(old, cas, now)?;
     let chain = certificate.chain();
     let lasts = chain.iter().map(validity).all(|dates| {
-        dates.is_some_and(|(from, until)| {
-            from <= now && now.as_secs() + EXPIRY_MARGIN_S <= until.as_secs()
-        })
+        dates.is_some_and(|(from, until)| from <= now && now.as_secs() + EXPIRY_MARGIN_S <= until.as_secs())
     });
-    let is_revoked = old.revokes(chain)
-        || cas
-            .into_iter()
-            .chain([peers_cas])
-            .any(|cas| cas.revokes(chain, now));
+    let is_revoked = old.revokes(chain) || cas.into_iter().chain([peers_cas]).any(|cas| cas.revokes(chain, now));
     (chain != new && lasts && !is_revoked).then_some(certificate)
 }
 

@@ -60,10 +60,7 @@ struct Pod {
 
 impl Pod {
     fn new() -> Self {
-        let pod = Self {
-            dir: tempfile::tempdir().expect("a directory"),
-            ca: TestCa::new("company"),
-        };
+        let pod = Self { dir: tempfile::tempdir().expect("a directory"), ca: TestCa::new("company") };
         for file in ["ca.crt", "tls.crt", "tls.key"] {
             symlink(format!("..data/{file}"), pod.path(file)).expect("a link");
         }
@@ -77,16 +74,9 @@ impl Pod {
 
     /// Replaces all files at once, by the swap of a symbolic link that the kubelet makes.
     fn mount(&self, leaf: &Leaf) {
-        let (new, old) = (
-            format!("..{}", leaf.serial),
-            fs::read_link(self.path("..data")),
-        );
+        let (new, old) = (format!("..{}", leaf.serial), fs::read_link(self.path("..data")));
         fs::create_dir(self.path(&new)).expect("a directory");
-        for (file, text) in [
-            ("ca.crt", &self.ca.pem),
-            ("tls.crt", &leaf.cert),
-            ("tls.key", &leaf.key),
-        ] {
+        for (file, text) in [("ca.crt", &self.ca.pem), ("tls.crt", &leaf.cert), ("tls.key", &leaf.key)] {
             let path = self.path(&new).join(file);
             fs::write(&path, text).expect("written");
             fs::set_permissions(path, PermissionsExt::from_mode(0o440)).expect("set");
@@ -108,12 +98,7 @@ impl Pod {
         let loaded = ServeArgs::default().load(Some(&self.settings(settings)), &[]);
         let (config, _) = loaded.expect("valid keys");
         let mut said = certificate_warnings(&config).await;
-        said.extend(
-            dry_run(&config)
-                .await
-                .err()
-                .map(|error| format!("error: {error}")),
-        );
+        said.extend(dry_run(&config).await.err().map(|error| format!("error: {error}")));
         said.join("\n")
     }
 
@@ -143,43 +128,18 @@ async fn config_check_names_each_cause() {
     let secret = Secret::generate().expect("random");
     secret.save(pod.path("secret")).expect("saved");
     fs::write(pod.path("other.crl"), TestCa::new("other").list(&[])).expect("written");
-    let other_id =
-        "secret_file = 'secret'\ncluster_id = '00112233445566778899AABBCCDDEEFF'\nsingle";
+    let other_id = "secret_file = 'secret'\ncluster_id = '00112233445566778899AABBCCDDEEFF'\nsingle";
     for (from, to, expected) in [
-        (
-            "{ordinal}",
-            "{id}",
-            "expected the name shop-1.test, found shop-0.test",
-        ),
+        ("{ordinal}", "{id}", "expected the name shop-1.test, found shop-0.test"),
         ("{ordinal}", "{n}", "error: [peers] certificate_name"),
-        (
-            "certificate_name",
-            "#",
-            "needs both company_ca and certificate_name",
-        ),
+        ("certificate_name", "#", "needs both company_ca and certificate_name"),
         ("cluster =", "#", "need [peers] cluster"),
-        (
-            "single",
-            other_id,
-            "cluster_id is 00112233445566778899aabbccddeeff, but",
-        ),
-        (
-            "single",
-            "company_crl = 'other.crl'\nsingle",
-            "has no revocation list",
-        ),
+        ("single", other_id, "cluster_id is 00112233445566778899aabbccddeeff, but"),
+        ("single", "company_crl = 'other.crl'\nsingle", "has no revocation list"),
         ("keys = true", "keys = false", "mode 0440"),
         ("keys = true", "keys = false", "[node] group_readable_keys"),
-        (
-            "company_key",
-            "#",
-            "[peers] needs company_cert and company_key together",
-        ),
-        (
-            "billing.test",
-            "SHOP-4.test",
-            "shop-4.test fits the name of peers",
-        ),
+        ("company_key", "#", "[peers] needs company_cert and company_key together"),
+        ("billing.test", "SHOP-4.test", "shop-4.test fits the name of peers"),
         ("'writer'", "'writer', 'Billing.test' = 'reader'", "twice"),
         ("'writer'", "'admin'", "unknown role"),
         (
@@ -187,36 +147,17 @@ async fn config_check_names_each_cause() {
             "client_ca = 'ca.crt'\ncert = 'tls.crt'\nkey = 'tls.key'\nlisten",
             "[edge] client_ca: a CA is among both",
         ),
-        (
-            "listen",
-            "client_ca = 'ca.crt'\nlisten",
-            "client_ca, cert and key together",
-        ),
+        ("listen", "client_ca = 'ca.crt'\nlisten", "client_ca, cert and key together"),
     ] {
         let said = pod.check(&SETTINGS.replacen(from, to, 1)).await;
-        assert!(
-            said.starts_with("error: ") && said.contains(expected),
-            "{to}: {said}"
-        );
+        assert!(said.starts_with("error: ") && said.contains(expected), "{to}: {said}");
     }
-    let said = pod
-        .check(&SETTINGS.replace("listen", "advertise = 'shop.test:1'\nlisten"))
-        .await;
-    assert!(
-        said.starts_with("[edge] company_cert lacks the advertised host"),
-        "{said}"
-    );
-    assert!(
-        said.ends_with("expected the name shop.test, found shop-0.test"),
-        "{said}"
-    );
+    let said = pod.check(&SETTINGS.replace("listen", "advertise = 'shop.test:1'\nlisten")).await;
+    assert!(said.starts_with("[edge] company_cert lacks the advertised host"), "{said}");
+    assert!(said.ends_with("expected the name shop.test, found shop-0.test"), "{said}");
     let usage = rcgen::ExtendedKeyUsagePurpose::ServerAuth;
     pod.mount(&pod.ca.leaf(&NAMES).only_for(usage).issue());
-    assert!(
-        pod.check(SETTINGS)
-            .await
-            .contains("usage for client authentication")
-    );
+    assert!(pod.check(SETTINGS).await.contains("usage for client authentication"));
 }
 
 #[tokio::test]
@@ -224,13 +165,8 @@ async fn config_check_warns_of_an_intermediate_without_a_list() {
     let pod = Pod::new();
     pod.mount(&TestCa::below(Some(&pod.ca), "issuer").issue(&NAMES));
     fs::write(pod.path("root.crl"), pod.ca.list(&[])).expect("written");
-    let said = pod
-        .check(&format!("{SETTINGS}company_crl = 'root.crl'"))
-        .await;
-    assert!(
-        said.starts_with("[edge] company_crl refuses") && !said.contains("error"),
-        "{said}"
-    );
+    let said = pod.check(&format!("{SETTINGS}company_crl = 'root.crl'")).await;
+    assert!(said.starts_with("[edge] company_crl refuses") && !said.contains("error"), "{said}");
 }
 
 #[tokio::test]
@@ -242,10 +178,7 @@ async fn config_check_warns_of_an_own_ca_without_a_list() {
     fs::write(pod.path("own.crl"), certs.ca.client_crl()).expect("written");
     let own = "client_ca = 'own.pem'\ncrl = 'own.crl'\ncert = 'tls.crt'\nkey = 'tls.key'";
     let said = pod.check(&format!("{SETTINGS}{own}")).await;
-    assert!(
-        said.starts_with("[edge] crl: the CA \"CN=next\" has no"),
-        "{said}"
-    );
+    assert!(said.starts_with("[edge] crl: the CA \"CN=next\" has no"), "{said}");
     assert!(!said.contains("error"), "{said}");
 }
 
@@ -272,38 +205,21 @@ async fn a_server_names_its_callers_and_follows_a_swap_of_symbolic_links() {
     let unlisted = pod.client(&pod.ca.issue(&["a.test"]), ExpectedServer::DialledHost);
     let channel = connect(&endpoint, Some(&unlisted)).await.expect("open");
     let mut health = HealthClient::new(channel.clone());
-    health
-        .check(HealthCheckRequest::default())
-        .await
-        .expect("open to all");
+    health.check(HealthCheckRequest::default()).await.expect("open to all");
     let refused = ClusterClient::new(channel).status(StatusRequest {}).await;
     assert_eq!(refused.expect_err("no role").code(), Code::Unauthenticated);
 
     let renewed = ExpectedServer::Name("renewed.test".parse().expect("a name"));
     let (identity, end) = (pod.client(&billing, renewed), 1 << 32);
-    let refused = connect(&endpoint, Some(&identity))
-        .await
-        .expect_err("the old one");
-    assert!(
-        refused
-            .to_string()
-            .ends_with("renewed.test, found shop-0.test"),
-        "{refused}"
-    );
-    pod.mount(
-        &pod.ca
-            .leaf(&[NAMES[0], "renewed.test"])
-            .valid(0, end)
-            .issue(),
-    );
+    let refused = connect(&endpoint, Some(&identity)).await.expect_err("the old one");
+    assert!(refused.to_string().ends_with("renewed.test, found shop-0.test"), "{refused}");
+    pod.mount(&pod.ca.leaf(&[NAMES[0], "renewed.test"]).valid(0, end).issue());
     let reloaded = async {
         while connect(&endpoint, Some(&identity)).await.is_err() {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), reloaded)
-        .await
-        .expect("reloaded");
+    tokio::time::timeout(Duration::from_secs(30), reloaded).await.expect("reloaded");
     let ends = node.transport().expect("QUIC").certificate_ends();
     assert_eq!(ends[0], ("peer".to_owned(), end));
     server.stop().await.expect("stopped");
@@ -340,16 +256,12 @@ async fn a_connection_is_sent_away_before_its_certificate_expires_and_closed_the
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), moved)
-        .await
-        .expect("a GOAWAY");
+    tokio::time::timeout(Duration::from_secs(30), moved).await.expect("a GOAWAY");
     let mut ended = std::pin::pin!(async { while let Ok(Some(_)) = watch.message().await {} });
     let early = tokio::time::timeout(Duration::from_millis(300), &mut ended).await;
     assert!(early.is_err(), "a stream goes on until the expiry");
     WRONG_CLOCK.set(Some(Duration::from_secs(end + 1)));
-    tokio::time::timeout(Duration::from_secs(30), ended)
-        .await
-        .expect("closed");
+    tokio::time::timeout(Duration::from_secs(30), ended).await.expect("closed");
     WRONG_CLOCK.set(None);
     server.stop().await.expect("stopped");
 }
@@ -362,39 +274,26 @@ async fn config_check_warns_of_joined_texts_that_do_not_count() {
         fs::write(pod.path(file), first.pem.trim().to_owned() + &second.pem).expect("written");
     }
     let own = "client_ca = 'own.pem'\ncert = 'tls.crt'\nkey = 'tls.key'";
-    let said = pod
-        .check(&(SETTINGS.replacen("ca.crt", "joined.pem", 1) + own))
-        .await;
+    let said = pod.check(&(SETTINGS.replacen("ca.crt", "joined.pem", 1) + own)).await;
     for file in ["own.pem", "joined.pem"] {
-        assert!(
-            said.contains(&format!("{file}: a PEM text that follows")),
-            "{said}"
-        );
+        assert!(said.contains(&format!("{file}: a PEM text that follows")), "{said}");
     }
     assert!(!said.contains("error"), "{said}");
 }
 
 #[tokio::test]
 async fn a_forgotten_cluster_id_or_client_certificate_is_named() {
-    let (pod, id) = (
-        Pod::new(),
-        "cluster_id = \"00112233445566778899aabbccddeeff\"",
-    );
+    let (pod, id) = (Pod::new(), "cluster_id = \"00112233445566778899aabbccddeeff\"");
     let builder = pod.builder();
     pod.settings(&SETTINGS.replace("single", &format!("{id}\nsingle")));
     let server = builder.start().await.expect("started");
     let node = server.node().await.expect("a node");
     node.wait_until_leading().await.expect("leading");
-    let refused = connect(&node.leader().endpoint, None)
-        .await
-        .expect_err("no certificate");
+    let refused = connect(&node.leader().endpoint, None).await.expect_err("no certificate");
     assert!(refused.to_string().contains("--company-cert"), "{refused}");
     server.stop().await.expect("stopped");
     let said = pod.check(SETTINGS).await;
-    assert!(
-        said.ends_with(id) && !said.contains("own directory"),
-        "{said}"
-    );
+    assert!(said.ends_with(id) && !said.contains("own directory"), "{said}");
 }
 
 #[tokio::test]
@@ -420,28 +319,16 @@ async fn files_that_the_peers_refuse_lock_out_only_the_clients_that_they_revoke(
     let mut with_another_key = issuer.issue(&NAMES);
     with_another_key.key.clone_from(&clients[0].key);
     for (leaf, list, revoked) in [
-        (
-            issuer.issue(&NAMES).without_intermediates(),
-            issuer.list(&serials[..1]),
-            1,
-        ),
+        (issuer.issue(&NAMES).without_intermediates(), issuer.list(&serials[..1]), 1),
         (with_another_key, issuer.list(&serials[..2]), 2),
-        (
-            issuer.leaf(&NAMES).valid(end, end).issue(),
-            issuer.list(&serials[..3]),
-            3,
-        ),
+        (issuer.leaf(&NAMES).valid(end, end).issue(), issuer.list(&serials[..3]), 3),
         (issuer.issue(&NAMES), next_key.list(&[]), 3),
         (issuer.issue(&NAMES), next_key.list(&serials[3..4]), 4),
     ] {
         install(&leaf, list);
         server.reload().await.expect_err("refused");
         for (nth, client) in clients.iter().enumerate() {
-            assert_eq!(
-                connects(client, NAMES[0]).await,
-                nth >= revoked,
-                "{nth} of {revoked}"
-            );
+            assert_eq!(connects(client, NAMES[0]).await, nth >= revoked, "{nth} of {revoked}");
         }
     }
 
@@ -464,8 +351,7 @@ async fn the_cas_of_an_unusable_certificate_do_not_replace_those_of_the_old_one(
     let mut pod = Pod::new();
     let (server, endpoint) = pod.start(SETTINGS).await;
     let foreign = TestCa::new("foreign");
-    let clients = [&pod.ca, &foreign]
-        .map(|ca| pod.client(&ca.issue(&["billing.test"]), ExpectedServer::DialledHost));
+    let clients = [&pod.ca, &foreign].map(|ca| pod.client(&ca.issue(&["billing.test"]), ExpectedServer::DialledHost));
     pod.ca = foreign;
     let mut with_another_key = pod.ca.issue(&NAMES);
     with_another_key.key = pod.ca.issue(&NAMES).key;
@@ -503,17 +389,14 @@ async fn a_client_presents_its_old_certificate_only_if_the_new_one_is_refused() 
     fs::write(pod.path("ca.crl"), pod.ca.list(&[])).expect("written");
     let settings = SETTINGS.replace("company_ca", "company_crl = 'ca.crl'\ncompany_ca");
     let (server, endpoint) = pod.start(&settings).await;
-    let [old, early, new] =
-        [0, end, 1000].map(|from| pod.ca.leaf(&["billing.test"]).valid(from, 2 * end).issue());
+    let [old, early, new] = [0, end, 1000].map(|from| pod.ca.leaf(&["billing.test"]).valid(from, 2 * end).issue());
     let files = Arc::new(Mutex::new(pod.client(&old, ExpectedServer::DialledHost)));
     let read = Arc::clone(&files);
     let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone()));
     let client = client.expect("loaded");
 
     *lock(&files) = pod.client(&early, ExpectedServer::DialledHost);
-    connect(&endpoint, Some(&client))
-        .await
-        .expect("the old one");
+    connect(&endpoint, Some(&client)).await.expect("the old one");
 
     fs::write(pod.path("ca.crl"), pod.ca.list(&[old.serial])).expect("written");
     server.reload().await.expect("usable");

@@ -61,9 +61,7 @@ fn path_text(key: &str, path: &Path) -> Result<(), String> {
     let text = path.to_string_lossy();
     let quotes = ['"', '\''];
     if text.is_empty() || text.starts_with(quotes) || text.ends_with(quotes) {
-        Err(format!(
-            "{key}: {text:?} is not a path: write it without quotes"
-        ))
+        Err(format!("{key}: {text:?} is not a path: write it without quotes"))
     } else {
         Ok(())
     }
@@ -75,13 +73,8 @@ fn host_port(key: &str, text: &str, lowest: u16) -> Result<(), String> {
         let port = port.parse::<u16>().is_ok_and(|port| port >= lowest);
         port && !host.is_empty() && host.chars().all(is_host)
     });
-    let expected =
-        format!("write HOST:PORT, with a port from {lowest} to 65535 and without a scheme");
-    if valid {
-        Ok(())
-    } else {
-        Err(format!("{key}: {text:?} is not an address: {expected}"))
-    }
+    let expected = format!("write HOST:PORT, with a port from {lowest} to 65535 and without a scheme");
+    if valid { Ok(()) } else { Err(format!("{key}: {text:?} is not an address: {expected}")) }
 }
 
 #[cfg(test)]
@@ -90,25 +83,10 @@ mod tests {
 
     #[test]
     fn addresses_are_host_and_port() {
-        for good in [
-            "a:1",
-            "10.0.0.1:65535",
-            "[::1]:50052",
-            "node-1.peers.shop.svc:50052",
-        ] {
+        for good in ["a:1", "10.0.0.1:65535", "[::1]:50052", "node-1.peers.shop.svc:50052"] {
             assert_eq!(host_port("key", good, 1), Ok(()), "{good}");
         }
-        for wrong in [
-            "https://a:1",
-            "a",
-            "a:",
-            "a:70000",
-            "a:1/",
-            "a:0",
-            ":1",
-            "\"a:1\"",
-            "a b:1",
-        ] {
+        for wrong in ["https://a:1", "a", "a:", "a:70000", "a:1/", "a:0", ":1", "\"a:1\"", "a b:1"] {
             let refused = host_port("key", wrong, 1).expect_err(wrong);
             assert!(refused.starts_with(&format!("key: {wrong:?}")), "{refused}");
         }
@@ -117,12 +95,9 @@ mod tests {
 
     #[test]
     fn urls_may_leave_out_the_port() {
-        for (address, expected) in [
-            ("a.example", "a.example:443"),
-            ("[::1]", "[::1]:443"),
-            ("a:1", "a:1"),
-            ("[::1]:1", "[::1]:1"),
-        ] {
+        for (address, expected) in
+            [("a.example", "a.example:443"), ("[::1]", "[::1]:443"), ("a:1", "a:1"), ("[::1]:1", "[::1]:1")]
+        {
             assert_eq!(with_port(address), expected);
         }
         assert!(host_port("key", &with_port("a/b"), 1).is_err());

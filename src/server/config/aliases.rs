@@ -61,10 +61,7 @@ fn peer(text: &str) -> Option<Value> {
     if id < 1 || host.is_empty() {
         return None;
     }
-    let entry = [
-        ("id".to_owned(), Value::Integer(id)),
-        ("addr".to_owned(), Value::String(address.to_owned())),
-    ];
+    let entry = [("id".to_owned(), Value::Integer(id)), ("addr".to_owned(), Value::String(address.to_owned()))];
     Some(Value::Table(entry.into_iter().collect()))
 }
 
@@ -77,16 +74,7 @@ mod tests {
         for good in ["2:b:50052", "3:10.0.0.3:1", "4:[::1]:50052"] {
             assert!(peers([good].into_iter()).is_ok(), "{good}");
         }
-        for bad in [
-            "",
-            "b:50052",
-            "2:b",
-            "2::50052",
-            "0:b:1",
-            "x:b:1",
-            "2:b:port",
-            "2:b:99999",
-        ] {
+        for bad in ["", "b:50052", "2:b", "2::50052", "0:b:1", "x:b:1", "2:b:port", "2:b:99999"] {
             let refused = peers(["1:a:1", bad].into_iter()).expect_err(bad);
             assert!(refused.contains(&format!("{bad:?}")), "{refused}");
         }

@@ -261,11 +261,7 @@ pub(crate) struct Wal {
 
 /// The keys of [`SnapshotOptions`] for operators.
 #[derive(Deserialize, Serialize)]
-#[serde(
-    remote = "SnapshotOptions",
-    deny_unknown_fields,
-    default = "SnapshotOptions::default"
-)]
+#[serde(remote = "SnapshotOptions", deny_unknown_fields, default = "SnapshotOptions::default")]
 struct Snapshots {
     every_entries: u64,
     every_bytes: u64,
@@ -358,9 +354,7 @@ impl Backup {
     /// If the keys contradict each other.
     pub(crate) fn options(&self) -> Result<Option<BackupOptions>, String> {
         // Longer intervals would exceed the range of the clock.
-        let every = self
-            .every_s
-            .map(|every| Duration::from_secs(every.min(MAX_INTERVAL_S)));
+        let every = self.every_s.map(|every| Duration::from_secs(every.min(MAX_INTERVAL_S)));
         if every.is_some_and(|every| every.is_zero()) || self.keep == 0 {
             return Err("[backup] every_s and keep must be at least 1".to_owned());
         }
@@ -372,16 +366,11 @@ impl Backup {
                     bytes_per_second: self.bytes_per_second,
                     keep_uploads: Duration::from_secs(self.keep_uploads_s),
                 },
-                automatic: every.map(|every| Automatic {
-                    every,
-                    keep: self.keep,
-                }),
+                automatic: every.map(|every| Automatic { every, keep: self.keep }),
                 ..BackupOptions::new(dir)
             })),
             None if every.is_some() => Err("[backup] every_s needs dir".to_owned()),
-            None if self.plaintext_listen.is_some() => {
-                Err("[backup] plaintext_listen needs dir".to_owned())
-            }
+            None if self.plaintext_listen.is_some() => Err("[backup] plaintext_listen needs dir".to_owned()),
             None => Ok(None),
         }
     }
@@ -403,10 +392,7 @@ pub(crate) struct Log {
 
 impl Default for Log {
     fn default() -> Self {
-        Self {
-            filter: "info".to_owned(),
-            format: Format::Text,
-        }
+        Self { filter: "info".to_owned(), format: Format::Text }
     }
 }
 
@@ -478,16 +464,9 @@ impl Config {
             ),
         };
         let backup: (&[&str], _) = match (&self.backup.dir, self.backup.every_s) {
-            (None, _) => (
-                &[
-                    "keep",
-                    "max_bytes",
-                    "max_ratio",
-                    "bytes_per_second",
-                    "keep_uploads_s",
-                ],
-                "[backup] dir is not set",
-            ),
+            (None, _) => {
+                (&["keep", "max_bytes", "max_ratio", "bytes_per_second", "keep_uploads_s"], "[backup] dir is not set")
+            }
             (_, None) => (&["keep"], "[backup] every_s is not set"),
             _ => (&[], ""),
         };
@@ -498,18 +477,11 @@ impl Config {
         };
         let hosts: (&[&str], _) = match (&self.edge.cert, self.edge.plaintext) {
             (Some(_), Plaintext::Off) => (&["hosts"], "[edge] cert is set"),
-            (_, Plaintext::Off) if self.edge.company_cert.is_some() => {
-                (&["hosts"], "[edge] company_cert is set")
-            }
+            (_, Plaintext::Off) if self.edge.company_cert.is_some() => (&["hosts"], "[edge] company_cert is set"),
             _ => (&[], ""),
         };
         let mut found = Vec::new();
-        for (section, (keys, why)) in [
-            ("peers", peers),
-            ("edge", edge),
-            ("edge", hosts),
-            ("backup", backup),
-        ] {
+        for (section, (keys, why)) in [("peers", peers), ("edge", edge), ("edge", hosts), ("backup", backup)] {
             for key in keys {
                 let origin = origins.get(&(section.to_owned(), (*key).to_owned()));
                 if origin.is_some_and(|origin| origin != FROM_KUBERNETES) {
@@ -532,9 +504,8 @@ impl NodeId {
             Self::Word(word) if word == "ordinal+1" => {
                 let ordinal = host.rsplit('-').next().and_then(|end| end.parse().ok());
                 let id = ordinal.and_then(|ordinal: u64| ordinal.checked_add(1));
-                return id.ok_or(format!(
-                    "[node] id = \"ordinal+1\" needs a host name that ends in -NUMBER, not {host:?}"
-                ));
+                return id
+                    .ok_or(format!("[node] id = \"ordinal+1\" needs a host name that ends in -NUMBER, not {host:?}"));
             }
             Self::Word(word) => word.parse().ok(),
         };

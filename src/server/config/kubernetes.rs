@@ -15,13 +15,7 @@ use crate::os::addresses::has_only_ipv6;
 
 /// The value of `[peers] from`.
 const KUBERNETES: &str = "kubernetes";
-const VARIABLES: [&str; 5] = [
-    "POD_NAME",
-    "NAMESPACE",
-    "CLUSTER_NAME",
-    "REPLICAS",
-    "HEADLESS_SERVICE",
-];
+const VARIABLES: [&str; 5] = ["POD_NAME", "NAMESPACE", "CLUSTER_NAME", "REPLICAS", "HEADLESS_SERVICE"];
 /// Largest number of founding members.
 const MAX_REPLICAS: u64 = 99;
 /// Paths and addresses of the example manifest.
@@ -65,11 +59,7 @@ fn detect(settings: &Settings, has_file: bool) -> Option<&'static str> {
 ///
 /// # Errors
 /// If a variable is missing or invalid.
-pub(super) fn fill(
-    settings: &mut Settings,
-    env: &BTreeMap<String, String>,
-    has_file: bool,
-) -> Result<(), String> {
+pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_file: bool) -> Result<(), String> {
     if VARIABLES.iter().all(|name| env.contains_key(*name))
         && let Some(from) = detect(settings, has_file)
     {
@@ -101,11 +91,7 @@ pub(super) fn fill(
     if uses_secret {
         let Pod { set, namespace, .. } = &pod;
         // The names of a service that is called like the stateful set.
-        let hosts = vec![
-            format!("{set}.{namespace}.svc"),
-            format!("{set}.{namespace}"),
-            set.clone(),
-        ];
+        let hosts = vec![format!("{set}.{namespace}.svc"), format!("{set}.{namespace}"), set.clone()];
         settings.set_default("edge", "hosts", hosts, FROM_KUBERNETES)?;
     }
     if has_only_ipv6() {
@@ -179,9 +165,9 @@ struct Pod {
 impl Pod {
     fn of(env: &BTreeMap<String, String>) -> Result<Self, String> {
         let given = |name: &str| match env.get(name).map(String::as_str) {
-            None | Some("") => Err(format!(
-                "[peers] from = \"kubernetes\" needs the variable {name}; set it in the pods' template"
-            )),
+            None | Some("") => {
+                Err(format!("[peers] from = \"kubernetes\" needs the variable {name}; set it in the pods' template"))
+            }
             Some(value) => Ok(value.to_owned()),
         };
         let label = |name: &str| {
@@ -199,25 +185,15 @@ impl Pod {
         let (namespace, set) = (label("NAMESPACE")?, label("CLUSTER_NAME")?);
         let replicas = given("REPLICAS")?;
         let service = label("HEADLESS_SERVICE")?;
-        let ordinal = pod
-            .strip_prefix(&set)
-            .and_then(|rest| rest.strip_prefix('-'));
-        let ordinal = ordinal.and_then(plain_number).ok_or_else(|| {
-            format!(
-                "POD_NAME is {pod:?}, and must be CLUSTER_NAME-NUMBER, here {set}-0 or the like"
-            )
-        })?;
+        let ordinal = pod.strip_prefix(&set).and_then(|rest| rest.strip_prefix('-'));
+        let ordinal = ordinal
+            .and_then(plain_number)
+            .ok_or_else(|| format!("POD_NAME is {pod:?}, and must be CLUSTER_NAME-NUMBER, here {set}-0 or the like"))?;
         let number = plain_number(&replicas).filter(|number| (1..=MAX_REPLICAS).contains(number));
         let replicas = number.ok_or_else(|| {
             format!("REPLICAS is {replicas:?}, and must be the number of founding members, 1 to {MAX_REPLICAS}")
         })?;
-        Ok(Self {
-            ordinal,
-            replicas,
-            set,
-            domain: format!("{service}.{namespace}.svc"),
-            namespace,
-        })
+        Ok(Self { ordinal, replicas, set, domain: format!("{service}.{namespace}.svc"), namespace })
     }
 
     fn name_of(&self, ordinal: u64) -> String {

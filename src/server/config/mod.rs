@@ -33,8 +33,7 @@ const FILE_VARIABLE: &str = "CONVEYOR_RAFT_CONFIG";
 /// override both. Unknown keys are errors. SIGTERM and Ctrl-C shut the node down cleanly, SIGHUP reloads
 /// certificates.
 #[derive(Debug, Default, Args)]
-#[command(
-    after_help = "Settings for node 1 of three, with certificates from `certs init`:\n\n  \
+#[command(after_help = "Settings for node 1 of three, with certificates from `certs init`:\n\n  \
 [node]\n  id = 1\n  data_dir = \"/var/lib/conveyor-raft\"\n\n  \
 [peers]\n  listen = \"0.0.0.0:50052\"\n  advertise = \"10.0.0.1:50052\"\n  \
 list = [{ id = 2, addr = \"10.0.0.2:50052\" }, { id = 3, addr = \"10.0.0.3:50052\" }]\n  \
@@ -44,8 +43,7 @@ cert = \"certs/node-1/peer.pem\"\n  key = \"certs/node-1/peer.key\"\n\n  \
 client_ca = \"certs/client-ca.pem\"\n  crl = \"certs/client-ca.crl\"\n  \
 cert = \"certs/node-1/edge.pem\"\n  key = \"certs/node-1/edge.key\"\n\n\
     With a secret from `certs secret`, two keys of [peers] replace the eight files: cluster and secret_file.\n\
-    Paths in the file are relative to it. All keys: docs/configuration.md"
-)]
+    Paths in the file are relative to it. All keys: docs/configuration.md")]
 pub struct ServeArgs {
     /// Settings file (TOML)
     #[arg(short, long, value_name = "FILE", env = FILE_VARIABLE)]
@@ -80,18 +78,11 @@ impl ServeArgs {
     /// What a command line without flags gives.
     pub(crate) fn without_flags() -> Self {
         let file = std::env::var_os(FILE_VARIABLE).filter(|it| !it.is_empty());
-        Self {
-            config: file.map(PathBuf::from),
-            ..Self::default()
-        }
+        Self { config: file.map(PathBuf::from), ..Self::default() }
     }
 
     /// The settings, and where each of them comes from.
-    pub(crate) fn load(
-        self,
-        default_file: Option<&Path>,
-        sections: &[Section],
-    ) -> Result<(Config, Origins), Failure> {
+    pub(crate) fn load(self, default_file: Option<&Path>, sections: &[Section]) -> Result<(Config, Origins), Failure> {
         let mut flags = Vec::new();
         let id = self.node_id.as_deref().map(aliases::node_id);
         flags.extend(id.map(|id| ("node", "id", id)));
@@ -106,12 +97,8 @@ impl ServeArgs {
             let peers = peers.map_err(|why| Failure::new(format!("--peers {why}")))?;
             flags.push(("peers", "list", peers));
         }
-        let (mut config, origins) = sources::load(
-            self.config.as_deref().or(default_file),
-            std::env::vars_os(),
-            flags,
-            sections,
-        )?;
+        let (mut config, origins) =
+            sources::load(self.config.as_deref().or(default_file), std::env::vars_os(), flags, sections)?;
         config.wal.distrust_page_cache = self.distrust_page_cache;
         Ok((config, origins))
     }

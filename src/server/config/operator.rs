@@ -64,8 +64,5 @@ fn config_map(text: &str) -> Result<Vec<(&'static str, &'static str, i64)>, Stri
 fn only_known_keys_of_the_config_map_must_be_numbers() {
     assert_eq!(config_map("colour: blue\n"), Ok(vec![]));
     let refused = config_map("snapshot_interval: often\n").expect_err("no number");
-    assert!(
-        refused.contains("snapshot_interval is \"often\""),
-        "{refused}"
-    );
+    assert!(refused.contains("snapshot_interval is \"often\""), "{refused}");
 }

@@ -7,18 +7,8 @@ use super::settings::{PREFIX, Settings, as_toml};
 use crate::server::failure::{Context, Failure};
 
 /// The sections of [`Config`](super::Config).
-pub(super) const OURS: [&str; 10] = [
-    "backup",
-    "edge",
-    "limits",
-    "log",
-    "metrics",
-    "node",
-    "peers",
-    "raft",
-    "snapshots",
-    "wal",
-];
+pub(super) const OURS: [&str; 10] =
+    ["backup", "edge", "limits", "log", "metrics", "node", "peers", "raft", "snapshots", "wal"];
 
 type Accept = dyn Fn(Value) -> Result<(), toml::de::Error> + Send + Sync;
 
@@ -28,14 +18,8 @@ pub(crate) struct Section {
 }
 
 impl Section {
-    pub(crate) fn new<T: DeserializeOwned>(
-        name: &str,
-        accept: impl Fn(T) + Send + Sync + 'static,
-    ) -> Self {
-        Self {
-            name: name.to_owned(),
-            accept: Box::new(move |keys| keys.try_into().map(&accept)),
-        }
+    pub(crate) fn new<T: DeserializeOwned>(name: &str, accept: impl Fn(T) + Send + Sync + 'static) -> Self {
+        Self { name: name.to_owned(), accept: Box::new(move |keys| keys.try_into().map(&accept)) }
     }
 
     /// Removes the section from the settings, and gives it to the host. `source` names the file.
@@ -50,13 +34,12 @@ impl Section {
         let mut keys = keys.unwrap_or_else(|| Table::new().into());
         while let Err(error) = (self.accept)(keys.clone()) {
             let text = error.to_string();
-            let is_named = |key| {
-                text.contains(&format!("in `{key}`"))
-                    || text.contains(&format!("unknown field `{key}`"))
-            };
-            let variable = settings.origins.iter().find(|((section, key), from)| {
-                section == name && from.starts_with(PREFIX) && is_named(key)
-            });
+            let is_named =
+                |key| text.contains(&format!("in `{key}`")) || text.contains(&format!("unknown field `{key}`"));
+            let variable = settings
+                .origins
+                .iter()
+                .find(|((section, key), from)| section == name && from.starts_with(PREFIX) && is_named(key));
             let Some(((_, key), variable)) = variable else {
                 return Err(error).context(format!("{source}: [{name}]"));
             };

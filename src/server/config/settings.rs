@@ -41,11 +41,7 @@ impl Settings {
                 origins.insert((section.clone(), key.clone()), source.to_owned());
             }
         }
-        Self {
-            table,
-            origins,
-            overridden: BTreeMap::new(),
-        }
+        Self { table, origins, overridden: BTreeMap::new() }
     }
 
     pub(super) fn get(&self, section: &str, key: &str) -> Option<&Value> {
@@ -102,17 +98,8 @@ impl Settings {
         self.get(section, key).and_then(Value::as_bool) == Some(true)
     }
 
-    pub(super) fn set(
-        &mut self,
-        section: &str,
-        key: &str,
-        value: impl Into<Value>,
-        from: &str,
-    ) -> Result<(), String> {
-        let keys = self
-            .table
-            .entry(section)
-            .or_insert_with(|| Table::new().into());
+    pub(super) fn set(&mut self, section: &str, key: &str, value: impl Into<Value>, from: &str) -> Result<(), String> {
+        let keys = self.table.entry(section).or_insert_with(|| Table::new().into());
         let Value::Table(keys) = keys else {
             return Err(format!("[{section}] is a value in the file, not a section"));
         };
@@ -152,9 +139,7 @@ impl Settings {
     /// `CONVEYOR_RAFT__SECTION__KEY`. Values of keys that are not text are parsed as TOML.
     pub(super) fn set_by_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
         let path = name.strip_prefix(PREFIX).unwrap_or_default().to_lowercase();
-        let (section, key) = path
-            .split_once("__")
-            .ok_or("write CONVEYOR_RAFT__SECTION__KEY")?;
+        let (section, key) = path.split_once("__").ok_or("write CONVEYOR_RAFT__SECTION__KEY")?;
         let parsed = as_toml(value).filter(|_| !is_text(section, key));
         self.set(section, key, parsed.unwrap_or_else(|| value.into()), name)
     }
@@ -162,10 +147,7 @@ impl Settings {
 
 /// The value of a variable, if it is valid TOML.
 pub(super) fn as_toml(text: &str) -> Option<Value> {
-    format!("value = {text}")
-        .parse::<Table>()
-        .ok()?
-        .remove("value")
+    format!("value = {text}").parse::<Table>().ok()?.remove("value")
 }
 
 /// Whether a key is text, also where its value looks like a number, such as a directory `2026`.
@@ -183,13 +165,7 @@ fn is_text(section: &str, key: &str) -> bool {
                 | "group_readable_keys"
         ) | ("raft" | "wal" | "snapshots" | "limits", _)
             | ("peers", "list" | "single" | "join" | "strict_expiry")
-            | (
-                "edge",
-                "hosts" | "company_roles" | "max_connection_age_s" | "request_budget_bytes"
-            )
-            | (
-                "edge",
-                "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere"
-            )
+            | ("edge", "hosts" | "company_roles" | "max_connection_age_s" | "request_budget_bytes")
+            | ("edge", "roles" | "max_message_bytes" | "max_connections" | "allow_plaintext_anywhere")
     ) && (section != "backup" || matches!(key, "dir" | "plaintext_listen"))
 }

@@ -37,9 +37,7 @@ fn from(text: &str, env: &[(&str, &str)], flags: Vec<Setting>) -> Result<Config,
     file.write_all(text.as_bytes()).expect("write");
     let env = env.iter().map(|(name, value)| (name.into(), value.into()));
     let loaded = load(Some(file.path()), env, flags, &[]);
-    loaded
-        .map(|(config, _)| config)
-        .map_err(|failure| failure.to_string())
+    loaded.map(|(config, _)| config).map_err(|failure| failure.to_string())
 }
 
 #[test]
@@ -59,10 +57,8 @@ fn durations_and_sizes_may_have_units() {
     let file = format!(
         "{FILE}[wal]\nsegment_bytes = '16MiB'\nhot_bytes = '32MiB'\n[backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
     );
-    let env = [
-        ("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2s"),
-        ("CONVEYOR_RAFT__EDGE__MAX_MESSAGE_BYTES", "8 MiB"),
-    ];
+    let env =
+        [("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2s"), ("CONVEYOR_RAFT__EDGE__MAX_MESSAGE_BYTES", "8 MiB")];
     let config = from(&file, &env, vec![]).expect("config");
     assert_eq!(config.wal.segment_bytes, Some(16 << 20));
     assert_eq!(config.wal.hot_bytes, Some(32 << 20));
@@ -73,8 +69,7 @@ fn durations_and_sizes_may_have_units() {
 
     let name = "CONVEYOR_RAFT__BACKUP__EVERY_S";
     let error = from(&file, &[(name, "500ms")], vec![]).expect_err("refused");
-    let expected =
-        format!("{name}: [backup] every_s = \"500ms\": expected a whole number of seconds");
+    let expected = format!("{name}: [backup] every_s = \"500ms\": expected a whole number of seconds");
     assert!(error.starts_with(&expected), "{error}");
 }
 
@@ -84,10 +79,7 @@ fn the_environment_and_flags_win_over_the_file() {
         ("CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS", "40"),
         ("CONVEYOR_RAFT__NODE__DATA_DIR", "/2026"),
         ("CONVEYOR_RAFT__NODE__ID", "ordinal+1"),
-        (
-            "CONVEYOR_RAFT__PEERS__LIST",
-            r#"[{ id = 3, addr = "c:1" }]"#,
-        ),
+        ("CONVEYOR_RAFT__PEERS__LIST", r#"[{ id = 3, addr = "c:1" }]"#),
         ("CONVEYOR_RAFT__PEERS__JOIN", "true"),
         ("CONVEYOR_RAFT__SNAPSHOTS__EVERY_ENTRIES", "5000"),
         ("CONVEYOR_RAFT__EDGE__ROLES", r#"{ "shop" = "reader" }"#),
@@ -99,10 +91,7 @@ fn the_environment_and_flags_win_over_the_file() {
     assert_eq!(config.raft.heartbeat_interval_ms, 40);
     assert_eq!(config.node.data_dir, Path::new("/2026"));
     assert_eq!(config.node.id.resolve("conveyor-2"), Ok(3));
-    let third = PeerEntry {
-        id: 3,
-        addr: "c:1".into(),
-    };
+    let third = PeerEntry { id: 3, addr: "c:1".into() };
     assert_eq!(config.peers.list, [third]);
     assert!(config.peers.join);
     assert_eq!(config.snapshots.every_entries, 5000);
@@ -257,19 +246,10 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
         ("GRPC_PORT", "7000"),
     ];
     let config = from(FILE, &env, vec![]).expect("config");
-    assert_eq!(
-        config.node.data_dir,
-        Path::new("/own"),
-        "the key's own wins"
-    );
+    assert_eq!(config.node.data_dir, Path::new("/own"), "the key's own wins");
     assert_eq!(config.node.id.resolve("x"), Ok(4));
     assert_eq!(config.edge.listen, "0.0.0.0:7000");
-    let peers: Vec<_> = config
-        .peers
-        .list
-        .iter()
-        .map(|it| (it.id, &*it.addr))
-        .collect();
+    let peers: Vec<_> = config.peers.list.iter().map(|it| (it.id, &*it.addr)).collect();
     assert_eq!(peers, [(2, "b:50052"), (3, "[::1]:1")]);
     for (name, wrong) in [("RAFT_PEERS", "2:b:1,3:c"), ("GRPC_PORT", "x")] {
         let error = from(FILE, &[(name, wrong)], vec![]).expect_err("refused");
@@ -284,21 +264,11 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
 fn unknown_keys_of_every_source_are_named() {
     let misspelt = FILE.replace("data_dir", "data_dri");
     let error = from(&misspelt, &[], vec![]).expect_err("refused");
-    assert!(
-        error.contains("data_dri") && error.contains("data_dir"),
-        "{error}"
-    );
+    assert!(error.contains("data_dri") && error.contains("data_dir"), "{error}");
     let section = format!("{FILE}\n[snapshoots]\nkeep = 2\n");
-    assert!(
-        from(&section, &[], vec![])
-            .expect_err("refused")
-            .contains("snapshoots")
-    );
+    assert!(from(&section, &[], vec![]).expect_err("refused").contains("snapshoots"));
     for (name, why) in [
-        (
-            "CONVEYOR_RAFT__RAFT__HEARTBEAT",
-            "unknown field `heartbeat`",
-        ),
+        ("CONVEYOR_RAFT__RAFT__HEARTBEAT", "unknown field `heartbeat`"),
         ("CONVEYOR_RAFT__EDG__LISTEN", "unknown field `edg`"),
         ("CONVEYOR_RAFT__LIMITS__QUEUED", "invalid type: string"),
     ] {
@@ -367,10 +337,7 @@ fn invalid_addresses_and_quoted_values_are_not_ignored() {
 
 #[test]
 fn an_empty_advertised_address_is_none() {
-    let empty = [
-        ("CONVEYOR_RAFT__PEERS__ADVERTISE", ""),
-        ("CONVEYOR_RAFT__EDGE__ADVERTISE", ""),
-    ];
+    let empty = [("CONVEYOR_RAFT__PEERS__ADVERTISE", ""), ("CONVEYOR_RAFT__EDGE__ADVERTISE", "")];
     let config = from(FILE, &empty, vec![]).expect("config");
     assert_eq!(config.peers.advertise, None);
     assert_eq!(config.edge.advertise, None);
@@ -392,16 +359,12 @@ fn a_cluster_of_one_listens_where_it_is_told() {
 
 #[test]
 fn settings_without_effect_are_named() {
-    let text =
-        format!("{FILE}[edge]\nplaintext = \"loopback\"\ncert = \"c\"\n[backup]\nkeep = 3\n");
+    let text = format!("{FILE}[edge]\nplaintext = \"loopback\"\ncert = \"c\"\n[backup]\nkeep = 3\n");
     let mut file = tempfile::NamedTempFile::new().expect("file");
     file.write_all(text.as_bytes()).expect("write");
     let (config, origins) = load(Some(file.path()), [], vec![], &[]).expect("config");
     let notes = config.without_effect(&origins).join("; ");
-    assert!(
-        notes.contains("[edge] cert") && notes.contains("[backup] keep"),
-        "{notes}"
-    );
+    assert!(notes.contains("[edge] cert") && notes.contains("[backup] keep"), "{notes}");
     let mut pod = POD.to_vec();
     pod.push(("CONVEYOR_RAFT__EDGE__PLAINTEXT", "loopback"));
     let env = pod.iter().map(|(name, value)| (name.into(), value.into()));
@@ -413,11 +376,7 @@ fn settings_without_effect_are_named() {
 fn the_longest_backup_interval_is_in_the_range_of_the_clock() {
     let text = format!("{FILE}[backup]\ndir = \"b\"\nevery_s = {}\n", i64::MAX);
     let config = from(&text, &[], vec![]).expect("config");
-    let options = config
-        .backup
-        .options()
-        .expect("valid")
-        .expect("a directory");
+    let options = config.backup.options().expect("valid").expect("a directory");
     let every = options.automatic.expect("it is set").every;
     assert!(std::time::SystemTime::now().checked_add(every).is_some());
 }
@@ -426,11 +385,7 @@ fn the_longest_backup_interval_is_in_the_range_of_the_clock() {
 fn settings_are_read_as_windows_saves_them() {
     let text = format!("\u{feff}{}", FILE.replace('\n', "\r\n"));
     let utf16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
-    for bytes in [
-        text.clone().into_bytes(),
-        utf16(u16::to_le_bytes),
-        utf16(u16::to_be_bytes),
-    ] {
+    for bytes in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         file.write_all(&bytes).expect("write");
         let (config, _) = load(Some(file.path()), [], vec![], &[]).expect("config");
@@ -445,18 +400,11 @@ fn a_misplaced_or_damaged_secret_is_refused_and_not_shown() {
     for refused in [
         from(&secret, &[], vec![]),
         from(&format!("{FILE}secret = {secret}\n"), &[], vec![]),
-        from(
-            FILE,
-            &[("CONVEYOR_RAFT__PEERS__SECRET_FILE", &secret)],
-            vec![],
-        ),
+        from(FILE, &[("CONVEYOR_RAFT__PEERS__SECRET_FILE", &secret)], vec![]),
         from(FILE, &[(SECRET_VARIABLE, part)], vec![]),
     ] {
         let why = refused.expect_err("refused");
-        assert!(
-            why.contains(SECRET_VARIABLE) && !why.contains(part),
-            "{why}"
-        );
+        assert!(why.contains(SECRET_VARIABLE) && !why.contains(part), "{why}");
     }
 }
 
@@ -472,16 +420,10 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
         let mut file = tempfile::NamedTempFile::new().expect("file");
         write!(file, "{FILE}{more}").expect("write");
         let (send, given) = std::sync::mpsc::channel();
-        let section = Section::new(section, move |it: Shop| {
-            send.send((it.name, it.tills)).expect("sent")
-        });
-        let env = env
-            .iter()
-            .map(|(key, value)| (format!("CONVEYOR_RAFT__SHOP__{key}").into(), value.into()));
+        let section = Section::new(section, move |it: Shop| send.send((it.name, it.tills)).expect("sent"));
+        let env = env.iter().map(|(key, value)| (format!("CONVEYOR_RAFT__SHOP__{key}").into(), value.into()));
         let loaded = load(Some(file.path()), env, vec![], &[section]);
-        loaded
-            .map(|_| Vec::from_iter(given.try_iter()))
-            .map_err(|it| it.to_string())
+        loaded.map(|_| Vec::from_iter(given.try_iter())).map_err(|it| it.to_string())
     };
     assert_eq!(shop("shop", "", &[]), Ok(vec![(String::new(), 0)]));
     let file = "[shop]\nname = 'a'\ntills = 1";
@@ -491,15 +433,9 @@ fn a_host_gets_its_section_and_other_unknown_keys_are_refused() {
     for (refused, words) in [
         (shop("shop", "", &[("TILLS", "many")]), "SHOP__TILLS: "),
         (shop("shop", "", &[("TILS", "1")]), "SHOP__TILS: "),
-        (
-            shop("shop", "[shop]\ntills = '1'", &[]),
-            "[shop]: invalid type",
-        ),
+        (shop("shop", "[shop]\ntills = '1'", &[]), "[shop]: invalid type"),
         (shop("shop", "[shopp]", &[]), "`shopp`"),
-        (
-            shop("shop", "[wal]\nsegment_byte = 1", &[]),
-            "`segment_byte`",
-        ),
+        (shop("shop", "[wal]\nsegment_byte = 1", &[]), "`segment_byte`"),
         (shop("log", "", &[]), "the node uses that name"),
     ] {
         let refused = refused.expect_err(words);

@@ -107,12 +107,7 @@ pub fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
     let me = if args.dry_run {
         None
     } else {
-        Some(info.found(
-            replica.state(),
-            &args.data_dir,
-            &new,
-            &Job::at_rate(u64::MAX),
-        )?)
+        Some(info.found(replica.state(), &args.data_dir, &new, &Job::at_rate(u64::MAX))?)
     };
     match me {
         _ if args.file.format.json() => {
@@ -147,26 +142,16 @@ pub(super) fn print_needed_settings(versions: Versions) {
 
 impl FileArgs {
     fn read(&self, host: &Host) -> Result<(Backup, AnyReplica), Failure> {
-        let limits = BackupLimits {
-            max_bytes: self.max_bytes,
-            ..BackupLimits::default()
-        };
+        let limits = BackupLimits { max_bytes: self.max_bytes, ..BackupLimits::default() };
         let mut replica = host.machines.temporary(&std::env::temp_dir(), None)?;
         let machine = &mut replica.state().machine;
-        let verified =
-            verify_file_into(&self.file, machine, limits).context(self.file.display())?;
+        let verified = verify_file_into(&self.file, machine, limits).context(self.file.display())?;
         let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
         let counts = sections.map(|it| (it, machine.count_section(it))).collect();
         Ok((Backup { verified, counts }, replica))
     }
 
-    fn print(
-        &self,
-        Backup {
-            verified: backup,
-            counts,
-        }: &Backup,
-    ) {
+    fn print(&self, Backup { verified: backup, counts }: &Backup) {
         let info = &backup.info;
         say!("{}", self.file.display());
         let size = count(backup.size);

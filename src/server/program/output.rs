@@ -14,13 +14,7 @@ use crate::server::failure::Failure;
 #[derive(Debug, Args)]
 pub struct FormatArgs {
     /// Output format
-    #[arg(
-        short,
-        long,
-        global = true,
-        value_name = "FORMAT",
-        default_value = "text"
-    )]
+    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "text")]
     output: Format,
 
     /// The same as -o json
@@ -120,9 +114,7 @@ pub fn is_closed() -> bool {
 pub fn finish() -> Result<(), Failure> {
     written(io::stdout().flush());
     match CLOSED.get() {
-        Some(why) if !why.is_empty() => Err(Failure::new(format!(
-            "cannot write to standard output: {why}"
-        ))),
+        Some(why) if !why.is_empty() => Err(Failure::new(format!("cannot write to standard output: {why}"))),
         _ => Ok(()),
     }
 }
@@ -133,9 +125,7 @@ pub fn finish() -> Result<(), Failure> {
 /// If standard input is not a terminal.
 pub fn confirm(question: &str) -> Result<bool, Failure> {
     if !io::stdin().is_terminal() {
-        return Err(Failure::new(
-            "standard input is not a terminal: give --yes to confirm; nothing was changed",
-        ));
+        return Err(Failure::new("standard input is not a terminal: give --yes to confirm; nothing was changed"));
     }
     eprint!("{question}");
     let mut answer = String::new();

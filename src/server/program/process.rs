@@ -33,10 +33,7 @@ pub(in crate::server) fn fail(failure: &Failure) -> ExitCode {
     ExitCode::from(failure.exit() as u8)
 }
 
-fn block_on(
-    matches: &ArgMatches,
-    command: impl Future<Output = Result<(), Failure>>,
-) -> Result<(), Failure> {
+fn block_on(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let serves = matches.subcommand_name() == Some("serve");
     // The settings of `serve` may have the filter and the format.
     if !serves {

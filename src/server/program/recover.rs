@@ -75,10 +75,7 @@ pub struct RecoverArgs {
 }
 
 pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
-    let copy = || {
-        host.machines
-            .temporary(&std::env::temp_dir(), Some(&args.dir))
-    };
+    let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
     let read = SurvivingDirectory::read(&args.dir, copy);
     let (survivor, mut replica) = read.map_err(|error| match error {
         // A directory does not name its state machine, so another one shows only as an unreadable state.
@@ -98,12 +95,7 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     print_plan(&survivor.plan);
     if let Some((into, new)) = &target {
         say!("");
-        say!(
-            "new    {}, node {} of the new cluster {}",
-            into.display(),
-            new.node,
-            new.cluster
-        );
+        say!("new    {}, node {} of the new cluster {}", into.display(), new.node, new.cluster);
     }
     let versions = survivor.versions();
     let Some((into, new)) = target.filter(|_| !args.dry_run) else {
@@ -115,10 +107,7 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         return Err(Failure::new("not recovered; nothing was changed"));
     }
     let me = survivor.found(replica.state(), &into, &new)?;
-    say!(
-        "Recovered. The first member of cluster {} is {me}.",
-        new.cluster
-    );
+    say!("Recovered. The first member of cluster {} is {me}.", new.cluster);
     say!(
         "Start it with the new certificates, data_dir = {:?}, no list and join = true under [peers]; then start \
          other nodes with new certificates and empty directories, and add them (`members add`). Do not start the \
@@ -149,10 +138,7 @@ fn run_for_programs(
         }
         None => None,
     };
-    say!(
-        "{:#}",
-        output::document(json!({ "plan": plan, "made": made }))
-    );
+    say!("{:#}", output::document(json!({ "plan": plan, "made": made })));
     Ok(())
 }
 
@@ -190,10 +176,7 @@ fn plan(plan: &RecoveryPlan) -> Value {
 }
 
 /// The new directory and cluster, if given.
-fn target(
-    args: &RecoverArgs,
-    plan: &RecoveryPlan,
-) -> Result<Option<(PathBuf, NewCluster)>, Failure> {
+fn target(args: &RecoverArgs, plan: &RecoveryPlan) -> Result<Option<(PathBuf, NewCluster)>, Failure> {
     let (Some(into), Some(certs)) = (&args.into, &args.certs) else {
         return Ok(None);
     };
@@ -210,11 +193,7 @@ fn target(
 fn print_plan(plan: &RecoveryPlan) {
     let (index, members) = &plan.members;
     say!("{}", plan.directory.display());
-    say!(
-        "  node        {}, cluster {}",
-        plan.replica.node,
-        plan.cluster
-    );
+    say!("  node        {}, cluster {}", plan.replica.node, plan.cluster);
     say!("  incarnation {}", plan.replica.incarnation);
     say!("  term        {}", plan.term);
     say!("  log start   {}", plan.log_start);
@@ -229,24 +208,15 @@ fn print_plan(plan: &RecoveryPlan) {
         say!("              node {}  {address}", member.replica.node);
     }
     say!("");
-    say!(
-        "kept   the state at entry {}, digest {:032x}",
-        plan.last,
-        plan.digest
-    );
+    say!("kept   the state at entry {}, digest {:032x}", plan.last, plan.digest);
     print_doubts(plan);
 }
 
 /// Prints what may be lost or applied without being committed.
 fn print_doubts(plan: &RecoveryPlan) {
-    say!(
-        "lost   EVERY COMMAND AFTER ENTRY {} THAT OTHERS ACKNOWLEDGED; their number is unknown",
-        plan.last.index
-    );
+    say!("lost   EVERY COMMAND AFTER ENTRY {} THAT OTHERS ACKNOWLEDGED; their number is unknown", plan.last.index);
     if plan.repaired {
-        say!(
-            "       and, since this log was damaged and repaired, commands that it had acknowledged itself"
-        );
+        say!("       and, since this log was damaged and repaired, commands that it had acknowledged itself");
     }
     if let Some((first, last)) = plan.superseded() {
         say!("       entries {first}..={last} of the log, which a newer snapshot supersedes");
@@ -260,9 +230,6 @@ fn print_doubts(plan: &RecoveryPlan) {
         None => say!("risen  none: all entries are known to be committed"),
     }
     if !plan.skipped.is_empty() {
-        say!(
-            "not    applied, as in the old cluster: entries {:?}",
-            plan.skipped
-        );
+        say!("not    applied, as in the old cluster: entries {:?}", plan.skipped);
     }
 }

@@ -20,9 +20,7 @@ fn block(value: &Value) -> String {
         _ => format!("{}: {}", string(key), block(value)),
     };
     let lines: Vec<_> = match value {
-        Value::Array(all) if !all.is_empty() => {
-            all.iter().map(|it| format!("- {}", indented(it))).collect()
-        }
+        Value::Array(all) if !all.is_empty() => all.iter().map(|it| format!("- {}", indented(it))).collect(),
         Value::Object(all) if !all.is_empty() => all.iter().map(field).collect(),
         Value::String(text) => return string(text),
         other => return other.to_string(),
@@ -32,9 +30,7 @@ fn block(value: &Value) -> String {
 
 fn string(text: &str) -> String {
     let is_plain = text.starts_with(|it: char| it.is_ascii_alphabetic())
-        && text
-            .chars()
-            .all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
+        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
         && !KEYWORDS.iter().any(|it| text.eq_ignore_ascii_case(it));
     if is_plain {
         return text.to_owned();
@@ -56,11 +52,7 @@ fn string(text: &str) -> String {
 #[test]
 fn a_document_reads_back_and_quotes_what_is_ambiguous() {
     let value = serde_json::json!([{ "a": ["No", "10:30"], "b": { "c": "shop/x" } }]);
-    assert_eq!(
-        document(&value),
-        "---\n- a:\n  - \"No\"\n  - \"10:30\"\n  b:\n    c: shop/x"
-    );
-    let value =
-        serde_json::json!({ "1": [[], {}, [[null, u64::MAX], -0.5]], "": "a\n\u{85}\u{7f} #源\"" });
+    assert_eq!(document(&value), "---\n- a:\n  - \"No\"\n  - \"10:30\"\n  b:\n    c: shop/x");
+    let value = serde_json::json!({ "1": [[], {}, [[null, u64::MAX], -0.5]], "": "a\n\u{85}\u{7f} #源\"" });
     assert_eq!(serde_yaml_ng::from_str(&document(&value)).ok(), Some(value));
 }

@@ -104,9 +104,7 @@ impl Operation {
 
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            id, client, key, ..
-        } = self;
+        let Self { id, client, key, .. } = self;
         write!(f, "{:>6} client {client} command {id}: ", self.invoked)?;
         match self.action {
             Action::Read => write!(f, "read key {key}")?,

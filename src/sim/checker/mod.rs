@@ -36,9 +36,7 @@ pub(crate) fn check(
             continue;
         }
         if let Verdict::Violation(shortest) = search::search(&operations, STEPS) {
-            return Err(format!(
-                "linearizability: key {key} is not linearizable: {shortest}"
-            ));
+            return Err(format!("linearizability: key {key} is not linearizable: {shortest}"));
         }
     }
     replay::check(history, reads.all(), position).map_err(|why| format!("linearizability: {why}"))

@@ -69,9 +69,7 @@ fn replay(history: &History, reads: &[LocalRead], positions: &[Option<u64>]) -> 
             return Err(format!("refused and in the log:\n{one}"));
         }
         if let Some(other) = slot.operation.replace(one) {
-            return Err(format!(
-                "two operations at one position of the log:\n{one}\n{other}"
-            ));
+            return Err(format!("two operations at one position of the log:\n{one}\n{other}"));
         }
     }
     for read in reads {
@@ -124,16 +122,8 @@ pub(crate) struct LocalRead {
 
 impl fmt::Display for LocalRead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            node,
-            position,
-            key,
-            value,
-        } = self;
-        write!(
-            f,
-            "node {node} showed {value} for key {key} after command number {position}"
-        )
+        let Self { node, position, key, value } = self;
+        write!(f, "node {node} showed {value} for key {key} after command number {position}")
     }
 }
 

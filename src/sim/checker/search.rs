@@ -44,10 +44,7 @@ pub(super) fn search(operations: &[Operation], steps: usize) -> Verdict {
 /// Every prefix of a linearizable history is linearizable, so the first event that breaks it is found
 /// by bisection. A prefix that takes too long counts as linearizable.
 fn smallest(operations: &[Operation], steps: usize) -> Counterexample {
-    let mut ends: Vec<_> = operations
-        .iter()
-        .filter_map(Operation::answered_at)
-        .collect();
+    let mut ends: Vec<_> = operations.iter().filter_map(Operation::answered_at).collect();
     ends.sort_unstable();
     let stuck = |end: &usize| explained(&until(operations, *end), steps) == Some(false);
     let first = ends.partition_point(|end| !stuck(end));
@@ -59,10 +56,7 @@ fn smallest(operations: &[Operation], steps: usize) -> Counterexample {
 fn until(operations: &[Operation], end: usize) -> Vec<Operation> {
     let begun = operations.iter().filter(|one| one.invoked < end);
     let cut = begun.map(|one| match one.answered_at() {
-        Some(at) if at > end => Operation {
-            outcome: Outcome::Unknown,
-            ..*one
-        },
+        Some(at) if at > end => Operation { outcome: Outcome::Unknown, ..*one },
         _ => *one,
     });
     cut.collect()
@@ -133,17 +127,10 @@ struct Search {
 impl Search {
     fn new(operations: &[Operation]) -> Self {
         let all = operations.iter().copied();
-        let (mut operations, unknown): (Vec<_>, Vec<_>) =
-            all.partition(|one| one.answered_at().is_some());
+        let (mut operations, unknown): (Vec<_>, Vec<_>) = all.partition(|one| one.answered_at().is_some());
         let answered = operations.len();
         operations.extend(unknown);
-        Self {
-            answered,
-            done: vec![0; operations.len().div_ceil(64)].into(),
-            left: answered,
-            low: 0,
-            operations,
-        }
+        Self { answered, done: vec![0; operations.len().div_ceil(64)].into(), left: answered, low: 0, operations }
     }
 
     fn is_done(&self, nth: usize) -> bool {
@@ -193,11 +180,7 @@ impl Search {
                 continue;
             };
             let without = without.and_then(|value| one.action.answered(value, answer));
-            let step = Step {
-                nth,
-                value: next,
-                without,
-            };
+            let step = Step { nth, value: next, without };
             if changes_nothing(one) {
                 // It changes nothing, so it can take effect now as well as later.
                 untried = vec![step];
@@ -218,11 +201,7 @@ impl Search {
         let steps = open.filter_map(|(nth, one)| {
             let (next, _) = one.action.apply(value);
             let skipped = without.map(|value| one.action.apply(value).0);
-            (next != value && skipped != Some(next)).then_some(Step {
-                nth,
-                value: next,
-                without: Some(value),
-            })
+            (next != value && skipped != Some(next)).then_some(Step { nth, value: next, without: Some(value) })
         });
         steps.collect()
     }

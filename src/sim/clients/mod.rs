@@ -63,9 +63,7 @@ impl<T> Request<T> {
         match self.answer.try_recv() {
             Ok(answer) => Ok(Some(answer)),
             Err(TryRecvError::Empty) if local <= self.deadline + GRACE => Ok(None),
-            Err(why) => Err(format!(
-                "termination: node {node} never answered a request: {why}"
-            )),
+            Err(why) => Err(format!("termination: node {node} never answered a request: {why}")),
         }
     }
 }
@@ -175,28 +173,17 @@ impl<W: Workload> Clients<W> {
         let observed = workload.observes(&command);
         let operation = observed.map(|observed| self.history.invoke(client, id, observed));
         let short = operation.is_some() && self.habits.chance(500);
-        let deadline = local
-            + if short {
-                SHORT_TIMEOUT
-            } else {
-                self.order.timeout(TIMEOUT)
-            };
+        let deadline = local + if short { SHORT_TIMEOUT } else { self.order.timeout(TIMEOUT) };
         let (reply, answer) = oneshot::channel();
         let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
         route.set_on(&mut proposal);
-        self.order
-            .propose(id, (shared.me.node, life), &mut proposal);
+        self.order.propose(id, (shared.me.node, life), &mut proposal);
         shared.inbox.propose(proposal);
         self.pending.push(Pending {
             id,
             client,
             route,
-            request: Request {
-                node: shared.me.node,
-                life,
-                deadline,
-                answer,
-            },
+            request: Request { node: shared.me.node, life, deadline, answer },
             floor: self.floor,
             command,
             operation,
@@ -206,8 +193,7 @@ impl<W: Workload> Clients<W> {
 
     fn connect(&mut self, shared: &Arc<NodeContext>, life: u64) {
         let shared = Arc::clone(shared);
-        self.connections
-            .insert(shared.me.node, Connection { life, shared });
+        self.connections.insert(shared.me.node, Connection { life, shared });
     }
 
     /// Starts a linearizable read at a process.
@@ -276,14 +262,8 @@ impl<W: Workload> Clients<W> {
         if answered || self.habits.chance(50) {
             self.read_locally(workload, invariants, node)?;
         }
-        let applied = self
-            .connections
-            .get(&node)
-            .map(|connection| connection.shared.applied_index());
-        for ready in self
-            .readers
-            .ready(node, applied.unwrap_or_default(), local)?
-        {
+        let applied = self.connections.get(&node).map(|connection| connection.shared.applied_index());
+        for ready in self.readers.ready(node, applied.unwrap_or_default(), local)? {
             self.check_read(workload, invariants, node, &ready)?;
         }
         Ok(())
@@ -353,12 +333,7 @@ impl<W: Workload> Clients<W> {
     }
 
     /// Reads a node's own state, as `RaftNode::state` does. Returns how many commands it reflects.
-    fn read_locally(
-        &mut self,
-        workload: &W,
-        invariants: &mut Invariants,
-        node: NodeId,
-    ) -> Result<Option<u64>, String> {
+    fn read_locally(&mut self, workload: &W, invariants: &mut Invariants, node: NodeId) -> Result<Option<u64>, String> {
         let Some(Connection { life, shared }) = self.connections.get(&node) else {
             return Ok(None);
         };
@@ -370,12 +345,7 @@ impl<W: Workload> Clients<W> {
         let key = self.history.some_key(self.habits.next());
         let read = key.and_then(|key| Some((key, workload.shows(&applied.view, key)?)));
         if let Some((key, value)) = read {
-            self.reads.add(LocalRead {
-                node,
-                position,
-                key,
-                value,
-            });
+            self.reads.add(LocalRead { node, position, key, value });
         }
         Ok(Some(position))
     }

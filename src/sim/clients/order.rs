@@ -54,10 +54,7 @@ impl Order {
 
     /// The timeout of the next command.
     pub(super) fn timeout(&mut self, usual: Micros) -> Micros {
-        let drawn = self
-            .random
-            .as_mut()
-            .and_then(|random| random.pick(&TIMEOUTS));
+        let drawn = self.random.as_mut().and_then(|random| random.pick(&TIMEOUTS));
         drawn.unwrap_or(usual)
     }
 
@@ -81,8 +78,7 @@ impl Order {
                 }
             };
         }
-        self.proposed
-            .push((id, at, Group::Proposer(proposal.proposer)));
+        self.proposed.push((id, at, Group::Proposer(proposal.proposer)));
         self.forwarded.extend(proposal.forward.then_some(id));
     }
 
@@ -101,8 +97,7 @@ impl Order {
     /// ended, and only a pipeline keeps later commands from passing it.
     pub(super) fn lose(&mut self, id: u64) {
         if self.forwarded.contains(&id) {
-            self.proposed
-                .retain(|(other, _, group)| *other != id || group.is_pipeline());
+            self.proposed.retain(|(other, _, group)| *other != id || group.is_pipeline());
         }
     }
 

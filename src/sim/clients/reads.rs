@@ -37,12 +37,7 @@ pub(crate) struct Readers {
 
 impl Readers {
     pub(crate) fn new(seed: u64) -> Self {
-        Self {
-            pending: Vec::new(),
-            random: Random::named(seed, "readers", 0),
-            by_quorum: 0,
-            by_lease: 0,
-        }
+        Self { pending: Vec::new(), random: Random::named(seed, "readers", 0), by_quorum: 0, by_lease: 0 }
     }
 
     pub(crate) fn waiting(&self) -> usize {
@@ -66,12 +61,7 @@ impl Readers {
             shared.inbox.enqueue(|queues| queues.reads.push(waiter));
         }
         self.pending.push(PendingRead {
-            request: Request {
-                node: shared.me.node,
-                life,
-                deadline,
-                answer,
-            },
+            request: Request { node: shared.me.node, life, deadline, answer },
             floor,
             index,
             by_lease: index.is_some(),
@@ -79,12 +69,7 @@ impl Readers {
     }
 
     /// The reads that may return the state of a process, which is at `applied`.
-    pub(crate) fn ready(
-        &mut self,
-        node: NodeId,
-        applied: LogIndex,
-        local: Micros,
-    ) -> Result<Vec<ReadyRead>, String> {
+    pub(crate) fn ready(&mut self, node: NodeId, applied: LogIndex, local: Micros) -> Result<Vec<ReadyRead>, String> {
         let mut ready = Vec::new();
         let mut nth = 0;
         while let Some(read) = self.pending.get_mut(nth) {
@@ -105,11 +90,8 @@ impl Readers {
             }
             let read = self.pending.swap_remove(nth);
             if read.index.is_some() && !behind {
-                let (counter, how) = if read.by_lease {
-                    (&mut self.by_lease, "a lease")
-                } else {
-                    (&mut self.by_quorum, "a quorum")
-                };
+                let (counter, how) =
+                    if read.by_lease { (&mut self.by_lease, "a lease") } else { (&mut self.by_quorum, "a quorum") };
                 *counter += 1;
                 let floor = read.floor;
                 ready.push(ReadyRead { floor, how });

@@ -85,13 +85,7 @@ pub(crate) struct SessionClients<W: Workload> {
 
 impl<W: Workload> SessionClients<W> {
     pub(super) fn new(seed: u64) -> Self {
-        let client = || Client {
-            session: None,
-            next: 1,
-            sent: Vec::new(),
-            late: None,
-            quiet_until: 0,
-        };
+        let client = || Client { session: None, next: 1, sent: Vec::new(), late: None, quiet_until: 0 };
         Self {
             clients: (0..CLIENTS).map(|_| client()).collect(),
             attempts: Vec::new(),
@@ -129,12 +123,7 @@ impl<W: Workload> SessionClients<W> {
         route.set_on(&mut proposal);
         shared.inbox.propose(proposal);
         self.attempts.push(Attempt {
-            request: Request {
-                node: shared.me.node,
-                life,
-                deadline,
-                answer,
-            },
+            request: Request { node: shared.me.node, life, deadline, answer },
             route,
             id,
             session: at.session,
@@ -162,11 +151,7 @@ impl<W: Workload> Clients<W> {
         self.connect(shared, life);
         let sessions = &mut self.sessions;
         let nth = sessions.random.below(CLIENTS as u64) as usize;
-        let timeout = if sessions.random.chance(600) {
-            SHORT_TIMEOUT
-        } else {
-            TIMEOUT
-        };
+        let timeout = if sessions.random.chance(600) { SHORT_TIMEOUT } else { TIMEOUT };
         let deadline = local + self.order.timeout(timeout);
         let client = &mut sessions.clients[nth];
         if client.quiet_until > now {
@@ -178,15 +163,9 @@ impl<W: Workload> Clients<W> {
         let Some(session) = client.session else {
             if !sessions.opening.iter().any(|one| one.client == nth) {
                 let answer = put_system(shared, SystemEntry::OpenSession, deadline, route);
-                sessions.opening.push(Opening {
-                    request: Request {
-                        node: shared.me.node,
-                        life,
-                        deadline,
-                        answer,
-                    },
-                    client: nth,
-                });
+                sessions
+                    .opening
+                    .push(Opening { request: Request { node: shared.me.node, life, deadline, answer }, client: nth });
             }
             return Ok(());
         };
@@ -211,27 +190,18 @@ impl<W: Workload> Clients<W> {
         let newest = sessions.next_id;
         let sent = self.choose(nth, workload, invariants)?;
         match self.sessions.clients[nth].sent[sent].id {
-            id if id > newest => {
-                self.order
-                    .propose_in(session, id, (shared.me.node, life), route.forwards())
-            }
+            id if id > newest => self.order.propose_in(session, id, (shared.me.node, life), route.forwards()),
             id => self.order.repeat(id),
         }
         let client = &self.sessions.clients[nth];
         if let Some(encoded) = client.payload(workload, &client.sent[sent], client.sent[0].seq)? {
-            self.sessions
-                .put(invariants, shared, (life, deadline), route, encoded);
+            self.sessions.put(invariants, shared, (life, deadline), route, encoded);
         }
         Ok(())
     }
 
     /// Chooses what to send, a repetition or a new command. Returns its index in the client's list.
-    fn choose(
-        &mut self,
-        nth: usize,
-        workload: &W,
-        invariants: &mut Invariants,
-    ) -> Result<usize, String> {
+    fn choose(&mut self, nth: usize, workload: &W, invariants: &mut Invariants) -> Result<usize, String> {
         let sessions = &mut self.sessions;
         let random = &mut sessions.random;
         let client = &mut sessions.clients[nth];
@@ -260,14 +230,7 @@ impl<W: Workload> Clients<W> {
         let observed = workload.observes(&command);
         let who = FIRST_CLIENT + nth as u64;
         let operation = observed.map(|observed| self.history.invoke(who, id, observed));
-        client.sent.push(Sent {
-            id,
-            seq: client.next,
-            command,
-            seen: self.floor,
-            operation,
-            answered: None,
-        });
+        client.sent.push(Sent { id, seq: client.next, command, seen: self.floor, operation, answered: None });
         client.next += 1;
         Ok(client.sent.len() - 1)
     }
@@ -292,9 +255,7 @@ impl<W: Workload> Clients<W> {
         for (one, answer) in take_answered(attempts, |one| &mut one.request, node, local)? {
             match answer.as_ref().map_err(|error| (error.certainty(), error)) {
                 Ok(_) => reads |= one.route == Route::Forward,
-                Err((Certainty::NotApplied, error)) => {
-                    invariants.refuse_attempt(one.id, error.to_string())?
-                }
+                Err((Certainty::NotApplied, error)) => invariants.refuse_attempt(one.id, error.to_string())?,
                 Err((Certainty::Unknown, _)) => self.order.lose(one.id),
                 Err((Certainty::Applied, _)) => {}
             }
@@ -344,16 +305,14 @@ impl<W: Workload> Clients<W> {
             None => {
                 let answer = response.as_ref().map(|one| workload.answers(one));
                 if let Some(operation) = sent.operation {
-                    self.history
-                        .answer(operation, answer.unwrap_or(Answer::Done));
+                    self.history.answer(operation, answer.unwrap_or(Answer::Done));
                 }
                 sent.answered = Some(bytes);
                 self.sessions.acked += 1;
             }
         }
         if one.route.reads_own_write(response.is_some()) {
-            self.reads
-                .answered(one.request.node, one.request.life, position);
+            self.reads.answered(one.request.node, one.request.life, position);
         }
         self.floor = self.floor.max(position);
         Ok(())
@@ -383,17 +342,15 @@ fn outcome_of<R>(
     };
     match refusal {
         SessionRefusal::AnswerNotKept => Ok(AttemptOutcome::Applied(None)),
-        SessionRefusal::Expired if invariants.sessions.is_open(session) => Err(format!(
-            "client_answers: a client was told that session {session} has expired"
-        )),
+        SessionRefusal::Expired if invariants.sessions.is_open(session) => {
+            Err(format!("client_answers: a client was told that session {session} has expired"))
+        }
         SessionRefusal::Expired => Ok(AttemptOutcome::Expired),
         SessionRefusal::Stale { floor } if remembered => Err(format!(
             "client_answers: a command of session {session} is below its floor, {floor}; its client never \
              said so"
         )),
-        SessionRefusal::Stale { .. } | SessionRefusal::TooFarAhead { .. } => {
-            Ok(AttemptOutcome::Unknown)
-        }
+        SessionRefusal::Stale { .. } | SessionRefusal::TooFarAhead { .. } => Ok(AttemptOutcome::Unknown),
     }
 }
 
@@ -406,30 +363,16 @@ impl<C> Client<C> {
     }
 
     /// Encodes a command, as long as there is a session.
-    fn payload<W>(
-        &self,
-        workload: &W,
-        sent: &Sent<C>,
-        floor: u64,
-    ) -> Result<Option<Encoded>, String>
+    fn payload<W>(&self, workload: &W, sent: &Sent<C>, floor: u64) -> Result<Option<Encoded>, String>
     where
         W: Workload,
         W::Machine: StateMachine<Command = C>,
     {
         let seq = sent.seq;
-        let at = self.session.map(|session| InSession {
-            session,
-            seq,
-            floor,
-        });
+        let at = self.session.map(|session| InSession { session, seq, floor });
         let Some(at) = at else { return Ok(None) };
-        let payload =
-            Limits::of(workload).encode::<W::Machine>(sent.id, Some(at), &sent.command)?;
-        Ok(Some(Encoded {
-            id: sent.id,
-            at,
-            payload,
-        }))
+        let payload = Limits::of(workload).encode::<W::Machine>(sent.id, Some(at), &sent.command)?;
+        Ok(Some(Encoded { id: sent.id, at, payload }))
     }
 }
 

@@ -48,9 +48,7 @@ impl HashChain {
 
     /// The entries of a range, with their indexes.
     pub(crate) fn range(&self, range: RangeInclusive<LogIndex>) -> Vec<(LogIndex, ChainEntry)> {
-        range
-            .filter_map(|index| Some((index, *self.at(index)?)))
-            .collect()
+        range.filter_map(|index| Some((index, *self.at(index)?))).collect()
     }
 
     /// Whether entries before the log's start are unknown here.
@@ -92,13 +90,7 @@ impl HashChain {
                 let before = self.hash_at(self.last()).unwrap_or_default();
                 let payload = xxhash_rust::xxh3::xxh3_64(&entry.payload);
                 let (session, command) = session_effect(&entry);
-                let words = [
-                    before,
-                    entry.id.term,
-                    entry.time_us,
-                    entry.kind as u64,
-                    payload,
-                ];
+                let words = [before, entry.id.term, entry.time_us, entry.kind as u64, payload];
                 let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
                 self.0.push(ChainEntry {
                     term: entry.id.term,
@@ -140,11 +132,7 @@ impl Image {
 }
 
 /// The log that a power cut would leave.
-fn after_power_cut(
-    disk: &MemoryDisk,
-    node: NodeId,
-    limits: Limits,
-) -> Result<LogStorage<Memory>, String> {
+fn after_power_cut(disk: &MemoryDisk, node: NodeId, limits: Limits) -> Result<LogStorage<Memory>, String> {
     // The log is only read, so its background tasks need not run.
     let medium = Memory::stepped(&disk.after_power_cut(), Arc::new(|_| {}));
     let log = LogStorage::open_checked(medium, identity(node), limits.log_options());
@@ -159,11 +147,7 @@ pub(crate) fn read_disk<S: StateMachine>(
     invariants: &Invariants,
 ) -> Result<Image, String> {
     let log = after_power_cut(disk, node, limits)?;
-    let mut image = Image {
-        hard: log.hard_state(),
-        repairing: log.repairing().is_some(),
-        ..Image::default()
-    };
+    let mut image = Image { hard: log.hard_state(), repairing: log.repairing().is_some(), ..Image::default() };
     let start = log.snapshot();
     if image.chain.lacks(start) {
         image.chain.0 = invariants.prefix(start)?;
@@ -176,12 +160,7 @@ pub(crate) fn read_disk<S: StateMachine>(
 }
 
 /// Returns what [`after_power_cut`] would, once these snapshots are removed.
-fn without(
-    disk: &MemoryDisk,
-    node: NodeId,
-    limits: Limits,
-    removed: &[LogId],
-) -> Result<LogStorage<Memory>, String> {
+fn without(disk: &MemoryDisk, node: NodeId, limits: Limits, removed: &[LogId]) -> Result<LogStorage<Memory>, String> {
     let log = after_power_cut(disk, node, limits)?;
     for last in removed {
         // It may be gone already.
@@ -198,29 +177,19 @@ pub(crate) fn start_with_store<S: StateMachine>(
     limits: Limits,
     removed: &[LogId],
 ) -> Result<(LogIndex, u128), String> {
-    let (log, mut state) = (
-        without(disk, node, limits, removed)?,
-        ReplicaState::new(store),
-    );
+    let (log, mut state) = (without(disk, node, limits, removed)?, ReplicaState::new(store));
     let restored = restore_replica(&log, &mut state, identity(node), u32::MAX);
     let restored = restored.map_err(|why| why.to_string())?;
     Ok((restored.applied.0.index, state.digest()))
 }
 
 /// `snapshot_integrity`: a node can start from what is durable on `disk` without these snapshots.
-pub(crate) fn starts_without(
-    disk: &MemoryDisk,
-    node: NodeId,
-    limits: Limits,
-    removed: &[LogId],
-) -> Result<(), String> {
+pub(crate) fn starts_without(disk: &MemoryDisk, node: NodeId, limits: Limits, removed: &[LogId]) -> Result<(), String> {
     let log = without(disk, node, limits, removed)?;
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
     let chosen = folder.choose(log.snapshot(), fits, |_| Ok(()));
-    chosen
-        .map(|_| ())
-        .map_err(|why| format!("snapshot_integrity: {why}"))
+    chosen.map(|_| ()).map_err(|why| format!("snapshot_integrity: {why}"))
 }
 
 /// `snapshot_integrity`: the snapshot that a node would start from is the cluster's state, and covers the log's start.

@@ -144,10 +144,7 @@ fn check(holds: bool, what: impl FnOnce() -> String) -> Result<(), String> {
 
 impl Invariants {
     pub(crate) fn new(own_commands: bool) -> Self {
-        Self {
-            own_commands,
-            ..Self::default()
-        }
+        Self { own_commands, ..Self::default() }
     }
 
     pub(crate) fn committed(&self) -> LogIndex {
@@ -193,9 +190,7 @@ impl Invariants {
     pub(crate) fn propose(&mut self, id: u64, payload: &[u8]) -> Result<(), String> {
         let hash = xxhash_rust::xxh3::xxh3_64(payload);
         let before = self.commands.insert(hash, id);
-        check(before.is_none(), || {
-            format!("the workload encodes commands {before:?} and {id} alike")
-        })
+        check(before.is_none(), || format!("the workload encodes commands {before:?} and {id} alike"))
     }
 
     /// Registers a command that no state machine can apply: the cluster has to skip it.
@@ -204,19 +199,9 @@ impl Invariants {
     }
 
     /// `log_matching`, for an entry that a log holds.
-    pub(crate) fn check_entry(
-        &mut self,
-        who: ReplicaId,
-        at: LogIndex,
-        item: &ChainEntry,
-    ) -> Result<(), String> {
+    pub(crate) fn check_entry(&mut self, who: ReplicaId, at: LogIndex, item: &ChainEntry) -> Result<(), String> {
         let known = *self.entries.entry((at, item.term)).or_insert(item.hash);
-        check(known == item.hash, || {
-            format!(
-                "log_matching: {who} holds another history at {}.{at}",
-                item.term
-            )
-        })
+        check(known == item.hash, || format!("log_matching: {who} holds another history at {}.{at}", item.term))
     }
 
     /// `single_vote` and `monotonic_state`, for term and vote as read back from a disk.
@@ -224,10 +209,7 @@ impl Invariants {
         let hard = image.hard;
         let term = self.terms.entry(who).or_default();
         check(hard.term >= *term, || {
-            format!(
-                "monotonic_state: {who} forgot term {term} and is back in {}",
-                hard.term
-            )
+            format!("monotonic_state: {who} forgot term {term} and is back in {}", hard.term)
         })?;
         *term = hard.term;
         if hard.voted_for.node == 0 {
@@ -237,10 +219,7 @@ impl Invariants {
         // A replica that has lost its vote records it as spent by a vote for itself.
         let spent = hard.voted_for == who && self.lost_votes.contains(&who);
         check(vote == hard.voted_for || spent, || {
-            format!(
-                "single_vote: {who} voted for {vote} and {} in term {}",
-                hard.voted_for, hard.term
-            )
+            format!("single_vote: {who} voted for {vote} and {} in term {}", hard.voted_for, hard.term)
         })
     }
 
@@ -253,15 +232,11 @@ impl Invariants {
     ) -> Result<bool, String> {
         let fresh = !self.leaders.contains_key(&term);
         let leader = *self.leaders.entry(term).or_insert(who);
-        check(leader == who, || {
-            format!("election_safety: {leader} and {who} lead term {term}")
-        })?;
+        check(leader == who, || format!("election_safety: {leader} and {who} lead term {term}"))?;
         let older = self.committed.partition_point(|entry| entry.in_term < term);
         if let Some(entry) = older.checked_sub(1).and_then(|nth| self.committed.get(nth)) {
             check(hash_at(older as LogIndex) == Some(entry.item.hash), || {
-                format!(
-                    "leader_completeness: {who} leads term {term} without what was committed up to {older}"
-                )
+                format!("leader_completeness: {who} leads term {term} without what was committed up to {older}")
             })?;
         }
         Ok(fresh)
@@ -302,42 +277,24 @@ impl Invariants {
         configurations: &[(LogIndex, Arc<Configuration>)],
     ) -> Result<(), String> {
         let open = configurations.iter().filter(|(index, _)| *index > commit);
-        check(open.count() <= 1, || {
-            format!("quorum_overlap: {who} has more than one change under way")
-        })?;
+        check(open.count() <= 1, || format!("quorum_overlap: {who} has more than one change under way"))?;
         for pair in configurations.windows(2) {
             let [(_, before), (index, after)] = pair else {
                 continue;
             };
-            let known = self
-                .committed_configuration
-                .as_ref()
-                .map_or(0, |(known, _)| *known);
+            let known = self.committed_configuration.as_ref().map_or(0, |(known, _)| *known);
             check(*index <= known || intersect(before, after), || {
-                format!(
-                    "quorum_overlap: quorums of the configurations at {index} and before do not intersect"
-                )
+                format!("quorum_overlap: quorums of the configurations at {index} and before do not intersect")
             })?;
         }
-        let newest = configurations
-            .iter()
-            .rev()
-            .find(|(index, _)| *index <= commit);
+        let newest = configurations.iter().rev().find(|(index, _)| *index <= commit);
         if let Some((index, newest)) = newest
-            && self
-                .committed_configuration
-                .as_ref()
-                .is_none_or(|(known, _)| known < index)
+            && self.committed_configuration.as_ref().is_none_or(|(known, _)| known < index)
         {
             let level = |of: &Configuration| of.feature_level;
-            let before = self
-                .committed_configuration
-                .as_ref()
-                .map_or(0, |(_, before)| level(before));
+            let before = self.committed_configuration.as_ref().map_or(0, |(_, before)| level(before));
             self.committed_configuration = Some((*index, Arc::clone(newest)));
-            check(level(newest) >= before, || {
-                format!("feature_level: the level falls from {before} at {index}")
-            })?;
+            check(level(newest) >= before, || format!("feature_level: the level falls from {before} at {index}"))?;
         }
         Ok(())
     }
@@ -351,9 +308,7 @@ impl Invariants {
     ) -> Result<(), String> {
         let known = self.configured.entry(at);
         let known = known.or_insert_with(|| Arc::clone(configuration));
-        check(known == configuration, || {
-            format!("snapshot_integrity: {who} has another configuration at {at}")
-        })
+        check(known == configuration, || format!("snapshot_integrity: {who} has another configuration at {at}"))
     }
 
     /// `snapshot_integrity`: a snapshot has the digest and the members that the cluster had at its last entry.
@@ -365,17 +320,13 @@ impl Invariants {
         })?;
         let digest = self.digests.get(&last.index);
         check(digest.is_none_or(|digest| *digest == head.digest), || {
-            format!(
-                "snapshot_integrity: the snapshot of {last} has another digest than the cluster had"
-            )
+            format!("snapshot_integrity: the snapshot of {last} has another digest than the cluster had")
         })?;
         let (index, payload) = &head.configuration;
         let newest = self.configured.range(..=last.index).next_back();
         let same = newest.is_none_or(|(at, known)| at == index && known.encode() == *payload);
         check(same, || {
-            format!(
-                "snapshot_integrity: the snapshot of {last} has another configuration than the cluster had"
-            )
+            format!("snapshot_integrity: the snapshot of {last} has another configuration than the cluster had")
         })
     }
 
@@ -390,13 +341,7 @@ impl Invariants {
     }
 
     /// `committed_immutable`, for an entry that a node commits.
-    pub(crate) fn commit(
-        &mut self,
-        who: ReplicaId,
-        term: Term,
-        at: LogIndex,
-        item: &ChainEntry,
-    ) -> Result<(), String> {
+    pub(crate) fn commit(&mut self, who: ReplicaId, term: Term, at: LogIndex, item: &ChainEntry) -> Result<(), String> {
         if let Some(known) = self.committed.get((at as usize).saturating_sub(1)) {
             return check(known.item.hash == item.hash, || {
                 format!("committed_immutable: {who} commits another entry {at}")
@@ -404,9 +349,7 @@ impl Invariants {
         }
         let last = self.committed.last();
         let fell = last.is_some_and(|last| item.time_us < last.item.time_us);
-        check(!fell, || {
-            format!("entry {at} is of an earlier log time than the one before")
-        })?;
+        check(!fell, || format!("entry {at} is of an earlier log time than the one before"))?;
         let mut position = last.map_or(0, |entry| entry.position);
         let takes_effect = self.sessions.commit(at, item.time_us, item.session);
         let applies = |command: &u64| takes_effect && !self.poison.contains(command);
@@ -414,11 +357,7 @@ impl Invariants {
             position += 1;
             self.commits_command(command, at, position)?;
         }
-        self.committed.push(Committed {
-            item: *item,
-            in_term: term,
-            position,
-        });
+        self.committed.push(Committed { item: *item, in_term: term, position });
         Ok(())
     }
 
@@ -427,33 +366,20 @@ impl Invariants {
             if self.own_commands {
                 return Ok(());
             }
-            return Err(format!(
-                "client_answers: entry {at} is a command that no client proposed"
-            ));
+            return Err(format!("client_answers: entry {at} is a command that no client proposed"));
         };
         let refused = self.refused.get(&id);
         check(refused.is_none(), || {
-            format!(
-                "client_answers: command {id} is committed at {at}, its client was told: {refused:?}"
-            )
+            format!("client_answers: command {id} is committed at {at}, its client was told: {refused:?}")
         })?;
         let before = self.positions.insert(id, position);
-        check(before.is_none(), || {
-            format!("client_answers: command {id} takes effect a second time, at {at}")
-        })
+        check(before.is_none(), || format!("client_answers: command {id} takes effect a second time, at {at}"))
     }
 
     /// `commit_rule`, first half: a leader commits by counting only entries of its own term.
-    pub(crate) fn check_commit_term(
-        &self,
-        who: ReplicaId,
-        term: Term,
-        at: LogIndex,
-    ) -> Result<(), String> {
+    pub(crate) fn check_commit_term(&self, who: ReplicaId, term: Term, at: LogIndex) -> Result<(), String> {
         let of = self.item(at).map(|item| item.term);
-        check(of == Some(term), || {
-            format!("commit_rule: {who} commits {at} of term {of:?} in term {term}")
-        })
+        check(of == Some(term), || format!("commit_rule: {who} commits {at} of term {of:?} in term {term}"))
     }
 
     /// `commit_rule`, second half: the committed entry is on the disks of a quorum.
@@ -483,9 +409,7 @@ impl Invariants {
     /// `committed_durable`: the replicas that lack the last committed entry are no quorum. Lost replicas never vote
     /// again.
     pub(crate) fn check_survives(&self, durable: &Durable) -> Result<(), String> {
-        let (Some((_, configuration)), Some(last)) =
-            (&self.committed_configuration, self.committed.last())
-        else {
+        let (Some((_, configuration)), Some(last)) = (&self.committed_configuration, self.committed.last()) else {
             return Ok(());
         };
         let at = self.committed();
@@ -495,41 +419,24 @@ impl Invariants {
             !lost && image.is_some_and(|image| image.chain.hash_at(at) != Some(last.item.hash))
         };
         check(!configuration.is_quorum(lacks), || {
-            format!(
-                "committed_durable: entry {at} is committed, and a quorum is left that lacks it"
-            )
+            format!("committed_durable: entry {at} is committed, and a quorum is left that lacks it")
         })
     }
 
     /// `index_order` and `state_machine_safety`, for the applied state of a node.
-    pub(crate) fn check_applied(
-        &mut self,
-        who: ReplicaId,
-        at: LogIndex,
-        digest: u128,
-    ) -> Result<(), String> {
+    pub(crate) fn check_applied(&mut self, who: ReplicaId, at: LogIndex, digest: u128) -> Result<(), String> {
         check(at <= self.committed(), || {
-            format!(
-                "index_order: {who} has applied {at}, {} is committed",
-                self.committed()
-            )
+            format!("index_order: {who} has applied {at}, {} is committed", self.committed())
         })?;
         if self.diverged.contains(&who) {
             return Ok(());
         }
         let known = *self.digests.entry(at).or_insert(digest);
-        check(known == digest, || {
-            format!("state_machine_safety: {who} has another digest at {at}")
-        })
+        check(known == digest, || format!("state_machine_safety: {who} has another digest at {at}"))
     }
 
     /// A digest that a replica remembers, of its own state or a quorum's, is the cluster's.
-    pub(crate) fn check_digest(
-        &self,
-        who: ReplicaId,
-        at: LogIndex,
-        digest: u128,
-    ) -> Result<(), String> {
+    pub(crate) fn check_digest(&self, who: ReplicaId, at: LogIndex, digest: u128) -> Result<(), String> {
         let known = self.digests.get(&at).filter(|_| at > 0);
         let right = known.is_none_or(|known| *known == digest);
         check(right || self.diverged.contains(&who), || {
@@ -544,9 +451,7 @@ impl Invariants {
 
     /// The term of the command at this position.
     pub(crate) fn term_of(&self, position: u64) -> Option<Term> {
-        let nth = self
-            .committed
-            .partition_point(|entry| entry.position < position);
+        let nth = self.committed.partition_point(|entry| entry.position < position);
         self.committed.get(nth).map(|entry| entry.item.term)
     }
 
@@ -560,9 +465,7 @@ impl Invariants {
     /// `client_answers`, for an answered command. Returns its position among the commands.
     pub(crate) fn check_answer(&self, id: u64, floor: u64) -> Result<u64, String> {
         let Some(&position) = self.positions.get(&id) else {
-            return Err(format!(
-                "client_answers: command {id} was answered and is not committed"
-            ));
+            return Err(format!("client_answers: command {id} was answered and is not committed"));
         };
         check(position > floor, || {
             format!(
@@ -593,11 +496,7 @@ impl Invariants {
     pub(crate) fn refuse_attempt(&mut self, id: u64, why: String) -> Result<(), String> {
         let left = self.attempts.entry(id).or_default();
         *left -= 1;
-        if *left == 0 {
-            self.refuse(id, why)
-        } else {
-            Ok(())
-        }
+        if *left == 0 { self.refuse(id, why) } else { Ok(()) }
     }
 
     /// `durable_promises`: what a message promises is on the sender's disk; a replica under repair promises nothing.
@@ -617,27 +516,19 @@ impl Invariants {
             other => other.term(),
         };
         check(hard.term >= term, || {
-            format!(
-                "durable_promises: {who} spoke in term {term}, its disk is in {}: {message:?}",
-                hard.term
-            )
+            format!("durable_promises: {who} spoke in term {term}, its disk is in {}: {message:?}", hard.term)
         })?;
         match message {
             Message::VoteReply(reply) if reply.granted => {
                 let kept = hard.term > term || hard.voted_for.node == to;
-                check(kept, || {
-                    format!("durable_promises: {who} gave node {to} a vote that is not durable")
-                })
+                check(kept, || format!("durable_promises: {who} gave node {to} a vote that is not durable"))
             }
             Message::AppendAck(ack) if ack.status == AppendStatus::Matched => {
                 // In a newer term the entry may have been truncated.
                 let kept = hard.term > term || image.chain.last() >= ack.match_index;
                 check(kept, || {
                     let last = image.chain.last();
-                    format!(
-                        "durable_promises: {who} acknowledged {}, durable is {last}",
-                        ack.match_index
-                    )
+                    format!("durable_promises: {who} acknowledged {}, durable is {last}", ack.match_index)
                 })
             }
             _ => Ok(()),
@@ -651,9 +542,7 @@ fn is_allowed_under_repair(message: &Message) -> bool {
     match message {
         Message::AppendAck(ack) => under_repair(ack.state),
         Message::HeartbeatReply(reply) => under_repair(reply.state),
-        Message::VoteReply(reply) | Message::PreVoteReply(reply) => {
-            !reply.granted && under_repair(reply.state)
-        }
+        Message::VoteReply(reply) | Message::PreVoteReply(reply) => !reply.granted && under_repair(reply.state),
         Message::Vote(_) | Message::PreVote(_) => false,
         _ => true,
     }
@@ -671,11 +560,7 @@ pub(crate) fn is_promise(message: &Message) -> bool {
 
 /// Whether every quorum of one configuration shares a replica with every quorum of the other.
 fn intersect(one: &Configuration, other: &Configuration) -> bool {
-    let mut all: Vec<_> = one
-        .members()
-        .chain(other.members())
-        .map(|who| who.replica)
-        .collect();
+    let mut all: Vec<_> = one.members().chain(other.members()).map(|who| who.replica).collect();
     all.sort_unstable();
     all.dedup();
     (0..1_u32 << all.len().min(16)).all(|chosen| {

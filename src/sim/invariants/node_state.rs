@@ -38,16 +38,13 @@ impl<W: Workload> World<W> {
             ));
         }
         if core.lease().is_none() && process.shared.lease_index(|| process.last_burst).is_some() {
-            return Err(format!(
-                "leader_state: {me} shows a lease that it does not have"
-            ));
+            return Err(format!("leader_state: {me} shows a lease that it does not have"));
         }
         for (index, digest) in core.newest_digests() {
             self.invariants.check_digest(me, index, digest)?;
         }
         self.check_verified(host, core)?;
-        core.peer_views()
-            .try_for_each(|view| self.check_peer_view(host, core, &view))
+        core.peer_views().try_for_each(|view| self.check_peer_view(host, core, &view))
     }
 
     /// `verified_prefix`: the verified entries of a follower are those of its term's leader.
@@ -71,14 +68,8 @@ impl<W: Workload> World<W> {
 
     /// `match_index`: a peer holds what its leader counts it for. `lease_safety`: it gives no vote while the leader's
     /// lease rests on its promise. A peer in a newer term follows another leader.
-    fn check_peer_view(
-        &self,
-        host: &Host<W::Machine>,
-        core: &RaftCore,
-        view: &PeerView,
-    ) -> Result<(), String> {
-        let (Some(leader), Some(peer)) = (host.process.as_deref(), self.intact_peer(view.who))
-        else {
+    fn check_peer_view(&self, host: &Host<W::Machine>, core: &RaftCore, view: &PeerView) -> Result<(), String> {
+        let (Some(leader), Some(peer)) = (host.process.as_deref(), self.intact_peer(view.who)) else {
             return Ok(());
         };
         let Some(follower) = peer.process.as_deref() else {
@@ -133,11 +124,7 @@ impl<W: Workload> World<W> {
 /// `dialled_peers`: a node dials each other member of its latest configuration, committed or not, once, and no
 /// other node; without a configuration, its bootstrap members. Of two incarnations of one node id it
 /// dials the one that joins.
-pub(crate) fn dials_members(
-    core: &RaftCore,
-    nodes: NodeId,
-    dialled: &[PeerAddress],
-) -> Result<(), String> {
+pub(crate) fn dials_members(core: &RaftCore, nodes: NodeId, dialled: &[PeerAddress]) -> Result<(), String> {
     let me = core.me();
     let right = match core.configuration() {
         None => {
@@ -149,9 +136,7 @@ pub(crate) fn dials_members(
             let mut others = others.filter(|node| *node != me.node);
             let times = |node| dialled.iter().filter(|peer| peer.node == node).count();
             others.all(|node| times(node) == 1)
-                && dialled
-                    .iter()
-                    .all(|peer| peer.node != me.node && names(configuration, peer))
+                && dialled.iter().all(|peer| peer.node != me.node && names(configuration, peer))
         }
     };
     if right {
@@ -159,17 +144,11 @@ pub(crate) fn dials_members(
     }
     let at = core.configured_at();
     let members = core.configuration();
-    Err(format!(
-        "dialled_peers: {me} dials {dialled:?}, its configuration at {at} is {members:?}"
-    ))
+    Err(format!("dialled_peers: {me} dials {dialled:?}, its configuration at {at} is {members:?}"))
 }
 
 fn names(configuration: &Configuration, peer: &PeerAddress) -> bool {
-    let newest_first = [
-        &configuration.learners,
-        &configuration.incoming,
-        &configuration.outgoing,
-    ];
+    let newest_first = [&configuration.learners, &configuration.incoming, &configuration.outgoing];
     let mut members = newest_first.into_iter().flatten();
     let member = members.find(|member| member.replica.node == peer.node);
     member.is_some_and(|member| {
@@ -184,11 +163,7 @@ fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
     let blank = core.is_blank() && !repairing;
     let may_be_blank = blank || core.durable() == 0 && !repairing;
     let current = facts.genesis == core.genesis() && facts.needs_level == core.feature_level();
-    let right = if facts.blank {
-        may_be_blank
-    } else {
-        !blank && current
-    };
+    let right = if facts.blank { may_be_blank } else { !blank && current };
     if right && facts.repairing == repairing {
         return Ok(());
     }
@@ -209,9 +184,8 @@ impl<W: Workload> World<W> {
             let hosts = world.hosts.iter();
             let processes = hosts.filter_map(|host| Some((host, host.process.as_deref()?)));
             // A failed process keeps its state for the operator, as does a removed one whose state machine has stopped.
-            let sound = processes.filter(|(_, process)| {
-                process.failure().is_none() && process.driver.core().quarantined().is_none()
-            });
+            let sound = processes
+                .filter(|(_, process)| process.failure().is_none() && process.driver.core().quarantined().is_none());
             let looked = sound.map(|(host, process)| {
                 let resting = nodes.entry(process.me.node).or_default();
                 let old = host.old_snapshots(process.shared.applied_index());
@@ -220,11 +194,7 @@ impl<W: Workload> World<W> {
             // No short cut: each process has to be looked at.
             looked.filter(|rests| !rests).count() == 0
         })?;
-        if rested {
-            Ok(())
-        } else {
-            Err(format!("no_leaks: resources are still in use: {nodes:?}"))
-        }
+        if rested { Ok(()) } else { Err(format!("no_leaks: resources are still in use: {nodes:?}")) }
     }
 }
 
@@ -245,10 +215,7 @@ impl<S: StateMachine> Process<S> {
     fn in_use(&self) -> Vec<Used> {
         let mut all = self.driver.in_use();
         let counted = self.shared.sessions() as usize;
-        all.push((
-            "sessions that are miscounted",
-            counted.abs_diff(self.sessions()),
-        ));
+        all.push(("sessions that are miscounted", counted.abs_diff(self.sessions())));
         all.push(("unused exports", self.driver.has_unused_export().into()));
         all
     }

@@ -98,9 +98,7 @@ impl<W: Workload> World<W> {
             .and_then(|store| start_with_store(store, &host.disk, at.node, host.limits, removed));
         let (index, digest) = started.map_err(|why| format!("{me} would not start: {why}"))?;
         if index < start.index && !installs {
-            return Err(format!(
-                "{me} drops its log up to {start}, its store is durable up to {index}"
-            ));
+            return Err(format!("{me} drops its log up to {start}, its store is durable up to {index}"));
         }
         self.invariants.check_applied(me, index, digest)
     }
@@ -116,21 +114,14 @@ impl<W: Workload> World<W> {
         if diverged && why.contains(DIVERGED) {
             self.diverged_found += 1;
         } else if why.contains(DIVERGED) {
-            return Err(format!(
-                "divergence_detected: node {} stops although its state is correct: {why}",
-                at.node
-            ));
+            return Err(format!("divergence_detected: node {} stops although its state is correct: {why}", at.node));
         } else if why.contains(TOO_OLD) && host.knows_level == host.limits.old_level() {
             // It has to run the release of the other nodes.
             host.knows_level = host.limits.new_level();
         } else if !excused || BROKEN.iter().any(|sign| why.contains(sign)) {
             return Err(format!("node {} has failed: {why}", at.node));
         }
-        let crash = if self.host(at.node).random.chance(500) {
-            Crash::Kill
-        } else {
-            Crash::PowerCut
-        };
+        let crash = if self.host(at.node).random.chance(500) { Crash::Kill } else { Crash::PowerCut };
         self.record(|| format!("node {} has failed: {why}", at.node));
         self.poll(at)?;
         self.crash(at.node, crash);
@@ -147,9 +138,7 @@ impl<W: Workload> World<W> {
         }
         let image = self.disk_image(at.node)?;
         let who = self.live(at).me;
-        promises
-            .iter()
-            .try_for_each(|(to, message)| self.invariants.check_promise(who, *to, message, &image))
+        promises.iter().try_for_each(|(to, message)| self.invariants.check_promise(who, *to, message, &image))
     }
 
     /// Whether a log may refuse to open.
@@ -163,8 +152,7 @@ impl<W: Workload> World<W> {
         let every = self.plan.truth_every.max(1);
         let due = self.checks >= self.next_disk_check;
         if due {
-            self.next_disk_check =
-                self.checks + every * (1 + self.invariants.committed() / LONG_LOG);
+            self.next_disk_check = self.checks + every * (1 + self.invariants.committed() / LONG_LOG);
         }
         due
     }
@@ -188,30 +176,20 @@ impl<W: Workload> World<W> {
         process.seen.term = term;
         process.seen.commit = commit;
         if commit < seen.commit || term < seen.term {
-            return Err(format!(
-                "monotonic_state: {me} went back: {seen:?}, now {term} and {commit}"
-            ));
+            return Err(format!("monotonic_state: {me} went back: {seen:?}, now {term} and {commit}"));
         }
         if commit > last || core.last().index != last {
-            return Err(format!(
-                "index_order: {me} commits {commit}, its log ends at {last}"
-            ));
+            return Err(format!("index_order: {me} commits {commit}, its log ends at {last}"));
         }
         if level > knows {
-            return Err(format!(
-                "feature_level: {me} goes by feature level {level}, its release knows {knows}"
-            ));
+            return Err(format!("feature_level: {me} goes by feature level {level}, its release knows {knows}"));
         }
         if leading && seen.led == term && from <= before {
-            return Err(format!(
-                "leader_append_only: {me} leads term {term} and has dropped entry {from} of its log"
-            ));
+            return Err(format!("leader_append_only: {me} leads term {term} and has dropped entry {from} of its log"));
         }
         let held = process.chain.range(from..=last);
         if leading && level < LARGE_COMMANDS_LEVEL && held.iter().any(|(_, item)| item.is_large) {
-            return Err(format!(
-                "feature_level: {me} appends a large command at level {level}"
-            ));
+            return Err(format!("feature_level: {me} appends a large command at level {level}"));
         }
         let committed = process.chain.range(seen.commit + 1..=commit);
         for (index, item) in &held {
@@ -222,8 +200,7 @@ impl<W: Workload> World<W> {
         }
         let known = configurations.iter().filter(|(index, _)| *index <= commit);
         for (index, configuration) in known {
-            self.invariants
-                .check_configuration(me, *index, configuration)?;
+            self.invariants.check_configuration(me, *index, configuration)?;
         }
         self.mark(&[self.now, at.node, term, commit, last, role as u64]);
         let newest = configurations.last().map_or(0, |(index, _)| *index);
@@ -250,9 +227,7 @@ impl<W: Workload> World<W> {
 
     fn mark(&mut self, words: &[u64]) {
         for word in words {
-            self.counted.trace = (self.counted.trace ^ word)
-                .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                .rotate_left(23);
+            self.counted.trace = (self.counted.trace ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23);
         }
     }
 
@@ -272,10 +247,7 @@ impl<W: Workload> World<W> {
         ];
         for (what, bytes, most) in bounds {
             if bytes > most + overhang {
-                return Err(format!(
-                    "bounded_memory: {} has {bytes} bytes {what}, {most} are allowed",
-                    process.me
-                ));
+                return Err(format!("bounded_memory: {} has {bytes} bytes {what}, {most} are allowed", process.me));
             }
         }
         Ok(())
@@ -305,22 +277,17 @@ impl<W: Workload> World<W> {
             let hash_at = |index| process.and_then(|process| process.chain.hash_at(index));
             if self.invariants.check_leader(me, term, hash_at)? {
                 let durable = self.disk_images()?;
-                self.invariants
-                    .check_votes(me, term, &configuration, &durable)?;
+                self.invariants.check_votes(me, term, &configuration, &durable)?;
             }
         }
         if commits {
             self.invariants.check_commit_term(me, term, commit)?;
-            self.invariants
-                .check_configurations(me, commit, &configurations)?;
+            self.invariants.check_configurations(me, commit, &configurations)?;
             self.note_replaced_members();
         }
         if commits && self.disk_check_is_due() {
             let durable = self.disk_images()?;
-            let check = |by| {
-                self.invariants
-                    .check_commit_durable(me, commit, by, &durable)
-            };
+            let check = |by| self.invariants.check_commit_durable(me, commit, by, &durable);
             check(&configuration).or_else(|broken| match &configurations[..] {
                 // The turn that commits may go on to append the next configuration.
                 [.., (_, before), _] if just_configured && newest > commit => check(before),
@@ -336,10 +303,7 @@ impl<W: Workload> World<W> {
             return;
         };
         for host in self.hosts.iter_mut().filter(|host| host.wiped) {
-            if host
-                .replica()
-                .is_some_and(|who| configuration.is_voter(who))
-            {
+            if host.replica().is_some_and(|who| configuration.is_voter(who)) {
                 host.wiped = false;
             }
         }
@@ -350,15 +314,10 @@ impl<W: Workload> World<W> {
         let applied = process.shared.applied::<W::Machine>();
         let (me, index) = (process.me, applied.id.index);
         if index < process.seen.applied || index > process.driver.core().commit() {
-            return Err(format!(
-                "monotonic_state: {me} has applied {index}, before {:?}",
-                process.seen
-            ));
+            return Err(format!("monotonic_state: {me} has applied {index}, before {:?}", process.seen));
         }
         if W::Machine::ON_DISK && index > process.driver.core().durable() {
-            return Err(format!(
-                "the store of {me} is ahead of its durable log, at {index}"
-            ));
+            return Err(format!("the store of {me} is ahead of its durable log, at {index}"));
         }
         if process.sessions() > SESSION_LIMITS.most {
             let sessions = process.sessions();
@@ -378,9 +337,7 @@ impl<W: Workload> World<W> {
     pub(crate) fn disk_image(&mut self, node: NodeId) -> Result<Arc<Image>, String> {
         let host = &mut self.hosts[node as usize - 1];
         let me = host.process.as_ref().map(|process| process.me);
-        let (image, fresh) = host
-            .durable(&self.invariants)
-            .map_err(|why| format!("node {node}: {why}"))?;
+        let (image, fresh) = host.durable(&self.invariants).map_err(|why| format!("node {node}: {why}"))?;
         if fresh {
             self.counted.truths += 1;
             if let Some(me) = me {
@@ -399,11 +356,7 @@ impl<W: Workload> World<W> {
             if host.repairing {
                 continue;
             }
-            let image = if self.is_unreadable(node) {
-                None
-            } else {
-                Some(self.disk_image(node)?)
-            };
+            let image = if self.is_unreadable(node) { None } else { Some(self.disk_image(node)?) };
             if let Some(replica) = replica {
                 durable.insert(replica, image);
             }

@@ -40,12 +40,8 @@ pub(crate) fn session_effect(entry: &Entry) -> (SessionEffect, Option<u64>) {
 }
 
 /// Few and short-lived, so that some are refused and some expire.
-pub(crate) const SESSION_LIMITS: SessionLimits = SessionLimits {
-    most: 3,
-    window: 8,
-    answer_bytes: 1 << 20,
-    idle_us: 1_500_000,
-};
+pub(crate) const SESSION_LIMITS: SessionLimits =
+    SessionLimits { most: 3, window: 8, answer_bytes: 1 << 20, idle_us: 1_500_000 };
 
 /// Counts of events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -115,19 +111,14 @@ impl SessionModel {
         if self.open.len() == SESSION_LIMITS.most {
             return;
         }
-        let known = Known {
-            used_us: self.active_us,
-            floor: 1,
-            applied: BTreeSet::new(),
-        };
+        let known = Known { used_us: self.active_us, floor: 1, applied: BTreeSet::new() };
         self.open.insert(at, known);
         self.counts.opened += 1;
     }
 
     fn expire(&mut self) {
         let (before, now) = (self.open.len(), self.active_us);
-        self.open
-            .retain(|_, one| now - one.used_us <= SESSION_LIMITS.idle_us);
+        self.open.retain(|_, one| now - one.used_us <= SESSION_LIMITS.idle_us);
         self.counts.expired += (before - self.open.len()) as u64;
     }
 

@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::sim::clients::Route;
 use crate::sim::world::World;
-use crate::sim::{
-    ForwardResult, Ledger, LedgerWorkload, Plan, Random, SimOptions, Workload, simulate,
-};
+use crate::sim::{ForwardResult, Ledger, LedgerWorkload, Plan, Random, SimOptions, Workload, simulate};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::test_tier::by_tier;
 use crate::wal::Crash;
@@ -65,12 +63,7 @@ struct Sizes {
 
 impl Sizes {
     fn new(every: u64, bytes: usize) -> Self {
-        Self {
-            every,
-            bytes,
-            stated: bytes,
-            was_answered: Arc::default(),
-        }
+        Self { every, bytes, stated: bytes, was_answered: Arc::default() }
     }
 }
 
@@ -82,14 +75,7 @@ impl Workload for Sizes {
     }
 
     fn command(&self, id: u64, _: &mut Random) -> (u64, usize) {
-        (
-            id,
-            if id.is_multiple_of(self.every) {
-                self.bytes
-            } else {
-                8
-            },
-        )
+        (id, if id.is_multiple_of(self.every) { self.bytes } else { 8 })
     }
 
     fn max_command_bytes(&self) -> usize {
@@ -143,24 +129,15 @@ fn large_commands_at_leaders_and_followers_survive_faults() {
     assert_eq!(world.run(world.now + 50, |_| false), Ok(false));
     world.crash_for(leader, Crash::Subset(7), 100_000);
     assert_eq!(world.check_survival(), Ok(()));
-    run_until(&mut world, |world| {
-        world.leader().is_some() && world.has_converged()
-    });
+    run_until(&mut world, |world| world.leader().is_some() && world.has_converged());
     let report = world.report();
-    assert_eq!(
-        (report.unknown, report.forwarded(ForwardResult::Lost)),
-        (2, 1)
-    );
+    assert_eq!((report.unknown, report.forwarded(ForwardResult::Lost)), (2, 1));
 }
 
 #[test]
 fn seeds_with_large_commands_break_no_invariant() {
     for seed in by_tier(3, 0)..4 {
-        let options = SimOptions {
-            chaos_us: 3_000_000,
-            truth_every: 97,
-            ..SimOptions::new(seed)
-        };
+        let options = SimOptions { chaos_us: 3_000_000, truth_every: 97, ..SimOptions::new(seed) };
         let workload = Sizes::new(100, LARGE);
         let run = simulate(workload.clone(), &options);
         run.unwrap_or_else(|failure| panic!("{failure}"));
@@ -170,8 +147,8 @@ fn seeds_with_large_commands_break_no_invariant() {
 
 #[test]
 fn large_commands_are_refused_until_all_nodes_have_the_setting() {
-    let upgrades = [(1, 1), (1, 2), (3_000_000, 3)]
-        .map(|(at, node)| format!("at {at} upgrade {node} other 1 for 0 draw 0\n"));
+    let upgrades =
+        [(1, 1), (1, 2), (3_000_000, 3)].map(|(at, node)| format!("at {at} upgrade {node} other 1 for 0 draw 0\n"));
     let mut world = cluster(Sizes::new(1, LARGE), &upgrades.concat());
     propose_at_both(&mut world);
     run_until(&mut world, World::has_converged);
@@ -187,10 +164,7 @@ fn large_commands_are_refused_until_all_nodes_have_the_setting() {
 
 #[test]
 fn a_command_above_the_stated_size_fails_the_run_and_names_the_method() {
-    let workload = Sizes {
-        stated: 0,
-        ..Sizes::new(1, 9 << 10)
-    };
+    let workload = Sizes { stated: 0, ..Sizes::new(1, 9 << 10) };
     let failure = simulate(workload, &SimOptions::new(1)).expect_err("too large");
     assert!(failure.what.contains("max_command_bytes"), "{failure}");
 }

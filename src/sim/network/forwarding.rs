@@ -12,17 +12,12 @@ use bytes::{Bytes, BytesMut};
 use super::{Links, Network, SLOW_DELAY};
 use crate::concurrency::lock;
 use crate::core::Class;
-use crate::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, LinkClass, NetworkEvent, Unsent,
-};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, LinkClass, NetworkEvent, Unsent};
 use crate::quic::{Burst, FORWARD_GRACE};
 use crate::sim::faults::ForwardResult;
 use crate::types::random::Random;
 use crate::types::{EntryKind, Micros, NodeId, ReplicaId};
-use crate::wire::{
-    Extensions, ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Malformed,
-    encode_reply,
-};
+use crate::wire::{Extensions, ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, Malformed, encode_reply};
 
 /// The longest time until a follower notices that its connection is broken.
 const LONGEST_SILENCE: Micros = 1_000_000;
@@ -107,8 +102,7 @@ impl Forwarding {
 
     fn end_soon(&mut self, now: Micros, connection: u64) {
         let silence = self.random.below(LONGEST_SILENCE) >> self.random.below(8);
-        self.events
-            .push((now + silence, ForwardEvent::Ended(connection)));
+        self.events.push((now + silence, ForwardEvent::Ended(connection)));
     }
 
     /// A request as the leader's driver gets it.
@@ -182,12 +176,7 @@ impl Links {
                 Some(_) => (self.now + timeout, ForwardEvent::Overdue(id)),
                 None => (self.now, ForwardEvent::Answered(id, Err(Unsent))),
             });
-            let open = OpenRequest {
-                follower,
-                connection,
-                kind,
-                reply: forward.reply,
-            };
+            let open = OpenRequest { follower, connection, kind, reply: forward.reply };
             all.requests.insert(id, open);
             let request = ForwardRequest {
                 term: forward.term,
@@ -201,11 +190,7 @@ impl Links {
         let Some(number) = connection else { return };
         let connection = &self.forwarding.connections[&number];
         let [_, leader] = connection.ends;
-        match carry_requests(
-            &requests,
-            connection.extensions,
-            self.frame_limits(from.node),
-        ) {
+        match carry_requests(&requests, connection.extensions, self.frame_limits(from.node)) {
             Ok(frames) => {
                 for frame in frames {
                     let Some(at) = self.arrival(number, REQUESTS) else {
@@ -242,20 +227,13 @@ impl Links {
         }
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
-        let extensions = Extensions {
-            lz4: random.chance(200),
-            forward_batches: random.chance(800),
-        };
+        let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800) };
         let (own, peer) = (self.ports.get(&follower.0)?, self.ports.get(&to)?);
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {
             return None;
         }
-        let connection = Connection {
-            ends: [follower, (to, peer.life)],
-            class,
-            extensions,
-            arrives: [Some(self.now); 2],
-        };
+        let connection =
+            Connection { ends: [follower, (to, peer.life)], class, extensions, arrives: [Some(self.now); 2] };
         let all = &mut self.forwarding;
         all.next_connection += 1;
         all.connections.insert(all.next_connection, connection);
@@ -337,9 +315,7 @@ fn result_of(answer: &Forwarded) -> ForwardResult {
         Ok(Of::Overloaded { .. }) => ForwardResult::Overloaded,
         Ok(Of::Deadline) => ForwardResult::Deadline,
         Ok(Of::Overtaking) => ForwardResult::Overtaking,
-        Ok(Of::SessionExpired | Of::SessionStale { .. } | Of::SessionFull { .. }) => {
-            ForwardResult::SessionRefused
-        }
+        Ok(Of::SessionExpired | Of::SessionStale { .. } | Of::SessionFull { .. }) => ForwardResult::SessionRefused,
         Ok(Of::Invalid { .. } | Of::ShuttingDown | Of::Failed(_)) => ForwardResult::OtherRefusal,
     }
 }
@@ -366,26 +342,17 @@ mod tests {
 
     #[test]
     fn forwarded_commands_end_with_each_certainty_in_memory_and_on_disk() {
-        for report in [
-            run(RegisterWorkload, SCRIPT),
-            run(DiskLedgerWorkload, SCRIPT),
-        ] {
+        for report in [run(RegisterWorkload, SCRIPT), run(DiskLedgerWorkload, SCRIPT)] {
             use ForwardResult::{Applied, Lost, NotLeader, Unsent};
             let [applied, lost, refused, unsent] =
                 [Applied, Lost, NotLeader, Unsent].map(|result| report.forwarded(result));
-            assert!(
-                applied > 0 && lost > 0 && refused + unsent > 0,
-                "{report:?}"
-            );
+            assert!(applied > 0 && lost > 0 && refused + unsent > 0, "{report:?}");
         }
     }
 
     #[test]
     fn a_script_without_the_line_forwards_nothing() {
         let report = run(RegisterWorkload, &SCRIPT.replace("forward 800", ""));
-        assert!(
-            report.acked > 0 && report.faults.forwarded.is_empty(),
-            "{report:?}"
-        );
+        assert!(report.acked > 0 && report.faults.forwarded.is_empty(), "{report:?}");
     }
 }

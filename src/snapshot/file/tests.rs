@@ -9,9 +9,7 @@ struct Text(Vec<u8>);
 impl Frozen for Text {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         // In pieces that are no chunks.
-        self.0
-            .chunks(777)
-            .try_for_each(|piece| out.write_all(piece))
+        self.0.chunks(777).try_for_each(|piece| out.write_all(piece))
     }
 }
 
@@ -35,8 +33,7 @@ fn written(disk: &Arc<MemoryDisk>, state: &[u8]) -> SnapshotSum {
 fn read(disk: &Arc<MemoryDisk>) -> Result<(SnapshotHead, Vec<u8>), String> {
     let mut file = SnapshotFile::open(disk, "a").map_err(|error| error.to_string())?;
     let mut state = Vec::new();
-    file.read_to_end(&mut state)
-        .map_err(|error| error.to_string())?;
+    file.read_to_end(&mut state).map_err(|error| error.to_string())?;
     if !file.is_read() {
         return Err("bytes follow".to_owned());
     }
@@ -69,11 +66,7 @@ fn an_error_that_the_state_ignores_fails_the_snapshot() {
         let mut writes = 0;
         let mut pace = move |_: usize| {
             writes += 1;
-            if writes == failing {
-                Err(io::Error::from(io::ErrorKind::StorageFull))
-            } else {
-                Ok(())
-            }
+            if writes == failing { Err(io::Error::from(io::ErrorKind::StorageFull)) } else { Ok(()) }
         };
         let disk = MemoryDisk::new();
         let written = write(&disk, "a", &head(), Box::new(Careless), &mut pace);
@@ -87,19 +80,13 @@ fn golden_replica_snapshot() {
     let disk = Arc::new(MemoryDisk::new());
     written(&disk, b"state");
     let image = disk.image();
-    let hex: String = image["a"]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex: String = image["a"].iter().map(|byte| format!("{byte:02x}")).collect();
     let head = "636e767972657073010000008000000001010101010101010101010101010101\
                 0202020202020202020202020202020204000000000000000300000000000000\
                 0500000000000000060000000000000000000000000000000700000000000000\
                 01000000";
     assert!(hex.starts_with(head), "{hex}");
-    assert!(
-        hex[208..].starts_with("0100000009000000080808080808080808"),
-        "{hex}"
-    );
+    assert!(hex[208..].starts_with("0100000009000000080808080808080808"), "{hex}");
     assert!(hex[256..].starts_with("05000000"), "{hex}");
     assert_eq!(hex.len() / 2, 128 + 8 + 5 + 8);
 }
@@ -108,10 +95,7 @@ fn golden_replica_snapshot() {
 #[test]
 fn the_section_of_sessions_keeps_its_encoding() {
     let disk = Arc::new(MemoryDisk::new());
-    let head = SnapshotHead {
-        session_bytes: 3,
-        ..head()
-    };
+    let head = SnapshotHead { session_bytes: 3, ..head() };
     let state = Box::new(Text(b"one, two".to_vec()));
     write(&*disk, "a", &head, state, &mut |_| Ok(())).expect("written");
     assert_eq!(read(&disk).expect("whole"), (head, b"one, two".to_vec()));
@@ -138,10 +122,7 @@ fn every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
     for cut in 0..len {
         let mut short = image.clone();
         short.get_mut("a").expect("there").truncate(cut);
-        assert!(
-            read(&Arc::new(MemoryDisk::from_image(&short))).is_err(),
-            "cut {cut}"
-        );
+        assert!(read(&Arc::new(MemoryDisk::from_image(&short))).is_err(), "cut {cut}");
     }
     let mut long = image.clone();
     long.get_mut("a").expect("there").push(0);
@@ -176,13 +157,8 @@ fn a_version_or_section_of_a_newer_release_is_refused_by_name() {
     bytes[FIXED] = 9;
     let crc = crc_of(&bytes);
     bytes[CRC_AT..FIXED].copy_from_slice(&crc.to_le_bytes());
-    let why = SnapshotHead::decode(&bytes)
-        .expect_err("refused")
-        .to_string();
-    assert_eq!(
-        why,
-        "it has a section of kind 9, which this release cannot read"
-    );
+    let why = SnapshotHead::decode(&bytes).expect_err("refused").to_string();
+    assert_eq!(why, "it has a section of kind 9, which this release cannot read");
 }
 
 #[test]
@@ -195,10 +171,7 @@ fn arbitrary_bytes_are_refused_without_a_panic() {
             bytes[8..12].copy_from_slice(&REPLICA_FORMAT.to_le_bytes());
         }
         let image = [("a".to_owned(), bytes)].into();
-        assert!(
-            read(&Arc::new(MemoryDisk::from_image(&image))).is_err(),
-            "{len}"
-        );
+        assert!(read(&Arc::new(MemoryDisk::from_image(&image))).is_err(), "{len}");
     }
 }
 
@@ -209,11 +182,7 @@ fn a_writer_that_is_stopped_leaves_an_error() {
     let mut pieces = 0;
     let stopped = write(&*disk, "a", &head(), state, &mut move |_| {
         pieces += 1;
-        if pieces < 3 {
-            Ok(())
-        } else {
-            Err(io::Error::other("the node stops"))
-        }
+        if pieces < 3 { Ok(()) } else { Err(io::Error::other("the node stops")) }
     });
     assert_eq!(stopped.expect_err("stopped").to_string(), "the node stops");
 }
@@ -240,11 +209,7 @@ fn wrong_lengths_and_other_files_are_refused_before_they_are_read() {
         (0, 0, "it is no snapshot"),
         (12, 8, "the length of its head is wrong"),
         (12, 1000, "the length of its head is wrong"),
-        (
-            128,
-            CHUNK as u32 + 1,
-            "the checksum of a snapshot's chunk does not match",
-        ),
+        (128, CHUNK as u32 + 1, "the checksum of a snapshot's chunk does not match"),
     ] {
         let disk = Arc::new(MemoryDisk::new());
         written(&disk, b"state");

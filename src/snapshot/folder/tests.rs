@@ -20,18 +20,11 @@ fn folder(disk: &MemoryDisk) -> SnapshotFolder<MemoryDisk> {
 /// Does the first `steps` of the four steps of a new snapshot.
 fn take(disk: &MemoryDisk, last: LogId, text: &'static str, steps: usize) {
     let folder = folder(disk);
-    let head = SnapshotHead {
-        last,
-        configuration: (1, vec![1]),
-        ..SnapshotHead::default()
-    };
+    let head = SnapshotHead { last, configuration: (1, vec![1]), ..SnapshotHead::default() };
     let written = folder.write(&head, Box::new(Text(text)), &mut |_| Ok(()));
     written.expect("written");
-    let rest: [&dyn Fn() -> io::Result<()>; 3] = [
-        &|| folder.sync_written(),
-        &|| folder.name_written(last),
-        &|| folder.sync_names(),
-    ];
+    let rest: [&dyn Fn() -> io::Result<()>; 3] =
+        [&|| folder.sync_written(), &|| folder.name_written(last), &|| folder.sync_names()];
     let rest = rest.iter().take(steps.saturating_sub(1));
     rest.for_each(|step| step().expect("done"));
 }
@@ -55,11 +48,7 @@ fn a_crash_at_any_step_of_a_new_snapshot_leaves_the_one_before() {
             let disk = MemoryDisk::seeded(seed);
             take(&disk, LogId::new(1, 10), "old", 4);
             take(&disk, LogId::new(1, 20), "new", steps);
-            disk.crash(if seed == 0 {
-                Crash::PowerCut
-            } else {
-                Crash::Subset(seed)
-            });
+            disk.crash(if seed == 0 { Crash::PowerCut } else { Crash::Subset(seed) });
             let text = chosen(&disk, LogId::new(1, 10), 30).expect("one of them");
             let text = text.expect("one of them");
             assert!(text == "old" || text == "new");
@@ -77,20 +66,10 @@ fn the_newest_that_the_log_goes_on_from_is_chosen() {
     for (index, text) in [(10, "ten"), (20, "twenty"), (30, "thirty")] {
         take(&disk, LogId::new(1, index), text, 4);
     }
-    let at = |log_ends| {
-        chosen(&disk, LogId::new(1, 10), log_ends)
-            .expect("one")
-            .expect("one")
-    };
-    assert_eq!(
-        (at(50), at(25), at(10)),
-        ("thirty".into(), "twenty".into(), "ten".into())
-    );
+    let at = |log_ends| chosen(&disk, LogId::new(1, 10), log_ends).expect("one").expect("one");
+    assert_eq!((at(50), at(25), at(10)), ("thirty".into(), "twenty".into(), "ten".into()));
     let why = chosen(&disk, LogId::new(1, 15), 15).expect_err("none covers the start");
-    assert!(
-        why.contains("begins after entry 15") && why.contains("does not continue"),
-        "{why}"
-    );
+    assert!(why.contains("begins after entry 15") && why.contains("does not continue"), "{why}");
 }
 
 #[test]
@@ -99,16 +78,10 @@ fn a_damaged_snapshot_is_passed_over_and_deletes_nothing() {
     take(&disk, LogId::new(1, 10), "old", 4);
     take(&disk, LogId::new(1, 20), "new", 4);
     assert!(disk.rot(&name_of(LogId::new(1, 20)), 124, 1));
-    assert_eq!(
-        chosen(&disk, LogId::new(1, 5), 30),
-        Ok(Some("old".to_owned()))
-    );
+    assert_eq!(chosen(&disk, LogId::new(1, 5), 30), Ok(Some("old".to_owned())));
     assert_eq!(disk.list().expect("names").len(), 2);
     let why = chosen(&disk, LogId::new(1, 15), 30).expect_err("the old one is too old");
-    assert!(
-        why.contains("checksum") && why.contains("replace the node"),
-        "{why}"
-    );
+    assert!(why.contains("checksum") && why.contains("replace the node"), "{why}");
 }
 
 #[test]
@@ -116,10 +89,7 @@ fn without_snapshots_a_log_that_begins_at_its_first_entry_needs_none() {
     let disk = MemoryDisk::new();
     assert_eq!(chosen(&disk, LogId::default(), 0), Ok(None));
     let why = chosen(&disk, LogId::new(2, 7), 9).expect_err("the front is gone");
-    assert!(
-        why.contains("begins after entry 7") && why.contains("there is none"),
-        "{why}"
-    );
+    assert!(why.contains("begins after entry 7") && why.contains("there is none"), "{why}");
 }
 
 #[test]
@@ -127,11 +97,7 @@ fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
     let (disk, last) = (MemoryDisk::new(), LogId::new(1, 20));
     take(&disk, LogId::new(1, 10), "longer than the next one", 1);
     let (folder, time_us) = (folder(&disk), 7);
-    let head = SnapshotHead {
-        last,
-        time_us,
-        ..SnapshotHead::default()
-    };
+    let head = SnapshotHead { last, time_us, ..SnapshotHead::default() };
     let sum = folder.write(&head, Box::new(Text("new")), &mut |_| Ok(()));
     let sum = sum.expect("written");
     folder.name_written(last).expect("named");
@@ -140,10 +106,7 @@ fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
     stopped.expect_err("stopped");
     assert_eq!(disk.list().expect("names"), [name_of(last)]);
     let chosen = folder.choose(last, |_| true, |_| Ok(()));
-    assert_eq!(
-        chosen.expect("usable"),
-        Some(StoredSnapshot { last, time_us, sum })
-    );
+    assert_eq!(chosen.expect("usable"), Some(StoredSnapshot { last, time_us, sum }));
 }
 
 #[test]
@@ -176,11 +139,7 @@ impl Frozen for Careless {
 }
 
 fn write_large(disk: &MemoryDisk) -> io::Result<SnapshotSum> {
-    folder(disk).write(
-        &SnapshotHead::default(),
-        Box::new(Careless),
-        &mut |_| Ok(()),
-    )
+    folder(disk).write(&SnapshotHead::default(), Box::new(Careless), &mut |_| Ok(()))
 }
 
 #[test]

@@ -34,16 +34,10 @@ fn sent_of(fill: u8, state_bytes: usize) -> (Offered, Vec<u8>) {
         ..SnapshotHead::default()
     };
     let state = Box::new(Text(vec![fill; state_bytes]));
-    let sum = folder
-        .write(&head, state, &mut |_| Ok(()))
-        .expect("written");
+    let sum = folder.write(&head, state, &mut |_| Ok(())).expect("written");
     folder.name_written(head.last).expect("named");
     let bytes = folder.read(head.last, 0, sum.len as usize).expect("read");
-    let offered = Offered {
-        last: head.last,
-        sum,
-        chunk: CHUNK as u32,
-    };
+    let offered = Offered { last: head.last, sum, chunk: CHUNK as u32 };
     (offered, bytes)
 }
 
@@ -65,14 +59,8 @@ fn give_all(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), which: Ran
 }
 
 fn take_whole(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), disk: &MemoryDisk) {
-    let (stored, head) = to
-        .check(&mut |_| Ok(()))
-        .expect("the disk works")
-        .expect("whole");
-    assert_eq!(
-        (stored.last, stored.sum, head.last),
-        (from.0.last, from.0.sum, from.0.last)
-    );
+    let (stored, head) = to.check(&mut |_| Ok(())).expect("the disk works").expect("whole");
+    assert_eq!((stored.last, stored.sum, head.last), (from.0.last, from.0.sum, from.0.last));
     to.sync().expect("synced");
     to.name().expect("named");
     let folder = SnapshotFolder::new(&Arc::new(disk.clone()));
@@ -133,11 +121,7 @@ fn a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
         if nth == 3 {
             disk.crash(Crash::Kill);
             to = receiver(&disk);
-            assert_eq!(
-                give(&mut to, &from, nth),
-                None,
-                "nothing was offered to this process"
-            );
+            assert_eq!(give(&mut to, &from, nth), None, "nothing was offered to this process");
             let state = to.offer(from.0).expect("offered");
             assert_eq!(state, Taken::Next(3 * CHUNK as u64));
         }
@@ -184,10 +168,7 @@ fn a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
     give_all(&mut to, &from, 0..6);
     assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
     assert_eq!(to.offer(offered).expect("offered"), Taken::Next(0));
-    assert!(
-        disk.list().expect("names").is_empty(),
-        "nothing is left of it"
-    );
+    assert!(disk.list().expect("names").is_empty(), "nothing is left of it");
 }
 
 #[test]
@@ -249,12 +230,7 @@ fn no_part_of_another_snapshot_stays_beside_a_received_one() {
 fn a_transfer_resumes_after_the_last_whole_chunk_on_disk() {
     let (offered, _) = sent(1);
     let (id, len, chunk) = (offered.sum.id(), offered.sum.len, CHUNK as u64);
-    for (on_disk, next) in [
-        (chunk - 1, 0),
-        (chunk + 1, chunk),
-        (len - 1, 5 * chunk),
-        (len + 1, 0),
-    ] {
+    for (on_disk, next) in [(chunk - 1, 0), (chunk + 1, chunk), (len - 1, 5 * chunk), (len + 1, 0)] {
         let disk = MemoryDisk::new();
         let written = disk.write(&partial_of(id), 0, &vec![9; on_disk as usize]);
         written.expect("written");

@@ -6,12 +6,7 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::{Cause, Changes, Kind, RecordEncoder};
 
-const CAUSES: [Cause; 4] = [
-    Cause::Command,
-    Cause::Cascade,
-    Cause::Expired,
-    Cause::Renewal,
-];
+const CAUSES: [Cause; 4] = [Cause::Command, Cause::Cascade, Cause::Expired, Cause::Renewal];
 
 /// [`Changes`] in one allocation. Small changes take about a third of their usual memory.
 pub(crate) struct PackedChanges {
@@ -44,17 +39,11 @@ impl PackedChanges {
             before = record.at;
         }
         // A copy, since shrinking the buffer would leave a gap behind each.
-        Self {
-            bytes: bytes[..].into(),
-            encoder: changes.encoder.clone(),
-        }
+        Self { bytes: bytes[..].into(), encoder: changes.encoder.clone() }
     }
 
     pub(crate) fn unpack(&self) -> Changes {
-        let mut changes = Changes {
-            encoder: self.encoder.clone(),
-            ..Changes::default()
-        };
+        let mut changes = Changes { encoder: self.encoder.clone(), ..Changes::default() };
         let mut rest = &self.bytes[..];
         while !rest.is_empty() {
             let [index, time, kind, cause, key_len, value_len] =
@@ -67,14 +56,9 @@ impl PackedChanges {
             let (key, value);
             (key, rest) = rest.split_at(key_len as usize);
             (value, rest) = rest.split_at(value_len as usize);
-            changes.at = (
-                changes.at.0.wrapping_add(index),
-                changes.at.1.wrapping_add(time),
-            );
+            changes.at = (changes.at.0.wrapping_add(index), changes.at.1.wrapping_add(time));
             let key = String::from_utf8_lossy(key);
-            changes.push(CAUSES[cause as usize], kind, key, |out| {
-                out.extend_from_slice(value)
-            });
+            changes.push(CAUSES[cause as usize], kind, key, |out| out.extend_from_slice(value));
         }
         changes
     }
@@ -111,11 +95,6 @@ mod tests {
         assert!(packed.bytes.len() < changes.clone().size() / 3);
         assert!(packed.unpack().iter().eq(changes.iter()));
         changes.encode_deferred();
-        assert!(
-            PackedChanges::new(&changes)
-                .unpack()
-                .iter()
-                .eq(changes.iter())
-        );
+        assert!(PackedChanges::new(&changes).unpack().iter().eq(changes.iter()));
     }
 }

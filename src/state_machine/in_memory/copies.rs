@@ -67,10 +67,7 @@ impl Copies {
             return None;
         }
         let each = self.took / self.count;
-        *self = Self {
-            warned: self.took > window / 3 && each >= SLOW_COPY,
-            ..Self::default()
-        };
+        *self = Self { warned: self.took > window / 3 && each >= SLOW_COPY, ..Self::default() };
         self.warned.then_some(each)
     }
 }

@@ -8,8 +8,7 @@ use std::mem::{replace, take};
 
 use serde::Serialize;
 use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected,
-    VariantAccess, Visitor,
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, Unexpected, VariantAccess, Visitor,
 };
 
 use super::fingerprint::{self, of_bytes, of_float, of_integer};
@@ -70,18 +69,11 @@ pub(super) struct Tracker {
 
 impl Tracker {
     pub(super) fn new(mode: Mode) -> Self {
-        Self {
-            mode,
-            ..Self::default()
-        }
+        Self { mode, ..Self::default() }
     }
 
     pub(super) fn follow<X>(&mut self, inner: X) -> Tracked<'_, X> {
-        Tracked {
-            inner,
-            start: self.path.len(),
-            tracker: self,
-        }
+        Tracked { inner, start: self.path.len(), tracker: self }
     }
 
     /// The field at which decoding has failed with `message`. It is empty for the state as a whole.
@@ -158,10 +150,7 @@ impl Tracker {
     }
 
     fn note_ignored(&mut self) {
-        let (path, filled) = (
-            self.path.trim_start_matches('.'),
-            take(&mut self.sample) != 0,
-        );
+        let (path, filled) = (self.path.trim_start_matches('.'), take(&mut self.sample) != 0);
         if let Some(any) = self.ignored.get_mut(path) {
             *any |= filled;
         } else if self.ignored.len() < FIELDS {
@@ -267,10 +256,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         if self.tracker.mode == Mode::Plain {
             return self.inner.deserialize_i128(self.tracker.follow(visitor));
         }
-        visitor.visit_i128(self.inner.deserialize_any(Wide {
-            name: "i128",
-            may_be_negative: true,
-        })?)
+        visitor.visit_i128(self.inner.deserialize_any(Wide { name: "i128", may_be_negative: true })?)
     }
 
     fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, X::Error> {
@@ -278,10 +264,8 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         if self.tracker.mode == Mode::Plain {
             return self.inner.deserialize_u128(self.tracker.follow(visitor));
         }
-        let bits = self.inner.deserialize_any(Wide {
-            name: "u128",
-            may_be_negative: self.tracker.mode < Mode::Json,
-        })?;
+        let bits =
+            self.inner.deserialize_any(Wide { name: "u128", may_be_negative: self.tracker.mode < Mode::Json })?;
         visitor.visit_u128(bits.cast_unsigned())
     }
 
@@ -406,10 +390,7 @@ impl<'de, X: DeserializeSeed<'de>> DeserializeSeed<'de> for Tracked<'_, X> {
 impl<'de, X: SeqAccess<'de>> SeqAccess<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<Option<S::Value>, X::Error> {
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, X::Error> {
         self.inner.next_element_seed(self.tracker.follow(seed))
     }
 
@@ -421,10 +402,7 @@ impl<'de, X: SeqAccess<'de>> SeqAccess<'de> for Tracked<'_, X> {
 impl<'de, X: MapAccess<'de>> MapAccess<'de> for Tracked<'_, X> {
     type Error = X::Error;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(
-        &mut self,
-        seed: S,
-    ) -> Result<Option<S::Value>, X::Error> {
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, X::Error> {
         // A key is no sample, because a struct of empty fields is empty.
         let sample = take(&mut self.tracker.sample);
         self.tracker.at_key = true;
@@ -455,10 +433,7 @@ impl<'de, 't, X: EnumAccess<'de>> EnumAccess<'de> for Tracked<'t, X> {
     type Error = X::Error;
     type Variant = Tracked<'t, X::Variant>;
 
-    fn variant_seed<S: DeserializeSeed<'de>>(
-        self,
-        seed: S,
-    ) -> Result<(S::Value, Self::Variant), X::Error> {
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), X::Error> {
         self.tracker.awaits_variant = false;
         let (name, variant) = self.inner.variant_seed(self.tracker.follow(seed))?;
         Ok((name, self.tracker.follow(variant)))
@@ -472,9 +447,7 @@ impl<'de, X: VariantAccess<'de>> VariantAccess<'de> for Tracked<'_, X> {
 
     fn unit_variant(self) -> Result<(), X::Error> {
         match self.inner.unit_variant() {
-            Err(_) if self.tracker.mode != Mode::Plain => {
-                Err(Error::custom("this variant takes no value"))
-            }
+            Err(_) if self.tracker.mode != Mode::Plain => Err(Error::custom("this variant takes no value")),
             read => read,
         }
     }

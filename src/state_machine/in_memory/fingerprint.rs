@@ -29,11 +29,7 @@ pub struct Fingerprint {
 
 /// Returns `None` if `Serialize` fails or the observer cancels.
 pub(super) fn of(state: &impl Serialize, observer: Observer<'_>) -> Option<Fingerprint> {
-    let mut hasher = Hasher {
-        observer,
-        depth: 0,
-        found: Fingerprint::default(),
-    };
+    let mut hasher = Hasher { observer, depth: 0, found: Fingerprint::default() };
     hasher.found.hash = state.serialize(&mut hasher).ok()?;
     Some(hasher.found)
 }
@@ -80,11 +76,7 @@ type Hashed = Result<u64, Error>;
 impl<'a> Hasher<'a> {
     #[inline]
     fn observe(&mut self, hash: u64) -> Hashed {
-        if (self.observer)(hash) {
-            Ok(hash)
-        } else {
-            Err(Error::custom("cancelled"))
-        }
+        if (self.observer)(hash) { Ok(hash) } else { Err(Error::custom("cancelled")) }
     }
 
     #[inline]
@@ -97,11 +89,7 @@ impl<'a> Hasher<'a> {
     #[inline]
     fn begin<'h>(&'h mut self, variant: &str) -> Result<Parts<'h, 'a>, Error> {
         self.depth += 1;
-        Ok(Parts {
-            sum: self.observe(of_bytes(variant))?,
-            key: 0,
-            hasher: self,
-        })
+        Ok(Parts { sum: self.observe(of_bytes(variant))?, key: 0, hasher: self })
     }
 }
 
@@ -181,17 +169,8 @@ impl<'h, 'a> Serializer for &'h mut Hasher<'a> {
         value.serialize(self)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: Name,
-        _: u32,
-        variant: Name,
-        value: &T,
-    ) -> Hashed {
-        Ok(pair(
-            self.observe(of_bytes(variant))?,
-            value.serialize(self)?,
-        ))
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, variant: Name, value: &T) -> Hashed {
+        Ok(pair(self.observe(of_bytes(variant))?, value.serialize(self)?))
     }
 }
 

@@ -56,11 +56,7 @@ fn visit_fields<'a>(
         if let Ok(name) = rmp_serde::from_slice(key) {
             path.push(name);
             let from_value = *rest;
-            visit(Field {
-                path,
-                place,
-                from_value,
-            });
+            visit(Field { path, place, from_value });
         }
         visit_fields(rest, place, path, visit)?;
         path.truncate(outer);
@@ -103,12 +99,7 @@ type Searched = Result<(), Error>;
 
 impl<'a> Search<'a> {
     fn at(place: u64, skipped: &'a mut HashSet<u64>) -> Self {
-        Self {
-            place,
-            position: 0,
-            after_key: 0,
-            skipped,
-        }
+        Self { place, position: 0, after_key: 0, skipped }
     }
 
     /// A variant with content is a map with a single key.
@@ -159,33 +150,15 @@ impl Serializer for Search<'_> {
         value.serialize(self)
     }
 
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: Name,
-        _: u32,
-        variant: Name,
-        value: &T,
-    ) -> Searched {
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: Name, _: u32, variant: Name, value: &T) -> Searched {
         value.serialize(self.within(variant)?)
     }
 
-    fn serialize_tuple_variant(
-        self,
-        _: Name,
-        _: u32,
-        variant: Name,
-        _: usize,
-    ) -> Result<Self, Error> {
+    fn serialize_tuple_variant(self, _: Name, _: u32, variant: Name, _: usize) -> Result<Self, Error> {
         self.within(variant)
     }
 
-    fn serialize_struct_variant(
-        self,
-        _: Name,
-        _: u32,
-        variant: Name,
-        _: usize,
-    ) -> Result<Self, Error> {
+    fn serialize_struct_variant(self, _: Name, _: u32, variant: Name, _: usize) -> Result<Self, Error> {
         self.within(variant)
     }
 }

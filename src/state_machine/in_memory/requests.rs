@@ -181,10 +181,7 @@ mod tests {
     #[test]
     fn a_wrong_type_is_named_with_its_field_and_the_expected_one() {
         for (sent, cause) in [
-            (
-                json!({ "Add": { "amount": "9" } }),
-                "string \"9\", expected u128 (at `Add.amount`)",
-            ),
+            (json!({ "Add": { "amount": "9" } }), "string \"9\", expected u128 (at `Add.amount`)"),
             (json!({ "Pay": [1.5, 2, true] }), "`1.5`, expected i128"),
             (json!({ "Pay": [1, [], true] }), "sequence, expected an id"),
             (json!({ "Pay": [1, 2, "yes"] }), "expected a boolean"),

@@ -38,9 +38,7 @@ type Decoded<T> = Result<(T, Tracker), (io::ErrorKind, Unreadable)>;
 
 /// Calls `restore`, and once more if a serde state asks for that. Its argument says whether it has to rewind its input.
 /// Both calls must restore the same state machine.
-pub(crate) fn with_second_pass<T, E: Display>(
-    mut restore: impl FnMut(bool) -> Result<T, E>,
-) -> Result<T, E> {
+pub(crate) fn with_second_pass<T, E: Display>(mut restore: impl FnMut(bool) -> Result<T, E>) -> Result<T, E> {
     match restore(false) {
         Err(error) if error.to_string().contains(SECOND_PASS) => restore(true),
         result => result,
@@ -72,9 +70,7 @@ pub(super) fn read_state<T: DeserializeOwned>(from: &mut dyn Read, pass: Pass) -
 /// this only rules out the usual results of a changed type.
 fn may_borrow(kind: io::ErrorKind, error: &Unreadable) -> bool {
     let other_causes = ["missing field", "unknown field", "unknown variant"];
-    let has_other_cause = other_causes
-        .iter()
-        .any(|cause| error.why.starts_with(cause));
+    let has_other_cause = other_causes.iter().any(|cause| error.why.starts_with(cause));
     kind == io::ErrorKind::InvalidData && !has_other_cause
 }
 

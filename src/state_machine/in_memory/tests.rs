@@ -130,31 +130,18 @@ fn a_restore_names_ignored_fields_that_held_values() {
         let other = json!({"name": "bob", field: null});
         let tagged = json!({"kind": "One", "name": "ann", field: value});
         for (found, path) in [
-            (
-                restore("users", BTreeMap::from([((1, 2), &user), ((3, 4), &other)])),
-                "users.mobile",
-            ),
-            (
-                restore("plain", json!(["Ann", {"One": user}])),
-                "plain.One.mobile",
-            ),
+            (restore("users", BTreeMap::from([((1, 2), &user), ((3, 4), &other)])), "users.mobile"),
+            (restore("plain", json!(["Ann", {"One": user}])), "plain.One.mobile"),
             (restore("tagged", [tagged]), "tagged.mobile"),
             (restore("flat", &user), "flat.mobile"),
             (restore("any", &user), ""),
         ] {
-            assert_eq!(
-                found.expect("restored"),
-                if lost { path } else { "" },
-                "{user}"
-            );
+            assert_eq!(found.expect("restored"), if lost { path } else { "" }, "{user}");
         }
     }
     assert_eq!(restore("sum", 0_u128).expect("restored"), "");
     assert_eq!(restore("sum", 1_u128).expect("restored"), "sum");
-    assert_eq!(
-        restore("old", json!({"a": 1, "b": 0})).expect("restored"),
-        "old"
-    );
+    assert_eq!(restore("old", json!({"a": 1, "b": 0})).expect("restored"), "old");
 }
 
 #[test]
@@ -169,10 +156,7 @@ fn an_error_in_decoding_names_the_field() {
 }
 
 fn with_digest(digest: u128) -> InMemory<State> {
-    InMemory::new(State {
-        digest,
-        ..State::default()
-    })
+    InMemory::new(State { digest, ..State::default() })
 }
 
 #[test]
@@ -222,11 +206,7 @@ impl SerdeStateMachine for Forgetful {
 #[test]
 fn the_state_learns_of_a_new_term() {
     let mut machine = InMemory::<Forgetful>::default();
-    machine.begin_term(&ApplyContext {
-        index: 3,
-        term: 2,
-        time_us: 0,
-    });
+    machine.begin_term(&ApplyContext { index: 3, term: 2, time_us: 0 });
     assert_eq!(machine.view().term, 2);
 }
 
@@ -246,9 +226,7 @@ fn copies_get_one_warning_if_they_are_slow_and_take_much_of_the_time() {
     let warnings = |count, every_us, took_us| {
         let (mut copies, start) = (Copies::default(), Instant::now());
         let [every, took] = [every_us, took_us].map(Duration::from_micros);
-        (0..count)
-            .filter_map(|at| copies.add(start + every * at, took))
-            .count()
+        (0..count).filter_map(|at| copies.add(start + every * at, took)).count()
     };
     assert_eq!(warnings(100, 160_000, 100_000), 1);
     assert_eq!(warnings(100, 2_000_000, 100_000), 0);

@@ -24,29 +24,22 @@ const SUSPECTS: usize = 16;
 const OTHER_VALUE: &[u8] = b"\xc4\x08\xff\xfe\x00probe";
 
 /// Refuses a command with a field that `C` does not know. If it is no `C` at all, the error names the field at fault.
-pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(
-    sent: &[u8],
-) -> Result<(), CommandError> {
+pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(sent: &[u8]) -> Result<(), CommandError> {
     // This bounds the nesting for all that follows.
     read::<IgnoredAny>(sent, COMMAND_DEPTH).map_err(invalid)?;
     let mut tracker = Tracker::default();
     let decoded = follow::<C>(sent, &mut tracker);
     let command = decoded.map_err(|error| invalid(explained::<C>(sent, error)))?;
     match first_unknown(sent, &command, &tracker) {
-        Some(path) => Err(CommandError {
-            field: "command".to_owned(),
-            why: format!("unknown field `{}`", path.escape_debug()),
-        }),
+        Some(path) => {
+            Err(CommandError { field: "command".to_owned(), why: format!("unknown field `{}`", path.escape_debug()) })
+        }
         None => Ok(()),
     }
 }
 
 /// The path of an unknown field in `sent`, from which the `tracker` has seen `command` being decoded.
-fn first_unknown<C: Serialize + DeserializeOwned>(
-    sent: &[u8],
-    command: &C,
-    tracker: &Tracker,
-) -> Option<String> {
+fn first_unknown<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, tracker: &Tracker) -> Option<String> {
     if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete {
         return None;
     }
@@ -57,9 +50,7 @@ fn first_unknown<C: Serialize + DeserializeOwned>(
     if tracker.ignored_paths().next().is_some() {
         follow::<C>(&encoded, &mut unread).ok()?;
     }
-    let is_own = |path: &&str| {
-        unread.ignored_paths().any(|unread| unread == *path) || own.are_skipped(sent, path)
-    };
+    let is_own = |path: &&str| unread.ignored_paths().any(|unread| unread == *path) || own.are_skipped(sent, path);
     match tracker.ignored_paths().find(|path| !is_own(path)) {
         Some(path) => Some(path.to_owned()),
         None if tracker.is_incomplete => dropped_from_buffer(sent, command, &own),
@@ -98,17 +89,12 @@ impl OwnFields {
                 places.push(field.place);
             }
         });
-        places.iter().any(|place| self.skipped.contains(place))
-            && places.iter().all(|place| self.contains(*place))
+        places.iter().any(|place| self.skipped.contains(place)) && places.iter().all(|place| self.contains(*place))
     }
 }
 
 /// The path of the first foreign field in `sent` whose value has no effect on the `command` that was decoded from it.
-fn dropped_from_buffer<C: Serialize + DeserializeOwned>(
-    sent: &[u8],
-    command: &C,
-    own: &OwnFields,
-) -> Option<String> {
+fn dropped_from_buffer<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, own: &OwnFields) -> Option<String> {
     // Unlike the encoding, the hash does not depend on the order of a hash map.
     let hash = |command: &C| fingerprint::of(command, &mut |_| true).map(|found| found.hash);
     let original = hash(command)?;
@@ -182,12 +168,7 @@ mod tests {
     }
 
     fn full() -> Set {
-        Set {
-            to: 1,
-            notes: vec![note()],
-            trace: Some(note()),
-            only_if: None,
-        }
+        Set { to: 1, notes: vec![note()], trace: Some(note()), only_if: None }
     }
 
     fn check(command: &impl Serialize) -> Result<(), String> {

@@ -9,13 +9,9 @@ use super::draw::Draw;
 use super::model::open;
 use crate::entry::{self, EntryBatch};
 use crate::types::{EntryKind, HardState, LogId};
-use crate::wal::layout::{
-    BATCH_TRUNCATES, BatchHeader, HintRecord, Lsn, MetaSlot, Record, SegmentHeader,
-};
+use crate::wal::layout::{BATCH_TRUNCATES, BatchHeader, HintRecord, Lsn, MetaSlot, Record, SegmentHeader};
 use crate::wal::scan::{self, Cursor, LiveSegment, LogContents, Reader};
-use crate::wal::{
-    Append, Crash, LogOptions, LogStorage, Memory, MemoryDisk, NewEntry, OpenError, Write,
-};
+use crate::wal::{Append, Crash, LogOptions, LogStorage, Memory, MemoryDisk, NewEntry, OpenError, Write};
 
 const SECRET: [u8; 16] = [5; 16];
 const UNIT: u32 = 4096;
@@ -37,9 +33,7 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
     BatchHeader::parse(bytes, Lsn::new(1, 2 * UNIT), &SECRET);
     if let Ok(header) = entry::verify_frame(bytes, limit) {
         let (len, whole) = (header.payload_len(), header.frame_len());
-        let payload = bytes
-            .get(32..32 + len)
-            .ok_or("a frame ends beyond its bytes")?;
+        let payload = bytes.get(32..32 + len).ok_or("a frame ends beyond its bytes")?;
         let kind = header.kind().map_err(|error| error.to_string())?;
         let again = entry::frame(header.id(), kind, header.time_us(), payload);
         if len > limit || bytes.get(..whole) != Some(&again[..]) {
@@ -47,9 +41,7 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
         }
     }
     let run = Bytes::copy_from_slice(bytes);
-    let count = entry::entries(run.clone())
-        .take_while(Result::is_ok)
-        .count();
+    let count = entry::entries(run.clone()).take_while(Result::is_ok).count();
     let chunks = vec![run.slice(..run.len() / 3), run.slice(run.len() / 3..)];
     let _ = EntryBatch::verify(chunks, LogId::default(), count as u32, limit);
     batch(bytes)
@@ -68,11 +60,7 @@ fn batch(bytes: &[u8]) -> Result<(), String> {
         flags: if draw.one_in(2) { BATCH_TRUNCATES } else { 0 },
         ..BatchHeader::new_zeroed()
     };
-    let wrong = if draw.one_in(4) {
-        u64::from(u32::MAX)
-    } else {
-        draw.below(20)
-    };
+    let wrong = if draw.one_in(4) { u64::from(u32::MAX) } else { draw.below(20) };
     let body = draw.rest();
     let mut crcs = Vec::new();
     let mut rest = body;
@@ -81,9 +69,7 @@ fn batch(bytes: &[u8]) -> Result<(), String> {
         rest = rest.get(header.frame_len()..).unwrap_or_default();
     }
     let header = BatchHeader {
-        body_len: (body.len() as u32)
-            .saturating_add((wrong / 8) as u32)
-            .into(),
+        body_len: (body.len() as u32).saturating_add((wrong / 8) as u32).into(),
         body_crc: crc32fast::hash(&crcs).into(),
         ..header
     };
@@ -99,19 +85,10 @@ fn batch(bytes: &[u8]) -> Result<(), String> {
 fn scan_file(file: Vec<u8>, at: u32) -> Result<(), OpenError> {
     let size = file.len() as u32;
     let name = "seg-0000000000000001.wal".to_owned();
-    let header = SegmentHeader {
-        unit: UNIT.into(),
-        first_batch_seq: 1.into(),
-        ..SegmentHeader::new_zeroed()
-    };
+    let header = SegmentHeader { unit: UNIT.into(), first_batch_seq: 1.into(), ..SegmentHeader::new_zeroed() };
     let header = header.behind(LogId::new(1, 2));
     let disk = MemoryDisk::from_image(&BTreeMap::from([(name.clone(), file)]));
-    let live = LiveSegment {
-        seq: 1,
-        name,
-        size,
-        header,
-    };
+    let live = LiveSegment { seq: 1, name, size, header };
     let mut reader = Reader::new(&disk, &live.name, size);
     let mut cursor = Cursor::at_start_of(&header);
     let mut contents = LogContents::begin(header.prev_last());
@@ -147,25 +124,14 @@ fn directory() -> Result<BTreeMap<String, Vec<u8>>, String> {
             let last = rig.log.last().index;
             let cut = (size == 40).then_some(last);
             let first = cut.unwrap_or(last + 1);
-            let entry = NewEntry {
-                kind: EntryKind::Command,
-                time_us: next,
-                payload: vec![life as u8; size].into(),
-            };
+            let entry = NewEntry { kind: EntryKind::Command, time_us: next, payload: vec![life as u8; size].into() };
             let write = Write {
                 id: next,
                 now: next,
-                hard_state: Some(HardState {
-                    term: life,
-                    ..HardState::default()
-                }),
+                hard_state: Some(HardState { term: life, ..HardState::default() }),
                 genesis: None,
                 truncate_from: cut,
-                append: Append::Entries {
-                    first,
-                    term: life,
-                    entries: &[entry.clone(), entry],
-                },
+                append: Append::Entries { first, term: life, entries: &[entry.clone(), entry] },
             };
             rig.log.write(write).map_err(|error| error.to_string())?;
             next += 1;

@@ -25,11 +25,7 @@ impl<'a> Draw<'a> {
     }
 
     pub(super) fn below(&mut self, bound: u64) -> u64 {
-        let number = if bound > 256 {
-            self.word()
-        } else {
-            u64::from(self.byte())
-        };
+        let number = if bound > 256 { self.word() } else { u64::from(self.byte()) };
         number % bound.max(1)
     }
 

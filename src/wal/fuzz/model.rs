@@ -11,14 +11,11 @@ use crate::entry::{self, EntryBatch};
 use crate::types::{ClusterId, EntryKind, HardState, Incarnation, LogId, ReplicaId, WriteId};
 use crate::wal::memory::{Stepper, SyncFault};
 use crate::wal::{
-    Append, Crash, Lane, LogIdentity, LogOptions, LogStorage, MediumEvent, Memory, MemoryDisk,
-    NewEntry, OpenError, ReadError, SyncPolicy, Write, WriteError,
+    Append, Crash, Lane, LogIdentity, LogOptions, LogStorage, MediumEvent, Memory, MemoryDisk, NewEntry, OpenError,
+    ReadError, SyncPolicy, Write, WriteError,
 };
 
-const IDENTITY: LogIdentity = LogIdentity {
-    cluster: ClusterId([7; 16]),
-    node: 3,
-};
+const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId([7; 16]), node: 3 };
 const LANES: [Lane; 3] = [Lane::Sync, Lane::Prepare, Lane::Warm];
 const FAULTS: [SyncFault; 3] = [SyncFault::Keep, SyncFault::Revert, SyncFault::Late];
 const FOUNDER: Incarnation = Incarnation([9; 16]);
@@ -60,11 +57,7 @@ pub(super) fn open(disk: &MemoryDisk, options: &LogOptions) -> Result<Rig, OpenE
     let mut log = LogStorage::open_checked(medium, IDENTITY, options.clone())?;
     // So that jobs often end before the last closed batch.
     log.job_bytes = 8 << 10;
-    Ok(Rig {
-        log,
-        stepper,
-        events,
-    })
+    Ok(Rig { log, stepper, events })
 }
 
 impl Rig {
@@ -101,24 +94,13 @@ struct Model<'a> {
 pub(super) fn run(bytes: &[u8], sync: SyncPolicy, through: bool) -> Result<(), String> {
     let mut draw = Draw::new(bytes);
     let options = options(&mut draw, sync);
-    let mut model = Model {
-        draw,
-        disk: MemoryDisk::seeded(1),
-        options,
-        states: States::default(),
-        next: 0,
-        pinned: Vec::new(),
-    };
+    let mut model =
+        Model { draw, disk: MemoryDisk::seeded(1), options, states: States::default(), next: 0, pinned: Vec::new() };
     model.disk.set_through(through);
     let mut rig = open(&model.disk, &model.options).map_err(|error| error.to_string())?;
     for life in 0.. {
-        model
-            .live(rig)
-            .map_err(|why| format!("life {life}: {why}"))?;
-        match model
-            .recover()
-            .map_err(|why| format!("after life {life}: {why}"))?
-        {
+        model.live(rig).map_err(|why| format!("life {life}: {why}"))?;
+        match model.recover().map_err(|why| format!("after life {life}: {why}"))? {
             Some(next) if !model.draw.is_done() => rig = next,
             _ => break,
         }
@@ -178,8 +160,7 @@ impl Model<'_> {
             }
             18 => {
                 let room = 300 + 100 * self.draw.below(8);
-                self.disk
-                    .set_quota(self.draw.one_in(2).then_some(room << 10));
+                self.disk.set_quota(self.draw.one_in(2).then_some(room << 10));
                 Ok(())
             }
             19 if self.draw.one_in(3) => {
@@ -238,42 +219,20 @@ impl Model<'_> {
             return Ok(());
         }
         let vote = self.draw.one_in(5).then(|| self.next_vote(&state, term));
-        let hard_state = if first_write {
-            Some(HardState {
-                term,
-                ..HardState::default()
-            })
-        } else {
-            vote
-        };
+        let hard_state = if first_write { Some(HardState { term, ..HardState::default() }) } else { vote };
         let genesis = first_write.then_some(FOUNDER);
         state.entries.extend(&new);
         state.hold_terms(hard_state);
         state.genesis = genesis.unwrap_or(state.genesis);
         let list = own(&new);
-        let batch = if framed {
-            frames(&new, &mut self.draw)?
-        } else {
-            EntryBatch::default()
-        };
+        let batch = if framed { frames(&new, &mut self.draw)? } else { EntryBatch::default() };
         let append = match (framed, new.first()) {
             (true, _) => Append::Frames(&batch),
-            (false, Some(first)) => Append::Entries {
-                first: first.0.index,
-                term,
-                entries: &list,
-            },
+            (false, Some(first)) => Append::Entries { first: first.0.index, term, entries: &list },
             (false, None) => Append::None,
         };
         let id = self.next + 1;
-        let write = Write {
-            id,
-            now: id,
-            hard_state,
-            genesis,
-            truncate_from: cut,
-            append,
-        };
+        let write = Write { id, now: id, hard_state, genesis, truncate_from: cut, append };
         if self.write(rig, write)? {
             self.states.push(id, state);
         }
@@ -298,9 +257,7 @@ impl Model<'_> {
             // The leader's own history: several terms in one append.
             let middle = new.len() / 2;
             term += 1;
-            new.iter_mut()
-                .skip(middle)
-                .for_each(|entry| entry.0.term = term);
+            new.iter_mut().skip(middle).for_each(|entry| entry.0.term = term);
         }
         (new, term, framed)
     }
@@ -319,12 +276,7 @@ impl Model<'_> {
         state.kept = state.entries.len();
         state.hold_terms(Some(vote));
         let id = self.next + 1;
-        let write = Write {
-            id,
-            now: id,
-            hard_state: Some(vote),
-            ..Write::default()
-        };
+        let write = Write { id, now: id, hard_state: Some(vote), ..Write::default() };
         if self.write(rig, write)? {
             self.states.push(id, state);
         }
@@ -348,15 +300,10 @@ impl Model<'_> {
     fn install(&mut self, rig: &mut Rig) -> Result<(), String> {
         let mut state = self.states.current();
         let last = state.last();
-        let ahead = LogId::new(
-            last.term + self.draw.below(2),
-            last.index + 1 + self.draw.below(40),
-        );
+        let ahead = LogId::new(last.term + self.draw.below(2), last.index + 1 + self.draw.below(40));
         let uncommitted = last.index > self.states.commit.max(state.start.index);
         let start = match self.draw.below(3) {
-            0 if !state.entries.is_empty() => {
-                state.entries[self.draw.below(state.entries.len() as u64) as usize].0
-            }
+            0 if !state.entries.is_empty() => state.entries[self.draw.below(state.entries.len() as u64) as usize].0,
             1 if uncommitted => LogId::new(last.term + 1, last.index),
             _ => ahead,
         };
@@ -385,10 +332,7 @@ impl Model<'_> {
         }
         let nth = self.draw.below(state.entries.len() as u64) as usize;
         let first = state.entries[nth].0.index;
-        let runs = match rig
-            .log
-            .read(first, state.last().index, self.draw.word() as usize)
-        {
+        let runs = match rig.log.read(first, state.last().index, self.draw.word() as usize) {
             Ok(read) => read.runs,
             Err(ReadError::Io { .. }) => return Ok(()),
             Err(error) => return Err(format!("reading {first}: {error}")),
@@ -397,9 +341,8 @@ impl Model<'_> {
         for run in runs {
             for found in entry::entries(run.clone()) {
                 let found = found.map_err(|error| error.to_string())?;
-                let same = expected.next().is_some_and(|(id, len)| {
-                    found.id == *id && found.payload == payload(*id, *len)
-                });
+                let same =
+                    expected.next().is_some_and(|(id, len)| found.id == *id && found.payload == payload(*id, *len));
                 if !same {
                     return Err(format!("{} was read where it is not", found.id));
                 }
@@ -440,9 +383,7 @@ impl Model<'_> {
         let troubles = self.draw.below(4).saturating_sub(1);
         for _ in 0..troubles {
             match self.draw.below(5) {
-                0 => self
-                    .disk
-                    .fail_sync(self.draw.below(12), FAULTS[self.draw.below(3) as usize]),
+                0 => self.disk.fail_sync(self.draw.below(12), FAULTS[self.draw.below(3) as usize]),
                 1 => self.disk.fail_read(self.draw.below(12)),
                 2 => self.disk.set_quota(Some(self.draw.below(900) << 10)),
                 _ => self.disk.fail_after(self.draw.below(40)),
@@ -491,11 +432,8 @@ fn kind_of(id: LogId) -> EntryKind {
 }
 
 fn own(new: &[(LogId, usize)]) -> Vec<NewEntry> {
-    let entry = |&(id, len): &(LogId, usize)| NewEntry {
-        kind: kind_of(id),
-        time_us: id.index * 10,
-        payload: payload(id, len),
-    };
+    let entry =
+        |&(id, len): &(LogId, usize)| NewEntry { kind: kind_of(id), time_us: id.index * 10, payload: payload(id, len) };
     new.iter().map(entry).collect()
 }
 
@@ -503,12 +441,7 @@ fn own(new: &[(LogId, usize)]) -> Vec<NewEntry> {
 fn frames(new: &[(LogId, usize)], draw: &mut Draw<'_>) -> Result<EntryBatch, String> {
     let mut bytes = Vec::new();
     for &(id, len) in new {
-        bytes.extend_from_slice(&entry::frame(
-            id,
-            kind_of(id),
-            id.index * 10,
-            &payload(id, len),
-        ));
+        bytes.extend_from_slice(&entry::frame(id, kind_of(id), id.index * 10, &payload(id, len)));
     }
     let mut rest = Bytes::from(bytes);
     let mut chunks = Vec::new();

@@ -40,12 +40,7 @@ impl State {
         }
         let held = self.entries.iter().position(|entry| entry.0 == start);
         let gone = held.map_or(self.entries.len(), |nth| nth + 1);
-        Self {
-            start,
-            entries: self.entries[gone..].to_vec(),
-            kept: self.kept.saturating_sub(gone),
-            ..self.clone()
-        }
+        Self { start, entries: self.entries[gone..].to_vec(), kept: self.kept.saturating_sub(gone), ..self.clone() }
     }
 
     /// Term and vote: as given, or by an entry of a newer term, which holds it without a vote.
@@ -53,10 +48,7 @@ impl State {
         self.hard = given.unwrap_or(self.hard);
         let term = self.last().term;
         if term > self.hard.term {
-            self.hard = HardState {
-                term,
-                ..HardState::default()
-            };
+            self.hard = HardState { term, ..HardState::default() };
         }
     }
 }
@@ -87,9 +79,7 @@ impl Found {
         }
         let known = log.configurations();
         if !known.iter().map(|entry| &entry.id).eq(&configurations) {
-            return Err(format!(
-                "the configurations are {configurations:?}, not as told"
-            ));
+            return Err(format!("the configurations are {configurations:?}, not as told"));
         }
         if log.durable() != last {
             return Err("an opened log is not durable".to_owned());
@@ -116,11 +106,7 @@ pub(super) struct States {
 
 impl Default for States {
     fn default() -> Self {
-        Self {
-            list: vec![State::default()],
-            starts: vec![(0, LogId::default())],
-            commit: 0,
-        }
+        Self { list: vec![State::default()], starts: vec![(0, LogId::default())], commit: 0 }
     }
 }
 
@@ -201,8 +187,7 @@ impl States {
         };
         let mut reachable = self.list.iter().filter(reached);
         let first = reachable.next();
-        let known =
-            first.is_some_and(exact) || reachable.any(|state| exact(state) || on_the_way(state));
+        let known = first.is_some_and(exact) || reachable.any(|state| exact(state) || on_the_way(state));
         if !known {
             let same = |state: &State| {
                 let pairs = seen(state).entries.into_iter().zip(&found.entries);
@@ -235,9 +220,7 @@ impl States {
         if !(written || by_entry) || hard.term < least.max(found.last().term) {
             let known: Vec<_> = self.list.iter().map(|state| state.hard).collect();
             let last = found.last();
-            return Err(format!(
-                "{hard:?} behind {last} was never written, or replaced: {known:?}"
-            ));
+            return Err(format!("{hard:?} behind {last} was never written, or replaced: {known:?}"));
         }
         let founded = self.list.iter().any(|state| state.genesis == found.genesis);
         let newest = self.list.last().map(|state| state.genesis);

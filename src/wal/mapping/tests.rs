@@ -55,10 +55,7 @@ fn fill(map: &Arc<Mapping>) -> Writer {
     let mut writer = map.writer(page, page).expect("the first");
     writer.set_head_final();
     writer.open_header(page);
-    writer.put_bytes(
-        page + BATCH_HEADER,
-        &vec![1; map.len() - page - BATCH_HEADER],
-    );
+    writer.put_bytes(page + BATCH_HEADER, &vec![1; map.len() - page - BATCH_HEADER]);
     writer.close_header(&[1; BATCH_HEADER], map.len());
     writer
 }
@@ -161,9 +158,7 @@ fn with_direct_writes_only_the_pages_of_readers_stay() {
     let (step, file) = (STEP as usize, tempfile::tempfile().expect("a file"));
     file.set_len(5 * u64::from(STEP)).expect("sized");
     let direct = file.try_clone().and_then(DirectSegment::new).ok();
-    let map = Mapping::private(&Arc::new(file), 0)
-        .expect("mapped")
-        .with_direct(direct);
+    let map = Mapping::private(&Arc::new(file), 0).expect("mapped").with_direct(direct);
     fill(&map).set_durable(5 * step - page_size());
     let stay = || {
         assert!(map.has_abandoned_pages(map.len()));
@@ -197,8 +192,7 @@ fn prefers_huge_pages(address: usize) -> bool {
 
 #[test]
 fn only_memory_that_is_written_directly_asks_for_huge_pages() {
-    let exist =
-        !os::PORTABLE && std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+    let exist = !os::PORTABLE && std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
     let (page, (file, _)) = (page_size(), filled());
     for is_direct in [false, true] {
         let direct = is_direct.then(|| file.try_clone().and_then(DirectSegment::new));

@@ -13,10 +13,7 @@ fn appended_is_readable_at_once_and_durable_later() {
     stepper.run_all();
     rig.settle();
     let id = rig.append(1, &[0, 1, 100]);
-    assert_eq!(
-        rig.ids(),
-        [LogId::new(1, 1), LogId::new(1, 2), LogId::new(1, 3)]
-    );
+    assert_eq!(rig.ids(), [LogId::new(1, 1), LogId::new(1, 2), LogId::new(1, 3)]);
     rig.log.pump();
     assert_eq!((rig.durable, rig.log.durable()), (0, 0));
     assert_eq!(rig.log.oldest_unsynced(), Some(id));
@@ -29,10 +26,7 @@ fn appended_is_readable_at_once_and_durable_later() {
 #[test]
 fn a_window_above_4_gib_prepares_the_rest_of_the_segment() {
     let disk = MemoryDisk::new();
-    let options = LogOptions {
-        ready_window_bytes: 4 << 30,
-        ..small()
-    };
+    let options = LogOptions { ready_window_bytes: 4 << 30, ..small() };
     for _ in 0..2 {
         let mut rig = try_open(&disk, options.clone()).expect("opens");
         rig.append_durably(1, &[8000; 3]);
@@ -98,22 +92,13 @@ fn reads_keep_to_their_budget_and_give_at_least_one() {
             let wanted = (budget / frame).clamp(1, 901 - first as usize);
             assert_eq!(count as usize, wanted, "from {first} within {budget}");
         }
-        let read = rig
-            .log
-            .read(first, first + 3, usize::MAX)
-            .expect("readable");
+        let read = rig.log.read(first, first + 3, usize::MAX).expect("readable");
         assert_eq!(read.last, first + 3);
     }
     let none = rig.log.read(5, 4, 100).expect("nothing is asked for");
     assert_eq!((none.last, none.bytes, none.runs.len()), (4, 0, 0));
-    assert!(matches!(
-        rig.log.read(0, 1, 1),
-        Err(ReadError::Compacted { .. })
-    ));
-    assert!(matches!(
-        rig.log.read(901, 901, 1),
-        Err(ReadError::Beyond { .. })
-    ));
+    assert!(matches!(rig.log.read(0, 1, 1), Err(ReadError::Compacted { .. })));
+    assert!(matches!(rig.log.read(901, 901, 1), Err(ReadError::Beyond { .. })));
 }
 
 #[test]
@@ -123,12 +108,7 @@ fn frames_are_stored_as_they_came_wherever_they_are_cut() {
     let mut leader = open(&source);
     leader.append(2, &[0, 1, 7, 8, 9, 2000, 3]);
     leader.append(5, &[100, 8000]);
-    let whole = leader
-        .log
-        .read(1, 9, usize::MAX)
-        .expect("readable")
-        .runs
-        .concat();
+    let whole = leader.log.read(1, 9, usize::MAX).expect("readable").runs.concat();
     for _ in 0..20 {
         let mut rest = bytes::Bytes::from(whole.clone());
         let mut chunks = Vec::new();
@@ -139,29 +119,14 @@ fn frames_are_stored_as_they_came_wherever_they_are_cut() {
         let batch = EntryBatch::verify(chunks, LogId::default(), 9, 8 << 10).expect("valid");
         let disk = MemoryDisk::new();
         let mut follower = open(&disk);
-        follower
-            .try_write(None, None, Append::Frames(&batch))
-            .expect("written");
+        follower.try_write(None, None, Append::Frames(&batch)).expect("written");
         follower.settle();
-        let stored = follower
-            .log
-            .read(1, 9, usize::MAX)
-            .expect("readable")
-            .runs
-            .concat();
+        let stored = follower.log.read(1, 9, usize::MAX).expect("readable").runs.concat();
         assert_eq!(stored, whole);
-        assert_eq!(
-            follower.log.term_runs(),
-            [LogId::new(2, 1), LogId::new(5, 8)]
-        );
+        assert_eq!(follower.log.term_runs(), [LogId::new(2, 1), LogId::new(5, 8)]);
         drop(follower);
         disk.crash(Crash::PowerCut);
-        let stored = open(&disk)
-            .log
-            .read(1, 9, usize::MAX)
-            .expect("readable")
-            .runs
-            .concat();
+        let stored = open(&disk).log.read(1, 9, usize::MAX).expect("readable").runs.concat();
         assert_eq!(stored, whole);
     }
 }
@@ -177,29 +142,14 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
     let order = |result| matches!(result, Err(WriteError::OutOfOrder { .. }));
     let vote = Some(state(7, 1));
     assert!(order(rig.try_write(vote, None, entries_at(5, 3))), "a gap");
-    assert!(
-        order(rig.try_write(vote, None, entries_at(3, 3))),
-        "no truncation"
-    );
-    assert!(
-        order(rig.try_write(vote, None, entries_at(4, 2))),
-        "an older term"
-    );
-    assert!(
-        order(rig.try_write(vote, Some(2), entries_at(4, 3))),
-        "a gap after truncation"
-    );
-    assert!(
-        order(rig.try_write(vote, Some(0), entries_at(1, 3))),
-        "below the start"
-    );
+    assert!(order(rig.try_write(vote, None, entries_at(3, 3))), "no truncation");
+    assert!(order(rig.try_write(vote, None, entries_at(4, 2))), "an older term");
+    assert!(order(rig.try_write(vote, Some(2), entries_at(4, 3))), "a gap after truncation");
+    assert!(order(rig.try_write(vote, Some(0), entries_at(1, 3))), "below the start");
     let large = entries(4, &[8193]);
     let append = own(4, 3, &large);
     let refused = rig.try_write(vote, None, append);
-    assert!(matches!(
-        refused,
-        Err(WriteError::TooLarge { len: 8193, .. })
-    ));
+    assert!(matches!(refused, Err(WriteError::TooLarge { len: 8193, .. })));
     assert_eq!(rig.read_all(), before);
     assert_ne!(rig.log.hard_state().term, 7);
 }
@@ -257,17 +207,11 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
 #[test]
 fn a_reserve_is_kept_for_what_must_always_fit() {
     let disk = MemoryDisk::new();
-    let options = LogOptions {
-        segment_bytes: 8 << 20,
-        ..LogOptions::default()
-    };
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
     let (mut rig, stepper) = open_stepped(&disk, options).expect("opens");
     let lens = vec![1000; rig.log.ready_bytes() / frame_len(1000)];
     rig.append(1, &lens);
-    assert!(
-        rig.log.ready_bytes() < 64 << 10,
-        "only what was set aside for padding"
-    );
+    assert!(rig.log.ready_bytes() < 64 << 10, "only what was set aside for padding");
     for _ in 0..8 {
         rig.append(1, &[4000]);
         rig.log.pump();
@@ -290,9 +234,7 @@ fn truncation_drops_the_suffix_from_index_terms_and_reads() {
     let copies: Vec<_> = pinned.iter().map(|run| run.to_vec()).collect();
     let kept = rig.read_all()[..44].to_vec();
     // Back into the first segment, without a new entry.
-    let id = rig
-        .try_write(None, Some(45), Append::None)
-        .expect("written");
+    let id = rig.try_write(None, Some(45), Append::None).expect("written");
     assert_eq!((rig.log.last(), rig.log.durable()), (LogId::new(1, 44), 44));
     assert_eq!(rig.log.last_time_us(), 440);
     assert_eq!(rig.settle(), id);
@@ -322,20 +264,14 @@ fn configurations_come_back_without_those_truncated() {
         let append = own(index, 1, &list);
         rig.try_write(None, None, append).expect("written");
     }
-    rig.try_write(None, Some(20), Append::None)
-        .expect("written");
+    rig.try_write(None, Some(20), Append::None).expect("written");
     rig.settle();
     rig.compact(1, 4);
     rig.settle();
     drop(rig);
     disk.crash(Crash::PowerCut);
     let rig = open(&disk);
-    let indexes: Vec<_> = rig
-        .log
-        .configurations()
-        .iter()
-        .map(|entry| entry.id.index)
-        .collect();
+    let indexes: Vec<_> = rig.log.configurations().iter().map(|entry| entry.id.index).collect();
     assert_eq!(indexes, [6, 9, 12, 15, 18]);
     assert_eq!(rig.log.configurations()[0].payload, payload(6, 20));
 }
@@ -370,17 +306,11 @@ fn a_mark_narrows_what_is_in_doubt() {
 fn the_largest_election_timeout_told_is_kept() {
     let disk = MemoryDisk::new();
     let told = |ms| {
-        let options = LogOptions {
-            election_timeout_min_ms: ms,
-            ..small()
-        };
+        let options = LogOptions { election_timeout_min_ms: ms, ..small() };
         let rig = try_open(&disk, options).expect("opens");
         rig.log.told_election_timeout_ms()
     };
-    assert_eq!(
-        (told(150), told(1000), told(100), told(100)),
-        (0, 150, 1000, 1000)
-    );
+    assert_eq!((told(150), told(1000), told(100), told(100)), (0, 150, 1000, 1000));
 }
 
 #[test]
@@ -396,10 +326,7 @@ fn meta_seq_rises_with_every_update_and_open() {
     disk.crash(Crash::PowerCut);
     let rig = open(&disk);
     assert!(first < second && second < rig.log.meta_seq());
-    assert_eq!(
-        (rig.log.incarnation(), rig.log.reset_key()),
-        (incarnation, key)
-    );
+    assert_eq!((rig.log.incarnation(), rig.log.reset_key()), (incarnation, key));
     assert!(!incarnation.is_none() && key != [0; 32]);
     let other = open(&MemoryDisk::new());
     assert_ne!(other.log.incarnation(), incarnation);

@@ -4,18 +4,13 @@ use std::sync::Arc;
 
 use super::harness::{Events, IDENTITY, Rig, is_direct, open_stepped, payload, small};
 use crate::types::random::Random;
-use crate::wal::{
-    Lane, LogOptions, LogStorage, MappedDir, Memory, MemoryDisk, ReadError, Stepper, WriteMode,
-};
+use crate::wal::{Lane, LogOptions, LogStorage, MappedDir, Memory, MemoryDisk, ReadError, Stepper, WriteMode};
 
 const LAST: u64 = 300;
 
 /// A log of which only the newest segment is mapped.
 fn cold(disk: &MemoryDisk) -> (Rig<Memory>, Stepper) {
-    let options = LogOptions {
-        hot_bytes: 0,
-        ..small()
-    };
+    let options = LogOptions { hot_bytes: 0, ..small() };
     let (mut rig, stepper) = open_stepped(disk, options).expect("opens");
     for _ in 0..LAST / 3 {
         rig.drain(&stepper);

@@ -24,9 +24,8 @@ fn image(clean: bool) -> (Image, Vec<Entry>) {
 }
 
 fn only_segment(image: &Image) -> String {
-    let live = image.iter().filter(|(name, bytes)| {
-        name.starts_with("seg-") && bytes[..8].iter().any(|&byte| byte != 0)
-    });
+    let live =
+        image.iter().filter(|(name, bytes)| name.starts_with("seg-") && bytes[..8].iter().any(|&byte| byte != 0));
     let names: Vec<_> = live.map(|(name, _)| name.clone()).collect();
     assert_eq!(names.len(), 1);
     names[0].clone()
@@ -49,11 +48,7 @@ fn outcome(image: &Image, all: &[Entry], distrust: bool) -> Outcome {
             let found = rig.read_all();
             assert!(all.starts_with(&found), "only a suffix may be missing");
             assert_eq!(rig.log.hard_state(), state(3, 2));
-            if found.len() == all.len() {
-                Outcome::Exact
-            } else {
-                Outcome::Shorter(found.len())
-            }
+            if found.len() == all.len() { Outcome::Exact } else { Outcome::Shorter(found.len()) }
         }
         Err(error) => Outcome::Refused(error),
     }
@@ -62,13 +57,8 @@ fn outcome(image: &Image, all: &[Entry], distrust: bool) -> Outcome {
 /// Bytes of a file that hold something.
 fn used(bytes: &[u8]) -> Vec<usize> {
     let in_use = |chunk: &[u8]| chunk.iter().any(|&byte| byte != 0);
-    let chunks = bytes
-        .chunks(64)
-        .enumerate()
-        .filter(|(_, chunk)| in_use(chunk));
-    chunks
-        .flat_map(|(nth, _)| nth * 64..nth * 64 + 64)
-        .collect()
+    let chunks = bytes.chunks(64).enumerate().filter(|(_, chunk)| in_use(chunk));
+    chunks.flat_map(|(nth, _)| nth * 64..nth * 64 + 64).collect()
 }
 
 #[test]
@@ -136,28 +126,20 @@ fn in_the_same_boot_the_last_batch_is_not_taken_for_torn() {
     assert!(damage.evidence.contains("restart the machine"), "{damage}");
     // The override takes it for torn.
     let disk = MemoryDisk::from_image(&damaged);
-    let options = LogOptions {
-        distrust_page_cache: true,
-        ..tiny()
-    };
+    let options = LogOptions { distrust_page_cache: true, ..tiny() };
     let rig = try_open(&disk, options).expect("opens");
     assert_eq!(rig.read_all(), all[..5]);
     // Killed before the header was closed: its first 8 bytes are zero.
     let mut open_batch = image.clone();
     open_batch.get_mut(&segment).expect("there")[at..at + 8].fill(0);
-    assert!(matches!(
-        outcome(&open_batch, &all, false),
-        Outcome::Shorter(5)
-    ));
+    assert!(matches!(outcome(&open_batch, &all, false), Outcome::Shorter(5)));
 }
 
 /// Offset of the last batch.
 fn last_batch(bytes: &[u8]) -> usize {
     let magic = crate::wal::layout::BATCH_MAGIC.to_le_bytes();
     let mut units = (8192..bytes.len()).step_by(4096);
-    units
-        .rfind(|&at| bytes[at..at + 4] == magic)
-        .expect("a batch")
+    units.rfind(|&at| bytes[at..at + 4] == magic).expect("a batch")
 }
 
 #[test]
@@ -170,10 +152,7 @@ fn every_torn_prefix_and_sector_of_the_last_batch_is_dropped() {
         let mut torn = image.clone();
         torn.get_mut(&segment).expect("there")[at + keep..at + len].fill(0);
         let found = outcome(&torn, &all, true);
-        assert!(
-            matches!(found, Outcome::Shorter(5) | Outcome::Exact),
-            "kept {keep}"
-        );
+        assert!(matches!(found, Outcome::Shorter(5) | Outcome::Exact), "kept {keep}");
     }
 }
 
@@ -188,10 +167,7 @@ fn corrupt_meta_with_segments_is_refused() {
     for image in [damaged, gone] {
         let refused = refused(&image);
         let by_meta = matches!(refused, OpenError::MetaDamaged { .. });
-        assert!(
-            by_meta && refused.to_string().contains("replace"),
-            "{refused}"
-        );
+        assert!(by_meta && refused.to_string().contains("replace"), "{refused}");
     }
 }
 
@@ -232,11 +208,7 @@ fn arbitrary_bytes_never_panic() {
     let mut random = Random::new(42);
     for round in 0..400 {
         let mut damaged = image.clone();
-        let name = if round % 5 == 0 {
-            "META"
-        } else {
-            segment.as_str()
-        };
+        let name = if round % 5 == 0 { "META" } else { segment.as_str() };
         let bytes = damaged.get_mut(name).expect("there");
         for _ in 0..=random.below(4) {
             let at = (random.below(28_000) as usize).min(bytes.len() - 1);
@@ -275,10 +247,7 @@ fn a_tail_that_vanished_below_hint_is_refused() {
         try_open(&disk, tiny()).map(|rig| rig.log.last().index)
     };
     let refused = open(&vanished).expect_err("refused").to_string();
-    assert!(
-        refused.contains("HINT") && refused.contains("index 3"),
-        "{refused}"
-    );
+    assert!(refused.contains("HINT") && refused.contains("index 3"), "{refused}");
     // The whole segment gone, header and all.
     vanished.get_mut(&segment).expect("there").fill(0);
     assert!(open(&vanished).is_err());

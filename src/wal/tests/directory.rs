@@ -9,9 +9,7 @@ use std::time::Duration;
 use super::harness::{self, IDENTITY, is_direct, real_unit, small_for};
 use crate::os;
 use crate::wal::io::{Event, Files};
-use crate::wal::{
-    DirReader, Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError,
-};
+use crate::wal::{DirReader, Lane, LogStorage, MappedDir, Medium, MediumEvent, MemoryDisk, OpenError};
 
 const SECOND: u64 = 1_000_000;
 
@@ -28,13 +26,7 @@ fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), Op
 /// The looks at the disk that were begun since the last call.
 fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec<MediumEvent> {
     // The lane keeps its order.
-    let end = || {
-        MediumEvent(Event::Disk {
-            room: None,
-            usable: None,
-            replaced: None,
-        })
-    };
+    let end = || MediumEvent(Event::Disk { room: None, usable: None, replaced: None });
     (log.medium).submit(Lane::Prepare, Duration::ZERO, Box::new(end));
     let events = events.iter();
     let before = events.take_while(|it| !matches!(it.0, Event::Disk { room: None, .. }));
@@ -46,11 +38,7 @@ fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec
 fn the_disk_is_looked_at_once_a_second_and_once_at_a_time() {
     let dir = tempfile::tempdir().expect("directory");
     let (mut log, events) = open(dir.path()).expect("opens");
-    let ticks = [
-        (&[0, 2 * SECOND][..], 1),
-        (&[SECOND - 1], 0),
-        (&[SECOND], 1),
-    ];
+    let ticks = [(&[0, 2 * SECOND][..], 1), (&[SECOND - 1], 0), (&[SECOND], 1)];
     for (times, count) in ticks {
         times.iter().for_each(|now| log.tick(*now));
         let looks = looks(&mut log, &events);
@@ -84,9 +72,7 @@ fn a_moved_directory_is_named_as_the_cause_of_any_failure() {
 #[test]
 fn each_new_directory_has_an_identity_of_its_own_and_names_its_user() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
-    let [one, other] = dirs
-        .each_ref()
-        .map(|dir| open(dir.path()).expect("opens").0);
+    let [one, other] = dirs.each_ref().map(|dir| open(dir.path()).expect("opens").0);
     assert_ne!(one.incarnation(), other.incarnation());
     let reader = DirReader::open(dirs[0].path()).expect("opens");
     // The kernel's list is read in pieces, and skips a lock while others come and go.

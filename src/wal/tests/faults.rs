@@ -5,9 +5,7 @@ use rustix::io::Errno;
 use super::harness::*;
 use crate::types::{Entry, Incarnation, LogId};
 use crate::wal::memory::{Stepper, SyncFault};
-use crate::wal::{
-    Append, Crash, Lane, LogOptions, Memory, MemoryDisk, OpenError, Write, WriteError,
-};
+use crate::wal::{Append, Crash, Lane, LogOptions, Memory, MemoryDisk, OpenError, Write, WriteError};
 
 const FAULTS: [SyncFault; 3] = [SyncFault::Keep, SyncFault::Revert, SyncFault::Late];
 
@@ -30,10 +28,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
         }
     }
     let failure = failed.expect("the sync fails");
-    assert!(
-        failure.to_string().contains("restart the node"),
-        "{failure}"
-    );
+    assert!(failure.to_string().contains("restart the node"), "{failure}");
     // Final: nothing is taken or tried any more, and every later event says so.
     assert!(rig.log.poisoned().is_some());
     let syncs = disk.syncs();
@@ -151,12 +146,7 @@ fn recovery_cut_off_at_every_step_comes_to_the_same() {
         let steps = whole.operations() - before;
         assert!(steps > 10, "recovery does something");
         for step in 0..steps {
-            for crash in [
-                Crash::Kill,
-                Crash::PowerCut,
-                Crash::Subset(step),
-                Crash::Subset(step + 99),
-            ] {
+            for crash in [Crash::Kill, Crash::PowerCut, Crash::Subset(step), Crash::Subset(step + 99)] {
                 let disk = ground.fork();
                 disk.fail_after(step);
                 drop(try_open(&disk, small()));
@@ -166,10 +156,7 @@ fn recovery_cut_off_at_every_step_comes_to_the_same() {
                 let found = rig.read_all();
                 // Entries that only the page cache held are still unacknowledged until an open
                 // has returned; a power cut may take them.
-                assert!(
-                    all.starts_with(&found) && found.len() >= 56,
-                    "step {step}, {crash:?}"
-                );
+                assert!(all.starts_with(&found) && found.len() >= 56, "step {step}, {crash:?}");
                 if crash == Crash::Kill {
                     assert_eq!(found, expected, "step {step}");
                 }
@@ -253,10 +240,7 @@ fn pages_that_cannot_be_written_are_not_stored_to() {
             }
             rig.append(1, &[4000, 4000]);
             let tails = &rig.log.tails;
-            assert!(
-                tails.iter().all(|tail| tail.at <= tail.warm),
-                "{first} {round}"
-            );
+            assert!(tails.iter().all(|tail| tail.at <= tail.warm), "{first} {round}");
             ended_early += u32::from(tails.iter().any(|tail| tail.end < 128 << 10));
             rig.settle();
         }
@@ -455,10 +439,7 @@ fn the_first_entry_is_never_there_without_its_founder() {
             disk.crash(crash);
             let rig = open(&disk);
             let (last, genesis) = (rig.log.last().index, rig.log.genesis());
-            assert!(
-                last == 0 || genesis == founder,
-                "{crash:?} after {steps} steps"
-            );
+            assert!(last == 0 || genesis == founder, "{crash:?} after {steps} steps");
             assert!(last == 1 || !durable, "{crash:?} after {steps} steps");
             seen.push((last, genesis == founder));
         }
@@ -469,10 +450,7 @@ fn the_first_entry_is_never_there_without_its_founder() {
 /// Truncated entries must leave the index, or a follower could apply entries that were never committed.
 #[test]
 fn a_truncation_whose_place_cannot_be_read_still_truncates() {
-    let cold = LogOptions {
-        hot_bytes: 0,
-        ..small()
-    };
+    let cold = LogOptions { hot_bytes: 0, ..small() };
     for from in [2, 3, 40, 63, 64] {
         let disk = MemoryDisk::new();
         let mut rig = try_open(&disk, cold.clone()).expect("opens");
@@ -496,10 +474,7 @@ fn a_truncation_whose_place_cannot_be_read_still_truncates() {
 
 #[test]
 fn a_failed_read_names_its_segment() {
-    let cold = LogOptions {
-        hot_bytes: 0,
-        ..small()
-    };
+    let cold = LogOptions { hot_bytes: 0, ..small() };
     let disk = MemoryDisk::new();
     let mut rig = try_open(&disk, cold).expect("opens");
     for _ in 0..60 {

@@ -24,14 +24,8 @@ fn compaction_frees_whole_segments_and_they_are_used_again() {
     let all = rig.read_all();
     let segments = rig.log.extent().0;
     rig.compact(1, 70);
-    assert_eq!(
-        (rig.log.first_index(), rig.log.snapshot()),
-        (71, LogId::new(1, 70))
-    );
-    assert!(matches!(
-        rig.log.read(70, 70, 1),
-        Err(ReadError::Compacted { first: 71, .. })
-    ));
+    assert_eq!((rig.log.first_index(), rig.log.snapshot()), (71, LogId::new(1, 70)));
+    assert!(matches!(rig.log.read(70, 70, 1), Err(ReadError::Compacted { first: 71, .. })));
     assert_eq!(rig.read_all(), all[70..]);
     assert_eq!(rig.log.term(70), Some(1));
     assert_eq!(rig.log.term(69), None);
@@ -105,10 +99,7 @@ fn a_recycled_segment_shows_nothing_of_its_old_life() {
 
 #[test]
 fn a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
-    let options = || LogOptions {
-        hot_bytes: u64::MAX,
-        ..small()
-    };
+    let options = || LogOptions { hot_bytes: u64::MAX, ..small() };
     let mut torn = 0;
     for seed in 0..16 {
         let disk = MemoryDisk::new();
@@ -166,9 +157,7 @@ fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_hol
 
 fn install(rig: &mut Rig<Memory>, start: LogId) {
     rig.next += 1;
-    rig.log
-        .install_snapshot(rig.next, 0, start)
-        .expect("installed");
+    rig.log.install_snapshot(rig.next, 0, start).expect("installed");
 }
 
 #[test]
@@ -177,10 +166,7 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     let mut rig = filled(&disk, small());
     let old_end = rig.log.durable_upto;
     install(&mut rig, LogId::new(7, 1000));
-    assert_eq!(
-        (rig.log.first_index(), rig.log.last()),
-        (1001, LogId::new(7, 1000))
-    );
+    assert_eq!((rig.log.first_index(), rig.log.last()), (1001, LogId::new(7, 1000)));
     assert!(rig.log.term_runs().is_empty());
     assert_eq!(rig.settle(), rig.next);
     assert_eq!(rig.log.extent().0, 1, "the old log is gone");
@@ -192,10 +178,7 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     drop(rig);
     disk.crash(Crash::PowerCut);
     let mut rig = open(&disk);
-    assert_eq!(
-        (rig.log.snapshot(), rig.log.last()),
-        (LogId::new(7, 1000), LogId::new(7, 1000))
-    );
+    assert_eq!((rig.log.snapshot(), rig.log.last()), (LogId::new(7, 1000), LogId::new(7, 1000)));
     rig.append_durably(8, &[1, 2, 3]);
     let found = rig.read_all();
     assert_eq!(found[0].id, LogId::new(8, 1001));
@@ -218,8 +201,7 @@ fn entries_of_the_snapshots_own_term_have_a_term() {
     rig.compact(7, 1003);
     rig.append_durably(7, &[4]);
     assert_eq!(rig.log.term_runs(), [LogId::new(7, 1004)]);
-    rig.try_write(None, Some(1004), Append::None)
-        .expect("written");
+    rig.try_write(None, Some(1004), Append::None).expect("written");
     assert_eq!(rig.log.last(), LogId::new(7, 1003));
 }
 
@@ -268,13 +250,7 @@ fn an_install_crashed_at_every_step_is_there_or_not() {
                 let done = rig.try_settle().is_ok();
                 drop(rig);
                 disk.crash(crash);
-                after_install(
-                    &disk,
-                    start,
-                    &all,
-                    done,
-                    &format!("{start} {step} {crash:?}"),
-                );
+                after_install(&disk, start, &all, done, &format!("{start} {step} {crash:?}"));
             }
         }
     }
@@ -357,10 +333,7 @@ fn after_install(disk: &MemoryDisk, start: LogId, all: &[Entry], done: bool, wha
 #[test]
 fn damage_below_the_snapshot_is_stepped_over() {
     let disk = MemoryDisk::new();
-    let options = LogOptions {
-        pool_segments: 0,
-        ..small()
-    };
+    let options = LogOptions { pool_segments: 0, ..small() };
     let mut rig = try_open(&disk, options.clone()).expect("opens");
     for _ in 0..8 {
         rig.append_durably(1, &[4000, 4000]);
@@ -428,10 +401,7 @@ fn damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_
 /// It takes milliseconds to unmap a segment, and appends must not wait for that.
 #[test]
 fn cold_segments_are_unmapped_on_a_lane() {
-    let options = LogOptions {
-        hot_bytes: 0,
-        ..small()
-    };
+    let options = LogOptions { hot_bytes: 0, ..small() };
     let (mut rig, stepper) = open_stepped(&MemoryDisk::new(), options).expect("opens");
     rig.drain(&stepper);
     // The disk of this test holds one, the task another.
@@ -453,10 +423,7 @@ fn cold_segments_are_unmapped_on_a_lane() {
 fn no_more_free_segments_are_kept_than_the_pool_holds() {
     for pool_segments in [0, 2] {
         let disk = MemoryDisk::new();
-        let options = LogOptions {
-            pool_segments,
-            ..tiny()
-        };
+        let options = LogOptions { pool_segments, ..tiny() };
         let mut rig = try_open(&disk, options).expect("opens");
         for _ in 0..80 {
             rig.append_durably(1, &[100]);

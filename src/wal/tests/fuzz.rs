@@ -25,14 +25,7 @@ fn corpus() -> Vec<Vec<u8>> {
     };
     let frames = [frame(1, 0), frame(2, 17), frame(3, 300)].concat();
     let batch = [&[3, 0, 0, 3, 0, 1, 0, 0][..], &frame(3, 9), &frame(4, 70)].concat();
-    vec![
-        vec![],
-        meta.to_bytes()[..300].to_vec(),
-        hint.to_bytes()[..64].to_vec(),
-        frames,
-        batch,
-        vec![0; 200],
-    ]
+    vec![vec![], meta.to_bytes()[..300].to_vec(), hint.to_bytes()[..64].to_vec(), frames, batch, vec![0; 200]]
 }
 
 fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
@@ -46,16 +39,8 @@ fn mutated(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
                 let more: Vec<u8> = (0..more).map(|_| random.next() as u8).collect();
                 bytes.splice(at..at, more);
             }
-            2 => bytes
-                .iter_mut()
-                .skip(at)
-                .take(4)
-                .for_each(|byte| *byte = 255),
-            _ => bytes
-                .iter_mut()
-                .skip(at)
-                .take(1)
-                .for_each(|byte| *byte ^= 1 << (at % 8)),
+            2 => bytes.iter_mut().skip(at).take(4).for_each(|byte| *byte = 255),
+            _ => bytes.iter_mut().skip(at).take(1).for_each(|byte| *byte ^= 1 << (at % 8)),
         }
     }
     bytes

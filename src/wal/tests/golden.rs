@@ -5,8 +5,7 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::types::{ClusterId, HardState, Incarnation, LogId, ReplicaId};
 use crate::wal::layout::{
-    BATCH_TRUNCATES, BatchHeader, BatchKind, HintRecord, Lsn, MetaSlot, Record, SEGMENT_RESET,
-    SegmentHeader,
+    BATCH_TRUNCATES, BatchHeader, BatchKind, HintRecord, Lsn, MetaSlot, Record, SEGMENT_RESET, SegmentHeader,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -21,10 +20,7 @@ fn at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
 fn meta_slot() {
     let mut slot = MetaSlot::fresh(Incarnation([1; 16]), ClusterId([2; 16]), 3);
     slot.seq = 4.into();
-    slot.set_hard_state(HardState {
-        term: 5,
-        voted_for: ReplicaId::new(6, Incarnation([7; 16])),
-    });
+    slot.set_hard_state(HardState { term: 5, voted_for: ReplicaId::new(6, Incarnation([7; 16])) });
     slot.set_start(LogId::new(8, 9));
     slot.clean_end = 10.into();
     slot.secret = [11; 16];
@@ -34,32 +30,16 @@ fn meta_slot() {
     let bytes = slot.to_bytes();
     assert_eq!(at::<8>(&bytes, 0), *b"cnvrMETA");
     assert_eq!(at::<4>(&bytes, 12), [1, 0, 0, 0]);
-    let numbers = [
-        (48, 3),
-        (56, 4),
-        (64, 5),
-        (72, 6),
-        (96, 9),
-        (104, 8),
-        (112, 1),
-        (152, 10),
-    ];
+    let numbers = [(48, 3), (56, 4), (64, 5), (72, 6), (96, 9), (104, 8), (112, 1), (152, 10)];
     for (offset, number) in numbers {
-        assert_eq!(
-            at::<8>(&bytes, offset),
-            u64::to_le_bytes(number),
-            "at {offset}"
-        );
+        assert_eq!(at::<8>(&bytes, offset), u64::to_le_bytes(number), "at {offset}");
     }
     for (offset, byte) in [(16, 1), (32, 2), (80, 7), (160, 11), (176, 12)] {
         assert_eq!(at::<16>(&bytes, offset), [byte; 16], "at {offset}");
     }
     assert_eq!(at::<4>(&bytes, 192), [13, 0, 0, 0]);
     assert_eq!(at::<32>(&bytes, 208), [14; 32]);
-    assert_eq!(
-        at::<4>(&bytes, 8),
-        crc32fast::hash(&bytes[12..256]).to_le_bytes()
-    );
+    assert_eq!(at::<4>(&bytes, 8), crc32fast::hash(&bytes[12..256]).to_le_bytes());
     assert!(bytes[256..].iter().all(|&byte| byte == 0));
     assert!(matches!(MetaSlot::parse(&bytes), Record::Valid(_)));
     let mut newer = bytes;
@@ -107,10 +87,7 @@ fn segment_header() {
         "0000000000000000"
     );
     let crc = crc32fast::hash(&header.as_bytes()[12..]).to_le_bytes();
-    assert_eq!(
-        hex(header.as_bytes()),
-        expected.replace("XXXXXXXX", &hex(&crc))
-    );
+    assert_eq!(hex(header.as_bytes()), expected.replace("XXXXXXXX", &hex(&crc)));
 }
 
 #[test]
@@ -148,10 +125,7 @@ fn batch_header() {
     sealed.extend_from_slice(&place.0.to_le_bytes());
     sealed.extend_from_slice(&header.as_bytes()[8..]);
     let crc = crc32fast::hash(&sealed).to_le_bytes();
-    assert_eq!(
-        hex(header.as_bytes()),
-        expected.replace("XXXXXXXX", &hex(&crc))
-    );
+    assert_eq!(hex(header.as_bytes()), expected.replace("XXXXXXXX", &hex(&crc)));
     // Of this log and for this place only.
     assert!(BatchHeader::parse(header.as_bytes(), place, &secret).is_some());
     assert!(BatchHeader::parse(header.as_bytes(), Lsn::new(9, 4096), &secret).is_none());
@@ -174,8 +148,5 @@ fn hint() {
     );
     let crc = crc32fast::hash(&bytes[12..64]).to_le_bytes();
     assert_eq!(hex(&bytes[..64]), expected.replace("XXXXXXXX", &hex(&crc)));
-    assert!(
-        HintRecord::parse(&bytes, &[2; 16]).is_none(),
-        "another log's"
-    );
+    assert!(HintRecord::parse(&bytes, &[2; 16]).is_none(), "another log's");
 }

@@ -7,22 +7,17 @@ use bytes::Bytes;
 
 use crate::entry;
 use crate::types::random::Random;
-use crate::types::{
-    ClusterId, Entry, EntryKind, HardState, Incarnation, LogId, LogIndex, ReplicaId, WriteId,
-};
+use crate::types::{ClusterId, Entry, EntryKind, HardState, Incarnation, LogId, LogIndex, ReplicaId, WriteId};
 use crate::wal::layout::MIN_UNIT;
 use crate::wal::memory::Stepper;
 use crate::wal::{
-    Append, DirReader, Files, Lane, LogFailure, LogIdentity, LogOptions, LogStorage, Medium,
-    MediumEvent, Memory, MemoryDisk, NewEntry, OpenError, Write, WriteError,
+    Append, DirReader, Files, Lane, LogFailure, LogIdentity, LogOptions, LogStorage, Medium, MediumEvent, Memory,
+    MemoryDisk, NewEntry, OpenError, Write, WriteError,
 };
 
 pub(super) type Events = Arc<Mutex<VecDeque<MediumEvent>>>;
 
-pub(super) const IDENTITY: LogIdentity = LogIdentity {
-    cluster: ClusterId([7; 16]),
-    node: 3,
-};
+pub(super) const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId([7; 16]), node: 3 };
 
 /// Segments of 128 KiB, so that a few entries rotate them.
 pub(super) fn small() -> LogOptions {
@@ -74,10 +69,7 @@ pub(super) struct Rig<M: Medium> {
     pub(super) next: WriteId,
 }
 
-pub(super) fn open_stepped(
-    disk: &MemoryDisk,
-    options: LogOptions,
-) -> Result<(Rig<Memory>, Stepper), OpenError> {
+pub(super) fn open_stepped(disk: &MemoryDisk, options: LogOptions) -> Result<(Rig<Memory>, Stepper), OpenError> {
     let events = Events::default();
     let queue = Arc::clone(&events);
     let sink = Arc::new(move |event| queue.lock().expect("lock").push_back(event));
@@ -143,28 +135,16 @@ pub(super) fn damage(image: &mut Image, random: &mut Random, most: u64) -> Strin
 
 /// A leader's append.
 pub(super) fn own(first: LogIndex, term: u64, entries: &[NewEntry]) -> Append<'_> {
-    Append::Entries {
-        first,
-        term,
-        entries,
-    }
+    Append::Entries { first, term, entries }
 }
 
 pub(super) fn state(term: u64, node: u64) -> HardState {
-    HardState {
-        term,
-        voted_for: ReplicaId::new(node, Incarnation([node as u8; 16])),
-    }
+    HardState { term, voted_for: ReplicaId::new(node, Incarnation([node as u8; 16])) }
 }
 
 impl<M: Medium> Rig<M> {
     pub(super) fn over(log: LogStorage<M>, events: Events) -> Self {
-        Self {
-            log,
-            events,
-            durable: 0,
-            next: 0,
-        }
+        Self { log, events, durable: 0, next: 0 }
     }
 
     pub(super) fn try_write(

@@ -56,18 +56,9 @@ fn dump(image: &Image) -> Result<Seen, OpenError> {
 fn everything_is_shown_but_the_secrets() {
     let image = image();
     let seen = dump(&image).expect("readable");
-    assert!(
-        seen.indexes.iter().copied().eq(1..=80),
-        "{:?}",
-        seen.indexes
-    );
+    assert!(seen.indexes.iter().copied().eq(1..=80), "{:?}", seen.indexes);
     assert!(seen.behind.is_empty() && seen.stops.is_empty());
-    let hex = |bytes: &[u8]| {
-        bytes
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    };
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let meta = &image["META"];
     assert!(seen.text.contains(&hex(&meta[16..32])), "the incarnation");
     for secret in [&meta[160..176], &meta[208..240]] {
@@ -135,11 +126,7 @@ fn a_range_and_an_early_end_are_kept_to() {
     })
     .expect("readable");
     assert_eq!(calls, 1);
-    let nothing = inspect(
-        &MemoryDisk::new(),
-        0..=9,
-        &mut |_| ControlFlow::Continue(()),
-    );
+    let nothing = inspect(&MemoryDisk::new(), 0..=9, &mut |_| ControlFlow::Continue(()));
     assert!(matches!(nothing, Err(OpenError::NoLog { .. })));
 }
 

@@ -9,18 +9,10 @@ use std::time::Duration;
 use crate::concurrency::modelled as sync;
 use sync::{AtomicUsize, Mutex, Ordering, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the log's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the log's own, with loom's primitives")]
 #[path = "../published.rs"]
 mod published;
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the log's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the log's own, with loom's primitives")]
 #[path = "../worker.rs"]
 mod worker;
 
@@ -39,10 +31,7 @@ struct Memory {
 
 impl Memory {
     fn new() -> Arc<Self> {
-        let memory = Self {
-            marks: Published::nothing(),
-            cells: std::array::from_fn(|_| AtomicUsize::new(0)),
-        };
+        let memory = Self { marks: Published::nothing(), cells: std::array::from_fn(|_| AtomicUsize::new(0)) };
         memory.marks.begin(0, 0);
         Arc::new(memory)
     }
@@ -121,11 +110,7 @@ fn a_lane_sees_what_was_stored_before_it_was_asked() {
             lane.submit(Duration::ZERO, at + 1);
         }
         lane.stop();
-        assert_eq!(
-            *told.lock().expect("lock"),
-            [3, 4],
-            "in order, none is lost"
-        );
+        assert_eq!(*told.lock().expect("lock"), [3, 4], "in order, none is lost");
     });
 }
 

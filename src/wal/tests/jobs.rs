@@ -8,11 +8,7 @@ use crate::wal::{Lane, LogOptions, Memory, MemoryDisk, Stepper};
 const LEN: usize = 5000;
 
 fn options() -> LogOptions {
-    LogOptions {
-        early_close_bytes: 8 << 10,
-        ready_window_bytes: 128 << 10,
-        ..small()
-    }
+    LogOptions { early_close_bytes: 8 << 10, ready_window_bytes: 128 << 10, ..small() }
 }
 
 /// A log with one durable entry, and nine that wait in writes 2 to 4. Its batches end with entries 3, 5, 7 and 9.
@@ -29,11 +25,7 @@ fn backlog(disk: &MemoryDisk) -> (Rig<Memory>, Stepper) {
 
 /// Runs the jobs one by one. Returns the write and the index that each reports, and where the log then ends after a
 /// power cut.
-fn jobs(
-    disk: &MemoryDisk,
-    mut rig: Rig<Memory>,
-    stepper: &Stepper,
-) -> Vec<(WriteId, LogIndex, LogId)> {
+fn jobs(disk: &MemoryDisk, mut rig: Rig<Memory>, stepper: &Stepper) -> Vec<(WriteId, LogIndex, LogId)> {
     let mut reported = Vec::new();
     rig.settle();
     while stepper.run(Lane::Sync) {
@@ -59,11 +51,7 @@ fn a_shortened_job_does_not_vouch_for_entries_that_have_replaced_its_own() {
     let disk = MemoryDisk::seeded(1);
     let (mut rig, stepper) = backlog(&disk);
     rig.replace(4, 2, &[1; 8]);
-    let expected = [
-        (2, 3, LogId::new(1, 5)),
-        (3, 3, LogId::new(1, 9)),
-        (5, 11, LogId::new(2, 11)),
-    ];
+    let expected = [(2, 3, LogId::new(1, 5)), (3, 3, LogId::new(1, 9)), (5, 11, LogId::new(2, 11))];
     assert_eq!(jobs(&disk, rig, &stepper), expected);
 }
 
@@ -75,11 +63,6 @@ fn a_shortened_job_does_not_vouch_for_entries_behind_a_later_snapshot() {
     rig.next += 1;
     (rig.log.install_snapshot(rig.next, 0, start)).expect("installed");
     rig.append(2, &[1; 8]);
-    let expected = [
-        (2, 3, start),
-        (3, 3, start),
-        (4, 3, start),
-        (6, 11, LogId::new(2, 11)),
-    ];
+    let expected = [(2, 3, start), (3, 3, start), (4, 3, start), (6, 11, LogId::new(2, 11))];
     assert_eq!(jobs(&disk, rig, &stepper), expected);
 }

@@ -11,9 +11,7 @@ use rustix::io::Errno;
 use super::harness::{Events, IDENTITY, Rig, is_direct, open_stepped, own, small};
 use crate::entry::FRAME_HEADER;
 use crate::types::{EntryKind, LogIndex};
-use crate::wal::{
-    Lane, LogOptions, LogStorage, MappedDir, MediumEvent, MemoryDisk, NewEntry, WriteMode,
-};
+use crate::wal::{Lane, LogOptions, LogStorage, MappedDir, MediumEvent, MemoryDisk, NewEntry, WriteMode};
 
 const MIB: u64 = 1 << 20;
 /// Fifteen such entries fill a segment.
@@ -57,11 +55,7 @@ impl OnFiles {
     fn append(&mut self) -> Bytes {
         self.run_until(|log| log.ready_bytes() > 2 * LEN);
         let index = self.rig.log.last().index + 1;
-        let entry = [NewEntry {
-            kind: EntryKind::Command,
-            time_us: 0,
-            payload: vec![index as u8; LEN].into(),
-        }];
+        let entry = [NewEntry { kind: EntryKind::Command, time_us: 0, payload: vec![index as u8; LEN].into() }];
         (self.rig.try_write(None, None, own(index, 1, &entry))).expect("written");
         self.run_until(|log| log.durable() == index);
         self.read(index)
@@ -170,11 +164,7 @@ fn finished_segments_are_unmapped_when_the_next_one_cannot_be_mapped() {
         rig.append(1, &[4000]);
     }
     let written = rig.read_all();
-    for (lane, is_mapped) in [
-        (Lane::Prepare, true),
-        (Lane::Sync, true),
-        (Lane::Prepare, false),
-    ] {
+    for (lane, is_mapped) in [(Lane::Prepare, true), (Lane::Sync, true), (Lane::Prepare, false)] {
         rig.settle();
         stepper.run(lane);
         rig.settle();

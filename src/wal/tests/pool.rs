@@ -11,10 +11,7 @@ const SNAPSHOT: u64 = 3 * SEGMENT;
 const ENTRIES: u64 = 160;
 
 fn options(pool_segments: usize) -> LogOptions {
-    LogOptions {
-        pool_segments,
-        ..tiny()
-    }
+    LogOptions { pool_segments, ..tiny() }
 }
 
 /// A log whose entries may fill `budget` segments.
@@ -40,14 +37,7 @@ fn free_files(disk: &MemoryDisk) -> Vec<String> {
 
 #[test]
 fn a_log_keeps_files_within_its_budget_unless_the_user_has_set_a_number() {
-    for (pool_segments, budget, kept) in [
-        (2, 100, 12),
-        (2, 6, 9),
-        (2, 1, 4),
-        (2, 0, 2),
-        (3, 100, 3),
-        (0, 100, 0),
-    ] {
+    for (pool_segments, budget, kept) in [(2, 100, 12), (2, 6, 9), (2, 1, 4), (2, 0, 2), (3, 100, 3), (0, 100, 0)] {
         let disk = MemoryDisk::new();
         let mut rig = with_budget(&disk, pool_segments, budget);
         fill_and_compact(&mut rig);
@@ -58,10 +48,7 @@ fn a_log_keeps_files_within_its_budget_unless_the_user_has_set_a_number() {
 #[test]
 fn the_kept_files_are_used_again_and_take_no_more_memory() {
     let disk = MemoryDisk::new();
-    let options = LogOptions {
-        hot_bytes: 3 * SEGMENT,
-        ..options(2)
-    };
+    let options = LogOptions { hot_bytes: 3 * SEGMENT, ..options(2) };
     let mut rig = with_budget(&disk, 2, 100);
     rig.log.options = options;
     fill_and_compact(&mut rig);
@@ -88,10 +75,7 @@ fn a_full_disk_or_a_smaller_budget_gives_the_files_back_and_a_rest_does_not() {
         let disk = MemoryDisk::new();
         let mut rig = with_budget(&disk, 2, 100);
         fill_and_compact(&mut rig);
-        rig.log.disk.room = Some(DiskRoom {
-            free,
-            size: 1 << 30,
-        });
+        rig.log.disk.room = Some(DiskRoom { free, size: 1 << 30 });
         rig.log.set_space_budget(budget * SEGMENT, SNAPSHOT);
         rig.log.tick(3600 * SECOND);
         rig.settle();

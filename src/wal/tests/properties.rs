@@ -41,12 +41,8 @@ fn reads_are_the_same_bytes_in_memory_and_not_copies() {
 /// back: a later one that survives alone is no evidence that the earlier ones were durable.
 #[test]
 fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
-    let options = LogOptions {
-        max_entry_bytes: 4 << 10,
-        early_close_bytes: 8 << 10,
-        ready_window_bytes: 128 << 10,
-        ..small()
-    };
+    let options =
+        LogOptions { max_entry_bytes: 4 << 10, early_close_bytes: 8 << 10, ready_window_bytes: 128 << 10, ..small() };
     let disk = MemoryDisk::new();
     let (mut rig, stepper) = open_stepped(&disk, options.clone()).expect("opens");
     rig.append(1, &[100]);
@@ -61,10 +57,8 @@ fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
     let cached = disk.image();
     disk.crash(Crash::PowerCut);
     let synced = disk.image();
-    let (name, now) = cached
-        .iter()
-        .find(|(name, now)| *now != &synced[*name] && name.starts_with("seg-"))
-        .expect("dirty");
+    let (name, now) =
+        cached.iter().find(|(name, now)| *now != &synced[*name] && name.starts_with("seg-")).expect("dirty");
     let magic = crate::wal::layout::BATCH_MAGIC.to_le_bytes();
     let begins = |at: &usize| now[*at..*at + 4] == magic && synced[name][*at..*at + 4] != magic;
     let starts: Vec<usize> = (8192..now.len()).step_by(4096).filter(begins).collect();
@@ -81,9 +75,7 @@ fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
         }
         let disk = MemoryDisk::from_image(&image);
         disk.crash(Crash::PowerCut);
-        let found = try_open(&disk, options.clone())
-            .expect("torn is not corrupt")
-            .read_all();
+        let found = try_open(&disk, options.clone()).expect("torn is not corrupt").read_all();
         assert!(found.starts_with(&durable) && all.starts_with(&found));
         assert_eq!(found.len() > durable.len(), whole > 0, "{survivors:b}");
     }
@@ -192,10 +184,7 @@ fn after_a_failure_nothing_is_taken_synced_or_reported() {
     rig.append(1, &[20]);
     rig.try_settle().expect_err("the sync fails");
     let (syncs, durable) = (disk.syncs(), rig.log.durable());
-    assert!(
-        rig.try_write(Some(state(9, 1)), None, Append::None)
-            .is_err()
-    );
+    assert!(rig.try_write(Some(state(9, 1)), None, Append::None).is_err());
     rig.log.pump();
     rig.log.tick(9_000_000);
     rig.log.pump();

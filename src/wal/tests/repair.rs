@@ -3,9 +3,7 @@
 
 use super::harness::*;
 use crate::types::{Entry, LogId};
-use crate::wal::{
-    Crash, MemoryDisk, OpenError, RepairError, WriteError, plan_repair, repair, verify,
-};
+use crate::wal::{Crash, MemoryDisk, OpenError, RepairError, WriteError, plan_repair, repair, verify};
 
 /// 120 entries over several segments, in terms 3 and 4, with a hint of what was committed.
 fn image() -> (Image, Vec<Entry>) {
@@ -27,9 +25,7 @@ fn image() -> (Image, Vec<Entry>) {
 
 fn live_segments(image: &Image) -> Vec<String> {
     let in_use = |bytes: &[u8]| bytes[..8].iter().any(|&byte| byte != 0);
-    let live = image
-        .iter()
-        .filter(|(name, bytes)| name.starts_with("seg-") && in_use(bytes));
+    let live = image.iter().filter(|(name, bytes)| name.starts_with("seg-") && in_use(bytes));
     live.map(|(name, _)| name.clone()).collect()
 }
 
@@ -49,30 +45,12 @@ fn damages(image: &Image) -> Vec<(&'static str, Image)> {
         damaged
     };
     vec![
-        (
-            "a body in a sealed segment",
-            with(second, &|bytes| bytes[8192 + 4096 + 100] ^= 1),
-        ),
-        (
-            "a sealed segment's first batch",
-            with(second, &|bytes| bytes[8192..9000].fill(7)),
-        ),
-        (
-            "both headers of a sealed segment",
-            with(second, &|bytes| bytes[..8192].fill(0)),
-        ),
-        (
-            "a body in the last segment",
-            with(last, &|bytes| bytes[8192 + 100] ^= 1),
-        ),
-        (
-            "both headers of the last segment",
-            with(last, &|bytes| bytes[..8192].fill(0)),
-        ),
-        (
-            "a sealed segment cut short",
-            with(second, &|bytes| bytes.truncate(20_000)),
-        ),
+        ("a body in a sealed segment", with(second, &|bytes| bytes[8192 + 4096 + 100] ^= 1)),
+        ("a sealed segment's first batch", with(second, &|bytes| bytes[8192..9000].fill(7))),
+        ("both headers of a sealed segment", with(second, &|bytes| bytes[..8192].fill(0))),
+        ("a body in the last segment", with(last, &|bytes| bytes[8192 + 100] ^= 1)),
+        ("both headers of the last segment", with(last, &|bytes| bytes[..8192].fill(0))),
+        ("a sealed segment cut short", with(second, &|bytes| bytes.truncate(20_000))),
         ("a missing segment", without(second)),
         ("the first segment missing", without(&names[0])),
         ("the last segment missing", without(last)),
@@ -92,18 +70,12 @@ fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
     for (what, damaged) in damages(&good) {
         let disk = rebooted(&damaged);
         let refused = try_open(&disk, tiny()).err().expect("refused");
-        assert!(
-            matches!(refused, OpenError::Corrupt(_)),
-            "{what}: {refused}"
-        );
+        assert!(matches!(refused, OpenError::Corrupt(_)), "{what}: {refused}");
         let before = disk.image();
         let plan = plan_repair(&disk).expect(what);
         assert_eq!(disk.image(), before, "{what}: planning changes nothing");
         assert_eq!(plan.damage.to_string(), refused.to_string());
-        assert!(
-            plan.kept.index < 120 && plan.loses_committed(),
-            "{what}: {plan:?}"
-        );
+        assert!(plan.kept.index < 120 && plan.loses_committed(), "{what}: {plan:?}");
         let lost = plan.lost().expect(what);
         assert_eq!(lost.0, plan.kept.index + 1, "{what}");
         assert!(lost.1 >= 110, "{what}: {lost:?}");
@@ -118,20 +90,13 @@ fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
             assert_eq!(after[&format!("repair-now-{name}")], before[name], "{what}");
         }
         let verified = verify(&disk, false).expect(what);
-        assert_eq!(
-            (verified.last, verified.repairing),
-            (plan.kept, Some(LogId::default()))
-        );
+        assert_eq!((verified.last, verified.repairing), (plan.kept, Some(LogId::default())));
         disk.crash(Crash::PowerCut);
         let rig = try_open(&disk, tiny()).expect(what);
         assert_eq!(rig.log.repairing(), Some(LogId::default()), "{what}");
         assert_eq!(rig.log.last(), plan.kept, "{what}");
         assert_eq!(rig.read_all(), all[..plan.kept.index as usize], "{what}");
-        assert_eq!(
-            rig.log.hard_state(),
-            state(4, 2),
-            "{what}: term and vote stay"
-        );
+        assert_eq!(rig.log.hard_state(), state(4, 2), "{what}: term and vote stay");
         assert_eq!(rig.log.incarnation().0, before["META"][16..32], "{what}");
     }
 }
@@ -226,9 +191,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     assert_eq!(rig.log.repairing(), Some(floor));
     let id = rig.append(4, &vec![8; 112 - plan.kept.index as usize]);
     rig.next += 1;
-    rig.log
-        .end_repair(rig.next, 1)
-        .expect_err("not durable yet");
+    rig.log.end_repair(rig.next, 1).expect_err("not durable yet");
     assert_eq!(rig.settle(), id);
     rig.log.end_repair(rig.next, 1).expect("ends");
     assert_eq!(rig.settle(), rig.next);
@@ -237,9 +200,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     disk.crash(Crash::PowerCut);
     let mut rig = try_open(&disk, tiny()).expect("opens");
     assert_eq!(rig.log.repairing(), None);
-    rig.log
-        .set_repair_floor(1, 1, floor)
-        .expect_err("none any more");
+    rig.log.set_repair_floor(1, 1, floor).expect_err("none any more");
 }
 
 /// The slot with the repair's flag needs a higher number, so that it counts as the newer one.
@@ -247,13 +208,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
 fn a_repair_is_a_new_update_of_meta() {
     let (_, damaged) = damages(&image().0).remove(0);
     let disk = MemoryDisk::from_image(&damaged);
-    let seq = || {
-        crate::wal::meta::read_valid(&disk)
-            .expect("META")
-            .0
-            .seq
-            .get()
-    };
+    let seq = || crate::wal::meta::read_valid(&disk).expect("META").0.seq.get();
     let before = seq();
     let plan = plan_repair(&disk).expect("damaged");
     repair(&disk, &plan, "now").expect("repaired");

@@ -16,8 +16,8 @@ use crate::entry;
 use crate::types::LogIndex;
 use crate::types::random::Random;
 use crate::wal::{
-    Append, DirFiles, Files, Lane, LogOptions, LogStorage, MappedDir, Mapping, Medium, MediumEvent,
-    SyncPolicy, Task, Write, WriteError, WriteMode,
+    Append, DirFiles, Files, Lane, LogOptions, LogStorage, MappedDir, Mapping, Medium, MediumEvent, SyncPolicy, Task,
+    Write, WriteError, WriteMode,
 };
 
 /// Sectors are drawn in groups of this size, whatever the size of a page is.
@@ -67,10 +67,7 @@ impl Recorder {
     /// Before each change: now and then a moment is kept.
     fn moment(&self) {
         // First what was told, then the bytes: what is told later may be missing.
-        let told = (
-            self.index.load(Ordering::SeqCst),
-            self.term.load(Ordering::SeqCst),
-        );
+        let told = (self.index.load(Ordering::SeqCst), self.term.load(Ordering::SeqCst));
         let mut shadow = self.shadow.lock().expect("lock");
         let random = shadow.random.get_or_insert(Random::new(5));
         let rarity = rarity(self.unit());
@@ -230,10 +227,7 @@ fn record(dir: &Path, options: LogOptions) -> (Opened<Recorded>, Arc<Recorder>) 
         index: AtomicU64::new(0),
         term: AtomicU64::new(0),
     });
-    let medium = Recorded {
-        inner,
-        files: Arc::clone(&files),
-    };
+    let medium = Recorded { inner, files: Arc::clone(&files) };
     let log = LogStorage::open_checked(medium, IDENTITY, options).expect("opens");
     ((log, events), files)
 }
@@ -247,25 +241,13 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
     let mut written = vec![(0, 0, 0)];
     for id in 1..=400_u64 {
         let first = log.last().index + 1;
-        let lens: Vec<usize> = (0..random.below(6))
-            .map(|nth| len_of(first + nth))
-            .collect();
+        let lens: Vec<usize> = (0..random.below(6)).map(|nth| len_of(first + nth)).collect();
         let list = entries(first, &lens);
         let vote = random.below(9) == 0;
         let term = log.hard_state().term.max(1) + u64::from(vote);
         loop {
-            let append = if list.is_empty() {
-                Append::None
-            } else {
-                own(first, term, &list)
-            };
-            let write = Write {
-                id,
-                now: id,
-                hard_state: Some(state(term, 2)),
-                append,
-                ..Write::default()
-            };
+            let append = if list.is_empty() { Append::None } else { own(first, term, &list) };
+            let write = Write { id, now: id, hard_state: Some(state(term, 2)), append, ..Write::default() };
             let full = match log.write(write) {
                 Ok(()) => false,
                 Err(WriteError::NoRoom { .. }) => true,
@@ -295,8 +277,7 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
         if id % 100 == 0 && durable > 50 {
             let start = durable - 50;
             let term = log.term(start).expect("there");
-            log.compact(crate::types::LogId::new(term, start))
-                .expect("there");
+            log.compact(crate::types::LogId::new(term, start)).expect("there");
         }
     }
     drop(log);
@@ -336,10 +317,7 @@ impl Moment {
         let (index, term) = self.acknowledged;
         let (last, hard) = (log.last(), log.hard_state());
         if last.index < index || hard.term < term {
-            return Err(format!(
-                "{last} in term {}, told {index} and {term}",
-                hard.term
-            ));
+            return Err(format!("{last} in term {}, told {index} and {term}", hard.term));
         }
         let mut next = log.first_index();
         while next <= last.index {
@@ -386,10 +364,7 @@ fn failures(options: LogOptions) -> (usize, Vec<String>) {
 fn what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() {
     for mode in [WriteMode::Through, WriteMode::Mapped] {
         let (count, failed) = failures(options(SyncPolicy::Sync, mode));
-        assert!(
-            count > 60 / rarity(real_unit()),
-            "{mode:?}: {count} moments"
-        );
+        assert!(count > 60 / rarity(real_unit()), "{mode:?}: {count} moments");
         assert_eq!(failed, [""; 0], "{mode:?}");
     }
 }
@@ -399,10 +374,6 @@ fn what_real_mappings_left_unsynced_in_any_subset_keeps_what_was_acknowledged() 
 fn real_mappings_without_syncs_lose_what_was_acknowledged() {
     for mode in [WriteMode::Through, WriteMode::Mapped] {
         let (count, failed) = failures(options(SyncPolicy::UnsafeNoSync, mode));
-        assert!(
-            failed.len() > count / 4,
-            "{mode:?}: {} of {count}",
-            failed.len()
-        );
+        assert!(failed.len() > count / 4, "{mode:?}: {} of {count}", failed.len());
     }
 }

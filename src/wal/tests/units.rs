@@ -6,8 +6,7 @@ use super::harness::*;
 use crate::types::Entry;
 use crate::wal::layout::{MAX_UNIT, MIN_UNIT};
 use crate::wal::{
-    Crash, Files, Item, LogOptions, Memory, MemoryDisk, OpenError, SyncFault, inspect, plan_repair,
-    verify,
+    Crash, Files, Item, LogOptions, Memory, MemoryDisk, OpenError, SyncFault, inspect, plan_repair, verify,
 };
 
 fn options() -> LogOptions {

@@ -26,9 +26,7 @@ fn fill_free_and_reuse(disk: &MemoryDisk) -> Known {
         if rig.try_write(None, None, own(first, round, &list)).is_err() {
             break;
         }
-        known
-            .written
-            .extend([first, first + 1].map(|index| LogId::new(round, index)));
+        known.written.extend([first, first + 1].map(|index| LogId::new(round, index)));
         if rig.try_settle().is_err() {
             break;
         }
@@ -45,9 +43,7 @@ fn check_names(disk: &MemoryDisk, known: &Known) -> Result<(), String> {
     let rig = try_open(disk, small()).map_err(|error| format!("refused: {error}"))?;
     let all = rig.read_all();
     let whole = |entry: &Entry| entry.payload == payload(entry.id.index, entry.payload.len());
-    let ids = all
-        .iter()
-        .map(|entry| known.written.get(entry.id.index as usize - 1));
+    let ids = all.iter().map(|entry| known.written.get(entry.id.index as usize - 1));
     if !all.iter().all(whole) || !ids.eq(all.iter().map(|entry| Some(&entry.id))) {
         return Err("it holds what was never written".to_owned());
     }
@@ -92,12 +88,7 @@ struct Cut {
 }
 
 fn tiny() -> LogOptions {
-    LogOptions {
-        segment_bytes: 64 << 10,
-        early_close_bytes: 16 << 10,
-        pool_segments: 0,
-        ..small()
-    }
+    LogOptions { segment_bytes: 64 << 10, early_close_bytes: 16 << 10, pool_segments: 0, ..small() }
 }
 
 /// The power goes after this many operations of the disk, in writes of three terms: each of them
@@ -137,14 +128,7 @@ fn cut_after(operations: u64, at_once: bool) -> Cut {
     disk.crash(Crash::PowerCut);
     let synced = disk.image();
     let dirty = dirty_pages(&synced, &cached);
-    Cut {
-        synced,
-        cached,
-        dirty,
-        durable,
-        written,
-        votes,
-    }
+    Cut { synced, cached, dirty, durable, written, votes }
 }
 
 fn dirty_pages(synced: &Image, cached: &Image) -> Vec<(String, usize)> {

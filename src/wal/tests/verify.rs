@@ -93,11 +93,7 @@ fn verify_and_opening_agree_on_damaged_and_on_arbitrary_bytes() {
     for round in 0..400 {
         let mut damaged = image.clone();
         let name = damage(&mut damaged, &mut random, 300);
-        if same_as_opening(&damaged, &format!("round {round}, {name}")) {
-            opens += 1
-        } else {
-            refused += 1
-        }
+        if same_as_opening(&damaged, &format!("round {round}, {name}")) { opens += 1 } else { refused += 1 }
     }
     assert!(opens > 20 && refused > 100, "{opens} {refused}");
 }
@@ -117,10 +113,7 @@ fn a_log_in_use_is_never_called_damaged() {
         }
         let verified = verify(&disk, false).expect("in use, not damaged");
         assert!(verified.last.index <= rig.log.last().index);
-        assert!(
-            verified.last.index >= rig.log.durable(),
-            "what is durable is seen"
-        );
+        assert!(verified.last.index >= rig.log.durable(), "what is durable is seen");
     }
 }
 
@@ -222,10 +215,7 @@ fn a_last_segment_that_is_all_zeros_is_refused_after_a_clean_close() {
     let mut image = image(20, true);
     let has_header = |name: &String| image[name][..8] != [0; 8];
     let last = segments(&image).into_iter().rfind(has_header);
-    image
-        .get_mut(&last.expect("in use"))
-        .expect("there")
-        .fill(0);
+    image.get_mut(&last.expect("in use")).expect("there").fill(0);
     let said = refused(&image).to_string();
     assert!(said.contains("neither copy of its header"), "{said}");
 }

@@ -11,8 +11,7 @@ use crate::types::Entry;
 use crate::wal::layout::BATCH_MAGIC;
 use crate::wal::write_back::write_back;
 use crate::wal::{
-    Crash, Files, Lane, LogEnd, LogStorage, Mapping, Medium, Memory, MemoryDisk, OpenError, Task,
-    meta, verify,
+    Crash, Files, Lane, LogEnd, LogStorage, Mapping, Medium, Memory, MemoryDisk, OpenError, Task, meta, verify,
 };
 
 /// A disk on which every page that is written takes room.
@@ -44,9 +43,7 @@ impl Files for Volume {
     }
 
     fn write_map(&self, name: &str, mapping: &Mapping, range: Range<usize>) -> io::Result<()> {
-        write_back(mapping, range, |at, bytes| {
-            self.write(name, at as u64, bytes)
-        })
+        write_back(mapping, range, |at, bytes| self.write(name, at as u64, bytes))
     }
 
     of_the_disk! {
@@ -87,11 +84,7 @@ impl Medium for Mounted {
 
 fn volume(disk: &MemoryDisk, sequence: Option<u64>) -> Arc<Volume> {
     disk.set_through(true);
-    Arc::new(Volume {
-        disk: disk.clone(),
-        free_pages: u64::MAX.into(),
-        sequence,
-    })
+    Arc::new(Volume { disk: disk.clone(), free_pages: u64::MAX.into(), sequence })
 }
 
 fn open_on(volume: &Arc<Volume>) -> Result<Rig<Mounted>, OpenError> {
@@ -131,13 +124,7 @@ fn fill(pages: u64) -> Filled {
             let before = disk.operations();
             rig.log.pump();
             assert_eq!(disk.operations(), before, "nothing is tried again");
-            return Filled {
-                written: rig.read_all(),
-                failure: failure.to_string(),
-                disk,
-                acknowledged,
-                term,
-            };
+            return Filled { written: rig.read_all(), failure: failure.to_string(), disk, acknowledged, term };
         }
         term += 1;
     }
@@ -148,11 +135,7 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
     let mut failures = String::new();
     for pages in 0..22 {
         let filled = fill(pages);
-        for words in [
-            "the disk of memory is full",
-            "make room",
-            "restart the node",
-        ] {
+        for words in ["the disk of memory is full", "make room", "restart the node"] {
             assert!(filled.failure.contains(words), "{}", filled.failure);
         }
         failures += &filled.failure;
@@ -167,10 +150,7 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
             volume.free_pages.store(u64::MAX, Ordering::Relaxed);
             let rig = open_on(&volume).unwrap_or_else(|why| panic!("{pages}, {crash:?}: {why}"));
             let (found, vote) = (rig.read_all(), rig.log.hard_state());
-            assert!(
-                found.starts_with(&filled.acknowledged),
-                "{pages}, {crash:?}"
-            );
+            assert!(found.starts_with(&filled.acknowledged), "{pages}, {crash:?}");
             assert!(filled.written.starts_with(&found), "{pages}, {crash:?}");
             let votes = [state(filled.term, 2), state(filled.term + 1, 2)];
             assert!(votes.contains(&vote), "{pages}, {crash:?}");
@@ -181,11 +161,7 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
             assert_eq!((rig.read_all(), rig.log.hard_state()), (found, vote));
         }
     }
-    for place in [
-        "META: ",
-        "writing seg-0000000000000001",
-        "writing seg-0000000000000002",
-    ] {
+    for place in ["META: ", "writing seg-0000000000000001", "writing seg-0000000000000002"] {
         assert!(failures.contains(place), "none failed at {place}");
     }
 }

@@ -11,10 +11,7 @@ fn request() -> ForwardRequest {
         id: 0x71,
         kind: EntryKind::Command,
         deadline_ms: 0x72,
-        sequenced: Some(crate::network::InLine {
-            number: 0x74,
-            place: 0x75,
-        }),
+        sequenced: Some(crate::network::InLine { number: 0x74, place: 0x75 }),
     }
 }
 
@@ -30,23 +27,10 @@ fn outcomes() -> Vec<Of> {
     let (index, term) = (0x81, 0x82);
     let (floor, window) = (0x83, 0x84);
     vec![
-        Of::Applied {
-            index,
-            term,
-            response: Bytes::from_static(b"response"),
-        },
-        Of::NotLeader {
-            leader: 0x85,
-            term,
-            endpoint: "https://b:2".to_owned(),
-        },
-        Of::Overloaded {
-            retry_after_ms: 0x86,
-        },
-        Of::Invalid {
-            field: "command".to_owned(),
-            why: "too odd".to_owned(),
-        },
+        Of::Applied { index, term, response: Bytes::from_static(b"response") },
+        Of::NotLeader { leader: 0x85, term, endpoint: "https://b:2".to_owned() },
+        Of::Overloaded { retry_after_ms: 0x86 },
+        Of::Invalid { field: "command".to_owned(), why: "too odd".to_owned() },
         Of::Unknown { index, term },
         Of::Deadline,
         Of::ShuttingDown,
@@ -73,27 +57,16 @@ fn limited_reply(id: u64, outcome: &Of, limits: &FrameLimits) -> Bytes {
 /// All frames, and whether they are replies.
 pub(super) fn samples() -> Vec<(bool, Bytes, ForwardFrame)> {
     let payload = Bytes::from_static(b"a command");
-    let request = (
-        false,
-        request_bytes(request(), &payload),
-        ForwardFrame::Request(request(), payload),
-    );
+    let request = (false, request_bytes(request(), &payload), ForwardFrame::Request(request(), payload));
     let replies = outcomes().into_iter().map(|outcome| {
         let bytes = reply_bytes(&outcome);
         (true, bytes, ForwardFrame::Reply(0x73, outcome))
     });
-    std::iter::once(request)
-        .chain(replies)
-        .chain([batch()])
-        .collect()
+    std::iter::once(request).chain(replies).chain([batch()]).collect()
 }
 
 fn batch() -> (bool, Bytes, ForwardFrame) {
-    let second = ForwardRequest {
-        id: 0x72,
-        sequenced: None,
-        ..request()
-    };
+    let second = ForwardRequest { id: 0x72, sequenced: None, ..request() };
     let commands = vec![(request(), Bytes::from("commands")), (second, "b".into())];
     let (mut batch, mut out) = (ForwardBatch::default(), BytesMut::new());
     for (request, payload) in &commands {
@@ -116,8 +89,7 @@ fn every_frame_comes_back_wherever_it_is_cut() {
     for (replies, bytes, expected) in samples() {
         for cut in 0..=bytes.len() {
             let mut frames =
-                ForwardAssembler::new(LinkClass::Forward, replies, FrameLimits::default())
-                    .with(Extensions::ALL);
+                ForwardAssembler::new(LinkClass::Forward, replies, FrameLimits::default()).with(Extensions::ALL);
             frames.feed(bytes.slice(..cut));
             let early = frames.next_frame().expect("valid so far");
             assert_eq!(early.is_some(), cut == bytes.len());
@@ -195,11 +167,7 @@ fn every_malformed_field_of_a_forward_is_refused() {
     ] {
         let mut bytes = good.to_vec();
         bytes[at] = value;
-        assert_eq!(
-            decode(false, bytes),
-            Err(expected),
-            "byte {at} = {value:#x}"
-        );
+        assert_eq!(decode(false, bytes), Err(expected), "byte {at} = {value:#x}");
     }
 }
 
@@ -300,16 +268,9 @@ fn lengths_of_forwards_are_refused_before_the_body_is_gathered() {
 
 #[test]
 fn a_response_over_the_limit_is_not_told() {
-    let limits = FrameLimits {
-        body: 8,
-        ..FrameLimits::default()
-    };
+    let limits = FrameLimits { body: 8, ..FrameLimits::default() };
     let with = |response: &'static [u8]| {
-        let outcome = Of::Applied {
-            index: 1,
-            term: 1,
-            response: Bytes::from_static(response),
-        };
+        let outcome = Of::Applied { index: 1, term: 1, response: Bytes::from_static(response) };
         decode(true, limited_reply(1, &outcome, &limits))
     };
     let not_kept = Ok(Some(ForwardFrame::Reply(1, Of::AnswerNotKept)));
@@ -352,10 +313,6 @@ fn large_commands_leave_the_limit_of_responses() {
     assert_eq!(usual, FrameLimits::default());
     let response = vec![0; usual.body + 1].into();
     let (index, term) = (1, 1);
-    let outcome = Of::Applied {
-        index,
-        term,
-        response,
-    };
+    let outcome = Of::Applied { index, term, response };
     assert!(limited_reply(1, &outcome, &large).len() < usual.body);
 }

@@ -54,11 +54,7 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Random, spare: usize) {
                 let more: Vec<u8> = (0..rng.index(40)).map(|_| rng.index(256) as u8).collect();
                 drop(bytes.splice(at..at, more));
             }
-            2 => bytes
-                .iter_mut()
-                .skip(at)
-                .take(4)
-                .for_each(|byte| *byte = 255),
+            2 => bytes.iter_mut().skip(at).take(4).for_each(|byte| *byte = 255),
             3 => bytes.iter_mut().skip(at).take(8).for_each(|byte| *byte = 0),
             4 => bytes[at] = bytes[at].wrapping_add(1),
             _ => bytes[at] ^= 1 << rng.index(8),

@@ -6,9 +6,9 @@ use bytes::{Bytes, BytesMut};
 use super::hello::HELLO_MAX;
 use super::*;
 use crate::core::{
-    AppendAck, AppendEntries, AppendStatus, Class, Found, FoundReply, FoundStatus, Heartbeat,
-    HeartbeatReply, Message, ReadIndex, ReadIndexReply, ReplicaState, SnapshotAck, SnapshotChunk,
-    SnapshotOffer, SnapshotStatus, TimeoutNow, TimeoutNowReply, VoteReason, VoteReply, VoteRequest,
+    AppendAck, AppendEntries, AppendStatus, Class, Found, FoundReply, FoundStatus, Heartbeat, HeartbeatReply, Message,
+    ReadIndex, ReadIndexReply, ReplicaState, SnapshotAck, SnapshotChunk, SnapshotOffer, SnapshotStatus, TimeoutNow,
+    TimeoutNowReply, VoteReason, VoteReply, VoteRequest,
 };
 use crate::entry::frame as entry_frame;
 use crate::network::{LinkClass, LocalFacts};
@@ -20,13 +20,7 @@ fn id(byte: u8) -> Incarnation {
 }
 
 fn vote() -> VoteRequest {
-    VoteRequest {
-        term: 5,
-        incarnation: id(0xa1),
-        round: 6,
-        last: LogId::new(4, 7),
-        transfer: true,
-    }
+    VoteRequest { term: 5, incarnation: id(0xa1), round: 6, last: LogId::new(4, 7), transfer: true }
 }
 
 fn vote_reply() -> VoteReply {
@@ -90,15 +84,8 @@ pub(super) fn samples() -> Vec<Message> {
             election_timeout_min_ms: 150,
             state: ReplicaState::Member,
         }),
-        Message::Found(Found {
-            term: 1,
-            founder: id(0xb3),
-        }),
-        Message::FoundReply(FoundReply {
-            term: 1,
-            incarnation: id(0xb4),
-            status: FoundStatus::Refused,
-        }),
+        Message::Found(Found { term: 1, founder: id(0xb3) }),
+        Message::FoundReply(FoundReply { term: 1, incarnation: id(0xb4), status: FoundStatus::Refused }),
     ];
     samples.splice(8..8, reads_and_transfers());
     samples.extend(snapshots());
@@ -119,12 +106,7 @@ fn snapshots() -> [Message; 3] {
             chunk: 0x200,
             format: 0x64,
         }),
-        Message::SnapshotChunk(SnapshotChunk {
-            term: 9,
-            id,
-            offset: 0x65,
-            crc: 0x66,
-        }),
+        Message::SnapshotChunk(SnapshotChunk { term: 9, id, offset: 0x65, crc: 0x66 }),
         Message::SnapshotAck(SnapshotAck {
             term: 9,
             incarnation: self::id(0xb8),
@@ -137,39 +119,16 @@ fn snapshots() -> [Message; 3] {
 
 fn reads_and_transfers() -> [Message; 4] {
     [
-        Message::ReadIndex(ReadIndex {
-            term: 9,
-            incarnation: id(0xb5),
-            id: 0x51,
-        }),
-        Message::ReadIndexReply(ReadIndexReply {
-            term: 9,
-            id: 0x52,
-            index: Some(0x53),
-        }),
-        Message::TimeoutNow(TimeoutNow {
-            term: 9,
-            target: id(0xb6),
-            last: LogId::new(0x54, 0x55),
-        }),
-        Message::TimeoutNowReply(TimeoutNowReply {
-            term: 9,
-            incarnation: id(0xb7),
-            accepted: true,
-        }),
+        Message::ReadIndex(ReadIndex { term: 9, incarnation: id(0xb5), id: 0x51 }),
+        Message::ReadIndexReply(ReadIndexReply { term: 9, id: 0x52, index: Some(0x53) }),
+        Message::TimeoutNow(TimeoutNow { term: 9, target: id(0xb6), last: LogId::new(0x54, 0x55) }),
+        Message::TimeoutNowReply(TimeoutNowReply { term: 9, incarnation: id(0xb7), accepted: true }),
     ]
 }
 
 /// The entries that travel with a message.
 fn body(message: &Message) -> Bytes {
-    let entry = |index, term, size: usize| {
-        entry_frame(
-            LogId::new(term, index),
-            EntryKind::Command,
-            77,
-            &vec![5; size],
-        )
-    };
+    let entry = |index, term, size: usize| entry_frame(LogId::new(term, index), EntryKind::Command, 77, &vec![5; size]);
     match message {
         Message::Append(m) => {
             let first = entry(m.prev.index + 1, m.prev.term, 21);
@@ -249,9 +208,7 @@ fn golden_frames() {
     let a1 = "a1a1a1a1a1a1a1a1 a1a1a1a1a1a1a1a1";
     let a2 = a1.replace("a1", "a2");
     let (c1, c2) = (a1.replace("a1", "c1"), a1.replace("a1", "c2"));
-    let vote = format!(
-        "0500000000000000 {a1} 0600000000000000 0700000000000000 0400000000000000 0100000000000000"
-    );
+    let vote = format!("0500000000000000 {a1} 0600000000000000 0700000000000000 0400000000000000 0100000000000000");
     let reply = format!("0500000000000000 {a2} 0600000000000000 0003010000000000");
     let expected = [
         "1000380058000000 0605040302010000 1100000000000000 1200000000000000 1400000000000000 \
@@ -272,18 +229,14 @@ fn golden_frames() {
          4200000000000000 4300000000000000 4400000000000000 4500000000000000 4600000000000000 \
          4700000000000000 0000000000000000 9600000000000000"
             .to_owned(),
-        "3200180000000000 0900000000000000 b5b5b5b5b5b5b5b5 b5b5b5b5b5b5b5b5 5100000000000000"
-            .to_owned(),
-        "3300180000000000 0900000000000000 5200000000000000 5300000000000000 0000000000000000"
-            .to_owned(),
+        "3200180000000000 0900000000000000 b5b5b5b5b5b5b5b5 b5b5b5b5b5b5b5b5 5100000000000000".to_owned(),
+        "3300180000000000 0900000000000000 5200000000000000 5300000000000000 0000000000000000".to_owned(),
         "3800200000000000 0900000000000000 b6b6b6b6b6b6b6b6 b6b6b6b6b6b6b6b6 5500000000000000 \
          5400000000000000"
             .to_owned(),
-        "3900180000000000 0900000000000000 b7b7b7b7b7b7b7b7 b7b7b7b7b7b7b7b7 0100000000000000"
-            .to_owned(),
+        "3900180000000000 0900000000000000 b7b7b7b7b7b7b7b7 b7b7b7b7b7b7b7b7 0100000000000000".to_owned(),
         "3a00100030000000 0100000000000000 b3b3b3b3b3b3b3b3 b3b3b3b3b3b3b3b3".to_owned(),
-        "3b00180000000000 0100000000000000 b4b4b4b4b4b4b4b4 b4b4b4b4b4b4b4b4 0100000000000000"
-            .to_owned(),
+        "3b00180000000000 0100000000000000 b4b4b4b4b4b4b4b4 b4b4b4b4b4b4b4b4 0100000000000000".to_owned(),
         format!(
             "4000500000000000 0900000000000000 {c1} 6200000000000000 6100000000000000 \
              6300000000000000 {c1} {c2} 0002000064000000"
@@ -329,19 +282,11 @@ fn bad_fields(message: &Message) -> Vec<(usize, u8, Malformed)> {
     let zeros = |range: std::ops::Range<usize>| range.map(|at| (at, 1, Malformed::Reserved));
     match message {
         Message::Append(_) => {
-            bad.extend([
-                (39, 0x80, wide_index),
-                (46, 1, wide_term),
-                (55, 0x80, wide_index),
-            ]);
+            bad.extend([(39, 0x80, wide_index), (46, 1, wide_term), (55, 0x80, wide_index)]);
             bad.extend(zeros(68..72));
         }
         Message::AppendAck(_) => {
-            bad.extend([
-                (55, 0x80, wide_index),
-                (63, 0x80, wide_index),
-                (70, 1, wide_term),
-            ]);
+            bad.extend([(55, 0x80, wide_index), (63, 0x80, wide_index), (70, 1, wide_term)]);
             bad.extend([(80, 4, field("an unknown append status")), (81, 4, state)]);
             bad.extend(zeros(82..88));
         }
@@ -356,11 +301,7 @@ fn bad_fields(message: &Message) -> Vec<(usize, u8, Malformed)> {
         }
         Message::Heartbeat(_) => bad.push((39, 0x80, wide_index)),
         Message::HeartbeatReply(_) => {
-            bad.extend([
-                (71, 0x80, wide_index),
-                (79, 0x80, wide_index),
-                (100, 4, state),
-            ]);
+            bad.extend([(71, 0x80, wide_index), (79, 0x80, wide_index), (100, 4, state)]);
             bad.extend(zeros(101..104));
         }
         Message::ReadIndex(_) | Message::Found(_) => {}
@@ -402,17 +343,11 @@ fn bad_snapshot_fields(message: &Message) -> Vec<(usize, u8, Malformed)> {
             (89, 0, field("a length of chunks out of range")),
             (90, 0x10, field("a length of chunks out of range")),
         ],
-        Message::SnapshotChunk(_) => [(39, 0x80, wide_offset)]
+        Message::SnapshotChunk(_) => [(39, 0x80, wide_offset)].into_iter().chain(zeros(44..48)).collect(),
+        _ => [(55, 0x80, wide_offset), (56, 7, field("an unknown snapshot status"))]
             .into_iter()
-            .chain(zeros(44..48))
+            .chain(zeros(57..64))
             .collect(),
-        _ => [
-            (55, 0x80, wide_offset),
-            (56, 7, field("an unknown snapshot status")),
-        ]
-        .into_iter()
-        .chain(zeros(57..64))
-        .collect(),
     }
 }
 
@@ -452,10 +387,7 @@ fn body_limit_is_exact() {
     let message = samples()[0];
     let len = body(&message).len();
     for (limit, fits) in [(len - 1, false), (len, true), (len + 1, true)] {
-        let limits = FrameLimits {
-            body: limit,
-            ..FrameLimits::default()
-        };
+        let limits = FrameLimits { body: limit, ..FrameLimits::default() };
         let mut frames = Assembler::new(Class::Data, false, limits);
         frames.feed(bytes_of(&message));
         assert_eq!(frames.next_frame().is_ok(), fits);
@@ -464,17 +396,12 @@ fn body_limit_is_exact() {
 
 #[test]
 fn counts_must_fit_the_body() {
-    let Message::Append(good) = samples()[0] else {
-        panic!("the first sample is an append")
-    };
+    let Message::Append(good) = samples()[0] else { panic!("the first sample is an append") };
     for (count, expected) in [
         (0, CloseCode::Malformed),
         (1, CloseCode::Malformed),
         (3, CloseCode::Malformed),
-        (
-            crate::config::limits::MAX_FRAME_ENTRIES + 1,
-            CloseCode::TooLarge,
-        ),
+        (crate::config::limits::MAX_FRAME_ENTRIES + 1, CloseCode::TooLarge),
         (u32::MAX, CloseCode::TooLarge),
     ] {
         let message = Message::Append(AppendEntries { count, ..good });
@@ -624,10 +551,7 @@ fn hello_is_pinned_and_comes_back() {
     assert_eq!(at(64, 8), 9u64.to_le_bytes());
     assert_eq!(at(72, 16), [10; 16]);
     assert_eq!(at(88, 8), 11u64.to_le_bytes());
-    assert_eq!(
-        at(96, 16),
-        [12, 0, 0, 0, 13, 0, 0, 0, 14, 0, 0, 0, 15, 0, 0, 0]
-    );
+    assert_eq!(at(96, 16), [12, 0, 0, 0, 13, 0, 0, 0, 14, 0, 0, 0, 15, 0, 0, 0]);
     assert_eq!(at(112, 8), 16u64.to_le_bytes());
     assert_eq!(at(120, 8), [17, 0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(at(128, 16), [18; 16]);
@@ -648,14 +572,8 @@ fn hello_tail_of_a_newer_version_is_ignored() {
 #[test]
 fn extensions_follow_the_addresses() {
     for (lz4, forward_batches, bits) in [(true, false, 1), (false, true, 2)] {
-        let extensions = Extensions {
-            lz4,
-            forward_batches,
-        };
-        let extended = Hello {
-            extensions,
-            ..hello()
-        };
+        let extensions = Extensions { lz4, forward_batches };
+        let extended = Hello { extensions, ..hello() };
         let bytes = extended.encode();
         assert_eq!(bytes[10..], [&hello().encode()[10..], &[bits]].concat());
         assert_eq!(Hello::decode(&bytes), Ok(extended));
@@ -687,13 +605,7 @@ fn malformed_hellos_are_refused() {
         }
     }
     let mut fixed = *good.first_chunk::<HELLO_FIXED>().expect("long enough");
-    for (len, fine) in [
-        (0, false),
-        (127, false),
-        (128, true),
-        (512, true),
-        (513, false),
-    ] {
+    for (len, fine) in [(0, false), (127, false), (128, true), (512, true), (513, false)] {
         fixed[8..10].copy_from_slice(&u16::to_le_bytes(len));
         assert_eq!(Hello::length(&fixed).is_ok(), fine, "{len}");
     }
@@ -739,8 +651,8 @@ fn close_codes_are_pinned() {
     }
     let numbers: Vec<u8> = CloseCode::ALL.iter().map(|code| code.number()).collect();
     let expected = [
-        0x00, 0x01, 0x02, 0x03, 0x04, 0x05, 0x10, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17, 0x18,
-        0x1a, 0x1b, 0x20, 0x21, 0x22, 0x23, 0x24, 0x25, 0x26,
+        0x00, 0x01, 0x02, 0x03, 0x04, 0x05, 0x10, 0x11, 0x12, 0x13, 0x14, 0x15, 0x16, 0x17, 0x18, 0x1a, 0x1b, 0x20,
+        0x21, 0x22, 0x23, 0x24, 0x25, 0x26,
     ];
     assert_eq!(numbers, expected);
     assert_eq!(CloseCode::from_number(0x19), None);

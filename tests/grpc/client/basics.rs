@@ -29,17 +29,8 @@ async fn a_batch_continues_after_a_rejected_command() {
     let one = One::start().await;
     let session = client(&one, ClientRole::Writer).open_session().await;
     let session = session.expect("a session");
-    let renew = RouterCommand::RenewLease {
-        service_id: "nobody".into(),
-    };
-    let commands = vec![
-        sidecar("a"),
-        sidecar(""),
-        renew,
-        sidecar(""),
-        sidecar("b"),
-        sidecar("c"),
-    ];
+    let renew = RouterCommand::RenewLease { service_id: "nobody".into() };
+    let commands = vec![sidecar("a"), sidecar(""), renew, sidecar(""), sidecar("b"), sidecar("c")];
     let results = session.propose_batch(commands).await.expect("a batch");
     let [
         Ok(a),
@@ -69,10 +60,7 @@ async fn a_command_in_an_expired_session_is_not_applied() {
     let one = One::start().await;
     let session = client(&one, ClientRole::Writer).open_session().await;
     let session = session.expect("a session");
-    let close = CloseSessionRequest {
-        session: session.id(),
-        forward: false,
-    };
+    let close = CloseSessionRequest { session: session.id(), forward: false };
     let mut router = one.router(ClientRole::Writer).await;
     router.close_session(close).await.expect("closed");
     let over = session.propose(sidecar("a")).await.expect_err("over");
@@ -88,10 +76,7 @@ async fn refused_calls_return_at_once() {
     let one = One::start().await;
     let reader = client(&one, ClientRole::Reader);
     let begun = Instant::now();
-    let refused = [
-        reader.propose(RouterCommand::Noop).await.map(drop),
-        reader.open_session().await.map(drop),
-    ];
+    let refused = [reader.propose(RouterCommand::Noop).await.map(drop), reader.open_session().await.map(drop)];
     for refused in refused {
         let refused = refused.expect_err("a reader");
         assert_eq!(refused.certainty(), Certainty::NotApplied);
@@ -100,29 +85,18 @@ async fn refused_calls_return_at_once() {
         };
         assert_eq!(status.code(), Code::PermissionDenied);
     }
-    reader
-        .summary(ReadConsistency::Lease)
-        .await
-        .expect("it may");
+    reader.summary(ReadConsistency::Lease).await.expect("it may");
     let state = reader.state(ReadConsistency::Linearizable).await;
     assert!(state.expect("it may").index > 0);
-    assert!(
-        begun.elapsed() < Duration::from_secs(30),
-        "no call was repeated until its deadline"
-    );
+    assert!(begun.elapsed() < Duration::from_secs(30), "no call was repeated until its deadline");
 
-    for (endpoints, wrong) in [
-        (vec![], "none"),
-        (vec!["nowhere"], "no port"),
-        (vec!["https://a:1", "ftp://a:1"], "no such scheme"),
-    ] {
+    for (endpoints, wrong) in
+        [(vec![], "none"), (vec!["nowhere"], "no port"), (vec!["https://a:1", "ftp://a:1"], "no such scheme")]
+    {
         let refused = Client::new(ClientOptions::new(endpoints, None));
         let refused = refused.map(drop).expect_err(wrong);
         let no_identity = matches!(refused, ConnectError::NoIdentity { .. });
-        assert!(
-            no_identity || matches!(refused, ConnectError::Endpoint { .. }),
-            "{wrong}"
-        );
+        assert!(no_identity || matches!(refused, ConnectError::Endpoint { .. }), "{wrong}");
     }
     one.stop().await;
 }
@@ -130,9 +104,7 @@ async fn refused_calls_return_at_once() {
 #[tokio::test]
 async fn calls_end_at_their_deadline_without_a_server() {
     let one = One::start().await;
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("a port");
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let endpoint = format!("https://{}", silent.local_addr().expect("its address"));
     let deadline = Duration::from_millis(500);
     let client = client_at(&one, endpoint, ClientRole::Writer, deadline);
@@ -149,9 +121,6 @@ async fn calls_end_at_their_deadline_without_a_server() {
     }
     let took = begun.elapsed();
     // The default deadline is 5 s.
-    assert!(
-        took > deadline / 2 && took < Duration::from_secs(5),
-        "{took:?}"
-    );
+    assert!(took > deadline / 2 && took < Duration::from_secs(5), "{took:?}");
     one.stop().await;
 }

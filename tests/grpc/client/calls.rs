@@ -23,18 +23,12 @@ const fn ms(millis: u64) -> Duration {
 
 fn answer_batch(mut call: Call, outcomes: &[Outcome]) {
     let outcomes = outcomes.iter().cloned().map(Some);
-    let outcomes = outcomes
-        .map(|outcome| proto::ProposeOutcome { outcome })
-        .collect();
+    let outcomes = outcomes.map(|outcome| proto::ProposeOutcome { outcome }).collect();
     call.send(&proto::ProposeBatchResponse { outcomes });
 }
 
 async fn status_at_leader(client: &Client) -> Result<(), ClientError> {
-    let ask = |channel| async {
-        ClusterClient::new(channel)
-            .status(proto::StatusRequest {})
-            .await
-    };
+    let ask = |channel| async { ClusterClient::new(channel).status(proto::StatusRequest {}).await };
     client.at_leader(ask).await.map(drop)
 }
 
@@ -88,34 +82,20 @@ async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
     for forward in [false, true] {
         let mut nodes = Scripted::start(1);
         let keep_sessions = Some(ms(1000));
-        let client = Client::new(ClientOptions {
-            forward,
-            keep_sessions,
-            ..nodes.options()
-        });
+        let client = Client::new(ClientOptions { forward, keep_sessions, ..nodes.options() });
         let client = client.expect("a client");
         let (opened, open) = join!(client.open_session(), asked(&mut nodes, "OpenSession"));
         assert_eq!(proto::OpenSessionRequest { forward }, open);
         let opened = opened.expect("a session");
         let (session, mut first) = (opened.id(), opened.number(Noop).await.expect("a number"));
-        let at = |seq| {
-            Some(proto::InSession {
-                session,
-                seq,
-                floor: 1,
-            })
-        };
+        let at = |seq| Some(proto::InSession { session, seq, floor: 1 });
         for seq in [2, 4, 6, 8] {
             let (batch, ()) = join!(opened.propose_batch(vec![Noop; 2]), async {
                 let again = Outcome::NotAppended(Default::default());
                 for (seq, outcomes) in [(seq, &[applied(), again][..]), (seq + 1, &[applied()])] {
                     let mut call = nodes.call("ProposeBatch").await;
                     let (commands, session) = (vec![Noop.into(); outcomes.len()], at(seq));
-                    let expected = proto::ProposeBatchRequest {
-                        commands,
-                        session,
-                        forward,
-                    };
+                    let expected = proto::ProposeBatchRequest { commands, session, forward };
                     assert_eq!(expected, call.read().await);
                     answer_batch(call, outcomes);
                 }
@@ -126,11 +106,7 @@ async fn a_session_states_its_numbers_and_is_kept_alive_only_while_idle() {
         let (sent, ()) = join!(first.send(), async {
             let mut stream = nodes.call("ProposeStream").await;
             stream.accept();
-            let item = stream
-                .read::<proto::ProposeStreamRequest>()
-                .await
-                .items
-                .remove(0);
+            let item = stream.read::<proto::ProposeStreamRequest>().await.items.remove(0);
             assert_eq!((item.session, item.forward), (at(1), forward));
             assert!((4900..=5000).contains(&item.timeout_ms));
             let used: Vec<_> = client.in_use().iter().map(|it| it.1).collect();
@@ -163,25 +139,12 @@ async fn every_call_follows_each_new_leader_at_once() {
         // Enough changes for pauses that are never reset to show.
         for (round, to) in [2, 1, 0].repeat(3).into_iter().enumerate() {
             let leader_endpoint = nodes.endpoints[to].clone();
-            let hint = proto::NotLeader {
-                leader_endpoint: leader_endpoint.clone(),
-                ..Default::default()
-            };
+            let hint = proto::NotLeader { leader_endpoint: leader_endpoint.clone(), ..Default::default() };
             let certainty = Certainty::NotApplied.into();
-            let failed = proto::ReplicaFailed {
-                leader_endpoint,
-                certainty,
-                ..Default::default()
-            };
+            let failed = proto::ReplicaFailed { leader_endpoint, certainty, ..Default::default() };
             let (status, outcome) = match round % 2 {
-                0 => (
-                    with_detail(Code::Unavailable, &hint),
-                    Outcome::NotLeader(hint),
-                ),
-                _ => (
-                    with_detail(Code::Unavailable, &failed),
-                    Outcome::ReplicaFailed(failed),
-                ),
+                0 => (with_detail(Code::Unavailable, &hint), Outcome::NotLeader(hint)),
+                _ => (with_detail(Code::Unavailable, &failed), Outcome::ReplicaFailed(failed)),
             };
             let (answered, ()) = join!(call(), async {
                 let mut old = match stream.take() {
@@ -195,14 +158,10 @@ async fn every_call_follows_each_new_leader_at_once() {
                 }
                 let begun = Instant::now();
                 let mut new = nodes.call(method).await;
-                assert!(
-                    new.node == to && begun.elapsed() < ms(100),
-                    "{method} {round}"
-                );
+                assert!(new.node == to && begun.elapsed() < ms(100), "{method} {round}");
                 match method {
                     "ProposeStream" => {
-                        settle_next(stream.insert(new), Outcome::Rejected(Default::default()))
-                            .await;
+                        settle_next(stream.insert(new), Outcome::Rejected(Default::default())).await;
                     }
                     "ProposeBatch" => answer_batch(new, &[applied()]),
                     _ => new.send(&()),
@@ -215,10 +174,7 @@ async fn every_call_follows_each_new_leader_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_outcome_is_not_retried_and_a_broken_connection_not_reused() {
-    let failed = proto::ReplicaFailed {
-        certainty: Certainty::Unknown.into(),
-        ..Default::default()
-    };
+    let failed = proto::ReplicaFailed { certainty: Certainty::Unknown.into(), ..Default::default() };
     let mut nodes = Scripted::start(1);
     let (client, mut connections) = (nodes.client(), 1);
     // Without a status the node is silent.
@@ -245,10 +201,7 @@ async fn an_unknown_outcome_is_not_retried_and_a_broken_connection_not_reused() 
 #[tokio::test(start_paused = true)]
 async fn a_command_without_a_session_is_repeated_only_while_it_entered_no_log() {
     let mut nodes = Scripted::start(3);
-    let client = Client::new(ClientOptions {
-        forward: true,
-        ..nodes.options()
-    });
+    let client = Client::new(ClientOptions { forward: true, ..nodes.options() });
     let client = client.expect("a client");
     let (unknown, mut stream) = join!(client.propose(Noop), async {
         let hint = leader_is(&nodes.endpoints[2]);
@@ -256,26 +209,17 @@ async fn a_command_without_a_session_is_repeated_only_while_it_entered_no_log() 
         let mut stream = nodes.call("ProposeStream").await;
         assert_eq!(stream.node, 1, "a client that forwards follows no hint");
         settle_next(&mut stream, Outcome::NotAppended(Default::default())).await;
-        let overloaded = proto::Overloaded {
-            retry_after_ms: 300,
-            ..Default::default()
-        };
+        let overloaded = proto::Overloaded { retry_after_ms: 300, ..Default::default() };
         settle_next(&mut stream, Outcome::Overloaded(overloaded)).await;
         let begun = Instant::now();
         settle_next(&mut stream, Outcome::Unknown(Default::default())).await;
         assert!((ms(300)..ms(400)).contains(&begun.elapsed()));
         stream
     });
-    assert_eq!(
-        unknown.expect_err("unknown").certainty(),
-        Certainty::Unknown
-    );
+    assert_eq!(unknown.expect_err("unknown").certainty(), Certainty::Unknown);
     // The next message is that of the next command, whose deadline holds although the stream was idle.
     sleep(ms(200)).await;
-    let (lost, _) = join!(
-        in_time("an end", client.propose(Noop)),
-        commands(&mut stream, 1)
-    );
+    let (lost, _) = join!(in_time("an end", client.propose(Noop)), commands(&mut stream, 1));
     assert_eq!(lost.expect_err("unknown").certainty(), Certainty::Unknown);
     stream.ended().await;
     // A stream that breaks while it is idle loses no command.
@@ -296,15 +240,9 @@ async fn a_command_without_a_session_is_repeated_only_while_it_entered_no_log() 
 async fn the_error_at_the_deadline_names_the_last_failure() {
     let nodes = Scripted::start(1);
     let down = format!("{}-down", nodes.endpoints[0]);
-    let client = Client::new(ClientOptions {
-        deadline: ms(300),
-        ..ClientOptions::new([&down], None)
-    });
+    let client = Client::new(ClientOptions { deadline: ms(300), ..ClientOptions::new([&down], None) });
     let client = client.expect("a client");
-    for late in [
-        client.propose(Noop).await.map(drop),
-        client.summary(ReadConsistency::Local).await.map(drop),
-    ] {
+    for late in [client.propose(Noop).await.map(drop), client.summary(ReadConsistency::Local).await.map(drop)] {
         let named = matches!(&late, Err(ClientError::Deadline { why }) if why.contains(&down));
         assert!(named, "{late:?}");
     }
@@ -321,14 +259,8 @@ async fn the_status_of_all_has_each_member_in_order_and_waits_half_the_deadline(
         client_endpoint: endpoint.to_owned(),
         ..Default::default()
     });
-    let in_force = Some(proto::Configuration {
-        members: members.into(),
-        ..Default::default()
-    });
-    let membership = proto::MembershipResponse {
-        in_force,
-        ..Default::default()
-    };
+    let in_force = Some(proto::Configuration { members: members.into(), ..Default::default() });
+    let membership = proto::MembershipResponse { in_force, ..Default::default() };
     for round in 1..=2 {
         let begun = Instant::now();
         let (all, _silent) = join!(client.status_of_all(), async {
@@ -337,37 +269,23 @@ async fn the_status_of_all_has_each_member_in_order_and_waits_half_the_deadline(
             calls.sort_by_key(|call| call.node);
             let [mut answering, silent] = calls;
             assert_eq!((answering.connections, silent.connections), (1, round));
-            answering.send(&proto::StatusResponse {
-                node_id: 3,
-                ..Default::default()
-            });
+            answering.send(&proto::StatusResponse { node_id: 3, ..Default::default() });
             drop(answering);
             nodes.call("StatusOfAll").await.cut();
             silent
         });
         assert!((ms(2500)..ms(2700)).contains(&begun.elapsed()));
         let all = all.expect("the members").nodes;
-        let answered: Vec<_> = all
-            .iter()
-            .map(|it| (it.node_id, it.status.is_ok()))
-            .collect();
+        let answered: Vec<_> = all.iter().map(|it| (it.node_id, it.status.is_ok())).collect();
         assert_eq!(answered, [(1, false), (2, false), (3, true)]);
-        assert_eq!(
-            all[1].status,
-            Err("its client endpoint is not known".into())
-        );
+        assert_eq!(all[1].status, Err("its client endpoint is not known".into()));
     }
 }
 
 const BACKUP: [u8; 1000] = [7; 1000];
 
 /// Begins to upload [`BACKUP`]. Returns its file, and the upload.
-fn upload(
-    nodes: &Scripted,
-) -> (
-    PathBuf,
-    impl Future<Output = Result<(), ClientError>> + use<>,
-) {
+fn upload(nodes: &Scripted) -> (PathBuf, impl Future<Output = Result<(), ClientError>> + use<>) {
     let (file, endpoint) = (nodes.dir.path().join("backup"), nodes.endpoints[0].clone());
     std::fs::write(&file, BACKUP).expect("written");
     (file.clone(), async move {
@@ -387,25 +305,14 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
         (|it| it.sha256[0] ^= 1, Some(0), 400),
         (|it| it.received = 1001, Some(0), 800),
         (|it| it.under_way = true, None, 1600),
-        (
-            |it| (it.finished, it.total_size) = (Some(Default::default()), 1),
-            Some(0),
-            3200,
-        ),
+        (|it| (it.finished, it.total_size) = (Some(Default::default()), 1), Some(0), 3200),
         (|it| it.received = 0, Some(0), 5000),
         (|_| (), Some(600), 100),
         (|_| (), Some(600), 200),
     ];
     let mut nodes = Scripted::start(1);
-    let sha256 = ring::digest::digest(&ring::digest::SHA256, &BACKUP)
-        .as_ref()
-        .to_vec();
-    let mut same = proto::GetUploadResponse {
-        received: 600,
-        total_size: 1000,
-        sha256,
-        ..Default::default()
-    };
+    let sha256 = ring::digest::digest(&ring::digest::SHA256, &BACKUP).as_ref().to_vec();
+    let mut same = proto::GetUploadResponse { received: 600, total_size: 1000, sha256, ..Default::default() };
     let (taken, ()) = join!(upload(&nodes).1, async {
         let mut asking = nodes.call("GetUpload").await;
         for (change, from, pause) in attempts {
@@ -422,10 +329,7 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
             let begun = Instant::now();
             asking = nodes.call("GetUpload").await;
             let paused = begun.elapsed();
-            assert!(
-                (ms(pause)..ms(pause + 100)).contains(&paused),
-                "{paused:?} for {pause}"
-            );
+            assert!((ms(pause)..ms(pause + 100)).contains(&paused), "{paused:?} for {pause}");
         }
         same.finished = Some(Default::default());
         asking.send(&same);
@@ -435,11 +339,8 @@ async fn an_upload_resumes_only_its_own_file_and_pauses_longer_without_progress(
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_is_repeated_only_after_failures_that_may_pass() {
-    let overloaded = proto::Overloaded {
-        certainty: Certainty::NotApplied.into(),
-        retry_after_ms: 300,
-        ..Default::default()
-    };
+    let overloaded =
+        proto::Overloaded { certainty: Certainty::NotApplied.into(), retry_after_ms: 300, ..Default::default() };
     let mut nodes = Scripted::start(1);
     for (status, pause) in [
         (Status::cancelled(""), Some(100)),
@@ -447,10 +348,7 @@ async fn an_upload_is_repeated_only_after_failures_that_may_pass() {
         (Status::deadline_exceeded(""), Some(100)),
         (Status::internal(""), Some(100)),
         (with_detail(Code::ResourceExhausted, &overloaded), Some(300)),
-        (
-            with_detail(Code::Internal, &proto::BackupFailed::default()),
-            None,
-        ),
+        (with_detail(Code::Internal, &proto::BackupFailed::default()), None),
         (Status::resource_exhausted(""), None),
         (Status::invalid_argument(""), None),
     ] {

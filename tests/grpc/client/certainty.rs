@@ -6,9 +6,7 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::client::{Client, ClientError};
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::cluster_client::ClusterClient;
-use conveyor_raft::proto::{
-    Certainty, Invalid, MachineProposeResponse, ProposeStreamRequest, Rejected, StatusRequest,
-};
+use conveyor_raft::proto::{Certainty, Invalid, MachineProposeResponse, ProposeStreamRequest, Rejected, StatusRequest};
 use tokio::join;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
@@ -16,10 +14,7 @@ use tonic::{Code, Status};
 use crate::support::scripted::{Call, Scripted, error_page, not_leader, with_detail};
 
 fn invalid() -> Status {
-    let detail = Invalid {
-        certainty: Certainty::NotApplied as i32,
-        ..Invalid::default()
-    };
+    let detail = Invalid { certainty: Certainty::NotApplied as i32, ..Invalid::default() };
     with_detail(Code::InvalidArgument, &detail)
 }
 
@@ -37,10 +32,7 @@ async fn ask(client: &Client, requests: usize) -> ClientError {
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_settles_at_leader_only_if_no_request_came_before() {
-    let rejected = Rejected {
-        certainty: Certainty::NoEffect as i32,
-        ..Rejected::default()
-    };
+    let rejected = Rejected { certainty: Certainty::NoEffect as i32, ..Rejected::default() };
     for (refusal, alone) in [
         (invalid(), Certainty::NotApplied),
         (Status::permission_denied("no"), Certainty::NotApplied),
@@ -67,8 +59,7 @@ async fn a_refusal_settles_at_leader_only_if_no_request_came_before() {
 
 #[tokio::test(start_paused = true)]
 async fn at_leader_remembers_the_requests_of_its_earlier_runs() {
-    for (is_first_served, expected) in [(false, Certainty::NotApplied), (true, Certainty::Unknown)]
-    {
+    for (is_first_served, expected) in [(false, Certainty::NotApplied), (true, Certainty::Unknown)] {
         for ends_at_deadline in [false, true] {
             let mut nodes = Scripted::start(1);
             let client = nodes.client();
@@ -78,11 +69,7 @@ async fn at_leader_remembers_the_requests_of_its_earlier_runs() {
                 }
                 nodes.call("Status").await.fail(not_leader());
                 loop {
-                    let refusal = if ends_at_deadline {
-                        not_leader()
-                    } else {
-                        invalid()
-                    };
+                    let refusal = if ends_at_deadline { not_leader() } else { invalid() };
                     nodes.call("Status").await.fail(refusal);
                 }
             };
@@ -113,10 +100,7 @@ async fn the_refusal_of_a_proxys_request_for_its_error_page_says_nothing_of_a_co
     let (result, ()) = join!(client.propose_bytes([1]), async {
         nodes.call("Propose").await.fail(error_page());
     });
-    assert!(
-        matches!(result, Err(ClientError::Unknown { .. })),
-        "{result:?}"
-    );
+    assert!(matches!(result, Err(ClientError::Unknown { .. })), "{result:?}");
     let (result, ()) = join!(client.propose_bytes([1]), async {
         let applied = MachineProposeResponse::default();
         nodes.call("Propose").await.send(&applied);
@@ -140,19 +124,12 @@ async fn a_stream_that_ends_without_the_word_of_its_node_leaves_its_commands_unk
             }
             nodes.assert_quiet(Duration::from_secs(1)).await;
         });
-        assert!(
-            matches!(result, Err(ClientError::Unknown { .. })),
-            "{result:?}"
-        );
+        assert!(matches!(result, Err(ClientError::Unknown { .. })), "{result:?}");
     }
 }
 
 /// Starts runs of `at_leader` one after the other, and returns them with their open calls.
-async fn begin_runs(
-    nodes: &mut Scripted,
-    client: &Client,
-    count: usize,
-) -> (JoinSet<Certainty>, Vec<Call>) {
+async fn begin_runs(nodes: &mut Scripted, client: &Client, count: usize) -> (JoinSet<Certainty>, Vec<Call>) {
     let (mut runs, mut calls) = (JoinSet::new(), Vec::new());
     for _ in 0..count {
         let client = client.clone();

@@ -10,8 +10,8 @@ use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::{
-    CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse,
-    MachineReadResponse, OpenSessionResponse, ReadItems, StatusRequest, SubmitItems,
+    CallOutcome, CallOutcomes, Certainty, MachineProposeRequest, MachineProposeResponse, MachineReadResponse,
+    OpenSessionResponse, ReadItems, StatusRequest, SubmitItems,
 };
 use h2::Reason;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -62,13 +62,7 @@ impl Proxied {
             }
         });
         let options = ClientOptions::new([format!("unix:{}", path.display())], None);
-        let mut proxied = Self {
-            node,
-            client: Client::new(options).expect("a client"),
-            added,
-            sockets,
-            _proxy: proxy,
-        };
+        let mut proxied = Self { node, client: Client::new(options).expect("a client"), added, sockets, _proxy: proxy };
         assert_eq!(proxied.apply_command().await, 1);
         proxied
     }
@@ -124,10 +118,7 @@ impl Proxied {
     async fn assert_unknown(&mut self, commands: Commands) {
         self.node.assert_quiet(10 * MOMENT).await;
         for ended in commands.join_all().await {
-            assert!(
-                matches!(ended, Err(ClientError::Unknown { .. })),
-                "{ended:?}"
-            );
+            assert!(matches!(ended, Err(ClientError::Unknown { .. })), "{ended:?}");
         }
     }
 
@@ -385,11 +376,7 @@ async fn a_query_whose_stream_is_cut_is_asked_again_on_the_same_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_command_above_the_last_stream_of_a_goaway_is_sent_again() {
-    for reason in [
-        Reason::NO_ERROR,
-        Reason::INTERNAL_ERROR,
-        Reason::REFUSED_STREAM,
-    ] {
+    for reason in [Reason::NO_ERROR, Reason::INTERNAL_ERROR, Reason::REFUSED_STREAM] {
         let mut proxied = Proxied::start().await;
         let lower = proxied.begin_commands(1);
         let _processed = proxied.node.call("Propose").await;
@@ -415,20 +402,15 @@ async fn a_reset_command_is_not_sent_again_even_if_its_stream_was_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_page_of_a_proxy_leaves_a_command_unknown() {
-    for (page, code) in [
-        (b"401", Code::Unauthenticated),
-        (b"403", Code::PermissionDenied),
-        (b"404", Code::Unimplemented),
-    ] {
+    for (page, code) in
+        [(b"401", Code::Unauthenticated), (b"403", Code::PermissionDenied), (b"404", Code::Unimplemented)]
+    {
         let mut proxied = Proxied::start().await;
         let command = proxied.begin_commands(1);
         let _call = proxied.node.call("Propose").await;
         proxied.empty_page(3, page).await;
         let error = command.join_all().await.remove(0).expect_err("failed");
-        assert!(
-            matches!(&error, ClientError::Refused(status) if status.code() == code),
-            "{error}"
-        );
+        assert!(matches!(&error, ClientError::Refused(status) if status.code() == code), "{error}");
         assert_eq!(error.certainty(), Certainty::Unknown);
     }
 }

@@ -7,8 +7,7 @@ use conveyor_raft::client::{Client, ClientError, ClientOptions, Session};
 use conveyor_raft::node::WatchOptions;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::{
-    MachineProposeResponse, MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome,
-    ProposeResponse,
+    MachineProposeResponse, MembershipResponse, NotLeader, ProposeBatchResponse, ProposeOutcome, ProposeResponse,
 };
 use tokio::join;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -37,10 +36,7 @@ impl Cluster {
     /// The session is opened at the first node.
     async fn start(leader: u64, forward: bool) -> (Self, Client, Session) {
         let mut nodes = Scripted::start(3);
-        let options = ClientOptions {
-            forward,
-            ..nodes.options()
-        };
+        let options = ClientOptions { forward, ..nodes.options() };
         let client = Client::new(options).expect("a client");
         let session = session(&mut nodes, &client).await;
         let cluster = Self {
@@ -60,11 +56,9 @@ impl Cluster {
             let mut call = timeout_at(end, self.nodes.any_call()).await.ok()?;
             match (call.method(), self.leaders[call.node]) {
                 ("Membership", None) => self.unanswered.push(call),
-                ("Membership", Some(leader_id)) => call.send(&MembershipResponse {
-                    node_id: call.node as u64 + 1,
-                    leader_id,
-                    ..Default::default()
-                }),
+                ("Membership", Some(leader_id)) => {
+                    call.send(&MembershipResponse { node_id: call.node as u64 + 1, leader_id, ..Default::default() })
+                }
                 ("ProposeStream", _) => {
                     call.accept();
                     return Some(call);
@@ -96,29 +90,20 @@ async fn make_call(method: &str, client: &Client, session: &Session) -> Result<(
 }
 
 async fn answer(mut call: Call) {
-    let applied = Outcome::Response(ProposeResponse {
-        index: INDEX,
-        ..Default::default()
-    });
+    let applied = Outcome::Response(ProposeResponse { index: INDEX, ..Default::default() });
     let outcome = Some(applied.clone());
     let outcomes = vec![ProposeOutcome { outcome }];
     match call.method() {
         "ProposeStream" => settle_next(&mut call, applied).await,
         "ProposeBatch" => call.send(&ProposeBatchResponse { outcomes }),
-        "Submit" => call.send(&MachineProposeResponse {
-            index: INDEX,
-            response: None,
-        }),
+        "Submit" => call.send(&MachineProposeResponse { index: INDEX, response: None }),
         _ => call.send(&()),
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_hedged_request_is_sent_while_the_leader_has_the_command_and_answers() {
-    for (method, forward) in METHODS
-        .into_iter()
-        .flat_map(|method| [(method, false), (method, true)])
-    {
+    for (method, forward) in METHODS.into_iter().flat_map(|method| [(method, false), (method, true)]) {
         let (mut cluster, client, session) = Cluster::start(1, forward).await;
         // A follower that is cut off knows of no leader.
         cluster.leaders[2] = Some(0);
@@ -206,10 +191,7 @@ async fn a_hint_leads_no_hedged_request_back_to_a_node_until_its_attempt_has_end
                 let item = timeout_at(end, stream.read::<()>()).await;
                 item.expect_err("no command on it");
             } else {
-                let hint = NotLeader {
-                    leader_endpoint,
-                    ..NotLeader::default()
-                };
+                let hint = NotLeader { leader_endpoint, ..NotLeader::default() };
                 second.fail(with_detail(Code::Unavailable, &hint));
             }
             cluster.assert_no_attempt_by(3800).await;
@@ -277,11 +259,7 @@ async fn a_hedged_request_passes_a_balancer_whichever_node_leads() {
                 }
                 match (node_id, call.method()) {
                     (1, _) => frozen.push(call),
-                    (_, "Membership") => call.send(&MembershipResponse {
-                        node_id,
-                        leader_id,
-                        ..Default::default()
-                    }),
+                    (_, "Membership") => call.send(&MembershipResponse { node_id, leader_id, ..Default::default() }),
                     _ => call.send(&()),
                 }
             }
@@ -303,10 +281,7 @@ async fn a_hedged_request_passes_a_balancer_whichever_node_leads() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_leader_gets_three_attempts_at_most_through_a_balancer() {
     let mut balancer = Scripted::start(1);
-    let options = ClientOptions {
-        deadline: Duration::from_secs(12),
-        ..balancer.options()
-    };
+    let options = ClientOptions { deadline: Duration::from_secs(12), ..balancer.options() };
     let client = Client::new(options).expect("a client");
     let session = session(&mut balancer, &client).await;
     let mut attempts = Vec::new();
@@ -314,11 +289,7 @@ async fn a_slow_leader_gets_three_attempts_at_most_through_a_balancer() {
         for node_id in (1..=3).cycle() {
             let mut call = balancer.any_call().await;
             if call.method() == "Membership" {
-                call.send(&MembershipResponse {
-                    node_id,
-                    leader_id: 1,
-                    ..Default::default()
-                });
+                call.send(&MembershipResponse { node_id, leader_id: 1, ..Default::default() });
             } else {
                 attempts.push(call);
             }

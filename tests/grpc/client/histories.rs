@@ -65,9 +65,12 @@ impl Freezable {
             let answer = typed_queries(|registers: &Registers, key: u64| {
                 Ok(registers.values.get(&key).copied().unwrap_or_default())
             });
-            EdgeBuilder::new(options)
-                .max_connection_age(Some(Duration::from_millis(300)))
-                .serve_machine(node, listener, || Ok(Machine::default()), answer)
+            EdgeBuilder::new(options).max_connection_age(Some(Duration::from_millis(300))).serve_machine(
+                node,
+                listener,
+                || Ok(Machine::default()),
+                answer,
+            )
         });
         let edge = serving.await.expect("no panic").expect("it serves");
         Self {
@@ -176,10 +179,7 @@ async fn one_clients_history_is_linearizable_through_frozen_leaders_and_goaways(
     let load = Arc::new(Load::default());
     let callers = (0..CALLERS).map(|caller| Arc::clone(&load).run_caller(client.clone(), caller));
     let callers: JoinSet<_> = callers.collect();
-    until("every node has sent the client away", || {
-        proxies().all(|proxy| proxy.connections() > 1)
-    })
-    .await;
+    until("every node has sent the client away", || proxies().all(|proxy| proxy.connections() > 1)).await;
     for _ in 0..by_tier(2, 8) {
         let leader = cluster.leader().await.id();
         let frozen = edges[&leader].freeze();

@@ -46,10 +46,7 @@ async fn a_command_waits_while_the_limit_of_pending_commands_is_reached() {
     let three = Three::start_with(patient).await;
     let leader = three.settle().await;
     let (edge, _) = three.edge_of(leader, ClientRole::Reader).await;
-    let mut options = options(
-        &three.places.certs,
-        vec![format!("https://{}", edge.address())],
-    );
+    let mut options = options(&three.places.certs, vec![format!("https://{}", edge.address())]);
     options.under_way = ROOM as usize;
     options.deadline = Duration::from_secs(3);
     let client = Client::new(options).expect("a client");
@@ -57,10 +54,7 @@ async fn a_command_waits_while_the_limit_of_pending_commands_is_reached() {
         let client = client.clone();
         tokio::spawn(async move { client.propose(sidecar(&id)).await.map(drop) })
     };
-    begin("first".into())
-        .await
-        .expect("joined")
-        .expect("applied");
+    begin("first".into()).await.expect("joined").expect("applied");
     // From here on nothing is committed, so pending commands stay pending until their deadline.
     for follower in three.followers().await {
         follower.shutdown().await;
@@ -130,11 +124,7 @@ async fn served(certs: &GeneratedCerts, sidecars: u64) -> Served {
     let options = EdgeOptions::new(EdgeSecurity::Tls(server));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let edge = serve(node.clone(), options, listener).await.expect("edge");
-    Served {
-        node,
-        edge,
-        _dir: dir,
-    }
+    Served { node, edge, _dir: dir }
 }
 
 /// This many answers came from each node, which is named by how many sidecars it has.
@@ -155,9 +145,7 @@ async fn reads_are_balanced_over_the_running_nodes() {
     for sidecars in 1..=3 {
         nodes.push(served(&certs, sidecars).await);
     }
-    let endpoints = nodes
-        .iter()
-        .map(|it| format!("https://{}", it.edge.address()));
+    let endpoints = nodes.iter().map(|it| format!("https://{}", it.edge.address()));
     let client = Client::new(options(&certs, endpoints.collect())).expect("a client");
     let each = answers(&client, 30).await;
     assert_eq!(each, BTreeMap::from([(1, 10), (2, 10), (3, 10)]));
@@ -179,10 +167,7 @@ async fn reads_are_balanced_over_the_running_nodes() {
     gone.edge.shutdown().await;
     gone.node.shutdown().await;
     let left = answers(&client, 30).await;
-    assert!(
-        !left.contains_key(&3) && left[&1] >= 10 && left[&2] >= 10,
-        "{left:?}"
-    );
+    assert!(!left.contains_key(&3) && left[&1] >= 10 && left[&2] >= 10, "{left:?}");
     assert_eq!(left.values().sum::<usize>(), 30);
     for it in nodes {
         it.edge.shutdown().await;

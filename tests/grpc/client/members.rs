@@ -96,8 +96,7 @@ impl Site {
             let mut connections = JoinSet::new();
             while let Ok((mut near, _)) = listener.accept().await {
                 let mut far = UnixStream::connect(&target).await.expect("the node runs");
-                connections
-                    .spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+                connections.spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
             }
         });
     }
@@ -116,11 +115,8 @@ impl Site {
             client_endpoint: self.endpoint(node),
             ..Member::default()
         };
-        let configuration = Configuration {
-            index,
-            members: members.iter().map(member).collect(),
-            ..Configuration::default()
-        };
+        let configuration =
+            Configuration { index, members: members.iter().map(member).collect(), ..Configuration::default() };
         for &node in members {
             self.script.lock().expect("no panic").reports[node] = MembershipResponse {
                 node_id: node as u64 + 1,
@@ -387,9 +383,7 @@ async fn calls_sessions_and_watches_of_an_idle_client_outlive_every_node() {
         changed.await.expect("accepted");
         until("the old node is removed", || {
             let committed = successor.committed_membership();
-            committed.is_some_and(|(_, members)| {
-                members.outgoing.is_empty() && members.tombstones.len() as u64 == old
-            })
+            committed.is_some_and(|(_, members)| members.outgoing.is_empty() && members.tombstones.len() as u64 == old)
         })
         .await;
         let in_use = successor.in_use();
@@ -403,11 +397,7 @@ async fn calls_sessions_and_watches_of_an_idle_client_outlive_every_node() {
 
     let in_session = session.propose(RouterCommand::Noop).await;
     in_session.expect("the session goes on");
-    let index = client
-        .propose_once(sidecar("new"))
-        .await
-        .expect("applied")
-        .index;
+    let index = client.propose_once(sidecar("new")).await.expect("applied").index;
     assert!(client.summary(Linearizable).await.expect("read").index >= index);
     loop {
         match in_time("the change", watcher.next()).await.expect("news") {

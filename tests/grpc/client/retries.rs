@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use conveyor_raft::RouterCommand::Noop;
-use conveyor_raft::client::{
-    BATCH, Client, ClientError, ClientOptions, Session, UploadOptions, upload_backup,
-};
+use conveyor_raft::client::{BATCH, Client, ClientError, ClientOptions, Session, UploadOptions, upload_backup};
 use conveyor_raft::grpc::connect;
 use conveyor_raft::node::ReadConsistency::Local;
 use conveyor_raft::node::WatchOptions;
 use conveyor_raft::proto::propose_outcome::Outcome;
 use conveyor_raft::proto::{
-    Certainty, GetUploadResponse, GroupRecord, ItemOutcome, KeepAliveResponse, ListGroupsRequest,
-    ListGroupsResponse, Member, MembershipResponse, NotLeader, OpenSessionResponse,
-    ProposeBatchResponse, ProposeOutcome, ProposeStreamRequest, ProposeStreamResponse,
-    SessionRefused, SnapshotChunk, SnapshotMetadata, StatePart, StateRecord,
+    Certainty, GetUploadResponse, GroupRecord, ItemOutcome, KeepAliveResponse, ListGroupsRequest, ListGroupsResponse,
+    Member, MembershipResponse, NotLeader, OpenSessionResponse, ProposeBatchResponse, ProposeOutcome,
+    ProposeStreamRequest, ProposeStreamResponse, SessionRefused, SnapshotChunk, SnapshotMetadata, StatePart,
+    StateRecord,
 };
 use conveyor_raft::quic::certs::generate;
 use tokio::join;
@@ -60,10 +58,7 @@ pub(crate) fn applied() -> Outcome {
 }
 
 pub(crate) fn leader_is(endpoint: &str) -> Outcome {
-    Outcome::NotLeader(NotLeader {
-        leader_endpoint: endpoint.to_owned(),
-        ..NotLeader::default()
-    })
+    Outcome::NotLeader(NotLeader { leader_endpoint: endpoint.to_owned(), ..NotLeader::default() })
 }
 
 /// Such a connection may be dead without an error, and every further attempt on it would be lost too.
@@ -146,11 +141,9 @@ async fn a_command_whose_outcome_was_unknown_is_never_reported_as_not_applied() 
     let unknown = Outcome::Unknown(Default::default());
     let overloaded = Outcome::Overloaded(Default::default());
     // Without an outcome the call breaks.
-    for (first, certainty) in [
-        (None, Certainty::Unknown),
-        (Some(unknown), Certainty::Unknown),
-        (Some(overloaded), Certainty::NotApplied),
-    ] {
+    for (first, certainty) in
+        [(None, Certainty::Unknown), (Some(unknown), Certainty::Unknown), (Some(overloaded), Certainty::NotApplied)]
+    {
         let mut nodes = Scripted::start(1);
         let client = nodes.client();
         let session = session(&mut nodes, &client).await;
@@ -238,22 +231,14 @@ fn scripts() -> Vec<Vec<Step>> {
         }
     }
     for rare in [Step::Empty, Step::Failed, Step::NotAppended] {
-        all.extend([
-            vec![rare],
-            vec![rare, Step::Unknown],
-            vec![Step::Unknown, rare],
-        ]);
+        all.extend([vec![rare], vec![rare, Step::Unknown], vec![Step::Unknown, rare]]);
     }
     all
 }
 
 /// The rule: a command is certainly not applied only if no attempt may have entered a log.
 fn certainty(unknown: bool) -> Certainty {
-    if unknown {
-        Certainty::Unknown
-    } else {
-        Certainty::NotApplied
-    }
+    if unknown { Certainty::Unknown } else { Certainty::NotApplied }
 }
 
 /// A node that answers attempts by a script.
@@ -270,15 +255,7 @@ impl Player {
         (options.deadline, options.keep_sessions) = (DEADLINE, None);
         let client = Client::new(options).expect("a client");
         let (session, stream) = (session(&mut nodes, &client).await, None);
-        (
-            Self {
-                nodes,
-                method,
-                stream,
-            },
-            client,
-            session,
-        )
+        (Self { nodes, method, stream }, client, session)
     }
 
     /// The second command of a batch enters no log until the first one has its result.
@@ -287,9 +264,7 @@ impl Player {
             Some(stream) => stream,
             None => self.nodes.call(self.method).await,
         };
-        let outcome = ProposeOutcome {
-            outcome: step.outcome(),
-        };
+        let outcome = ProposeOutcome { outcome: step.outcome() };
         if self.method == "ProposeBatch" {
             let second = match step {
                 Step::Cut => return call.cut(),
@@ -394,20 +369,11 @@ async fn a_full_session_sends_nothing_and_uses_up_no_number() {
         numbered.push(session.number(Noop).await.expect("a number"));
     }
     let begun = Instant::now();
-    let all = async {
-        join!(
-            session.number(Noop),
-            session.propose(Noop),
-            session.propose_batch(vec![Noop])
-        )
-    };
+    let all = async { join!(session.number(Noop), session.propose(Noop), session.propose_batch(vec![Noop])) };
     let (number, one, batch) = in_time("the deadline", all).await;
     assert!((DEADLINE..DEADLINE * 11 / 10).contains(&begun.elapsed()));
     for late in [number.map(drop), one.map(drop), batch.map(drop)] {
-        assert!(
-            matches!(late, Err(ClientError::Deadline { .. })),
-            "{late:?}"
-        );
+        assert!(matches!(late, Err(ClientError::Deadline { .. })), "{late:?}");
     }
     node.nodes.assert_quiet(Duration::from_millis(10)).await;
     let (next, ()) = join!(session.number(Noop), async {
@@ -445,10 +411,7 @@ async fn a_client_with_a_certificate_calls_no_plain_listener_that_a_node_names()
     let identity = crate::support::identity(&certs, &certs.nodes[0].edge);
     let mut nodes = Scripted::start(2);
     let options = ClientOptions::new([&nodes.endpoints[0]], Some(identity));
-    let (client, plain) = (
-        Client::new(options).expect("a client"),
-        nodes.endpoints[1].clone(),
-    );
+    let (client, plain) = (Client::new(options).expect("a client"), nodes.endpoints[1].clone());
     let (answer, ()) = join!(client.propose(Noop), async {
         for outcome in [leader_is(&plain), applied()] {
             let mut stream = nodes.call("ProposeStream").await;
@@ -459,10 +422,7 @@ async fn a_client_with_a_certificate_calls_no_plain_listener_that_a_node_names()
     answer.expect("applied");
     let mut membership = MembershipResponse::default();
     let members = &mut membership.in_force.get_or_insert_default().members;
-    members.push(Member {
-        client_endpoint: plain,
-        ..Member::default()
-    });
+    members.push(Member { client_endpoint: plain, ..Member::default() });
     let (all, ()) = join!(client.status_of_all(), async {
         nodes.call("Membership").await.send(&membership);
         nodes.assert_quiet(DEADLINE / 10).await;
@@ -494,11 +454,7 @@ async fn a_session_is_kept_alive_again_after_every_outage() {
 async fn a_state_that_breaks_after_any_part_is_read_anew() {
     let mut nodes = Scripted::start(2);
     let client = nodes.client();
-    let part = |index| StatePart {
-        index,
-        records: vec![StateRecord::default()],
-        ..StatePart::default()
-    };
+    let part = |index| StatePart { index, records: vec![StateRecord::default()], ..StatePart::default() };
     for parts in 0..=3 {
         let (state, ()) = join!(client.state(Local), async {
             let mut broken = nodes.call("GetState").await;
@@ -549,10 +505,7 @@ async fn an_upload_goes_on_while_it_makes_progress_and_after_the_node_lost_its_p
     std::fs::write(&file, vec![7; 3 * CHUNK as usize]).expect("written");
     let channel = connect(&nodes.endpoints[0], None).await.expect("channel");
     let timeout = Duration::from_secs(2);
-    let options = UploadOptions {
-        patience: timeout,
-        ..UploadOptions::default()
-    };
+    let options = UploadOptions { patience: timeout, ..UploadOptions::default() };
     let upload = in_time("the upload", upload_backup(channel, file, "a", options));
     let (taken, ()) = join!(upload, async {
         let mut known = GetUploadResponse::default();

@@ -8,9 +8,7 @@ use conveyor_raft::ReadConsistency::Local;
 use conveyor_raft::RouterCommand::Noop;
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::proto::propose_outcome::Outcome;
-use conveyor_raft::proto::{
-    Certainty, MachineProposeResponse, ProposeBatchResponse, ProposeOutcome,
-};
+use conveyor_raft::proto::{Certainty, MachineProposeResponse, ProposeBatchResponse, ProposeOutcome};
 use conveyor_raft::{ProposeError, WatchOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{UnixListener, UnixStream};
@@ -27,11 +25,7 @@ const fn ms(millis: u64) -> Duration {
 
 /// Reads twelve times, each time for `patience` at most. Returns the nodes that have answered, and how many reads
 /// have waited.
-async fn twelve_reads(
-    nodes: &mut Scripted,
-    client: &Client,
-    patience: Duration,
-) -> (Vec<usize>, usize) {
+async fn twelve_reads(nodes: &mut Scripted, client: &Client, patience: Duration) -> (Vec<usize>, usize) {
     let (mut answered, mut waited) = (Vec::new(), 0);
     for _ in 0..12 {
         let begun = Instant::now();
@@ -135,9 +129,7 @@ async fn a_slow_command_gets_the_answer_to_its_first_attempt() {
             let mut first = nodes.call(method).await;
             first.accept();
             sleep(ms(4800)).await;
-            let outcomes = vec![ProposeOutcome {
-                outcome: Some(applied()),
-            }];
+            let outcomes = vec![ProposeOutcome { outcome: Some(applied()) }];
             match method {
                 "ProposeStream" => settle_next(&mut first, applied()).await,
                 "ProposeBatch" => first.send(&ProposeBatchResponse { outcomes }),
@@ -221,8 +213,7 @@ async fn a_watch_leaves_a_silent_node_after_two_seconds() {
         nodes.assert_quiet(ms(5000)).await;
         nodes.freeze(first.node, true);
         let next = timeout(ms(2100), nodes.call("Watch")).await;
-        next.expect("in time")
-            .fail(Status::permission_denied("enough"));
+        next.expect("in time").fail(Status::permission_denied("enough"));
     });
     ended.expect_err("refused");
 }
@@ -232,16 +223,11 @@ async fn limit_pings(mut client: UnixStream, path: String, cuts: Arc<AtomicUsize
     const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0";
     const GOAWAY: &[u8] = b"\0\0\x16\x07\0\0\0\0\0\x7f\xff\xff\xff\0\0\0\x0btoo_many_pings";
     let mut node = UnixStream::connect(path).await.expect("it listens");
-    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) =
-        (client.split(), node.split());
+    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.split(), node.split());
     let three_pings = async {
         let (mut bytes, mut pings) = ([0; 4096], 0);
         loop {
-            let len = from_client
-                .read(&mut bytes)
-                .await
-                .ok()
-                .filter(|len| *len > 0)?;
+            let len = from_client.read(&mut bytes).await.ok().filter(|len| *len > 0)?;
             pings += usize::from(bytes[..len].starts_with(PING));
             if pings == 3 {
                 return Some(());
@@ -262,10 +248,7 @@ async fn limit_pings(mut client: UnixStream, path: String, cuts: Arc<AtomicUsize
 #[tokio::test(start_paused = true)]
 async fn an_endpoint_that_limits_pings_cuts_a_client_only_once() {
     let mut nodes = Scripted::start(1);
-    let (path, cuts) = (
-        nodes.dir.path().join("proxy"),
-        Arc::<AtomicUsize>::default(),
-    );
+    let (path, cuts) = (nodes.dir.path().join("proxy"), Arc::<AtomicUsize>::default());
     let (proxy, counted) = (UnixListener::bind(&path).expect("bound"), Arc::clone(&cuts));
     let node = nodes.endpoints[0].replace("unix:", "");
     tokio::spawn(async move {
@@ -329,10 +312,7 @@ async fn a_refusal_after_an_unknown_attempt_keeps_its_reason_and_ends_the_docume
 #[tokio::test(start_paused = true)]
 async fn an_unanswered_forwarded_command_names_no_entry() {
     let mut nodes = Scripted::start(1);
-    let options = ClientOptions {
-        forward: true,
-        ..nodes.options()
-    };
+    let options = ClientOptions { forward: true, ..nodes.options() };
     let client = Client::new(options).expect("a client");
     let (lost, ()) = join!(client.propose(Noop), async {
         let unknown = Outcome::Unknown(Default::default());

@@ -6,8 +6,8 @@ use conveyor_raft::client::{Client, MachineNews, WatchFailure, WatchNews, Watche
 use conveyor_raft::node::{ReadConsistency, WatchFrom, WatchOptions};
 use conveyor_raft::proto::watch_response::Told;
 use conveyor_raft::proto::{
-    Compacted, WatchChanges, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset,
-    WatchResponse, WatchState, WatchedEntry,
+    Compacted, WatchChanges, WatchEnd, WatchEndReason, WatchProgress, WatchRequest, WatchReset, WatchResponse,
+    WatchState, WatchedEntry,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -22,18 +22,11 @@ fn tell(call: &mut Call, told: Told) {
 }
 
 fn state(index: u64, complete: bool) -> Told {
-    Told::State(WatchState {
-        index,
-        complete,
-        ..WatchState::default()
-    })
+    Told::State(WatchState { index, complete, ..WatchState::default() })
 }
 
 fn changes(indexes: &[u64]) -> Told {
-    let entries = indexes.iter().map(|&index| WatchedEntry {
-        index,
-        ..WatchedEntry::default()
-    });
+    let entries = indexes.iter().map(|&index| WatchedEntry { index, ..WatchedEntry::default() });
     let entries = entries.collect();
     Told::Changes(WatchChanges { entries })
 }
@@ -112,13 +105,7 @@ async fn a_watcher_that_was_too_slow_for_a_state_receives_the_next_one_ahead() {
         let mut first = nodes.call("Watch").await;
         tell(&mut first, state(5, false));
         let reason = WatchEndReason::Behind.into();
-        tell(
-            &mut first,
-            Told::End(WatchEnd {
-                reason,
-                resume_from: None,
-            }),
-        );
+        tell(&mut first, Told::End(WatchEnd { reason, resume_from: None }));
         first
     });
     let early = tokio::time::timeout(Duration::from_secs(1), watcher.next());
@@ -135,18 +122,12 @@ async fn a_watcher_that_was_too_slow_for_a_state_receives_the_next_one_ahead() {
 }
 
 fn compacted(oldest: u64) -> Status {
-    let compacted = Compacted {
-        oldest,
-        ..Compacted::default()
-    };
+    let compacted = Compacted { oldest, ..Compacted::default() };
     with_detail(Code::OutOfRange, &compacted)
 }
 
 fn after(index: u64) -> WatchOptions {
-    WatchOptions {
-        from: WatchFrom::After(index),
-        ..WatchOptions::default()
-    }
+    WatchOptions { from: WatchFrom::After(index), ..WatchOptions::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -159,10 +140,7 @@ async fn a_watch_fails_as_compacted_only_when_all_nodes_in_a_row_lack_its_change
                 nodes.call("Watch").await.fail(compacted(oldest));
             }
         });
-        assert!(
-            matches!(failed, Err(WatchFailure::Compacted { oldest }) if oldest == lowest),
-            "{failed:?}"
-        );
+        assert!(matches!(failed, Err(WatchFailure::Compacted { oldest }) if oldest == lowest), "{failed:?}");
     }
     for _ in 0..2 {
         tokio::join!(news(&mut watcher), async {
@@ -238,11 +216,7 @@ async fn a_watcher_whose_calls_are_cancelled_still_reconnects() {
 async fn a_watch_stays_at_a_node_that_reports_progress_until_it_says_that_it_ends() {
     let mut nodes = Scripted::start(2);
     let (prefixes, renewals) = (vec!["groups/".to_owned()], true);
-    let options = WatchOptions {
-        prefixes: prefixes.clone(),
-        renewals,
-        ..after(3)
-    };
+    let options = WatchOptions { prefixes: prefixes.clone(), renewals, ..after(3) };
     let mut watcher = nodes.client().watch(options);
     tokio::join!(news(&mut watcher), async {
         let mut first = nodes.call("Watch").await;
@@ -255,14 +229,7 @@ async fn a_watch_stays_at_a_node_that_reports_progress_until_it_says_that_it_end
         let mut next = nodes.call("Watch").await;
         assert!(begun.elapsed() < Duration::from_secs(1));
         let from = Some(7);
-        assert_eq!(
-            WatchRequest {
-                prefixes,
-                from,
-                renewals
-            },
-            next.read().await
-        );
+        assert_eq!(WatchRequest { prefixes, from, renewals }, next.read().await);
         tell(&mut next, progress(LAST));
     });
     assert_eq!(watcher.resume_from(), Some(LAST));
@@ -318,10 +285,7 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
         nodes.call("Watch").await.cut();
         nodes.call("Watch").await.fail(unsupported());
     });
-    assert!(
-        matches!(failed, Err(WatchFailure::Refused(_))),
-        "{failed:?}"
-    );
+    assert!(matches!(failed, Err(WatchFailure::Refused(_))), "{failed:?}");
 
     // Once a node has served it, the watcher waits while that node restarts.
     for restart_rounds in [0, 3] {
@@ -338,10 +302,7 @@ async fn a_watch_is_refused_as_unsupported_only_when_no_node_serves_it() {
         nodes.call("Watch").await.fail(unsupported());
         nodes.call("Watch").await.fail(unsupported());
     });
-    assert!(
-        matches!(failed, Err(WatchFailure::Refused(_))),
-        "{failed:?}"
-    );
+    assert!(matches!(failed, Err(WatchFailure::Refused(_))), "{failed:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -351,11 +312,7 @@ async fn compaction_resets_a_machines_watch_only_if_it_began_with_the_state() {
     let events = async {
         let mut events = Vec::new();
         for _ in 0..3 {
-            events.push(
-                in_time("an event", watcher.next())
-                    .await
-                    .expect("it goes on"),
-            );
+            events.push(in_time("an event", watcher.next()).await.expect("it goes on"));
         }
         events
     };
@@ -373,17 +330,10 @@ async fn compaction_resets_a_machines_watch_only_if_it_began_with_the_state() {
     let (failed, ()) = tokio::join!(in_time("a failure", watcher.next()), async {
         nodes.call("Watch").await.fail(compacted(7));
     });
-    assert!(
-        matches!(failed, Err(WatchFailure::Compacted { oldest: 7 })),
-        "{failed:?}"
-    );
+    assert!(matches!(failed, Err(WatchFailure::Compacted { oldest: 7 })), "{failed:?}");
 }
 
-async fn begin_watches(
-    nodes: &mut Scripted,
-    client: &Client,
-    count: usize,
-) -> Vec<(Watcher, Call)> {
+async fn begin_watches(nodes: &mut Scripted, client: &Client, count: usize) -> Vec<(Watcher, Call)> {
     let mut watches = Vec::new();
     for _ in 0..count {
         let mut watcher = client.watch(WatchOptions::default());

@@ -35,17 +35,12 @@ fn mask(message: &mut DynamicMessage) {
         let varies = !is_watermark && VARYING.split(' ').any(|it| it == field.name());
         match value {
             Value::Message(inner) if varies => inner.clear(),
-            Value::String(text)
-                if varies || field.name() == "registration_id" && text.parse::<u64>().is_ok() =>
-            {
+            Value::String(text) if varies || field.name() == "registration_id" && text.parse::<u64>().is_ok() => {
                 *text = "1".to_owned()
             }
             Value::U64(number) if varies => *number = 1,
             Value::Message(inner) => mask(inner),
-            Value::List(items) => items
-                .iter_mut()
-                .filter_map(Value::as_message_mut)
-                .for_each(mask),
+            Value::List(items) => items.iter_mut().filter_map(Value::as_message_mut).for_each(mask),
             _ => {}
         }
     }
@@ -66,20 +61,14 @@ impl Call {
     async fn begin(channel: &Channel, name: &str, request: &str) -> Self {
         let services = dynamic::conveyor_services();
         let mut methods = services.iter().flat_map(|service| service.methods());
-        let method = methods
-            .find(|it| dynamic::path(it).ends_with(name))
-            .expect(name);
+        let method = methods.find(|it| dynamic::path(it).ends_with(name)).expect(name);
         let first = Bytes::from(parse(method.input(), request).encode_to_vec());
         let (requests, more) = mpsc::channel(1);
         let is_duplex = method.is_client_streaming() && method.is_server_streaming();
         let all = tokio_stream::once(first).chain(ReceiverStream::new(more));
         let all = all.take(if is_duplex { usize::MAX } else { 1 });
         let answers = dynamic::open(channel, &dynamic::path(&method), all).await;
-        Self {
-            method,
-            requests,
-            answers,
-        }
+        Self { method, requests, answers }
     }
 
     /// Reads the next answer. The error is what came in place of the expected one.
@@ -90,17 +79,14 @@ impl Call {
         };
         let (is_equal, got) = match next.and_then(|next| next.ok_or(Status::ok(""))) {
             Ok(bytes) => {
-                let mut answer =
-                    DynamicMessage::decode(self.method.output(), bytes).expect("as described");
+                let mut answer = DynamicMessage::decode(self.method.output(), bytes).expect("as described");
                 mask(&mut answer);
-                let is_equal =
-                    !expected.starts_with('!') && answer == parse(self.method.output(), expected);
+                let is_equal = !expected.starts_with('!') && answer == parse(self.method.output(), expected);
                 (is_equal, answer.to_text_format())
             }
             Err(status) => {
                 let (code, words) = expected.split_once(' ').unwrap_or((expected, ""));
-                let is_equal =
-                    code == format!("!{:?}", status.code()) && status.message().contains(words);
+                let is_equal = code == format!("!{:?}", status.code()) && status.message().contains(words);
                 (is_equal, status.to_string())
             }
         };
@@ -111,10 +97,7 @@ impl Call {
 async fn follow(channel: &Channel, script: &str) {
     let (mut calls, mut differences) = (HashMap::new(), 0);
     let script = script.replace("\n ", " ");
-    for step in script
-        .lines()
-        .filter(|it| !it.is_empty() && !it.starts_with('#'))
-    {
+    for step in script.lines().filter(|it| !it.is_empty() && !it.starts_with('#')) {
         let (said, expected) = step.split_once("->").unzip();
         let said = format!("{} ", said.unwrap_or(step));
         let (name, said) = said.split_once(": ").unwrap_or(("", &said));
@@ -154,21 +137,11 @@ async fn partitions_can_be_left_to_an_assigner_of_ones_own() {
     let node = single_node(&certificates(), &dir).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let address = format!("http://{}", listener.local_addr().expect("bound"));
-    let channel = Endpoint::from_shared(address)
-        .expect("an address")
-        .connect_lazy();
-    let server = Server::builder().add_routes(
-        Services::new(node.clone())
-            .assign_partitions(false)
-            .routes(),
-    );
+    let channel = Endpoint::from_shared(address).expect("an address").connect_lazy();
+    let server = Server::builder().add_routes(Services::new(node.clone()).assign_partitions(false).routes());
     let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
     follow(&channel, MEMBER).await;
-    follow(
-        &channel,
-        r#"/JoinGroup service_id:"m" group_id:"g" stage_id:"s" -> success:true generation:1"#,
-    )
-    .await;
+    follow(&channel, r#"/JoinGroup service_id:"m" group_id:"g" stage_id:"s" -> success:true generation:1"#).await;
     let assign = conveyor_raft::RouterCommand::AssignPartitions {
         group_id: "g".to_owned(),
         assignments: [("m".to_owned(), vec![3])].into(),
@@ -176,11 +149,7 @@ async fn partitions_can_be_left_to_an_assigner_of_ones_own() {
     };
     let response = node.propose(assign).await.expect("applied");
     response.into_result().expect("accepted");
-    follow(
-        &channel,
-        r#"/CommitGroupOffset group_id:"g" source_id:"o" -> !FailedPrecondition"#,
-    )
-    .await;
+    follow(&channel, r#"/CommitGroupOffset group_id:"g" source_id:"o" -> !FailedPrecondition"#).await;
     assert_eq!(node.state().await.groups["g"].generation, 2);
     server.abort();
     node.shutdown().await;
@@ -204,14 +173,9 @@ async fn a_node_assigns_each_time_that_it_leads_and_only_then() {
         follow(&channel, &create).await;
         let assigned = || node.applied().view.assignments("a").count();
         assert_eq!(assigned(), round);
-        other
-            .transfer_leadership(Some(node.id()))
-            .await
-            .expect("transferred");
+        other.transfer_leadership(Some(node.id())).await.expect("transferred");
         until("an assignment", || assigned() == round + 1).await;
-        node.transfer_leadership(Some(other.id()))
-            .await
-            .expect("transferred");
+        node.transfer_leadership(Some(other.id())).await.expect("transferred");
         three.settle().await;
     }
     edge.shutdown().await;

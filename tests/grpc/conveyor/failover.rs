@@ -43,21 +43,10 @@ impl Deployment {
     fn start() -> Self {
         let site = Site::new(3);
         for node in 1..=3 {
-            site.reset(
-                node,
-                "[edge]\n",
-                "[edge]\nplaintext = \"loopback\"\nplaintext_role = \"writer\"\n",
-            );
-            site.add_settings(
-                node,
-                "[raft]\nelection_timeout_min_ms = 1500\nelection_timeout_max_ms = 2500\n",
-            );
+            site.reset(node, "[edge]\n", "[edge]\nplaintext = \"loopback\"\nplaintext_role = \"writer\"\n");
+            site.add_settings(node, "[raft]\nelection_timeout_min_ms = 1500\nelection_timeout_max_ms = 2500\n");
         }
-        Self {
-            nodes: (1..=3).map(|node| (node, site.start(node))).collect(),
-            site,
-            routes: BTreeMap::new(),
-        }
+        Self { nodes: (1..=3).map(|node| (node, site.start(node))).collect(), site, routes: BTreeMap::new() }
     }
 
     fn channel(&self, node: u64) -> Channel {
@@ -71,11 +60,7 @@ impl Deployment {
 
     /// 0 if the node knows none.
     async fn leader(&self, node: u64) -> u64 {
-        let ask = async || {
-            self.admin(node)
-                .get_cluster_status(GetClusterStatusRequest {})
-                .await
-        };
+        let ask = async || self.admin(node).get_cluster_status(GetClusterStatusRequest {}).await;
         answered(ask).await.leader_id
     }
 
@@ -84,37 +69,22 @@ impl Deployment {
         let mut request = Request::new(sidecar(id, services));
         request.set_timeout(TIMEOUT);
         let mut client = SidecarCoordinatorClient::new(self.channel(node));
-        assert!(
-            client
-                .register_sidecar(request)
-                .await
-                .expect("registered")
-                .get_ref()
-                .success
-        );
+        assert!(client.register_sidecar(request).await.expect("registered").get_ref().success);
     }
 
     /// Sends heartbeats to a node until the sidecar has these routes.
     async fn hears(&mut self, node: u64, expected: &[(&str, &str)]) {
         let mut client = SidecarCoordinatorClient::new(self.channel(node));
         answered(async || {
-            let beat = SidecarHeartbeatRequest {
-                sidecar_id: "a".to_owned(),
-                ..SidecarHeartbeatRequest::default()
-            };
+            let beat = SidecarHeartbeatRequest { sidecar_id: "a".to_owned(), ..SidecarHeartbeatRequest::default() };
             // Routes lead to the other sidecar once its heartbeats show that it has its table.
-            let other = SidecarHeartbeatRequest {
-                sidecar_id: "b".to_owned(),
-                ..beat.clone()
-            };
+            let other = SidecarHeartbeatRequest { sidecar_id: "b".to_owned(), ..beat.clone() };
             client.heartbeat(other).await?;
             let answer = client.heartbeat(beat).await?.into_inner();
             assert!(answer.acknowledged);
             for command in answer.commands {
                 match command.command {
-                    Some(Command::Assign(it)) => self
-                        .routes
-                        .insert(it.pipeline_id.clone(), local(&it).join(" ")),
+                    Some(Command::Assign(it)) => self.routes.insert(it.pipeline_id.clone(), local(&it).join(" ")),
                     Some(Command::Revoke(it)) => self.routes.remove(&it.pipeline_id),
                     other => panic!("{other:?}"),
                 };
@@ -123,10 +93,7 @@ impl Deployment {
             if routes.eq(expected.iter().copied()) {
                 Ok(Response::new(()))
             } else {
-                Err(Status::unknown(format!(
-                    "{:?}, not {expected:?}",
-                    self.routes
-                )))
+                Err(Status::unknown(format!("{:?}, not {expected:?}", self.routes)))
             }
         })
         .await;
@@ -135,24 +102,11 @@ impl Deployment {
     /// Restarts a node, which has the offset in its first answer.
     async fn restart(&mut self, node: u64, offset: u64) {
         let mut client = CheckpointServiceClient::new(self.channel(node));
-        let commit = CommitOffsetRequest {
-            source_id: "orders".to_owned(),
-            offset,
-            ..CommitOffsetRequest::default()
-        };
+        let commit = CommitOffsetRequest { source_id: "orders".to_owned(), offset, ..CommitOffsetRequest::default() };
         answered(async || client.commit_offset(commit.clone()).await).await;
-        assert!(
-            self.nodes
-                .remove(&node)
-                .expect("runs")
-                .terminate()
-                .success()
-        );
+        assert!(self.nodes.remove(&node).expect("runs").terminate().success());
         self.nodes.insert(node, self.site.start(node));
-        let asked = GetOffsetRequest {
-            source_id: commit.source_id,
-            partition: None,
-        };
+        let asked = GetOffsetRequest { source_id: commit.source_id, partition: None };
         let known = answered(async || client.get_source_offset(asked.clone()).await).await;
         assert_eq!(known.offsets[&0], offset);
     }
@@ -182,15 +136,11 @@ async fn a_sidecar_follows_its_pipelines_through_a_killed_leader_and_a_rolling_r
     };
     let update = async || all.admin(other).update_pipeline(update.clone()).await;
     assert!(answered(update).await.success);
-    all.hears(other, &[("flow", "read mask"), ("old", "read")])
-        .await;
+    all.hears(other, &[("flow", "read mask"), ("old", "read")]).await;
     all.nodes.insert(killed, all.site.start(killed));
 
     // No process that saw this revocation happen lives until the next heartbeat.
-    let delete = DeletePipelineRequest {
-        pipeline_id: "old".to_owned(),
-        force: true,
-    };
+    let delete = DeletePipelineRequest { pipeline_id: "old".to_owned(), force: true };
     let delete = async || all.admin(killed).delete_pipeline(delete.clone()).await;
     assert!(answered(delete).await.success);
     for node in 1..=3 {

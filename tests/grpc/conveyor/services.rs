@@ -6,17 +6,14 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::conveyor::Services;
 use conveyor_raft::proto::conveyor_etl::backup::backup_service_client::BackupServiceClient;
 use conveyor_raft::proto::conveyor_etl::backup::{
-    CreateSnapshotRequest, DataChunk, ListSnapshotsRequest, RestoreSnapshotRequest,
-    StreamSnapshotRequest,
+    CreateSnapshotRequest, DataChunk, ListSnapshotsRequest, RestoreSnapshotRequest, StreamSnapshotRequest,
 };
 use conveyor_raft::proto::conveyor_etl::checkpoint::checkpoint_service_client::CheckpointServiceClient;
 use conveyor_raft::proto::conveyor_etl::checkpoint::{
-    CommitGroupOffsetRequest, CommitOffsetRequest, GetCheckpointRequest, GetGroupOffsetsRequest,
-    GetOffsetRequest, PartitionOffsets, SaveCheckpointRequest, WatermarkRequest,
+    CommitGroupOffsetRequest, CommitOffsetRequest, GetCheckpointRequest, GetGroupOffsetsRequest, GetOffsetRequest,
+    PartitionOffsets, SaveCheckpointRequest, WatermarkRequest,
 };
-use conveyor_raft::proto::conveyor_etl::common::{
-    Endpoint, ServiceIdentity, ServiceType, Watermark,
-};
+use conveyor_raft::proto::conveyor_etl::common::{Endpoint, ServiceIdentity, ServiceType, Watermark};
 use conveyor_raft::proto::conveyor_etl::registry::router_command::Command as Partitions;
 use conveyor_raft::proto::conveyor_etl::registry::service_registry_client::ServiceRegistryClient;
 use conveyor_raft::proto::conveyor_etl::registry::{
@@ -24,15 +21,15 @@ use conveyor_raft::proto::conveyor_etl::registry::{
 };
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use conveyor_raft::proto::conveyor_etl::router::{
-    ClusterHealth, CreatePipelineRequest, DeletePipelineRequest, DisablePipelineRequest,
-    GetClusterStatusRequest, GetPipelineRequest, PipelineConfig, Stage,
+    ClusterHealth, CreatePipelineRequest, DeletePipelineRequest, DisablePipelineRequest, GetClusterStatusRequest,
+    GetPipelineRequest, PipelineConfig, Stage,
 };
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_command::Command;
 use conveyor_raft::proto::conveyor_etl::sidecar::sidecar_coordinator_client::SidecarCoordinatorClient;
 use conveyor_raft::proto::conveyor_etl::sidecar::stage_assignment::Target;
 use conveyor_raft::proto::conveyor_etl::sidecar::{
-    EventType, HeartbeatResponse, LocalService, PipelineAssignment, RegisterSidecarRequest,
-    SidecarHeartbeatRequest, WatchAssignmentsRequest,
+    EventType, HeartbeatResponse, LocalService, PipelineAssignment, RegisterSidecarRequest, SidecarHeartbeatRequest,
+    WatchAssignmentsRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use tokio::net::TcpListener;
@@ -61,11 +58,7 @@ pub(crate) fn sidecar(id: &str, services: &[&str]) -> RegisterSidecarRequest {
 
 /// An enabled pipeline whose stages are named like their services.
 pub(crate) fn pipeline(id: &str, stages: &[&str]) -> CreatePipelineRequest {
-    let stages = stages.iter().map(|name| Stage {
-        id: (*name).to_owned(),
-        parallelism: 6,
-        ..Stage::default()
-    });
+    let stages = stages.iter().map(|name| Stage { id: (*name).to_owned(), parallelism: 6, ..Stage::default() });
     CreatePipelineRequest {
         config: Some(PipelineConfig {
             id: id.to_owned(),
@@ -76,19 +69,9 @@ pub(crate) fn pipeline(id: &str, stages: &[&str]) -> CreatePipelineRequest {
     }
 }
 
-pub(crate) async fn heartbeat(
-    sidecars: &mut SidecarCoordinatorClient<Channel>,
-    id: &str,
-) -> HeartbeatResponse {
-    let request = SidecarHeartbeatRequest {
-        sidecar_id: id.to_owned(),
-        ..SidecarHeartbeatRequest::default()
-    };
-    sidecars
-        .heartbeat(request)
-        .await
-        .expect("answered")
-        .into_inner()
+pub(crate) async fn heartbeat(sidecars: &mut SidecarCoordinatorClient<Channel>, id: &str) -> HeartbeatResponse {
+    let request = SidecarHeartbeatRequest { sidecar_id: id.to_owned(), ..SidecarHeartbeatRequest::default() };
+    sidecars.heartbeat(request).await.expect("answered").into_inner()
 }
 
 /// The stages of an assignment that the sidecar runs itself.
@@ -105,38 +88,26 @@ async fn sidecars_get_the_stages_that_they_can_run() {
     let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
     let mut pipelines = RouterAdminClient::new(channel);
 
-    let first = sidecars
-        .register_sidecar(sidecar("a", &["read"]))
-        .await
-        .expect("registered");
+    let first = sidecars.register_sidecar(sidecar("a", &["read"])).await.expect("registered");
     assert!(first.get_ref().success && first.get_ref().initial_assignments.is_empty());
     assert_eq!(one.node.watchers(), 0, "its own are not counted");
-    let watch = WatchAssignmentsRequest {
-        sidecar_id: "a".to_owned(),
-    };
+    let watch = WatchAssignmentsRequest { sidecar_id: "a".to_owned() };
     let watched = sidecars.watch_pipeline_assignments(watch).await;
     let mut watched = watched.expect("watched").into_inner();
 
-    let created = pipelines
-        .create_pipeline(pipeline("flow", &["read", "mask"]))
-        .await;
+    let created = pipelines.create_pipeline(pipeline("flow", &["read", "mask"])).await;
     assert!(created.expect("created").get_ref().success);
     // Without a sidecar for each stage the pipeline takes no records.
     let waits = || one.node.applied().view.placement("flow").is_some();
     until("a placement", waits).await;
     assert_eq!(one.node.applied().view.sidecars_of("flow").count(), 0);
 
-    let second = sidecars
-        .register_sidecar(sidecar("b", &["mask", "read"]))
-        .await;
+    let second = sidecars.register_sidecar(sidecar("b", &["mask", "read"])).await;
     assert!(second.expect("registered").get_ref().success);
     let event = watched.message().await.expect("an event").expect("more");
     assert_eq!(event.event_type(), EventType::Assigned);
     let assigned = event.assignment.expect("an assignment");
-    assert_eq!(
-        (local(&assigned), assigned.is_local_complete),
-        (vec!["read"], false)
-    );
+    assert_eq!((local(&assigned), assigned.is_local_complete), (vec!["read"], false));
     let target = &assigned.stages[1].target;
     assert!(matches!(target, Some(Target::RemoteSidecar(to)) if to.endpoint == "b:50053"));
     // Again, as after a restart: the first answer waits only a moment for the leader.
@@ -150,29 +121,15 @@ async fn sidecars_get_the_stages_that_they_can_run() {
 
     // On a shared connection, heartbeats repeat what has changed.
     let answer = heartbeat(&mut sidecars, "b").await;
-    assert!(
-        matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Assign(_))))
-    );
+    assert!(matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Assign(_)))));
     assert!(!heartbeat(&mut sidecars, "unknown").await.acknowledged);
 
-    let disable = DisablePipelineRequest {
-        pipeline_id: "flow".to_owned(),
-        drain: true,
-    };
-    assert!(
-        pipelines
-            .disable_pipeline(disable)
-            .await
-            .expect("disabled")
-            .get_ref()
-            .success
-    );
+    let disable = DisablePipelineRequest { pipeline_id: "flow".to_owned(), drain: true };
+    assert!(pipelines.disable_pipeline(disable).await.expect("disabled").get_ref().success);
     let event = watched.message().await.expect("an event").expect("more");
     assert_eq!(event.event_type(), EventType::Revoked);
     let answer = heartbeat(&mut sidecars, "b").await;
-    assert!(
-        matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Revoke(_))))
-    );
+    assert!(matches!(&answer.commands[..], [one] if matches!(one.command, Some(Command::Revoke(_)))));
     drop(watched);
     one.stop().await;
 }
@@ -187,9 +144,7 @@ async fn the_stages_of_a_silent_sidecar_go_to_another() {
     let services = Services::new(node.clone()).lost_after(Duration::from_secs(1));
     let server = Server::builder().add_routes(services.routes());
     let server = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    let channel = Address::from_shared(address)
-        .expect("an address")
-        .connect_lazy();
+    let channel = Address::from_shared(address).expect("an address").connect_lazy();
     let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
     let mut pipelines = RouterAdminClient::new(channel);
 
@@ -208,9 +163,7 @@ async fn the_stages_of_a_silent_sidecar_go_to_another() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), moved)
-            .await
-            .expect("moved");
+        tokio::time::timeout(Duration::from_secs(60), moved).await.expect("moved");
     }
     // Log time stands still without entries, so the leader adds one to see that the last sidecar is lost.
     let lost_at = node.applied().view.sidecars["a"].lease.renewed_us + 1_000_000;
@@ -230,22 +183,11 @@ pub(crate) async fn register(registry: &mut ServiceRegistryClient<Channel>, id: 
             capabilities: vec!["json".to_owned()],
             ..ServiceIdentity::default()
         }),
-        endpoint: Some(Endpoint {
-            host: "10.0.0.7".to_owned(),
-            port: 8081,
-            use_tls: false,
-        }),
+        endpoint: Some(Endpoint { host: "10.0.0.7".to_owned(), port: 8081, use_tls: false }),
         sidecar_id: "a".to_owned(),
         ..RegisterRequest::default()
     };
-    assert!(
-        registry
-            .register(request)
-            .await
-            .expect("registered")
-            .get_ref()
-            .success
-    );
+    assert!(registry.register(request).await.expect("registered").get_ref().success);
 }
 
 pub(crate) fn join(service: &str) -> JoinGroupRequest {
@@ -261,16 +203,11 @@ pub(crate) fn join(service: &str) -> JoinGroupRequest {
 async fn a_service_beside_a_sidecar_lives_by_its_own_heartbeats() {
     let one = One::start().await;
     let channel = one.channel(ClientRole::Writer).await;
-    let registered = SidecarCoordinatorClient::new(channel.clone())
-        .register_sidecar(sidecar("a", &["mask"]))
-        .await;
+    let registered = SidecarCoordinatorClient::new(channel.clone()).register_sidecar(sidecar("a", &["mask"])).await;
     assert!(registered.expect("registered").get_ref().success);
     let mut registry = ServiceRegistryClient::new(channel);
     register(&mut registry, "m1").await;
-    let beat = HeartbeatRequest {
-        service_id: "m1".to_owned(),
-        ..HeartbeatRequest::default()
-    };
+    let beat = HeartbeatRequest { service_id: "m1".to_owned(), ..HeartbeatRequest::default() };
     let beats = registry.heartbeat(tokio_stream::iter([beat])).await;
     let answer = beats.expect("answered").into_inner().message().await;
     let next = answer.expect("an answer").expect("one");
@@ -291,38 +228,21 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
 
     register(&mut registry, "m1").await;
     register(&mut registry, "m2").await;
-    let first = registry
-        .join_group(join("m1"))
-        .await
-        .expect("joined")
-        .into_inner();
+    let first = registry.join_group(join("m1")).await.expect("joined").into_inner();
     assert_eq!(first.assigned_partitions, [0, 1, 2, 3, 4, 5]);
-    let second = registry
-        .join_group(join("m2"))
-        .await
-        .expect("joined")
-        .into_inner();
+    let second = registry.join_group(join("m2")).await.expect("joined").into_inner();
     assert!(second.assigned_partitions.is_empty(), "none is free yet");
     assert!(second.generation > first.generation);
 
     // The first learns by its heartbeats, also on a stream that never told it of the partitions.
-    let beat = HeartbeatRequest {
-        service_id: "m1".to_owned(),
-        ..HeartbeatRequest::default()
-    };
+    let beat = HeartbeatRequest { service_id: "m1".to_owned(), ..HeartbeatRequest::default() };
     let (beats, stream) = tokio::sync::mpsc::channel(1);
     beats.send(beat.clone()).await.expect("open");
-    let answers = registry
-        .heartbeat(tokio_stream::wrappers::ReceiverStream::new(stream))
-        .await;
+    let answers = registry.heartbeat(tokio_stream::wrappers::ReceiverStream::new(stream)).await;
     let mut answers = answers.expect("answered").into_inner();
     let answer = answers.message().await.expect("an answer").expect("one");
     let told: Vec<_> = answer.commands.into_iter().map(|it| it.command).collect();
-    let [
-        Some(Partitions::Revoke(lost)),
-        Some(Partitions::Assign(own)),
-    ] = &told[..]
-    else {
+    let [Some(Partitions::Revoke(lost)), Some(Partitions::Assign(own))] = &told[..] else {
         panic!("{told:?}");
     };
     assert_eq!(lost.partitions, [3, 4, 5]);
@@ -343,47 +263,22 @@ async fn members_of_a_group_share_its_partitions_and_commit() {
             offset,
             ..CommitGroupOffsetRequest::default()
         };
-        checkpoints
-            .commit_group_offset(request)
-            .await
-            .map(|done| done.get_ref().success)
+        checkpoints.commit_group_offset(request).await.map(|done| done.get_ref().success)
     };
     for (partition, offset) in [(0, 7), (5, 8), (9, 9), (0, 3)] {
         assert!(commit(partition, offset).await.expect("committed"));
     }
-    let asked = GetGroupOffsetsRequest {
-        group_id: "g".to_owned(),
-        source_id: None,
-    };
-    let known = checkpoints
-        .get_group_offsets(asked)
-        .await
-        .expect("read")
-        .into_inner();
+    let asked = GetGroupOffsetsRequest { group_id: "g".to_owned(), source_id: None };
+    let known = checkpoints.get_group_offsets(asked).await.expect("read").into_inner();
     let known = &known.source_offsets["orders"].offsets;
-    assert_eq!(
-        known.iter().collect::<Vec<_>>(),
-        [(&0, &7), (&5, &8), (&9, &9)]
-    );
+    assert_eq!(known.iter().collect::<Vec<_>>(), [(&0, &7), (&5, &8), (&9, &9)]);
 
     let listed = registry.list_services(ListServicesRequest::default()).await;
     let listed = listed.expect("listed").into_inner().services;
     let identity = listed[0].identity.as_ref().expect("an identity");
-    assert_eq!(
-        (identity.version.as_str(), &identity.capabilities[..]),
-        ("1.2", &["json".to_owned()][..])
-    );
-    assert!(
-        listed[0]
-            .metadata
-            .as_ref()
-            .expect("metadata")
-            .labels
-            .is_empty()
-    );
-    let watched = registry
-        .watch_services(WatchServicesRequest::default())
-        .await;
+    assert_eq!((identity.version.as_str(), &identity.capabilities[..]), ("1.2", &["json".to_owned()][..]));
+    assert!(listed[0].metadata.as_ref().expect("metadata").labels.is_empty());
+    let watched = registry.watch_services(WatchServicesRequest::default()).await;
     let mut watched = watched.expect("watched").into_inner();
     for _ in 0..2 {
         let event = watched.message().await.expect("an event").expect("more");
@@ -412,9 +307,7 @@ async fn look_alike_ids_and_commits_without_a_group_fail_with_a_status() {
         source_id: "orders".to_owned(),
         ..CommitGroupOffsetRequest::default()
     };
-    let refused = CheckpointServiceClient::new(channel)
-        .commit_group_offset(commit)
-        .await;
+    let refused = CheckpointServiceClient::new(channel).commit_group_offset(commit).await;
     assert_eq!(refused.expect_err("no group").code(), Code::NotFound);
     one.stop().await;
 }
@@ -443,12 +336,7 @@ async fn many_first_commits_of_a_group_at_once_all_succeed() {
     commits.join_all().await;
     let state = one.node.state().await;
     assert_eq!(state.group_offsets("g", None).count(), 200);
-    assert!(
-        state.groups["g"]
-            .members
-            .values()
-            .all(|own| own.len() == 100)
-    );
+    assert!(state.groups["g"].members.values().all(|own| own.len() == 100));
     one.stop().await;
 }
 
@@ -515,78 +403,31 @@ async fn lower_offsets_and_watermarks_are_no_errors() {
     let channel = one.channel(ClientRole::Writer).await;
     let mut checkpoints = CheckpointServiceClient::new(channel);
     for offset in [7, 3] {
-        let commit = CommitOffsetRequest {
-            source_id: "orders".to_owned(),
-            partition: 1,
-            offset,
-            timestamp: None,
-        };
-        assert!(
-            checkpoints
-                .commit_offset(commit)
-                .await
-                .expect("committed")
-                .get_ref()
-                .success
-        );
-        let watermark = Watermark {
-            source_id: "orders".to_owned(),
-            partition: 1,
-            position: offset,
-            timestamp: None,
-        };
-        let report = WatermarkRequest {
-            watermark: Some(watermark),
-        };
-        let reported = checkpoints
-            .report_watermark(report)
-            .await
-            .expect("reported")
-            .into_inner();
+        let commit = CommitOffsetRequest { source_id: "orders".to_owned(), partition: 1, offset, timestamp: None };
+        assert!(checkpoints.commit_offset(commit).await.expect("committed").get_ref().success);
+        let watermark = Watermark { source_id: "orders".to_owned(), partition: 1, position: offset, timestamp: None };
+        let report = WatermarkRequest { watermark: Some(watermark) };
+        let reported = checkpoints.report_watermark(report).await.expect("reported").into_inner();
         assert!(reported.accepted);
         assert_eq!(reported.current_global_watermark.expect("one").position, 7);
     }
-    let asked = GetOffsetRequest {
-        source_id: "orders".to_owned(),
-        partition: None,
-    };
-    let known = checkpoints
-        .get_source_offset(asked)
-        .await
-        .expect("read")
-        .into_inner();
+    let asked = GetOffsetRequest { source_id: "orders".to_owned(), partition: None };
+    let known = checkpoints.get_source_offset(asked).await.expect("read").into_inner();
     assert_eq!(known.offsets.into_iter().collect::<Vec<_>>(), [(1, 7)]);
 
-    let offsets = PartitionOffsets {
-        offsets: [(0, 5), (1, 6)].into(),
-    };
+    let offsets = PartitionOffsets { offsets: [(0, 5), (1, 6)].into() };
     let mut checkpoint = SaveCheckpointRequest {
         service_id: "mask-0".to_owned(),
         checkpoint_id: "c".to_owned(),
         data: b"state".to_vec(),
         source_offsets: [("orders".to_owned(), offsets)].into(),
     };
-    checkpoints
-        .save_checkpoint(checkpoint.clone())
-        .await
-        .expect("saved");
-    let asked = GetCheckpointRequest {
-        service_id: "mask-0".to_owned(),
-    };
-    let kept = checkpoints
-        .get_checkpoint(asked)
-        .await
-        .expect("read")
-        .into_inner();
-    assert_eq!(
-        (&kept.data, &kept.source_offsets),
-        (&checkpoint.data, &checkpoint.source_offsets)
-    );
+    checkpoints.save_checkpoint(checkpoint.clone()).await.expect("saved");
+    let asked = GetCheckpointRequest { service_id: "mask-0".to_owned() };
+    let kept = checkpoints.get_checkpoint(asked).await.expect("read").into_inner();
+    assert_eq!((&kept.data, &kept.source_offsets), (&checkpoint.data, &checkpoint.source_offsets));
     checkpoint.data = vec![0; (1 << 20) + 1];
-    let refused = checkpoints
-        .save_checkpoint(checkpoint)
-        .await
-        .expect_err("too large");
+    let refused = checkpoints.save_checkpoint(checkpoint).await.expect_err("too large");
     assert_eq!(refused.code(), Code::InvalidArgument);
     one.stop().await;
 }
@@ -595,27 +436,16 @@ async fn lower_offsets_and_watermarks_are_no_errors() {
 async fn watches_are_limited_and_end_with_the_edge() {
     let one = One::start_with(|options| options.limits.max_watches = 2).await;
     let channel = one.channel(ClientRole::Writer).await;
-    let watch = WatchAssignmentsRequest {
-        sidecar_id: "a".to_owned(),
-    };
-    let assignments = SidecarCoordinatorClient::new(channel.clone())
-        .watch_pipeline_assignments(watch)
-        .await;
+    let watch = WatchAssignmentsRequest { sidecar_id: "a".to_owned() };
+    let assignments = SidecarCoordinatorClient::new(channel.clone()).watch_pipeline_assignments(watch).await;
     let mut registry = ServiceRegistryClient::new(channel);
-    let services = registry
-        .watch_services(WatchServicesRequest::default())
-        .await;
-    let third = registry
-        .watch_services(WatchServicesRequest::default())
-        .await;
+    let services = registry.watch_services(WatchServicesRequest::default()).await;
+    let third = registry.watch_services(WatchServicesRequest::default()).await;
     assert_eq!(third.expect_err("too many").code(), Code::ResourceExhausted);
     let mut assignments = assignments.expect("watched").into_inner();
     let mut services = services.expect("watched").into_inner();
     one.stop().await;
-    let ended = [
-        assignments.message().await.err(),
-        services.message().await.err(),
-    ];
+    let ended = [assignments.message().await.err(), services.message().await.err()];
     for why in ended {
         let why = why.expect("a reason");
         assert!(why.message().contains("shutting down"), "{why:?}");
@@ -632,53 +462,22 @@ async fn pipelines_and_the_cluster_are_described() {
     let mut wide = pipeline("shop/flow", &["mask"]);
     wide.config.as_mut().expect("a config").stages[0].parallelism = u32::MAX;
     let wide = pipelines.create_pipeline(wide).await;
-    assert_eq!(
-        wide.expect_err("too many partitions").code(),
-        Code::InvalidArgument
-    );
+    assert_eq!(wide.expect_err("too many partitions").code(), Code::InvalidArgument);
     let request = pipeline("shop/flow", &["mask"]);
-    let created = pipelines
-        .create_pipeline(request.clone())
-        .await
-        .expect("created");
+    let created = pipelines.create_pipeline(request.clone()).await.expect("created");
     assert_eq!(created.get_ref().pipeline_id, "shop/flow");
-    let asked = GetPipelineRequest {
-        pipeline_id: "shop/flow".to_owned(),
-    };
-    let found = pipelines
-        .get_pipeline(asked)
-        .await
-        .expect("read")
-        .into_inner();
+    let asked = GetPipelineRequest { pipeline_id: "shop/flow".to_owned() };
+    let found = pipelines.get_pipeline(asked).await.expect("read").into_inner();
     assert_eq!(found.config, request.config);
-    let mut delete = DeletePipelineRequest {
-        pipeline_id: "shop/flow".to_owned(),
-        force: false,
-    };
-    let refused = pipelines
-        .delete_pipeline(delete.clone())
-        .await
-        .expect("answered")
-        .into_inner();
+    let mut delete = DeletePipelineRequest { pipeline_id: "shop/flow".to_owned(), force: false };
+    let refused = pipelines.delete_pipeline(delete.clone()).await.expect("answered").into_inner();
     assert!(!refused.success && refused.error.contains("enabled"));
     delete.force = true;
-    assert!(
-        pipelines
-            .delete_pipeline(delete)
-            .await
-            .expect("answered")
-            .get_ref()
-            .success
-    );
+    assert!(pipelines.delete_pipeline(delete).await.expect("answered").get_ref().success);
 
-    let status = pipelines
-        .get_cluster_status(GetClusterStatusRequest {})
-        .await;
+    let status = pipelines.get_cluster_status(GetClusterStatusRequest {}).await;
     let status = status.expect("answered").into_inner();
-    assert_eq!(
-        (status.node_id, status.leader_id, status.nodes.len()),
-        (1, 1, 1)
-    );
+    assert_eq!((status.node_id, status.leader_id, status.nodes.len()), (1, 1, 1));
     assert_eq!(status.health(), ClusterHealth::Healthy);
     one.stop().await;
 }
@@ -686,28 +485,15 @@ async fn pipelines_and_the_cluster_are_described() {
 #[tokio::test]
 async fn backups_are_made_sent_and_checked() {
     let one = One::start().await;
-    let refused = BackupServiceClient::new(one.channel(ClientRole::Writer).await)
-        .list_snapshots(ListSnapshotsRequest {})
-        .await;
-    assert_eq!(
-        refused.expect_err("a writer").code(),
-        Code::PermissionDenied
-    );
+    let refused =
+        BackupServiceClient::new(one.channel(ClientRole::Writer).await).list_snapshots(ListSnapshotsRequest {}).await;
+    assert_eq!(refused.expect_err("a writer").code(), Code::PermissionDenied);
 
     let mut backups = BackupServiceClient::new(one.channel(ClientRole::Operator).await);
-    let create = CreateSnapshotRequest {
-        snapshot_id: "0f8fad5b-d9cb".to_owned(),
-    };
+    let create = CreateSnapshotRequest { snapshot_id: "0f8fad5b-d9cb".to_owned() };
     backups.create_snapshot(create).await.expect("made");
-    let stream = StreamSnapshotRequest {
-        snapshot_id: "0f8fad5b-d9cb".to_owned(),
-        compression: 2,
-    };
-    let mut stream = backups
-        .stream_snapshot(stream)
-        .await
-        .expect("sent")
-        .into_inner();
+    let stream = StreamSnapshotRequest { snapshot_id: "0f8fad5b-d9cb".to_owned(), compression: 2 };
+    let mut stream = backups.stream_snapshot(stream).await.expect("sent").into_inner();
     let mut file = Vec::new();
     while let Some(chunk) = stream.message().await.expect("a chunk") {
         file.extend(chunk.data);
@@ -722,31 +508,17 @@ async fn backups_are_made_sent_and_checked() {
     let mut ids = Vec::new();
     for _ in 0..2 {
         let chunks = tokio_stream::iter(chunks.clone());
-        let uploaded = backups
-            .upload_snapshot(chunks)
-            .await
-            .expect("stored")
-            .into_inner();
+        let uploaded = backups.upload_snapshot(chunks).await.expect("stored").into_inner();
         ids.push(uploaded.snapshot_id);
     }
     assert_eq!(ids[0], ids[1]);
-    let restore = RestoreSnapshotRequest {
-        snapshot_id: ids.remove(0),
-        validate_only: true,
-    };
-    let restored = backups
-        .restore_snapshot(restore)
-        .await
-        .expect("checked")
-        .into_inner();
+    let restore = RestoreSnapshotRequest { snapshot_id: ids.remove(0), validate_only: true };
+    let restored = backups.restore_snapshot(restore).await.expect("checked").into_inner();
     assert!(restored.success && restored.state.is_some());
     let cut = tokio_stream::iter(chunks.into_iter().take(1));
     let refused = backups.upload_snapshot(cut).await.expect_err("only a part");
     assert!(refused.details().is_empty() && !refused.message().is_empty());
-    let listed = backups
-        .list_snapshots(ListSnapshotsRequest {})
-        .await
-        .expect("listed");
+    let listed = backups.list_snapshots(ListSnapshotsRequest {}).await.expect("listed");
     assert_eq!(listed.get_ref().snapshots.len(), 2);
     one.stop().await;
 }
@@ -758,18 +530,10 @@ async fn an_upload_that_stops_coming_is_given_up() {
         backup.patience = Duration::from_millis(300);
     })
     .await;
-    let first = DataChunk {
-        data: b"a part".to_vec(),
-        ..DataChunk::default()
-    };
+    let first = DataChunk { data: b"a part".to_vec(), ..DataChunk::default() };
     let chunks = tokio_stream::iter([first]).chain(tokio_stream::pending());
-    let refused = BackupServiceClient::new(one.channel(ClientRole::Operator).await)
-        .upload_snapshot(chunks)
-        .await;
-    assert_eq!(
-        refused.expect_err("no more chunks").code(),
-        Code::DeadlineExceeded
-    );
+    let refused = BackupServiceClient::new(one.channel(ClientRole::Operator).await).upload_snapshot(chunks).await;
+    assert_eq!(refused.expect_err("no more chunks").code(), Code::DeadlineExceeded);
     one.stop().await;
 }
 
@@ -780,11 +544,8 @@ async fn earlier_names_reach_the_same_services() {
     let one = One::start().await;
     let mut grpc = tonic::client::Grpc::new(one.channel(ClientRole::Writer).await);
     grpc.ready().await.expect("ready");
-    let codec =
-        tonic_prost::ProstCodec::<GetClusterStatusRequest, GetClusterStatusResponse>::default();
-    let path = "/conveyor.router.RouterAdmin/GetClusterStatus"
-        .parse()
-        .expect("a path");
+    let codec = tonic_prost::ProstCodec::<GetClusterStatusRequest, GetClusterStatusResponse>::default();
+    let path = "/conveyor.router.RouterAdmin/GetClusterStatus".parse().expect("a path");
     let request = tonic::Request::new(GetClusterStatusRequest {});
     let answer = grpc.unary(request, path, codec).await.expect("answered");
     assert_eq!(answer.get_ref().leader_id, 1);

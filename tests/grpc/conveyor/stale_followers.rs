@@ -37,11 +37,7 @@ struct Faults(Arc<Mutex<Option<Fault>>>);
 impl Faults {
     fn hide(&self, node: NodeId, hides: fn(&NetworkEvent) -> bool) {
         let hidden = Vec::new();
-        *self.0.lock().expect("no panic") = Some(Fault {
-            node,
-            hides,
-            hidden,
-        });
+        *self.0.lock().expect("no panic") = Some(Fault { node, hides, hidden });
     }
 
     fn heal(&self) {
@@ -61,13 +57,7 @@ impl Faults {
 }
 
 fn is_append(event: &NetworkEvent) -> bool {
-    matches!(
-        event,
-        NetworkEvent::Message {
-            message: Message::Append(_),
-            ..
-        }
-    )
+    matches!(event, NetworkEvent::Message { message: Message::Append(_), .. })
 }
 
 async fn start() -> (Three, Faults) {
@@ -113,25 +103,12 @@ async fn a_follower_without_entries_passes_heartbeats_on_and_says_why_it_has_no_
     let follower = three.followers().await[0];
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut sidecars = SidecarCoordinatorClient::new(channel.clone());
-    sidecars
-        .register_sidecar(sidecar("a", &[]))
-        .await
-        .expect("registered");
+    sidecars.register_sidecar(sidecar("a", &[])).await.expect("registered");
     faults.hide(follower.id(), is_append);
-    let heartbeat = RouterCommand::UpdateSidecarHeartbeat {
-        sidecar_id: "a".to_owned(),
-        timestamp: 1,
-        health: Default::default(),
-    };
-    let heartbeat = ProposeRequest {
-        command: Some(heartbeat.into()),
-        forward: true,
-        ..ProposeRequest::default()
-    };
-    RouterClient::new(channel)
-        .propose(heartbeat)
-        .await
-        .expect("the leader's answer");
+    let heartbeat =
+        RouterCommand::UpdateSidecarHeartbeat { sidecar_id: "a".to_owned(), timestamp: 1, health: Default::default() };
+    let heartbeat = ProposeRequest { command: Some(heartbeat.into()), forward: true, ..ProposeRequest::default() };
+    RouterClient::new(channel).propose(heartbeat).await.expect("the leader's answer");
     let late = sidecars.register_sidecar(sidecar("a", &[])).await;
     let late = late.expect_err("its answer would carry tables");
     assert_eq!(late.code(), Code::DeadlineExceeded, "{late}");
@@ -148,25 +125,17 @@ async fn heartbeats_that_a_follower_cannot_answer_do_not_confirm_a_table() {
     let (leader, follower) = (three.settle().await, three.followers().await[0]);
     let (edge, channel) = three.edge_of(follower, ClientRole::Writer).await;
     let mut sidecars = SidecarCoordinatorClient::new(channel);
-    sidecars
-        .register_sidecar(sidecar("a", &["mask"]))
-        .await
-        .expect("registered");
+    sidecars.register_sidecar(sidecar("a", &["mask"])).await.expect("registered");
     faults.hide(follower.id(), is_append);
     let assign = RouterCommand::assign_pipeline("p", "a", ["mask"]);
     leader.propose(assign).await.expect("applied");
     let mut leases = Vec::new();
     // The first has time to reach the leader, whose response shows the follower what it lacks.
     for millis in [4000, 200, 200] {
-        let mut request = Request::new(SidecarHeartbeatRequest {
-            sidecar_id: "a".to_owned(),
-            ..SidecarHeartbeatRequest::default()
-        });
+        let mut request =
+            Request::new(SidecarHeartbeatRequest { sidecar_id: "a".to_owned(), ..SidecarHeartbeatRequest::default() });
         request.set_timeout(Duration::from_millis(millis));
-        sidecars
-            .heartbeat(request)
-            .await
-            .expect_err("it lacks the table");
+        sidecars.heartbeat(request).await.expect_err("it lacks the table");
         leases.push(leader.state().await.sidecars["a"].lease);
     }
     assert_eq!(leases, [leases[0]; 3]);
@@ -185,26 +154,18 @@ async fn a_revocation_told_by_a_lagging_follower_is_released_by_a_later_heartbea
     let (first, at_leader) = three.edge_of(leader, ClientRole::Writer).await;
     let (second, at_follower) = three.edge_of(follower, ClientRole::Writer).await;
     let mut admin = RouterAdminClient::new(at_leader.clone());
-    admin
-        .create_pipeline(pipeline("flow", &["mask"]))
-        .await
-        .expect("created");
+    admin.create_pipeline(pipeline("flow", &["mask"])).await.expect("created");
     let [mut at_leader, mut at_follower] = [at_leader, at_follower].map(ServiceRegistryClient::new);
     register(&mut at_follower, "a").await;
     at_follower.join_group(join("a")).await.expect("joined");
     register(&mut at_leader, "b").await;
 
     let (beats, stream) = tokio::sync::mpsc::unbounded_channel();
-    let answers = at_follower
-        .heartbeat(UnboundedReceiverStream::new(stream))
-        .await;
+    let answers = at_follower.heartbeat(UnboundedReceiverStream::new(stream)).await;
     let mut answers = answers.expect("a stream").into_inner();
     let mut answer = async || answers.message().await.expect("an answer").expect("one");
     let beat = || {
-        let request = HeartbeatRequest {
-            service_id: "a".to_owned(),
-            ..HeartbeatRequest::default()
-        };
+        let request = HeartbeatRequest { service_id: "a".to_owned(), ..HeartbeatRequest::default() };
         beats.send(request).expect("open");
     };
     beat();

@@ -20,17 +20,11 @@ use crate::support::{One, certificates, single_node};
 async fn changes_are_repeated_only_without_proof_that_they_arrived() {
     let one = One::start().await;
     let connect = async || SidecarCoordinatorClient::new(one.channel(ClientRole::Writer).await);
-    for (id, expected) in [
-        ("waits", [2, 0, 0]),
-        ("deadline", [2, 2, 2]),
-        ("shares", [2, 2, 2]),
-        ("reconnects", [2, 2, 1]),
-    ] {
+    for (id, expected) in
+        [("waits", [2, 0, 0]), ("deadline", [2, 2, 2]), ("shares", [2, 2, 2]), ("reconnects", [2, 2, 1])]
+    {
         let mut client = connect().await;
-        client
-            .register_sidecar(sidecar(id, &["mask"]))
-            .await
-            .expect("registered");
+        client.register_sidecar(sidecar(id, &["mask"])).await.expect("registered");
         for pipeline in ["p", "q"] {
             let assign = RouterCommand::assign_pipeline(pipeline, id, ["mask"]);
             one.node.propose(assign).await.expect("applied");
@@ -68,31 +62,17 @@ async fn a_sidecar_that_returns_hears_nothing_of_a_table_that_it_gets_back() {
     let propose = async |command| drop(node.propose(command).await.expect("applied"));
     let assign = || RouterCommand::assign_pipeline("p", "a", ["mask"]);
 
-    client
-        .register_sidecar(sidecar("a", &["mask"]))
-        .await
-        .expect("registered");
-    let create = RouterCommand::CreatePipeline {
-        pipeline_id: "p".into(),
-        name: String::new(),
-        config: Vec::new(),
-    };
+    client.register_sidecar(sidecar("a", &["mask"])).await.expect("registered");
+    let create = RouterCommand::CreatePipeline { pipeline_id: "p".into(), name: String::new(), config: Vec::new() };
     let pipeline_id = "p".into();
-    for command in [
-        create,
-        RouterCommand::EnablePipeline { pipeline_id },
-        assign(),
-    ] {
+    for command in [create, RouterCommand::EnablePipeline { pipeline_id }, assign()] {
         propose(command).await;
     }
     assert_eq!(heartbeat(&mut client, "a").await.commands.len(), 1);
 
     let renewed_us = || node.applied().view.sidecars["a"].lease.renewed_us;
     let before = renewed_us();
-    until("it is overdue", || {
-        node.applied().view.active_us() > before + 2_000_000
-    })
-    .await;
+    until("it is overdue", || node.applied().view.active_us() > before + 2_000_000).await;
     propose(RouterCommand::revoke_pipeline("p", "a")).await;
     let leader = async {
         until("its return", || renewed_us() > before).await;

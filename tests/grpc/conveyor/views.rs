@@ -70,10 +70,7 @@ async fn group_offsets_and_renewals_hold_no_view() {
     let answers = registry.heartbeat(ReceiverStream::new(stream)).await;
     let mut answers = answers.expect("a stream").into_inner();
     let renew = async || {
-        let beat = HeartbeatRequest {
-            service_id: "m1".to_owned(),
-            ..HeartbeatRequest::default()
-        };
+        let beat = HeartbeatRequest { service_id: "m1".to_owned(), ..HeartbeatRequest::default() };
         beats.send(beat).await.expect("open");
         let answer = answers.message().await.expect("an answer");
         assert!(answer.expect("one").acknowledged);

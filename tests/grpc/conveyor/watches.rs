@@ -17,10 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Registers a service with this many KiB of labels.
 async fn register(one: &One, id: &str, kib: usize) {
     let mut command = RouterCommand::register_service(id, "transform", "10.0.1.5:8081");
-    if let RouterCommand::RegisterService {
-        labels, lease_ms, ..
-    } = &mut command
-    {
+    if let RouterCommand::RegisterService { labels, lease_ms, .. } = &mut command {
         labels.extend((0..kib).map(|nth| (format!("label-{nth}"), "x".repeat(1024))));
         *lease_ms = 600_000;
     }

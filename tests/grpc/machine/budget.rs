@@ -4,9 +4,7 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use conveyor_raft::ReadConsistency::Local;
-use conveyor_raft::grpc::{
-    EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, certainty, connect, detail,
-};
+use conveyor_raft::grpc::{EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, certainty, connect, detail};
 use conveyor_raft::proto::machine_client::MachineClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
@@ -46,10 +44,7 @@ fn counted<S: StateMachine>(node: &RaftNode<S>) -> usize {
 }
 
 fn command(len: usize) -> MachineProposeRequest {
-    MachineProposeRequest {
-        command: vec![1; len],
-        forward: false,
-    }
+    MachineProposeRequest { command: vec![1; len], forward: false }
 }
 
 /// A call whose body the test sends by itself.
@@ -68,18 +63,11 @@ impl RawCall {
         tokio::spawn(connection);
         let request = Request::post(format!("http://localhost/{path}"));
         let request = request.header("content-type", "application/grpc").body(());
-        let (response, mut body) = client
-            .send_request(request.expect("valid"), false)
-            .expect("sent");
+        let (response, mut body) = client.send_request(request.expect("valid"), false).expect("sent");
         let len = (message.encoded_len() as u32).to_be_bytes();
         let mut rest = Bytes::from([&[0][..], &len, &message.encode_to_vec()].concat());
-        body.send_data(rest.split_to(rest.len() - missing), false)
-            .expect("sent");
-        Self {
-            response,
-            body,
-            rest,
-        }
+        body.send_data(rest.split_to(rest.len() - missing), false).expect("sent");
+        Self { response, body, rest }
     }
 
     fn finish(mut self) -> Self {
@@ -108,15 +96,9 @@ async fn a_full_budget_refuses_only_large_requests_however_they_are_compressed()
     let node = cluster.leader().await;
     let served = Served::with(node.clone(), edge(1)).await;
     let client = client([served.endpoint()], TIMEOUT);
-    let _blocked = spawn(&client, 1, async |client| {
-        client
-            .query("block".to_owned() + &" ".repeat(SIZE), Local)
-            .await
-    });
+    let _blocked = spawn(&client, 1, async |client| client.query("block".to_owned() + &" ".repeat(SIZE), Local).await);
     until("one request is admitted", || served.begun() == 1).await;
-    let repeated = spawn(&client, 2, async |client| {
-        client.propose_bytes(vec![1; SIZE]).await
-    });
+    let repeated = spawn(&client, 2, async |client| client.propose_bytes(vec![1; SIZE]).await);
     let plain = MachineClient::new(connect(&served.endpoint(), None).await.expect("a channel"));
     let [gzip, deflate] = [Gzip, Deflate].map(|encoding| plain.clone().send_compressed(encoding));
     for mut machine in [plain, gzip, deflate] {
@@ -149,10 +131,7 @@ async fn an_unfinished_body_gives_way_only_when_the_budget_is_full() {
         let stalled = begin(SIZE, missing).await;
         until("it counts", || counted(&node) > 0).await;
         let client = client([served.endpoint()], TIMEOUT);
-        client
-            .propose_bytes(vec![1; 2 * SIZE])
-            .await
-            .expect("applied");
+        client.propose_bytes(vec![1; 2 * SIZE]).await.expect("applied");
         assert_overloaded(stalled.refusal().await);
     }
     assert_eq!((*node.state().await, counted(&node)), (6, 0));
@@ -175,18 +154,10 @@ async fn a_large_item_waits_for_room_only_at_a_node_with_large_commands() {
         until("it counts", || (counted(&node) > 0) == has_setting).await;
         let _next = RawCall::begin(&served, SUBMIT, &items, 0).await;
         let client = client([served.endpoint()], TIMEOUT);
-        client
-            .propose_bytes(vec![1; SIZE])
-            .await
-            .expect("streams leave room");
-        let reaches = async |count| {
-            eventually(TIMEOUT, "the count", async || *node.state().await == count).await
-        };
+        client.propose_bytes(vec![1; SIZE]).await.expect("streams leave room");
+        let reaches = async |count| eventually(TIMEOUT, "the count", async || *node.state().await == count).await;
         reaches(if has_setting { 1 } else { 3 }).await;
-        assert_eq!(
-            counted(&node),
-            usize::from(has_setting) * items.encoded_len()
-        );
+        assert_eq!(counted(&node), usize::from(has_setting) * items.encoded_len());
         let _slow = slow.finish();
         reaches(5).await;
         until("an idle stream holds nothing", || counted(&node) == 0).await;
@@ -202,17 +173,10 @@ async fn a_command_whose_caller_has_left_counts_while_the_node_keeps_it() {
     let channel = connect(&format!("http://{}", edge.address()), None).await;
     let router = RouterClient::new(channel.expect("a channel"));
     held.hold().await;
-    let large = RouterCommand::CreatePipeline {
-        pipeline_id: "large".to_owned(),
-        name: String::new(),
-        config: vec![0; SIZE],
-    };
+    let large =
+        RouterCommand::CreatePipeline { pipeline_id: "large".to_owned(), name: String::new(), config: vec![0; SIZE] };
     // A message that is compressed this well counts only once it is whole.
-    let send = async || {
-        propose(&mut router.clone().send_compressed(Gzip), large.clone())
-            .await
-            .err()
-    };
+    let send = async || propose(&mut router.clone().send_compressed(Gzip), large.clone()).await.err();
     // The refusal of one shows that the node has the other, which is then cancelled.
     let before = tokio::select! {
         refusal = send() => refusal,
@@ -226,9 +190,7 @@ async fn a_command_whose_caller_has_left_counts_while_the_node_keeps_it() {
     edge.shutdown().await;
     let mut rest = Rest::of(&node);
     rest.but(&[CONNECTIONS]);
-    tokio::task::spawn_blocking(|| drop(rest))
-        .await
-        .expect("all room is free");
+    tokio::task::spawn_blocking(|| drop(rest)).await.expect("all room is free");
     node.shutdown().await;
 }
 

@@ -5,13 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
-use conveyor_raft::grpc::{
-    Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect,
-};
+use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect};
 use conveyor_raft::proto::machine_commands_client::MachineCommandsClient;
 use conveyor_raft::proto::{
-    Certainty, CloseSessionRequest, InSession, KeepAliveRequest, MachineProposeResponse,
-    MachineSubmitRequest, OpenSessionRequest, StatusResponse, UpgradeStatus,
+    Certainty, CloseSessionRequest, InSession, KeepAliveRequest, MachineProposeResponse, MachineSubmitRequest,
+    OpenSessionRequest, StatusResponse, UpgradeStatus,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{ApplyContext, InMemory, RaftNode, SerdeStateMachine, StateMachine};
@@ -61,10 +59,7 @@ fn client_of(edge: &Edge) -> Client {
 #[track_caller]
 fn assert_too_early(outcome: Result<u64, ClientError>) {
     let words = "needs version 2, and the cluster is at 1";
-    assert!(
-        matches!(&outcome, Err(ClientError::Invalid { why, .. }) if why.contains(words)),
-        "{outcome:?}"
-    );
+    assert!(matches!(&outcome, Err(ClientError::Invalid { why, .. }) if why.contains(words)), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -81,17 +76,10 @@ async fn a_command_of_a_session_is_applied_once_across_leaders() {
     assert_eq!(second.response(), [2]);
     assert_eq!(first.send().await.expect("remembered").1, 1);
     drop(first);
-    let closed = cluster
-        .leader()
-        .await
-        .close_session(session.id(), Default::default())
-        .await;
+    let closed = cluster.leader().await.close_session(session.id(), Default::default()).await;
     closed.expect("closed");
     let over = session.propose_to::<Old>(&1).await;
-    assert!(
-        matches!(over, Err(ClientError::SessionOver { .. })),
-        "{over:?}"
-    );
+    assert!(matches!(over, Err(ClientError::SessionOver { .. })), "{over:?}");
     session.close().await.expect("closing twice is harmless");
     assert_eq!(cluster.assert_converged_by(|it| it.0).await, 2);
     edge.shutdown().await;
@@ -134,19 +122,9 @@ async fn calls_need_a_writer_and_valid_numbers() {
         let mut expected = Code::InvalidArgument;
         if role == Role::Reader {
             expected = Code::PermissionDenied;
-            refusals.push(
-                service
-                    .open_session(OpenSessionRequest::default())
-                    .await
-                    .err(),
-            );
+            refusals.push(service.open_session(OpenSessionRequest::default()).await.err());
             refusals.push(service.keep_alive(KeepAliveRequest::default()).await.err());
-            refusals.push(
-                service
-                    .close_session(CloseSessionRequest::default())
-                    .await
-                    .err(),
-            );
+            refusals.push(service.close_session(CloseSessionRequest::default()).await.err());
         }
         for refusal in refusals {
             assert_eq!(refusal.map(|it| it.code()), Some(expected));
@@ -186,11 +164,9 @@ async fn an_unknown_outcome_stays_unknown_where_no_node_has_sessions() {
     let client = nodes.client();
     let session = session(&mut nodes, &client).await;
     let mut command = session.number_to::<Old>(&1).await.expect("a number");
-    for (is_lost, certainty) in [
-        (false, Certainty::NotApplied),
-        (true, Certainty::Unknown),
-        (false, Certainty::Unknown),
-    ] {
+    for (is_lost, certainty) in
+        [(false, Certainty::NotApplied), (true, Certainty::Unknown), (false, Certainty::Unknown)]
+    {
         let (outcome, ()) = join!(command.send(), async {
             if is_lost {
                 nodes.call("Submit").await.cut();
@@ -208,16 +184,8 @@ async fn the_client_checks_the_version_for_an_older_node_and_sends_it_a_command_
     let client = nodes.client();
     let report = async |nodes: &mut Scripted, machine_version| {
         nodes.call("Submit").await.fail(older());
-        let upgrade = Some(UpgradeStatus {
-            machine_version,
-            ..Default::default()
-        });
-        let status = StatusResponse {
-            node_id: 1,
-            leader_id: 1,
-            upgrade,
-            ..Default::default()
-        };
+        let upgrade = Some(UpgradeStatus { machine_version, ..Default::default() });
+        let status = StatusResponse { node_id: 1, leader_id: 1, upgrade, ..Default::default() };
         nodes.call("Status").await.send(&status);
     };
     assert_too_early(join!(client.propose_to::<New>(&2), report(&mut nodes, 1)).0);

@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use conveyor_raft::backup::{BackupLimits, verify_file};
 use conveyor_raft::client::{Client, ClientError, ClientOptions};
 use conveyor_raft::grpc::{
-    BackupOptions, Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket,
-    connect,
+    BackupOptions, Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, Status, UnixSocket, connect,
 };
 use conveyor_raft::proto::machine_client::MachineClient;
 use conveyor_raft::proto::{Consistency, MachineProposeRequest, MachineReadRequest, ReadOptions};
@@ -41,10 +40,7 @@ impl StateMachine for Highest {
     fn decode(payload: &[u8]) -> Result<u8, CommandError> {
         match payload {
             [byte] => Ok(*byte),
-            _ => Err(CommandError {
-                field: "command".into(),
-                why: "must be one byte".into(),
-            }),
+            _ => Err(CommandError { field: "command".into(), why: "must be one byte".into() }),
         }
     }
 
@@ -96,21 +92,12 @@ fn answer(highest: &u8, query: &[u8]) -> Result<Vec<u8>, Status> {
 }
 
 fn command(bytes: &[u8]) -> MachineProposeRequest {
-    MachineProposeRequest {
-        command: bytes.to_vec(),
-        forward: true,
-    }
+    MachineProposeRequest { command: bytes.to_vec(), forward: true }
 }
 
 fn query(text: &str) -> MachineReadRequest {
-    let read = ReadOptions {
-        consistency: Consistency::Linearizable as i32,
-        at_least_index: 0,
-    };
-    MachineReadRequest {
-        query: text.into(),
-        read: Some(read),
-    }
+    let read = ReadOptions { consistency: Consistency::Linearizable as i32, at_least_index: 0 };
+    MachineReadRequest { query: text.into(), read: Some(read) }
 }
 
 #[tokio::test]
@@ -119,10 +106,7 @@ async fn writers_propose_bytes_and_readers_query() {
     let _guard = waiting_guard();
     let places = Places::new(1);
     let node = RaftNode::new(config(1), Highest(0), places.cluster(1)).await;
-    let (node, certs) = (
-        leader(&[watched(node.expect("starts"))]).await,
-        &places.certs,
-    );
+    let (node, certs) = (leader(&[watched(node.expect("starts"))]).await, &places.certs);
     let options = EdgeOptions::new(EdgeSecurity::Tls(identity(certs, &certs.nodes[0].edge)));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("listener");
     let edge = EdgeBuilder::new(options).serve_machine(node.clone(), listener, empty, answer);
@@ -130,27 +114,16 @@ async fn writers_propose_bytes_and_readers_query() {
     let channel = async |role: Option<_>| {
         let pair = role.map(|role| certs.ca.issue_client(role, "caller").expect("client"));
         let address = edge.local_addr().expect("over TCP");
-        tls_client::channel(certs, pair.as_ref(), address)
-            .await
-            .expect("TLS")
+        tls_client::channel(certs, pair.as_ref(), address).await.expect("TLS")
     };
     let mut writer = MachineClient::new(channel(Some(Writer)).await);
     let mut reader = MachineClient::new(channel(Some(Reader)).await);
     let mut stranger = MachineClient::new(channel(None).await);
     for (refused, code) in [
-        (
-            writer.propose(command(&[9, 9])).await.err(),
-            Code::InvalidArgument,
-        ),
-        (
-            reader.propose(command(&[9])).await.err(),
-            Code::PermissionDenied,
-        ),
+        (writer.propose(command(&[9, 9])).await.err(), Code::InvalidArgument),
+        (reader.propose(command(&[9])).await.err(), Code::PermissionDenied),
         (reader.read(query("lowest")).await.err(), Code::NotFound),
-        (
-            stranger.read(query("highest")).await.err(),
-            Code::Unauthenticated,
-        ),
+        (stranger.read(query("highest")).await.err(), Code::Unauthenticated),
     ] {
         assert_eq!(refused.map(|status| status.code()), Some(code));
     }
@@ -158,42 +131,25 @@ async fn writers_propose_bytes_and_readers_query() {
         let before = node.applied_index();
         let applied = writer.propose(command(&[byte])).await.expect("applied");
         assert_eq!(applied.get_ref().response(), [7]);
-        assert!(
-            applied.get_ref().index > before && applied.get_ref().index <= node.applied_index()
-        );
+        assert!(applied.get_ref().index > before && applied.get_ref().index <= node.applied_index());
     }
     let index = node.applied_index();
-    let read = reader
-        .read(query("highest"))
-        .await
-        .expect("read")
-        .into_inner();
+    let read = reader.read(query("highest")).await.expect("read").into_inner();
     assert!(read.answer == [7] && read.at.expect("an index").index >= index);
 
     let channel = channel(Some(Reader)).await;
     let (listed, name) = (services(&channel).await, "conveyor.raft.v1.Machine");
     assert!(listed.contains(&name.into()) && !listed.concat().contains("Router"));
-    assert!(
-        learnt(&channel, &[name])
-            .await
-            .get_service_by_name(name)
-            .is_some()
-    );
+    assert!(learnt(&channel, &[name]).await.get_service_by_name(name).is_some());
     edge.shutdown().await;
     node.shutdown().await;
 }
 
 async fn start(places: &Places, dir: &Path, id: NodeId) -> (RaftNode<Highest>, Edge) {
     let socket = dir.join(format!("{id}.sock"));
-    let cluster = places
-        .cluster(id)
-        .client_endpoint(format!("unix:{}", socket.display()));
-    let node = RaftNode::new(patient(id), Highest(0), cluster)
-        .await
-        .expect("starts");
-    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix {
-        role: Role::Operator,
-    });
+    let cluster = places.cluster(id).client_endpoint(format!("unix:{}", socket.display()));
+    let node = RaftNode::new(patient(id), Highest(0), cluster).await.expect("starts");
+    let mut options = EdgeOptions::new(EdgeSecurity::PlainUnix { role: Role::Operator });
     options.backup = Some(BackupOptions::new(dir.join(format!("backups-{id}"))));
     let socket = UnixSocket::bind(socket).expect("bound");
     let edge = EdgeBuilder::new(options).serve_machine(node.clone(), socket, empty, answer);
@@ -205,20 +161,13 @@ async fn program(edge: &Edge, args: &[&str], words: &str) {
     let begun = Instant::now();
     loop {
         let mut program = tokio::process::Command::new(BINARY);
-        program
-            .args(args)
-            .arg(format!("--endpoint={}", edge.address()));
+        program.args(args).arg(format!("--endpoint={}", edge.address()));
         let output = program.output().await.expect("runs");
         if output.status.success() && stdout(&output).contains(words) {
             assert!(!stdout(&output).contains("sidecars"), "{}", stdout(&output));
             return;
         }
-        assert!(
-            begun.elapsed() < TIMEOUT,
-            "{args:?}: {}{}",
-            stdout(&output),
-            stderr(&output)
-        );
+        assert!(begun.elapsed() < TIMEOUT, "{args:?}: {}{}", stdout(&output), stderr(&output));
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -236,13 +185,8 @@ async fn the_commands_for_operators_work_against_any_state_machine() {
     let led = leader(&nodes).await;
     let (first, other) = (&edges[led.id() as usize - 1], &edges[led.id() as usize % 3]);
     let channel = connect(&other.address().to_string(), None).await;
-    let (mut client, begun) = (
-        MachineClient::new(channel.expect("channel")),
-        Instant::now(),
-    );
-    while client.propose(command(&[7])).await.is_err()
-        || client.read(query("highest")).await.is_err()
-    {
+    let (mut client, begun) = (MachineClient::new(channel.expect("channel")), Instant::now());
+    while client.propose(command(&[7])).await.is_err() || client.read(query("highest")).await.is_err() {
         assert!(begun.elapsed() < TIMEOUT, "not applied");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -297,9 +241,7 @@ async fn the_rust_client_finds_the_leader_and_returns_the_errors_of_the_machine(
     let indexed = client.propose_indexed_to::<Highest>(&8).await;
     let (index, highest) = indexed.expect("applied");
     assert!(highest == 8 && index > applied.index && applied.index > 0);
-    let read = client
-        .query("highest", ReadConsistency::AtLeast(index))
-        .await;
+    let read = client.query("highest", ReadConsistency::AtLeast(index)).await;
     assert_eq!(read.expect("read").answer, [8]);
     let read = client.query("highest", ReadConsistency::Linearizable).await;
     assert_eq!(read.expect("read").answer, [8]);

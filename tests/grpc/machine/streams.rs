@@ -9,8 +9,8 @@ use conveyor_raft::client::{Client, ClientError};
 use conveyor_raft::grpc::{Code, EdgeSecurity, Role, Status, connect, detail};
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
 use conveyor_raft::proto::{
-    CallOutcome, CallOutcomes, DeadlinePassed, InSession, Invalid, NotAppended, ReadItem,
-    ReadItems, ReadOptions, ReplicaFailed, SessionRefused, SubmitItem, SubmitItems,
+    CallOutcome, CallOutcomes, DeadlinePassed, InSession, Invalid, NotAppended, ReadItem, ReadItems, ReadOptions,
+    ReplicaFailed, SessionRefused, SubmitItem, SubmitItems,
 };
 use conveyor_raft::testing::TestCluster;
 use conveyor_raft::{RaftConfig, RaftNode, StateMachine};
@@ -75,17 +75,11 @@ async fn concurrent_calls_share_streams_that_close_and_each_call_is_counted() {
         assert_eq!(read.expect("read"), made);
     }
     let bytes = (proxy.carried() - sent_before) / 500;
-    assert!(
-        bytes < 32,
-        "{bytes} bytes a query are those of a unary call"
-    );
+    assert!(bytes < 32, "{bytes} bytes a query are those of a unary call");
     assert_eq!(calls("MachineCommands/Submit"), made);
     assert_eq!(calls("Machine/Read"), made + 500);
     until("idle streams close", || open_streams(&node) == 0).await;
-    until("they end without an error", || {
-        calls("MachineStreams/Submit") > 0 && calls("MachineStreams/Read") > 0
-    })
-    .await;
+    until("they end without an error", || calls("MachineStreams/Submit") > 0 && calls("MachineStreams/Read") > 0).await;
     assert_idle(&client);
 }
 
@@ -96,12 +90,8 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
     let served = Served::start(node.clone(), |_| {}).await;
     let client = client([served.endpoint()], TIMEOUT);
     let made = warm_up(&client, &node).await;
-    let blocked = spawn(&client, 3, async |client| {
-        client.query("block", Local).await
-    });
-    let polls = spawn(&client, 200, async |client| {
-        count(&client, AtLeast(1 << 40)).await
-    });
+    let blocked = spawn(&client, 3, async |client| client.query("block", Local).await);
+    let polls = spawn(&client, 200, async |client| count(&client, AtLeast(1 << 40)).await);
     until("they block", || served.begun() == 3).await;
     let empty = Vec::new();
     let (panicked, unknown, large, read, invalid, oversized) = tokio::join!(
@@ -112,9 +102,7 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
         client.propose_once_to::<Count>(&empty),
         client.propose_bytes(vec![1; 5 << 20]),
     );
-    assert!(
-        matches!(panicked, Err(ClientError::Refused(status)) if status.code() == Code::Internal)
-    );
+    assert!(matches!(panicked, Err(ClientError::Refused(status)) if status.code() == Code::Internal));
     let Err(ClientError::Refused(unknown)) = unknown else {
         panic!("{unknown:?}");
     };
@@ -123,10 +111,7 @@ async fn a_call_that_fails_waits_or_is_large_leaves_the_others_alone() {
     assert!(large.expect("read").answer == b"12345".repeat(LARGE / 5));
     assert_eq!(read.expect("read"), made);
     for refused in [invalid.map(drop), oversized.map(drop)] {
-        assert!(
-            matches!(refused, Err(ClientError::Invalid { .. })),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(ClientError::Invalid { .. })), "{refused:?}");
     }
     let (invalid, added) = tokio::join!(client.propose_once_to::<Count>(&empty), add(&client));
     assert!(invalid.is_err());
@@ -226,11 +211,7 @@ async fn a_stopping_node_refuses_new_queries_at_once_and_finishes_a_slow_one() {
     let Served { edge, host } = served;
     let mut stopping = std::pin::pin!(edge.shutdown());
     // The first poll marks the edge as closing.
-    assert!(
-        tokio::time::timeout(Duration::ZERO, &mut stopping)
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(Duration::ZERO, &mut stopping).await.is_err());
     let late = queries(1, "count", |item| item.id = 7);
     send.send(late).await.expect("open");
     let refused = stream.message().await.expect("open").expect("an outcome");
@@ -301,11 +282,7 @@ async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
         command(103, b"a", |item| {
             item.unordered = true;
             item.founding = vec![7; 16];
-            item.session = Some(InSession {
-                session: 1,
-                seq: 1,
-                floor: 1,
-            });
+            item.session = Some(InSession { session: 1, seq: 1, floor: 1 });
         }),
     ]);
     let response = service.submit(tokio_stream::once(message)).await;
@@ -322,10 +299,7 @@ async fn other_clients_get_the_routers_order_and_the_checks_of_a_unary_call() {
     let served = Served::start(follower, |options| options.security = reader).await;
     let mut service = MachineStreamsClient::new(channel(&served).await);
     let refused = service.submit(tokio_stream::empty::<SubmitItems>()).await;
-    assert_eq!(
-        refused.expect_err("a reader").code(),
-        Code::PermissionDenied
-    );
+    assert_eq!(refused.expect_err("a reader").code(), Code::PermissionDenied);
 }
 
 #[tokio::test]
@@ -365,10 +339,7 @@ async fn a_cancelled_long_poll_ends_at_once_and_the_one_that_shares_its_wait_goe
     let (send, messages) = tokio::sync::mpsc::channel(1);
     let response = service.read(ReceiverStream::new(messages)).await;
     let mut stream = response.expect("accepted").into_inner();
-    let next = ReadOptions {
-        at_least_index: node.applied_index() + 1,
-        consistency: 0,
-    };
+    let next = ReadOptions { at_least_index: node.applied_index() + 1, consistency: 0 };
     let polls = queries(3, "count", |item| {
         item.timeout_ms = 60_000;
         item.read = (item.id < 2).then_some(next);
@@ -397,23 +368,16 @@ async fn dropped_queries_do_not_start() {
     let served = Served::start(node.clone(), |_| {}).await;
     let client = client([served.endpoint()], TIMEOUT);
     warm_up(&client, &node).await;
-    let mut blocked = spawn(&client, 200, async |client| {
-        client.query("block", Local).await
-    });
+    let mut blocked = spawn(&client, 200, async |client| client.query("block", Local).await);
     // It keeps their stream open.
-    let _patient = spawn(&client, 1, async |client| {
-        count(&client, AtLeast(1 << 40)).await
-    });
+    let _patient = spawn(&client, 1, async |client| count(&client, AtLeast(1 << 40)).await);
     until("all workers block", || served.begun() == 64).await;
     blocked.shutdown().await;
     // The cancellations travel ahead of this command.
     add(&client).await.expect("applied");
     served.release();
     count(&client, Local).await.expect("read");
-    until("the workers rest", || {
-        node.in_use()().contains(&("queries", 0))
-    })
-    .await;
+    until("the workers rest", || node.in_use()().contains(&("queries", 0))).await;
     assert_eq!(served.begun(), 64);
 }
 
@@ -427,9 +391,8 @@ struct RawItems {
 async fn a_query_is_refused_alone_if_it_is_malformed_or_misses_its_deadline() {
     let cluster = TestCluster::start(1, |_| Count::default()).await;
     let served = Served::start::<true>(cluster.leader().await, |_| {}).await;
-    let item = |id: u64, query, change: fn(&mut ReadItem)| {
-        queries(id + 1, query, change).items[id as usize].encode_to_vec()
-    };
+    let item =
+        |id: u64, query, change: fn(&mut ReadItem)| queries(id + 1, query, change).items[id as usize].encode_to_vec();
     let mut cut_off = item(1, "count", |_| {});
     cut_off.pop();
     let items = vec![
@@ -438,27 +401,19 @@ async fn a_query_is_refused_alone_if_it_is_malformed_or_misses_its_deadline() {
         item(2, "block", |item| item.timeout_ms = 50),
         item(3, "count", |item| {
             item.timeout_ms = 50;
-            item.read = Some(ReadOptions {
-                at_least_index: 1 << 40,
-                consistency: 0,
-            });
+            item.read = Some(ReadOptions { at_least_index: 1 << 40, consistency: 0 });
         }),
     ];
     let mut grpc = tonic::client::Grpc::new(channel(&served).await);
     grpc.ready().await.expect("ready");
-    let path = "/conveyor.raft.v1.MachineStreams/Read"
-        .parse()
-        .expect("a path");
+    let path = "/conveyor.raft.v1.MachineStreams/Read".parse().expect("a path");
     let request = tonic::Request::new(tokio_stream::once(RawItems { items }));
     let response = grpc.streaming(request, path, tonic_prost::ProstCodec::default());
     let outcomes = outcomes(response.await.expect("accepted").into_inner()).await;
     assert_eq!(outcomes[0].data(), [0; 8]);
     assert!(detail::<Invalid>(&failure(&outcomes[1])).is_some());
     for late in &outcomes[2..] {
-        assert!(
-            detail::<DeadlinePassed>(&failure(late)).is_some(),
-            "{late:?}"
-        );
+        assert!(detail::<DeadlinePassed>(&failure(late)).is_some(), "{late:?}");
     }
     assert_eq!(outcomes.len(), 4);
 }
@@ -602,9 +557,7 @@ async fn block_64_queries_beside_long_polls<const SHARES_VIEWS: bool>() {
         polls.spawn(async move { count(&poller, AtLeast(1 << 40)).await });
     }
     let client = client([served.endpoint()], TIMEOUT);
-    let blocked = spawn(&client, 100, async |client| {
-        client.query("block", Local).await
-    });
+    let blocked = spawn(&client, 100, async |client| client.query("block", Local).await);
     until("64 queries block", || served.begun() >= 64).await;
     add(&client).await.expect("commands go on");
     assert_eq!(served.begun(), 64);
@@ -630,14 +583,9 @@ async fn a_long_poll_without_news_keeps_its_connection() {
     while count(&client, Local).await.is_err() {}
     let connections = proxy.connections();
     for callers in [1, 1, 4, 4] {
-        let polls = spawn(&client, callers, async |client| {
-            count(&client, AtLeast(1 << 40)).await
-        });
+        let polls = spawn(&client, callers, async |client| count(&client, AtLeast(1 << 40)).await);
         for poll in polls.join_all().await {
-            assert!(
-                matches!(poll, Err(ClientError::Deadline { .. })),
-                "{poll:?}"
-            );
+            assert!(matches!(poll, Err(ClientError::Deadline { .. })), "{poll:?}");
         }
     }
     assert_eq!(proxy.connections(), connections);

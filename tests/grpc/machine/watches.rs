@@ -7,12 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conveyor_raft::client::{
-    Client, ClientError, ClientOptions, MachineNews, MachineWatcher, WatchFailure,
-};
-use conveyor_raft::grpc::{
-    Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect,
-};
+use conveyor_raft::client::{Client, ClientError, ClientOptions, MachineNews, MachineWatcher, WatchFailure};
+use conveyor_raft::grpc::{Code, Edge, EdgeBuilder, EdgeOptions, EdgeSecurity, Role, UnixSocket, connect};
 use conveyor_raft::proto::WatchRequest;
 use conveyor_raft::proto::machine_streams_client::MachineStreamsClient;
 use conveyor_raft::proto::machine_watch_response::Event;
@@ -20,8 +16,8 @@ use conveyor_raft::state_machine::{
     Batch, Cause, Changes, CommandError, RecordVisitor, StoreError, decode_value, encode_value,
 };
 use conveyor_raft::{
-    ApplyContext, DiskStateMachine, InMemory, OnDisk, RaftNode, SerdeStateMachine, StateMachine,
-    WatchFrom, WatchOptions,
+    ApplyContext, DiskStateMachine, InMemory, OnDisk, RaftNode, SerdeStateMachine, StateMachine, WatchFrom,
+    WatchOptions,
 };
 use serde::{Deserialize, Serialize};
 use tonic::Request;
@@ -121,11 +117,7 @@ impl DiskStateMachine for StoredNotes {
         Ok(Arc::clone(&self.notes))
     }
 
-    fn export(
-        notes: &Arc<Notes>,
-        _: &[u8],
-        out: &mut Vec<u8>,
-    ) -> Result<Option<Vec<u8>>, StoreError> {
+    fn export(notes: &Arc<Notes>, _: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
         serde_json::to_writer(out, notes)?;
         Ok(None)
     }
@@ -186,15 +178,8 @@ struct Mirror {
 
 impl Mirror {
     fn new(client: &Client, prefix: &str) -> Self {
-        let options = WatchOptions {
-            prefixes: vec![prefix.to_owned()],
-            ..WatchOptions::default()
-        };
-        Self {
-            watcher: client.watch_machine(options),
-            texts: Texts::new(),
-            resets: 0,
-        }
+        let options = WatchOptions { prefixes: vec![prefix.to_owned()], ..WatchOptions::default() };
+        Self { watcher: client.watch_machine(options), texts: Texts::new(), resets: 0 }
     }
 
     /// Takes events until a whole state or the changes of one entry have arrived, and returns the keys.
@@ -259,15 +244,9 @@ async fn a_mirror_follows<S: StateMachine<Command = Set>>(machine: S) {
     assert_eq!(mirror.texts["/a/3"], "while the edge was closed");
     assert_eq!(mirror.resets, 0);
 
-    let mut resumed = client.watch_machine(WatchOptions {
-        from: WatchFrom::After(saved),
-        ..WatchOptions::default()
-    });
+    let mut resumed = client.watch_machine(WatchOptions { from: WatchFrom::After(saved), ..WatchOptions::default() });
     let news = in_time("a change", resumed.next()).await;
-    assert!(
-        matches!(&news, Ok(MachineNews::Changes(entry)) if entry.changes[0].key == "/b/2"),
-        "{news:?}"
-    );
+    assert!(matches!(&news, Ok(MachineNews::Changes(entry)) if entry.changes[0].key == "/b/2"), "{news:?}");
     edge.shutdown().await;
     node.shutdown().await;
 }
@@ -358,10 +337,7 @@ async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
     let first = streams.watch(WatchRequest::default()).await;
     let mut first = first.expect("a watch").into_inner();
     let second = streams.watch(WatchRequest::default()).await;
-    assert_eq!(
-        second.expect_err("one too many").code(),
-        Code::ResourceExhausted
-    );
+    assert_eq!(second.expect_err("one too many").code(), Code::ResourceExhausted);
 
     let mut next = async || {
         let message = in_time("a message", first.message()).await;
@@ -374,10 +350,7 @@ async fn watches_of_a_machine_are_limited_and_end_with_their_index_at_a_stop() {
         event = next().await;
     }
     let index = Some(node.applied_index());
-    assert!(
-        matches!(&event, Some(Event::End(end)) if end.resume_from == index),
-        "{event:?}"
-    );
+    assert!(matches!(&event, Some(Event::End(end)) if end.resume_from == index), "{event:?}");
     node.shutdown().await;
 }
 
@@ -514,9 +487,7 @@ async fn a_client_has_more_watches_than_a_connection_has_calls() {
         let client = client(&[&edge]);
         let mut mirrors: Vec<_> = (0..130).map(|_| Mirror::new(&client, "/")).collect();
         let states = futures_util::future::join_all(mirrors.iter_mut().map(Mirror::update));
-        tokio::time::timeout(NOT_HELD_UP, states)
-            .await
-            .expect("at once");
+        tokio::time::timeout(NOT_HELD_UP, states).await.expect("at once");
         assert_eq!(node.watchers(), 130);
         drop(mirrors);
         until("the watches end", || node.watchers() == 0).await;

@@ -6,8 +6,8 @@ use conveyor_raft::RouterCommand;
 use conveyor_raft::grpc::detail;
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
-    BackupFailed, Certainty, CreateSnapshotRequest, RestoreSnapshotRequest, SnapshotChunk,
-    SnapshotMetadata, StreamSnapshotRequest,
+    BackupFailed, Certainty, CreateSnapshotRequest, RestoreSnapshotRequest, SnapshotChunk, SnapshotMetadata,
+    StreamSnapshotRequest,
 };
 use conveyor_raft::quic::ClientRole;
 use tonic::transport::Channel;
@@ -23,26 +23,17 @@ pub(crate) async fn client(one: &One) -> BackupClient<Channel> {
 }
 
 pub(crate) fn create(id: &str, compression: &str) -> CreateSnapshotRequest {
-    CreateSnapshotRequest {
-        snapshot_id: id.into(),
-        compression: compression.into(),
-    }
+    CreateSnapshotRequest { snapshot_id: id.into(), compression: compression.into() }
 }
 
 pub(crate) fn restore(id: &str, validate_only: bool, target: &str) -> RestoreSnapshotRequest {
-    RestoreSnapshotRequest {
-        snapshot_id: id.into(),
-        validate_only,
-        target_cluster_id: target.into(),
-    }
+    RestoreSnapshotRequest { snapshot_id: id.into(), validate_only, target_cluster_id: target.into() }
 }
 
 /// A state of some hundred kilobytes that do not compress.
 pub(crate) async fn fill(one: &One) {
     let mut router = one.router(ClientRole::Writer).await;
-    propose(&mut router, sidecar("shop/a"))
-        .await
-        .expect("applied");
+    propose(&mut router, sidecar("shop/a")).await.expect("applied");
     for n in 0..3 {
         let command = RouterCommand::CreatePipeline {
             pipeline_id: format!("p-{n}"),
@@ -54,10 +45,7 @@ pub(crate) async fn fill(one: &One) {
 }
 
 pub(crate) async fn fetched(client: &mut BackupClient<Channel>, id: &str) -> Vec<u8> {
-    let request = StreamSnapshotRequest {
-        snapshot_id: id.into(),
-        offset: 0,
-    };
+    let request = StreamSnapshotRequest { snapshot_id: id.into(), offset: 0 };
     let stream = client.stream_snapshot(request).await.expect("stream");
     let (mut stream, mut bytes) = (stream.into_inner(), Vec::new());
     while let Some(chunk) = stream.message().await.expect("chunk") {
@@ -115,9 +103,7 @@ pub(crate) fn why(status: &Status) -> BackupFailed {
 }
 
 /// Makes a call that takes longer than its caller waits, and is told so.
-pub(crate) async fn late<M: Default>(
-    mut call: impl AsyncFnMut(tonic::Request<M>) -> Result<(), Status>,
-) {
+pub(crate) async fn late<M: Default>(mut call: impl AsyncFnMut(tonic::Request<M>) -> Result<(), Status>) {
     // An answer that is held up on its way is overtaken by the caller's own timer.
     for _ in 0..5 {
         let mut request = tonic::Request::new(M::default());
@@ -136,10 +122,7 @@ pub(crate) async fn late<M: Default>(
 }
 
 pub(crate) fn fetch(id: &str, offset: u64) -> StreamSnapshotRequest {
-    StreamSnapshotRequest {
-        snapshot_id: id.into(),
-        offset,
-    }
+    StreamSnapshotRequest { snapshot_id: id.into(), offset }
 }
 
 /// What a refusal says, which had no effect.
@@ -147,10 +130,7 @@ pub(crate) fn failed<T>(result: Result<Response<T>, Status>) -> (Code, String, b
     let status = result.map(drop).expect_err("refused");
     let detail: BackupFailed = detail(&status).unwrap_or_else(|| panic!("no detail: {status:?}"));
     assert_eq!(detail.certainty(), Certainty::NotApplied, "{status:?}");
-    assert!(
-        status.message().contains("; "),
-        "what to do next: {status:?}"
-    );
+    assert!(status.message().contains("; "), "what to do next: {status:?}");
     let is_about_one = ["NotFound", "Exists", "Damaged", "TooLarge"].contains(&&*detail.reason);
     assert_eq!(!detail.snapshot_id.is_empty(), is_about_one, "{detail:?}");
     (status.code(), detail.reason, detail.retryable)

@@ -34,10 +34,7 @@ impl<const SHARES_VIEWS: bool> StateMachine for Count<SHARES_VIEWS> {
 
     fn decode(payload: &[u8]) -> Result<Vec<u8>, CommandError> {
         match payload {
-            [] => Err(CommandError {
-                field: "command".into(),
-                why: "is empty".into(),
-            }),
+            [] => Err(CommandError { field: "command".into(), why: "is empty".into() }),
             _ => Ok(payload.to_vec()),
         }
     }
@@ -135,19 +132,13 @@ pub(crate) struct Served {
 }
 
 impl Served {
-    pub(crate) async fn start<const S: bool>(
-        node: RaftNode<Count<S>>,
-        change: impl FnOnce(&mut EdgeOptions),
-    ) -> Self {
+    pub(crate) async fn start<const S: bool>(node: RaftNode<Count<S>>, change: impl FnOnce(&mut EdgeOptions)) -> Self {
         let mut options = EdgeOptions::new(EdgeSecurity::PlainLoopback { role: Role::Writer });
         change(&mut options);
         Self::with(node, EdgeBuilder::new(options)).await
     }
 
-    pub(crate) async fn with<const S: bool>(
-        node: RaftNode<Count<S>>,
-        builder: EdgeBuilder,
-    ) -> Self {
+    pub(crate) async fn with<const S: bool>(node: RaftNode<Count<S>>, builder: EdgeBuilder) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let host = Arc::new(Host::default());
         let asked = Arc::clone(&host);

@@ -57,11 +57,7 @@ impl Decoder for Raw {
 ///
 /// # Errors
 /// What the call is refused with, before or in place of the first message.
-pub(crate) async fn call(
-    channel: &Channel,
-    path: &str,
-    message: Bytes,
-) -> Result<Option<Bytes>, Status> {
+pub(crate) async fn call(channel: &Channel, path: &str, message: Bytes) -> Result<Option<Bytes>, Status> {
     let first = async {
         // On the wire a single message is a stream of one.
         let mut answers = open(channel, path, tokio_stream::once(message)).await?;

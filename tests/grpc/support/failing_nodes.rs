@@ -123,15 +123,12 @@ pub(crate) async fn held_up(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> 
     let own = held.clone();
     // On a thread of its own the blocked driver does not block the transport.
     let builder = RaftNode::builder(RaftConfig::default()).separate_driver(true);
-    let node = builder.auto_join(true).start_over(
-        RouterStateMachine::new(),
-        cluster(certs, dir),
-        move |options, sink| {
+    let node =
+        builder.auto_join(true).start_over(RouterStateMachine::new(), cluster(certs, dir), move |options, sink| {
             let inner = RaftTransport::bind(options, sink)?;
             let (address, observer) = (inner.local_addr(), inner.observer());
             Ok((Network { inner, held: own }, address, observer))
-        },
-    );
+        });
     let node = node.await.expect("starts");
     until("a leader", || node.is_leader()).await;
     (node, held)

@@ -20,12 +20,7 @@ pub(crate) enum Call {
 }
 
 impl Call {
-    pub(crate) const ALL: [Self; 4] = [
-        Self::Watch,
-        Self::ProposeStream,
-        Self::StreamSnapshot,
-        Self::UploadSnapshot,
-    ];
+    pub(crate) const ALL: [Self; 4] = [Self::Watch, Self::ProposeStream, Self::StreamSnapshot, Self::UploadSnapshot];
 
     /// The budget that it takes from.
     pub(crate) fn holds(self) -> &'static str {
@@ -64,8 +59,7 @@ impl Call {
                     ..SnapshotChunk::default()
                 };
                 send.send(first).await.expect("room");
-                let upload =
-                    async move { backup.upload_snapshot(ReceiverStream::new(chunks)).await };
+                let upload = async move { backup.upload_snapshot(ReceiverStream::new(chunks)).await };
                 Box::new((Aborted(tokio::spawn(upload)), send))
             }
         }
@@ -78,16 +72,11 @@ impl Call {
         let refused = match self {
             Self::Watch => {
                 let prefixes = vec!["no key".to_owned()];
-                let watch = WatchRequest {
-                    prefixes,
-                    ..WatchRequest::default()
-                };
+                let watch = WatchRequest { prefixes, ..WatchRequest::default() };
                 router.watch(watch).await.map(drop)
             }
             Self::ProposeStream => {
-                let garbage = conveyor_raft::proto::ProposeStreamRequest {
-                    items: vec![Default::default(); 5000],
-                };
+                let garbage = conveyor_raft::proto::ProposeStreamRequest { items: vec![Default::default(); 5000] };
                 let stream = router.propose_stream(tokio_stream::once(garbage)).await;
                 match stream {
                     Ok(stream) => stream.into_inner().message().await.map(drop),
@@ -105,10 +94,7 @@ impl Call {
 }
 
 fn asked(id: &str, offset: u64) -> StreamSnapshotRequest {
-    StreamSnapshotRequest {
-        snapshot_id: id.to_owned(),
-        offset,
-    }
+    StreamSnapshotRequest { snapshot_id: id.to_owned(), offset }
 }
 
 /// A call whose caller goes when this is dropped.

@@ -13,9 +13,7 @@ pub(crate) mod tls_client;
 
 use std::time::{Duration, Instant};
 
-use conveyor_raft::grpc::{
-    BackupOptions, Edge, EdgeIdentity, EdgeOptions, EdgeSecurity, connect, serve,
-};
+use conveyor_raft::grpc::{BackupOptions, Edge, EdgeIdentity, EdgeOptions, EdgeSecurity, connect, serve};
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{ProposeRequest, ProposeResponse};
 use conveyor_raft::quic::ClientRole;
@@ -48,26 +46,14 @@ pub(crate) fn certificates() -> GeneratedCerts {
 /// `pair` with the client CA of `certs`.
 pub(crate) fn identity(certs: &GeneratedCerts, pair: &PemPair) -> EdgeIdentity {
     let ca = &certs.ca;
-    EdgeIdentity::from_pem(&ca.client_ca().cert, &pair.cert, &pair.key, ca.client_crl())
-        .expect("identity")
+    EdgeIdentity::from_pem(&ca.client_ca().cert, &pair.cert, &pair.key, ca.client_crl()).expect("identity")
 }
 
 pub(crate) async fn single_node(certs: &GeneratedCerts, dir: &tempfile::TempDir) -> RaftNode {
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
-    let cluster = Cluster::single(
-        dir.path().join("data"),
-        certs.credentials(1).expect("node 1"),
-    );
+    let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
+    let cluster = Cluster::single(dir.path().join("data"), certs.credentials(1).expect("node 1"));
     // Even a sole voter steps down if a busy machine holds it up for an election timeout.
-    let node = RaftNode::builder(patient(1))
-        .log(log)
-        .start(RouterStateMachine::new(), cluster)
-        .await
-        .expect("node");
+    let node = RaftNode::builder(patient(1)).log(log).start(RouterStateMachine::new(), cluster).await.expect("node");
     let give_up = Instant::now() + Duration::from_secs(20);
     while node.applied().id.term == 0 || !node.is_leader() {
         assert!(Instant::now() < give_up, "no leader: {:?}", node.status());
@@ -104,13 +90,7 @@ impl One {
         let mut rest = Rest::of(&node);
         // A client that does not close it keeps its connection.
         rest.but(&[CONNECTIONS]);
-        Self {
-            _rest: rest,
-            node,
-            edge,
-            certs,
-            dir,
-        }
+        Self { _rest: rest, node, edge, certs, dir }
     }
 
     pub(crate) fn endpoint(&self) -> String {
@@ -120,9 +100,7 @@ impl One {
     pub(crate) async fn channel(&self, role: ClientRole) -> Channel {
         let pair = self.certs.ca.issue_client(role, "caller").expect("client");
         let identity = identity(&self.certs, &pair);
-        connect(&self.endpoint(), Some(&identity))
-            .await
-            .expect("channel")
+        connect(&self.endpoint(), Some(&identity)).await.expect("channel")
     }
 
     pub(crate) async fn router(&self, role: ClientRole) -> RouterClient<Channel> {
@@ -166,10 +144,7 @@ pub(crate) async fn propose(
     router: &mut RouterClient<Channel>,
     command: RouterCommand,
 ) -> Result<ProposeResponse, Status> {
-    let request = ProposeRequest {
-        command: Some(command.into()),
-        ..ProposeRequest::default()
-    };
+    let request = ProposeRequest { command: Some(command.into()), ..ProposeRequest::default() };
     Ok(router.propose(request).await?.into_inner())
 }
 

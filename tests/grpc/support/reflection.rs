@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use prost_reflect::prost_types::FileDescriptorProto;
-use prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MethodDescriptor, ReflectMessage, Value,
-};
+use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MethodDescriptor, ReflectMessage, Value};
 use tonic::Status;
 use tonic::transport::Channel;
 use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -19,13 +17,9 @@ use super::dynamic;
 
 /// The server's word on one question.
 async fn ask(channel: &Channel, question: MessageRequest) -> MessageResponse {
-    let request = ServerReflectionRequest {
-        host: String::new(),
-        message_request: Some(question),
-    };
-    let answers = ServerReflectionClient::new(channel.clone())
-        .server_reflection_info(tokio_stream::once(request))
-        .await;
+    let request = ServerReflectionRequest { host: String::new(), message_request: Some(question) };
+    let answers =
+        ServerReflectionClient::new(channel.clone()).server_reflection_info(tokio_stream::once(request)).await;
     let answer = answers.expect("reflection").into_inner().message().await;
     let answer = answer.expect("an answer").expect("one");
     answer.message_response.expect("a word")
@@ -44,9 +38,7 @@ async fn files(channel: &Channel, question: MessageRequest) -> Vec<FileDescripto
 
 pub(crate) async fn services(channel: &Channel) -> Vec<String> {
     match ask(channel, MessageRequest::ListServices(String::new())).await {
-        MessageResponse::ListServicesResponse(it) => {
-            it.service.into_iter().map(|service| service.name).collect()
-        }
+        MessageResponse::ListServicesResponse(it) => it.service.into_iter().map(|service| service.name).collect(),
         other => panic!("{other:?}"),
     }
 }
@@ -92,14 +84,8 @@ pub(crate) async fn call(
 /// their values, `$name` for what an earlier answer had under that name.
 const CALLS: [(&str, &str); 82] = [
     ("grpc.health.v1.Health/Check", ""),
-    (
-        "grpc.health.v1.Health/Watch",
-        "service=conveyor.raft.v1.Router",
-    ),
-    (
-        "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-        "list_services=*",
-    ),
+    ("grpc.health.v1.Health/Watch", "service=conveyor.raft.v1.Router"),
+    ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "list_services=*"),
     ("conveyor.raft.v1.Cluster/Status", ""),
     ("conveyor.raft.v1.Cluster/StatusOfAll", ""),
     ("conveyor.raft.v1.Cluster/Membership", ""),
@@ -111,39 +97,21 @@ const CALLS: [(&str, &str); 82] = [
     ("conveyor.raft.v1.Cluster/TransferLeadership", "to=1"),
     ("conveyor.raft.v1.Cluster/TriggerSnapshot", ""),
     ("conveyor.raft.v1.Upgrade/Finalize", ""),
-    (
-        "conveyor.raft.v1.Router/Propose",
-        "command.create_pipeline.pipeline_id=orders",
-    ),
+    ("conveyor.raft.v1.Router/Propose", "command.create_pipeline.pipeline_id=orders"),
     (
         "conveyor.raft.v1.Router/ProposeBatch",
         "commands.register_service.service_id=mask-0 commands.register_service.service_type=transform \
          commands.register_service.endpoint=10.0.1.5:8081",
     ),
-    (
-        "conveyor.raft.v1.Router/ProposeStream",
-        "items.id=7 items.command.create_pipeline.pipeline_id=returns",
-    ),
+    ("conveyor.raft.v1.Router/ProposeStream", "items.id=7 items.command.create_pipeline.pipeline_id=returns"),
     ("conveyor.raft.v1.Router/OpenSession", ""),
     ("conveyor.raft.v1.Router/KeepAlive", "session=$session"),
     ("conveyor.raft.v1.Router/CloseSession", "session=$session"),
-    (
-        "conveyor.raft.v1.Router/GetState",
-        "consistency=CONSISTENCY_LINEARIZABLE",
-    ),
-    (
-        "conveyor.raft.v1.Router/Summary",
-        "consistency=CONSISTENCY_LINEARIZABLE",
-    ),
-    (
-        "conveyor.raft.v1.Router/GetService",
-        "read.consistency=CONSISTENCY_LINEARIZABLE service_id=mask-0",
-    ),
+    ("conveyor.raft.v1.Router/GetState", "consistency=CONSISTENCY_LINEARIZABLE"),
+    ("conveyor.raft.v1.Router/Summary", "consistency=CONSISTENCY_LINEARIZABLE"),
+    ("conveyor.raft.v1.Router/GetService", "read.consistency=CONSISTENCY_LINEARIZABLE service_id=mask-0"),
     ("conveyor.raft.v1.Router/ListServices", READ),
-    (
-        "conveyor.raft.v1.Router/GetPipeline",
-        "read.consistency=CONSISTENCY_LINEARIZABLE pipeline_id=orders",
-    ),
+    ("conveyor.raft.v1.Router/GetPipeline", "read.consistency=CONSISTENCY_LINEARIZABLE pipeline_id=orders"),
     ("conveyor.raft.v1.Router/ListPipelines", READ),
     ("conveyor.raft.v1.Router/GetSidecar", READ),
     ("conveyor.raft.v1.Router/ListSidecars", READ),
@@ -167,137 +135,53 @@ const CALLS: [(&str, &str); 82] = [
         "snapshot_id=b data=$data crc32=$crc32 is_last=true total_size=$total_size sha256=$sha256",
     ),
     ("conveyor.raft.v1.Backup/GetUpload", "snapshot_id=b"),
-    (
-        "conveyor.raft.v1.Backup/RestoreSnapshot",
-        "snapshot_id=b validate_only=true",
-    ),
+    ("conveyor.raft.v1.Backup/RestoreSnapshot", "snapshot_id=b validate_only=true"),
     ("conveyor.raft.v1.Backup/DeleteSnapshot", "snapshot_id=b"),
     ("conveyor.raft.v1.Backup/DeleteSnapshot", "snapshot_id=a"),
     (
         "conveyor_etl.sidecar.SidecarCoordinator/RegisterSidecar",
         "sidecar_id=s sidecar_endpoint=s:50053 local_services.service_name=mask",
     ),
-    (
-        "conveyor_etl.sidecar.SidecarCoordinator/Heartbeat",
-        "sidecar_id=s",
-    ),
-    (
-        "conveyor_etl.router.RouterAdmin/CreatePipeline",
-        "config.id=flow config.enabled=true config.stages.id=mask",
-    ),
-    (
-        "conveyor_etl.sidecar.SidecarCoordinator/WatchPipelineAssignments",
-        "sidecar_id=s",
-    ),
+    ("conveyor_etl.sidecar.SidecarCoordinator/Heartbeat", "sidecar_id=s"),
+    ("conveyor_etl.router.RouterAdmin/CreatePipeline", "config.id=flow config.enabled=true config.stages.id=mask"),
+    ("conveyor_etl.sidecar.SidecarCoordinator/WatchPipelineAssignments", "sidecar_id=s"),
     (
         "conveyor_etl.registry.ServiceRegistry/Register",
         "identity.service_id=m identity.name=mask endpoint.host=10.0.0.7",
     ),
-    (
-        "conveyor_etl.registry.ServiceRegistry/Heartbeat",
-        "service_id=m",
-    ),
+    ("conveyor_etl.registry.ServiceRegistry/Heartbeat", "service_id=m"),
     ("conveyor_etl.registry.ServiceRegistry/ListServices", ""),
     ("conveyor_etl.registry.ServiceRegistry/WatchServices", ""),
-    (
-        "conveyor_etl.registry.ServiceRegistry/GetServiceEndpoints",
-        "service_name=mask",
-    ),
-    (
-        "conveyor_etl.registry.ServiceRegistry/JoinGroup",
-        "service_id=m group_id=g stage_id=mask",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/CommitOffset",
-        "source_id=o offset=7",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/GetSourceOffset",
-        "source_id=o",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/ReportWatermark",
-        "watermark.source_id=o watermark.position=7",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/GetWatermark",
-        "source_id=o",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/SaveCheckpoint",
-        "service_id=m checkpoint_id=c",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/GetCheckpoint",
-        "service_id=m",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/CommitGroupOffset",
-        "group_id=g source_id=o offset=7",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/GetGroupOffsets",
-        "group_id=g",
-    ),
-    (
-        "conveyor_etl.checkpoint.CheckpointService/GetPipelineCheckpoints",
-        "pipeline_id=flow",
-    ),
-    (
-        "conveyor_etl.registry.ServiceRegistry/LeaveGroup",
-        "service_id=m group_id=g",
-    ),
-    (
-        "conveyor_etl.registry.ServiceRegistry/Deregister",
-        "service_id=m",
-    ),
-    (
-        "conveyor_etl.router.RouterAdmin/GetPipeline",
-        "pipeline_id=flow",
-    ),
+    ("conveyor_etl.registry.ServiceRegistry/GetServiceEndpoints", "service_name=mask"),
+    ("conveyor_etl.registry.ServiceRegistry/JoinGroup", "service_id=m group_id=g stage_id=mask"),
+    ("conveyor_etl.checkpoint.CheckpointService/CommitOffset", "source_id=o offset=7"),
+    ("conveyor_etl.checkpoint.CheckpointService/GetSourceOffset", "source_id=o"),
+    ("conveyor_etl.checkpoint.CheckpointService/ReportWatermark", "watermark.source_id=o watermark.position=7"),
+    ("conveyor_etl.checkpoint.CheckpointService/GetWatermark", "source_id=o"),
+    ("conveyor_etl.checkpoint.CheckpointService/SaveCheckpoint", "service_id=m checkpoint_id=c"),
+    ("conveyor_etl.checkpoint.CheckpointService/GetCheckpoint", "service_id=m"),
+    ("conveyor_etl.checkpoint.CheckpointService/CommitGroupOffset", "group_id=g source_id=o offset=7"),
+    ("conveyor_etl.checkpoint.CheckpointService/GetGroupOffsets", "group_id=g"),
+    ("conveyor_etl.checkpoint.CheckpointService/GetPipelineCheckpoints", "pipeline_id=flow"),
+    ("conveyor_etl.registry.ServiceRegistry/LeaveGroup", "service_id=m group_id=g"),
+    ("conveyor_etl.registry.ServiceRegistry/Deregister", "service_id=m"),
+    ("conveyor_etl.router.RouterAdmin/GetPipeline", "pipeline_id=flow"),
     ("conveyor_etl.router.RouterAdmin/ListPipelines", ""),
     ("conveyor.raft.v1.Fleet/DescribePipelines", ""),
     ("conveyor.raft.v1.Fleet/DescribeSidecars", ""),
-    (
-        "conveyor_etl.router.RouterAdmin/UpdatePipeline",
-        "pipeline_id=flow config.stages.id=mask",
-    ),
-    (
-        "conveyor_etl.router.RouterAdmin/EnablePipeline",
-        "pipeline_id=flow",
-    ),
-    (
-        "conveyor_etl.router.RouterAdmin/DisablePipeline",
-        "pipeline_id=flow",
-    ),
-    (
-        "conveyor_etl.router.RouterAdmin/DeletePipeline",
-        "pipeline_id=flow",
-    ),
+    ("conveyor_etl.router.RouterAdmin/UpdatePipeline", "pipeline_id=flow config.stages.id=mask"),
+    ("conveyor_etl.router.RouterAdmin/EnablePipeline", "pipeline_id=flow"),
+    ("conveyor_etl.router.RouterAdmin/DisablePipeline", "pipeline_id=flow"),
+    ("conveyor_etl.router.RouterAdmin/DeletePipeline", "pipeline_id=flow"),
     ("conveyor_etl.router.RouterAdmin/GetClusterStatus", ""),
     ("conveyor_etl.router.RouterAdmin/GetMetrics", ""),
     ("conveyor_etl.backup.BackupService/GetStateMetadata", ""),
-    (
-        "conveyor_etl.backup.BackupService/CreateSnapshot",
-        "snapshot_id=c",
-    ),
+    ("conveyor_etl.backup.BackupService/CreateSnapshot", "snapshot_id=c"),
     ("conveyor_etl.backup.BackupService/ListSnapshots", ""),
-    (
-        "conveyor_etl.backup.BackupService/StreamSnapshot",
-        "snapshot_id=c",
-    ),
-    (
-        "conveyor_etl.backup.BackupService/UploadSnapshot",
-        "data=$data is_last=true",
-    ),
-    (
-        "conveyor_etl.backup.BackupService/RestoreSnapshot",
-        "snapshot_id=$snapshot_id validate_only=true",
-    ),
-    (
-        "conveyor_etl.backup.BackupService/DeleteSnapshot",
-        "snapshot_id=c",
-    ),
+    ("conveyor_etl.backup.BackupService/StreamSnapshot", "snapshot_id=c"),
+    ("conveyor_etl.backup.BackupService/UploadSnapshot", "data=$data is_last=true"),
+    ("conveyor_etl.backup.BackupService/RestoreSnapshot", "snapshot_id=$snapshot_id validate_only=true"),
+    ("conveyor_etl.backup.BackupService/DeleteSnapshot", "snapshot_id=c"),
 ];
 
 const READ: &str = "read.consistency=CONSISTENCY_LINEARIZABLE";
@@ -321,19 +205,11 @@ impl Learnt {
         let names: Vec<_> = services.iter().map(String::as_str).collect();
         let pool = learnt(&channel, &names).await;
         let services = names.iter().map(|name| pool.get_service_by_name(name));
-        let methods =
-            services.flat_map(|it| it.expect("it is listed").methods().collect::<Vec<_>>());
+        let methods = services.flat_map(|it| it.expect("it is listed").methods().collect::<Vec<_>>());
         let methods: BTreeSet<_> = methods.map(|it| dynamic::path(&it)).collect();
         let rows: BTreeSet<_> = CALLS.iter().map(|(call, _)| format!("/{call}")).collect();
-        assert_eq!(
-            rows, methods,
-            "a method without a row, or a row without one"
-        );
-        Self {
-            channel,
-            pool,
-            seen: BTreeMap::new(),
-        }
+        assert_eq!(rows, methods, "a method without a row, or a row without one");
+        Self { channel, pool, seen: BTreeMap::new() }
     }
 
     /// From now on another server is asked, which serves the same.
@@ -379,11 +255,7 @@ impl Learnt {
         let field = message.descriptor().get_field_by_name(name).expect(name);
         if rest.is_empty() {
             let value = self.value(&field, text);
-            let value = if field.is_list() {
-                Value::List(vec![value])
-            } else {
-                value
-            };
+            let value = if field.is_list() { Value::List(vec![value]) } else { value };
             return message.set_field(&field, value);
         }
         let mut inner = message.get_field_mut(&field);

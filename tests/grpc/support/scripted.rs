@@ -71,13 +71,7 @@ impl Scripted {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         });
-        Self {
-            endpoints,
-            dir,
-            calls,
-            frozen,
-            _tasks: tasks,
-        }
+        Self { endpoints, dir, calls, frozen, _tasks: tasks }
     }
 
     pub(crate) fn options(&self) -> ClientOptions {
@@ -141,8 +135,7 @@ impl Call {
     pub(crate) fn accept_with_founding(&mut self) {
         let mut head = Status::ok("");
         let founding = "07".repeat(16).parse().expect("ASCII");
-        head.metadata_mut()
-            .insert("conveyor-raft-founding", founding);
+        head.metadata_mut().insert("conveyor-raft-founding", founding);
         let refusal = self.refusal.take().expect("the response has not begun");
         refusal.send(head).expect("the caller is there");
     }
@@ -174,12 +167,7 @@ pub(crate) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T
 }
 
 /// Carries the bytes of the `nth` connection of a node while that is not frozen.
-async fn carry(
-    mut socket: UnixStream,
-    mut server: DuplexStream,
-    nth: usize,
-    mut frozen: watch::Receiver<usize>,
-) {
+async fn carry(mut socket: UnixStream, mut server: DuplexStream, nth: usize, mut frozen: watch::Receiver<usize>) {
     let mut copying = std::pin::pin!(tokio::io::copy_bidirectional(&mut socket, &mut server));
     while frozen.wait_for(|frozen| *frozen <= nth).await.is_ok() {
         tokio::select! {
@@ -277,9 +265,6 @@ pub(crate) fn error_page() -> Status {
 }
 
 pub(crate) fn not_leader() -> Status {
-    let detail = NotLeader {
-        certainty: Certainty::NotApplied as i32,
-        ..NotLeader::default()
-    };
+    let detail = NotLeader { certainty: Certainty::NotApplied as i32, ..NotLeader::default() };
     with_detail(Code::Unavailable, &detail)
 }

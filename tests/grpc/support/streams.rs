@@ -15,11 +15,7 @@ use tonic::{Status, Streaming};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn item(id: u64, command: RouterCommand) -> ProposeItem {
-    ProposeItem {
-        id,
-        command: Some(command.into()),
-        ..ProposeItem::default()
-    }
+    ProposeItem { id, command: Some(command.into()), ..ProposeItem::default() }
 }
 
 /// A caller's two sides of a stream.

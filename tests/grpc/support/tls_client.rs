@@ -27,9 +27,7 @@ pub(crate) fn certificate(certs: &GeneratedCerts, uris: &[String]) -> PemPair {
     let issuer = Issuer::from_ca_cert_pem(&ca.cert, ca_key).expect("CA");
     let key = KeyPair::generate().expect("key");
     let mut params = CertificateParams::default();
-    let names = uris
-        .iter()
-        .map(|uri| SanType::URI(uri.as_str().try_into().expect("URI")));
+    let names = uris.iter().map(|uri| SanType::URI(uri.as_str().try_into().expect("URI")));
     params.subject_alt_names = names.collect();
     let cert = params.signed_by(&key, &issuer).expect("certificate").pem();
     let key = key.serialize_pem();
@@ -60,10 +58,7 @@ pub(crate) async fn channel(
         }
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let connector = Connector {
-        config: Arc::new(config),
-        to,
-    };
+    let connector = Connector { config: Arc::new(config), to };
     let endpoint: Endpoint = format!("https://{to}").parse().expect("endpoint");
     endpoint.connect_with_connector(connector).await
 }

@@ -12,8 +12,7 @@ use crate::common::processes::stderr;
 /// Commands that write a key to `tls.key`, each in another encoding.
 pub(super) const RSA_PKCS1: &str = "genrsa -traditional -out tls.key 2048";
 pub(super) const EC_SEC1: &str = "ecparam -name prime256v1 -genkey -out tls.key";
-pub(super) const EC_PKCS8: &str =
-    "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384 -out tls.key";
+pub(super) const EC_PKCS8: &str = "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384 -out tls.key";
 
 /// The keys of certificates are made ahead and taken in turn, since an RSA key can take many seconds on a busy machine.
 const KEYS: usize = 3;
@@ -50,19 +49,14 @@ impl Company {
         }
         for (name, signer) in [("root", ""), ("issuer", "-CA root.crt -CAkey root.key")] {
             company.run(&new_key.replace("tls", name));
-            company.run(&format!(
-                "req -x509 -days 30 -subj /CN={name} -key {name}.key -out {name}.crt {signer}"
-            ));
+            company.run(&format!("req -x509 -days 30 -subj /CN={name} -key {name}.key -out {name}.crt {signer}"));
         }
         company
     }
 
     fn run(&self, args: &str) {
         let mut command = Command::new("openssl");
-        let output = command
-            .args(args.split_whitespace())
-            .current_dir(&self.dir)
-            .output();
+        let output = command.args(args.split_whitespace()).current_dir(&self.dir).output();
         let output = output.expect("openssl runs");
         assert!(output.status.success(), "{args}: {}", stderr(&output));
     }
@@ -71,14 +65,9 @@ impl Company {
     /// a mounted Secret. `names` are as in `DNS:a.test,IP:127.0.0.1`.
     pub(super) fn issue(&self, to: &Path, names: &str, life: Duration) {
         let now = jiff::Timestamp::now();
-        let [from, until] =
-            [now, now + life].map(|time| time.strftime("%Y%m%d%H%M%SZ").to_string());
+        let [from, until] = [now, now + life].map(|time| time.strftime("%Y%m%d%H%M%SZ").to_string());
         let key = self.issued.fetch_add(1, Ordering::Relaxed) % KEYS;
-        fs::copy(
-            self.dir.join(format!("{key}.key")),
-            self.dir.join("tls.key"),
-        )
-        .expect("a key");
+        fs::copy(self.dir.join(format!("{key}.key")), self.dir.join("tls.key")).expect("a key");
         self.run(&format!(
             "req -new -subj /CN=holder -key tls.key -out tls.csr -addext subjectAltName={names} \
              -addext extendedKeyUsage=serverAuth,clientAuth"

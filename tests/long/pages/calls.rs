@@ -62,10 +62,7 @@ mod calls {
         let servers = [start(settings(name, 1)?).await?, start(settings(name, 2)?).await?];
         let (first, second) = (servers[0].node().await?, servers[1].node().await?);
         first.set_voters([1, 2], Duration::from_secs(60)).await?;
-        until("it reads", async || {
-            second.read(ReadConsistency::Linearizable).await.is_ok()
-        })
-        .await;
+        until("it reads", async || second.read(ReadConsistency::Linearizable).await.is_ok()).await;
         let state = second.state().await.0.clone();
         tokio::try_join!(servers[0].stop(), servers[1].stop())?;
         Ok(state)

@@ -72,11 +72,7 @@ impl Disk {
         fs::create_dir_all(&at).expect("a directory");
         // Of a run that was killed.
         while run("umount", &["-l"], &[&at]) {}
-        let kind = if lasting {
-            Self::image(&at, &image)
-        } else {
-            Self::ram(&at)
-        };
+        let kind = if lasting { Self::image(&at, &image) } else { Self::ram(&at) };
         let chosen = FileSystem::chosen();
         let is_as_chosen = kind == Kind::Image && FileSystem::of(&at) == Some(chosen);
         assert!(
@@ -92,11 +88,7 @@ impl Disk {
 
     fn ram(at: &Path) -> Kind {
         let args = ["-t", "tmpfs", "-o", "size=96m", "tmpfs"];
-        if run("mount", &args, &[at]) {
-            Kind::Ram
-        } else {
-            Kind::Plain
-        }
+        if run("mount", &args, &[at]) { Kind::Ram } else { Kind::Plain }
     }
 
     fn image(at: &Path, image: &Path) -> Kind {
@@ -112,19 +104,13 @@ impl Disk {
                 FileSystem::Xfs => (SIZE + METADATA, "mkfs.xfs", &["-qf", "-m", "reflink=0"][..]),
                 FileSystem::Btrfs => (SIZE + METADATA, "mkfs.btrfs", &["-q", "-f"][..]),
             };
-            File::create(&made)
-                .and_then(|file| file.set_len(size))
-                .expect("a file");
+            File::create(&made).and_then(|file| file.set_len(size)).expect("a file");
             if !run(mkfs, args, &[&made]) {
                 return Kind::Plain;
             }
             fs::rename(&made, image).expect("renamed");
         }
-        if run("mount", &["-o", "loop"], &[image, at]) {
-            Kind::Image
-        } else {
-            Kind::Plain
-        }
+        if run("mount", &["-o", "loop"], &[image, at]) { Kind::Image } else { Kind::Plain }
     }
 
     pub(crate) fn kind(&self) -> Kind {
@@ -147,8 +133,7 @@ impl Disk {
 
     /// Puts the copy in place of the data in one step, since a run may be stopped at any moment.
     pub(crate) fn restore_copy(&self) {
-        renameat_with(CWD, self.copy(), CWD, self.data(), RenameFlags::EXCHANGE)
-            .expect("exchanged");
+        renameat_with(CWD, self.copy(), CWD, self.data(), RenameFlags::EXCHANGE).expect("exchanged");
         self.remove_copy();
     }
 
@@ -165,10 +150,7 @@ impl Disk {
         if self.kind == Kind::Plain {
             return;
         }
-        let open = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.ballast());
+        let open = OpenOptions::new().create(true).append(true).open(self.ballast());
         // Without room for the name the disk is as full as it gets.
         let Ok(file) = open else { return };
         let mut len = file.metadata().map_or(0, |metadata| metadata.len());

@@ -69,10 +69,7 @@ pub(crate) async fn restore_an_older_copy(world: &World) {
     let warned = warnings(world, id);
     node.start(processes);
     if caught_up(world, id, last).await.term == witness.term {
-        until("the follower warns of its loss", || async {
-            (warnings(world, id) > warned).then_some(())
-        })
-        .await;
+        until("the follower warns of its loss", || async { (warnings(world, id) > warned).then_some(()) }).await;
         world.count("loss_detected");
     }
     until("the follower's repair ends", || async {
@@ -94,9 +91,7 @@ fn warnings(world: &World, node: u64) -> usize {
 
 /// Of the members that answer and are `wanted`, the status of the one in the highest term.
 async fn status(world: &World, wanted: impl Fn(&StatusResponse) -> bool) -> Option<StatusResponse> {
-    let client = world
-        .processes
-        .client(&world.members(), Duration::from_secs(2));
+    let client = world.processes.client(&world.members(), Duration::from_secs(2));
     let nodes = client.status_of_all().await.ok()?.nodes.into_iter();
     let answers = nodes.filter_map(|node| Some(*node.status.ok()?));
     answers.filter(wanted).max_by_key(|status| status.term)
@@ -122,8 +117,5 @@ async fn caught_up(world: &World, node: u64, index: u64) -> StatusResponse {
 /// Commits a command through these nodes, and returns its index.
 async fn commit(world: &World, nodes: &[u64]) -> u64 {
     let client = &world.processes.client(nodes, Duration::from_secs(2));
-    until("a command is committed", || async {
-        Some(client.propose(RouterCommand::Noop).await.ok()?.index)
-    })
-    .await
+    until("a command is committed", || async { Some(client.propose(RouterCommand::Noop).await.ok()?.index) }).await
 }

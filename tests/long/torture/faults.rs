@@ -97,12 +97,7 @@ impl fmt::Display for Strike {
 
 impl Strike {
     /// One of the `kinds`, at some of the members.
-    pub(crate) fn draw(
-        random: &mut Random,
-        kinds: &[Fault],
-        members: &[u64],
-        longest: u64,
-    ) -> Self {
+    pub(crate) fn draw(random: &mut Random, kinds: &[Fault], members: &[u64], longest: u64) -> Self {
         let fault = random.pick(kinds).expect("a kind of fault");
         let mut nodes = members.to_vec();
         let alone = fault.strikes_one();
@@ -136,20 +131,11 @@ impl World {
     /// Starts the cluster as the last run left it, which may have been in the middle of anything.
     pub(crate) async fn start(processes: Arc<Processes>) -> Self {
         let there = |node: &u64| {
-            if processes.is_founded() {
-                processes.disk(*node).data().exists()
-            } else {
-                *node <= FOUNDERS
-            }
+            if processes.is_founded() { processes.disk(*node).data().exists() } else { *node <= FOUNDERS }
         };
         let world = Self {
-            net: Wires::at(&Vec::from_iter(
-                processes.ports.iter().map(|it| (it.peers, it.front)),
-            ))
-            .await,
-            nodes: (1..=NODES)
-                .map(|id| AsyncMutex::new(Node::new(id)))
-                .collect(),
+            net: Wires::at(&Vec::from_iter(processes.ports.iter().map(|it| (it.peers, it.front)))).await,
+            nodes: (1..=NODES).map(|id| AsyncMutex::new(Node::new(id))).collect(),
             members: Mutex::new((1..=NODES).filter(there).collect()),
             leaving: AsyncMutex::new(()),
             struck: Mutex::default(),
@@ -181,11 +167,7 @@ impl World {
             }
             drop(node);
             // A node with an empty directory has another life.
-            let own = self
-                .processes
-                .client(&[id], CHANGED_WITHIN)
-                .status_of_all()
-                .await;
+            let own = self.processes.client(&[id], CHANGED_WITHIN).status_of_all().await;
             let blank = own.is_ok_and(|own| own.membership.in_force.is_none());
             let how = if blank { "replace" } else { "promote" };
             let args = ["members", how, &id.to_string(), "--wait"];
@@ -284,23 +266,17 @@ impl World {
     }
 
     async fn fill(&self, nodes: &[u64], lasts: Duration) {
-        let client = self
-            .processes
-            .client(&self.members(), Duration::from_millis(500));
+        let client = self.processes.client(&self.members(), Duration::from_millis(500));
         let begun = Instant::now();
         while begun.elapsed() < lasts {
             self.use_up_room(nodes, &client).await;
         }
-        nodes
-            .iter()
-            .for_each(|node| self.processes.disk(*node).make_room());
+        nodes.iter().for_each(|node| self.processes.disk(*node).make_room());
     }
 
     /// Fills the disks, and uses up some of what their logs have prepared with large commands that change nothing.
     pub(crate) async fn use_up_room(&self, nodes: &[u64], client: &Client) {
-        nodes
-            .iter()
-            .for_each(|node| self.processes.disk(*node).fill());
+        nodes.iter().for_each(|node| self.processes.disk(*node).fill());
         let mut bulk = JoinSet::new();
         for _ in 0..8 {
             let client = client.clone();
@@ -338,14 +314,10 @@ impl World {
 
     /// It may be refused, or find no leader.
     async fn transfer(&self, to: u64) {
-        let client = self
-            .processes
-            .client(&self.members(), Duration::from_secs(3));
+        let client = self.processes.client(&self.members(), Duration::from_secs(3));
         let transferred = client.at_leader(|channel| async move {
             let request = TransferLeadershipRequest { to };
-            ClusterClient::new(channel)
-                .transfer_leadership(request)
-                .await
+            ClusterClient::new(channel).transfer_leadership(request).await
         });
         if transferred.await.is_ok() {
             self.count("transferred");
@@ -383,8 +355,7 @@ impl World {
             node.start(&self.processes);
         }
         let number = id.to_string();
-        self.change(id, true, &["members", "replace", &number, "--wait"])
-            .await;
+        self.change(id, true, &["members", "replace", &number, "--wait"]).await;
     }
 
     /// Asks for a change of members until it is done. Whether it is, the members say: the answer to the
@@ -423,8 +394,7 @@ impl World {
         for id in FOUNDERS + 1..=NODES {
             self.node(id).await.start(&self.processes);
             let number = id.to_string();
-            self.change(id, true, &["members", "add", &number, "--wait"])
-                .await;
+            self.change(id, true, &["members", "add", &number, "--wait"]).await;
             self.members.lock().expect("no panic").push(id);
         }
     }
@@ -435,12 +405,8 @@ impl World {
         for id in FOUNDERS + 1..=NODES {
             let number = id.to_string();
             let _guard = self.leaving.lock().await;
-            self.members
-                .lock()
-                .expect("no panic")
-                .retain(|it| *it != id);
-            self.change(id, false, &["members", "remove", &number])
-                .await;
+            self.members.lock().expect("no panic").retain(|it| *it != id);
+            self.change(id, false, &["members", "remove", &number]).await;
             self.node(id).await.terminate(&self.processes).await;
             std::fs::remove_dir_all(self.processes.disk(id).data()).expect("its directory");
         }
@@ -454,8 +420,6 @@ impl World {
     /// A client of each member alone.
     pub(crate) fn pinned(&self, deadline: Duration) -> Vec<(u64, Client)> {
         let members = self.members().into_iter();
-        members
-            .map(|node| (node, self.processes.client(&[node], deadline)))
-            .collect()
+        members.map(|node| (node, self.processes.client(&[node], deadline))).collect()
     }
 }

@@ -1,9 +1,5 @@
 //! The simulator's linearizability checker, here for clients of real processes.
-#![allow(
-    dead_code,
-    unreachable_pub,
-    reason = "the simulator uses the rest, and offers some of it"
-)]
+#![allow(dead_code, unreachable_pub, reason = "the simulator uses the rest, and offers some of it")]
 
 #[path = "../../../src/sim/checker/history.rs"]
 mod history;

@@ -52,19 +52,11 @@ pub(crate) struct Load {
 }
 
 pub(crate) fn create(pipeline_id: String) -> RouterCommand {
-    RouterCommand::CreatePipeline {
-        pipeline_id,
-        name: String::new(),
-        config: Vec::new(),
-    }
+    RouterCommand::CreatePipeline { pipeline_id, name: String::new(), config: Vec::new() }
 }
 
 pub(crate) fn update(pipeline_id: String, config: Vec<u8>) -> RouterCommand {
-    RouterCommand::UpdatePipeline {
-        pipeline_id,
-        config,
-        expected_version: None,
-    }
+    RouterCommand::UpdatePipeline { pipeline_id, config, expected_version: None }
 }
 
 fn version(response: &ProposeResponse) -> u64 {
@@ -178,10 +170,7 @@ impl Load {
         let Some((value, version_read)) = self.read(client, key, &clients.any, how).await else {
             return;
         };
-        let begun = self.story.begin(client, key, |new| Action::CompareAndSet {
-            expected: value,
-            new,
-        });
+        let begun = self.story.begin(client, key, |new| Action::CompareAndSet { expected: value, new });
         let command = RouterCommand::UpdatePipeline {
             pipeline_id: self.register(key),
             config: begun.id.to_le_bytes().into(),
@@ -206,13 +195,7 @@ impl Load {
     }
 
     /// A read that may not be stale: value and version.
-    pub(crate) async fn read(
-        &self,
-        client: u64,
-        key: u64,
-        at: &Client,
-        how: ReadConsistency,
-    ) -> Option<(u64, u64)> {
+    pub(crate) async fn read(&self, client: u64, key: u64, at: &Client, how: ReadConsistency) -> Option<(u64, u64)> {
         let begun = self.story.begin(client, key, |_| Action::Read);
         let Ok(answer) = at.get_pipeline(self.register(key), how).await else {
             add(&self.outcomes.failed_reads);
@@ -255,13 +238,8 @@ struct Clients {
 impl Clients {
     fn new(load: &Load, deadline: Duration) -> Self {
         let (processes, members) = (&load.processes, &load.members);
-        let pinned = members
-            .iter()
-            .map(|node| (*node, processes.client(&[*node], deadline)));
-        Self {
-            any: processes.client(members, deadline),
-            pinned: pinned.collect(),
-        }
+        let pinned = members.iter().map(|node| (*node, processes.client(&[*node], deadline)));
+        Self { any: processes.client(members, deadline), pinned: pinned.collect() }
     }
 }
 
@@ -276,9 +254,7 @@ async fn registers(load: Arc<Load>, clients: Arc<Clients>, client: u64, seed: u6
 /// Commands that change nothing, but make the batches that they share with the others large enough for direct writes.
 async fn padding(load: Arc<Load>, client: Client) {
     while !load.stops() {
-        let _ = client
-            .propose(update("none".into(), vec![7; 80 << 10]))
-            .await;
+        let _ = client.propose(update("none".into(), vec![7; 80 << 10])).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -397,14 +373,10 @@ impl Working {
         for client in 0..REGISTER_CLIENTS {
             let clients = Arc::clone(&clients[client as usize % 2]);
             let load = Arc::clone(load);
-            working
-                .registers
-                .spawn(registers(load, clients, client, seed));
+            working.registers.spawn(registers(load, clients, client, seed));
         }
         if is_direct() {
-            working
-                .registers
-                .spawn(padding(Arc::clone(load), short.clone()));
+            working.registers.spawn(padding(Arc::clone(load), short.clone()));
         }
         let session = long.open_session().await.expect("a session");
         working.batches.spawn(batches(Arc::clone(load), session));
@@ -429,9 +401,6 @@ impl Working {
         let mut once = self.counting.join_all().await.concat();
         once.sort_unstable();
         let batch = self.batches.join_all().await.concat();
-        Worked {
-            counted: [("once", once), ("batch", batch)],
-            set,
-        }
+        Worked { counted: [("once", once), ("batch", batch)], set }
     }
 }

@@ -56,25 +56,13 @@ impl Run {
         processes.founded();
         // The end of a run between the two leaves the cluster one ahead.
         let (kept, next) = (state.finished, Some(state.next));
-        assert!(
-            finished == kept || finished == next,
-            "the cluster had finished piece {kept:?} and says {finished:?}"
-        );
-        Self {
-            dir: dir.to_owned(),
-            state,
-            world: Arc::new(world),
-        }
+        assert!(finished == kept || finished == next, "the cluster had finished piece {kept:?} and says {finished:?}");
+        Self { dir: dir.to_owned(), state, world: Arc::new(world) }
     }
 
     /// Runs the next piece, and keeps what came of it.
     async fn piece(&mut self, rounds: u64, longest: u64) -> Line {
-        let plan = Plan {
-            seed: self.state.seed,
-            number: self.state.next,
-            rounds,
-            longest,
-        };
+        let plan = Plan { seed: self.state.seed, number: self.state.next, rounds, longest };
         let load = Arc::new(Load::new(&self.world, plan.number));
         let (begun, world) = (Instant::now(), Arc::clone(&self.world));
         world.struck.lock().expect("no panic").clear();
@@ -115,11 +103,7 @@ impl Run {
         if !complaints.is_empty() {
             return Err(format!("in the logs: {}", complaints.join("\n")));
         }
-        let most = result
-            .usage
-            .iter()
-            .copied()
-            .fold(Usage::default(), Usage::max);
+        let most = result.usage.iter().copied().fold(Usage::default(), Usage::max);
         if self.state.learned < LEARNING {
             self.state.learned += 1;
             self.state.usual = self.state.usual.max(most);

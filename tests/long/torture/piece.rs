@@ -84,9 +84,7 @@ impl Plan {
 
 /// Runs a piece; panics at the first thing that cannot be.
 pub(crate) async fn run(world: Arc<World>, load: Arc<Load>, plan: Plan) -> Result {
-    let all = world
-        .processes
-        .client(&load.members, Duration::from_secs(60));
+    let all = world.processes.client(&load.members, Duration::from_secs(60));
     let session = all.open_session().await.expect("a session");
     clean(&session, &all).await;
     let counters = ["once", "batch"].map(|name| create(load.counter(name)));
@@ -208,10 +206,7 @@ async fn clean(session: &Session, client: &Client) {
 }
 
 /// The state's index, and its pipelines.
-async fn pipelines(
-    client: &Client,
-    how: ReadConsistency,
-) -> (u64, BTreeMap<String, PipelineRecord>) {
+async fn pipelines(client: &Client, how: ReadConsistency) -> (u64, BTreeMap<String, PipelineRecord>) {
     let state = client.state(how).await.expect("the state");
     let records = state.records.into_iter();
     let pipelines = records.filter_map(|record| match record.record {
@@ -221,19 +216,10 @@ async fn pipelines(
     (state.index, pipelines.collect())
 }
 
-async fn judge(
-    world: &World,
-    load: &Load,
-    all: &Client,
-    worked: Worked,
-    watching: Vec<Watching>,
-) -> Result {
+async fn judge(world: &World, load: &Load, all: &Client, worked: Worked, watching: Vec<Watching>) -> Result {
     for key in 0..load.keys_so_far() {
         let last = load.read(u64::MAX, key, all, ReadConsistency::Linearizable);
-        assert!(
-            last.await.is_some(),
-            "all is healed, and key {key} cannot be read"
-        );
+        assert!(last.await.is_some(), "all is healed, and key {key} cannot be read");
     }
     let (index, state) = pipelines(all, ReadConsistency::Linearizable).await;
     agree(world, index).await;
@@ -287,11 +273,7 @@ fn judge_sessions(worked: &Worked, version: impl Fn(&str) -> u64) {
     }
 }
 
-fn judge_set(
-    set: &BTreeMap<String, Added>,
-    prefix: &str,
-    state: &BTreeMap<String, PipelineRecord>,
-) {
+fn judge_set(set: &BTreeMap<String, Added>, prefix: &str, state: &BTreeMap<String, PipelineRecord>) {
     for (name, added) in set {
         let there = state.get(name).map(|record| record.revision);
         match added {
@@ -300,26 +282,16 @@ fn judge_set(
             Added::Unknown => {}
         }
     }
-    let stray = state
-        .keys()
-        .find(|it| it.starts_with(prefix) && !set.contains_key(*it));
+    let stray = state.keys().find(|it| it.starts_with(prefix) && !set.contains_key(*it));
     assert_eq!(stray, None, "no client added it");
 }
 
-async fn judge_watching(
-    load: &Load,
-    watching: Vec<Watching>,
-    index: u64,
-    state: &BTreeMap<String, PipelineRecord>,
-) {
+async fn judge_watching(load: &Load, watching: Vec<Watching>, index: u64, state: &BTreeMap<String, PipelineRecord>) {
     let mut told: Vec<Seen> = Vec::new();
     for watching in watching {
         let begun = Instant::now();
         while watching.seen(|seen| seen.index) < index {
-            assert!(
-                begun.elapsed() < SETTLES_WITHIN,
-                "a watcher is not told all"
-            );
+            assert!(begun.elapsed() < SETTLES_WITHIN, "a watcher is not told all");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         told.push(watching.end());
@@ -333,8 +305,7 @@ async fn judge_watching(
         assert!(mirror == *state, "a watcher's picture is not the state");
         seen.agrees_with(&told[0], "/pipelines/");
         for change in seen.entries.values().flatten() {
-            if let Some(Value::Pipeline(record)) =
-                change.value.as_ref().and_then(|it| it.value.as_ref())
+            if let Some(Value::Pipeline(record)) = change.value.as_ref().and_then(|it| it.value.as_ref())
                 && record.pipeline_id.starts_with("register-")
             {
                 load.story.heard(record);
@@ -351,8 +322,7 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
         let log = super::processes::text(&log);
         let signs = [" ERROR ", "panicked", "direct writes are not used"];
         let wrong = |line: &&str| signs.iter().any(|sign| line.contains(sign));
-        let is_expected =
-            |line: &str| is_btrfs() && line.contains(NO_ROOM) && !line.contains("panicked");
+        let is_expected = |line: &str| is_btrfs() && line.contains(NO_ROOM) && !line.contains("panicked");
         let lines = log.lines().filter(wrong).filter(|line| !is_expected(line));
         found.extend(lines.map(|line| format!("node {node}: {line}")));
     }
@@ -361,9 +331,7 @@ pub(crate) fn complaints(world: &World) -> Vec<String> {
 
 /// The piece that the cluster finished last, as it says itself.
 pub(crate) async fn finished(world: &World) -> Option<u64> {
-    let client = world
-        .processes
-        .client(&world.members(), scaled(STARTS_WITHIN));
+    let client = world.processes.client(&world.members(), scaled(STARTS_WITHIN));
     let session = client.open_session().await.expect("a session");
     match session.propose(create(FINISHED.into())).await {
         Err(ClientError::Rejected(why)) if why.reason == "AlreadyExists" => {}
@@ -372,7 +340,5 @@ pub(crate) async fn finished(world: &World) -> Option<u64> {
     session.close().await.expect("closed");
     let (_, mut pipelines) = pipelines(&client, ReadConsistency::Linearizable).await;
     let config = pipelines.remove(FINISHED).expect("created before").config;
-    Some(config)
-        .filter(|config| !config.is_empty())
-        .map(|config| value_of(&config))
+    Some(config).filter(|config| !config.is_empty()).map(|config| value_of(&config))
 }

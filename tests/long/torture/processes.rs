@@ -54,18 +54,13 @@ impl Ports {
         let mut taken = Vec::new();
         let mut port = || loop {
             let port = 10_000 + (draw() % 20_000) as u16;
-            let free = UdpSocket::bind(("127.0.0.1", port)).is_ok()
-                && TcpListener::bind(("127.0.0.1", port)).is_ok();
+            let free = UdpSocket::bind(("127.0.0.1", port)).is_ok() && TcpListener::bind(("127.0.0.1", port)).is_ok();
             if free && !taken.contains(&port) {
                 taken.push(port);
                 return port;
             }
         };
-        let ports = (0..NODES).map(|_| Self {
-            peers: port(),
-            edge: port(),
-            front: port(),
-        });
+        let ports = (0..NODES).map(|_| Self { peers: port(), edge: port(), front: port() });
         ports.collect()
     }
 }
@@ -181,19 +176,12 @@ impl Processes {
     pub(crate) async fn operate(&self, nodes: &[u64], args: &[&str]) -> Result<String, String> {
         let endpoints: Vec<_> = nodes.iter().map(|node| self.endpoint(*node)).collect();
         let mut program = program();
-        program
-            .args(args)
-            .arg("--endpoint")
-            .arg(endpoints.join(","));
+        program.args(args).arg("--endpoint").arg(endpoints.join(","));
         program.arg("--certs").arg(self.certs());
         program.args(["--timeout", "20"]).stdin(Stdio::null());
         let output = tokio::task::spawn_blocking(move || program.output().expect("it runs"));
         let output = output.await.expect("it ended");
-        if output.status.success() {
-            Ok(text(&output.stdout))
-        } else {
-            Err(text(&output.stderr))
-        }
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
     /// The logs of what was judged go.
@@ -214,9 +202,7 @@ impl Processes {
             let data = self.disk(node).data();
             if data.exists() {
                 let mut copy = Command::new("cp");
-                copy.arg("-r")
-                    .arg(&data)
-                    .arg(to.join(format!("data-{node}")));
+                copy.arg("-r").arg(&data).arg(to.join(format!("data-{node}")));
                 let copied = copy.status();
                 assert!(copied.is_ok_and(|status| status.success()), "data is kept");
                 fs::remove_dir_all(data).expect("removed");
@@ -310,11 +296,7 @@ impl Usage {
 
 impl Node {
     pub(crate) fn new(id: u64) -> Self {
-        Self {
-            id,
-            process: None,
-            started: Instant::now(),
-        }
+        Self { id, process: None, started: Instant::now() }
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -323,16 +305,11 @@ impl Node {
 
     pub(crate) fn start(&mut self, processes: &Processes) {
         assert!(self.process.is_none(), "node {} runs", self.id);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(processes.log(self.id));
+        let log = File::options().create(true).append(true).open(processes.log(self.id));
         let mut log = log.expect("a log");
         writeln!(log, "{STARTED}").expect("written");
         let mut serve = program();
-        serve
-            .args(["serve", "--config"])
-            .arg(processes.settings(self.id));
+        serve.args(["serve", "--config"]).arg(processes.settings(self.id));
         let process = Running::spawn(&mut serve, self.id, log);
         fs::write(processes.pid_file(self.id), process.pid().to_string()).expect("a file");
         processes.lives[self.id as usize - 1].fetch_add(1, Ordering::SeqCst);
@@ -396,8 +373,7 @@ impl Node {
                 // Where the machine is too busy it says so, and ends all the same.
                 let log = fs::read(processes.log(self.id)).unwrap_or_default();
                 let late = status.code() == Some(1) && text(&log).contains(CLOSES_LATE);
-                let ended =
-                    status.success() || early || late || self.found_no_room(processes, status);
+                let ended = status.success() || early || late || self.found_no_room(processes, status);
                 assert!(ended, "node {} at SIGTERM: {status}", self.id);
                 self.process = None;
                 return;

@@ -27,14 +27,7 @@ pub(crate) struct State {
 
 impl State {
     pub(crate) fn new(seed: u64, ports: Vec<Ports>) -> Self {
-        Self {
-            seed,
-            next: 0,
-            finished: None,
-            ports,
-            usual: Usage::default(),
-            learned: 0,
-        }
+        Self { seed, next: 0, finished: None, ports, usual: Usage::default(), learned: 0 }
     }
 
     pub(crate) fn load(dir: &Path) -> Option<Self> {
@@ -94,22 +87,15 @@ impl Line {
 }
 
 pub(crate) fn append(dir: &Path, line: &Line) {
-    let file = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .open(dir.join("results.ndjson"));
+    let file = OpenOptions::new().create(true).append(true).open(dir.join("results.ndjson"));
     let text = serde_json::to_string(line).expect("JSON") + "\n";
-    file.expect("results")
-        .write_all(text.as_bytes())
-        .expect("written");
+    file.expect("results").write_all(text.as_bytes()).expect("written");
 }
 
 /// Pieces, hours and failures so far.
 pub(crate) fn sum(dir: &Path) -> (usize, f64, usize) {
     let text = fs::read_to_string(dir.join("results.ndjson")).unwrap_or_default();
-    let lines = text
-        .lines()
-        .filter_map(|line| serde_json::from_str(line).ok());
+    let lines = text.lines().filter_map(|line| serde_json::from_str(line).ok());
     let lines: Vec<Line> = lines.collect();
     let seconds: f64 = lines.iter().map(|line| line.seconds).sum();
     let failed = lines.iter().filter(|line| line.verdict != "ok").count();

@@ -155,12 +155,7 @@ impl Story {
     pub(crate) fn saw(&self, node: u64, key: u64, index: u64, record: &PipelineRecord) {
         let (mut told, value) = (self.told(), value_of(&record.config));
         told.learn(value, record.revision);
-        told.local.push(Local {
-            node,
-            index,
-            key,
-            value,
-        });
+        told.local.push(Local { node, index, key, value });
     }
 
     /// A watcher was told of a change.
@@ -209,19 +204,10 @@ impl Told {
         let mut shown = LocalReads::default();
         for local in &self.local {
             let place = places.partition_point(|(at, _)| at.index <= local.index);
-            shown.add(LocalRead {
-                node: local.node,
-                position: place as u64,
-                key: local.key,
-                value: local.value,
-            });
+            shown.add(LocalRead { node: local.node, position: place as u64, key: local.key, value: local.value });
         }
         let searched = linear::judge(&self.history, &shown, |id| ranks.get(&id).copied())?;
-        Ok(Judged {
-            operations: self.places.len(),
-            searched_keys: searched,
-            local_reads: self.local.len(),
-        })
+        Ok(Judged { operations: self.places.len(), searched_keys: searched, local_reads: self.local.len() })
     }
 
     fn versions_rise(&self) -> Result<(), String> {
@@ -229,9 +215,7 @@ impl Told {
         for ((key, index), version) in &self.versions {
             if last.0 == *key && *version <= last.1 {
                 let before = last.1;
-                return Err(format!(
-                    "key {key}: version {version} at {index} after {before}"
-                ));
+                return Err(format!("key {key}: version {version} at {index} after {before}"));
             }
             last = (*key, *version);
         }

@@ -22,9 +22,7 @@ fn keys(table: &Table) -> Vec<String> {
 
 #[test]
 fn the_table_is_that_of_the_manual() {
-    let (_, block) = include_str!("table.rs")
-        .split_once("\n\n")
-        .expect("a comment");
+    let (_, block) = include_str!("table.rs").split_once("\n\n").expect("a comment");
     assert!(include_str!("../../../docs/from-openraft.md").contains(block));
 }
 
@@ -89,10 +87,7 @@ impl StateMachine for Faulty {
     }
 
     fn apply(&mut self, context: &ApplyContext, command: Self::Command) {
-        self.seen
-            .lock()
-            .expect("seen")
-            .push(self.table.lock().len());
+        self.seen.lock().expect("seen").push(self.table.lock().len());
         self.table.apply(context, command);
         let rows = self.table.lock();
         assert!(!rows.contains_key("bad"), "told to");

@@ -61,10 +61,7 @@ impl Numbers {
 
 fn options(draw: &mut Draw) -> ProposeOptions {
     let short = draw.one_in(8);
-    ProposeOptions {
-        deadline: short.then(|| draw.time(Duration::from_millis(10))),
-        forward: draw.one_in(2),
-    }
+    ProposeOptions { deadline: short.then(|| draw.time(Duration::from_millis(10))), forward: draw.one_in(2) }
 }
 
 /// One command after the other; some calls are dropped before they end.
@@ -99,23 +96,14 @@ pub(crate) async fn pipelines(site: Arc<Site>, mut draw: Draw, mut numbers: Numb
         let node = site.leader(&mut draw).await;
         let (pipeline, mut outcomes) = node.pipeline();
         drop(node);
-        let options = ProposeOptions {
-            forward: draw.one_in(2),
-            deadline: None,
-        };
-        let mut told = Told {
-            ordered: true,
-            commands: Vec::new(),
-        };
+        let options = ProposeOptions { forward: draw.one_in(2), deadline: None };
+        let mut told = Told { ordered: true, commands: Vec::new() };
         for _ in 0..1 + draw.below(100) {
             if site.is_over() {
                 break;
             }
             let ticket = numbers.next();
-            let place = PipelineTicket {
-                ticket,
-                ..PipelineTicket::default()
-            };
+            let place = PipelineTicket { ticket, ..PipelineTicket::default() };
             if draw.one_in(2) {
                 ends("room", pipeline.submit_when_room(place, &ticket, options)).await
             } else {
@@ -158,10 +146,7 @@ pub(crate) async fn sessions(site: Arc<Site>, mut draw: Draw, mut numbers: Numbe
             let (number, seq) = (numbers.next(), session.next());
             let mut fate = Fate::NotApplied;
             for _ in 0..100 {
-                let options = ProposeOptions {
-                    deadline: Some(Duration::from_millis(200)),
-                    forward: true,
-                };
+                let options = ProposeOptions { deadline: Some(Duration::from_millis(200)), forward: true };
                 let call = session.propose_with(number, options);
                 fate = match ends("a command of a session", call).await {
                     Ok(index) => {

@@ -38,10 +38,7 @@ impl StateMachine for Ledger {
     }
 
     fn decode(payload: &[u8]) -> Result<u64, CommandError> {
-        number(payload).ok_or_else(|| CommandError {
-            field: "command".into(),
-            why: "not 8 bytes".into(),
-        })
+        number(payload).ok_or_else(|| CommandError { field: "command".into(), why: "not 8 bytes".into() })
     }
 
     fn apply(&mut self, context: &ApplyContext, command: u64) -> LogIndex {
@@ -49,12 +46,7 @@ impl StateMachine for Ledger {
         context.index
     }
 
-    fn apply_and_tell(
-        &mut self,
-        context: &ApplyContext,
-        command: u64,
-        changes: &mut Changes,
-    ) -> LogIndex {
+    fn apply_and_tell(&mut self, context: &ApplyContext, command: u64, changes: &mut Changes) -> LogIndex {
         let index = self.apply(context, command);
         changes.put(Cause::Command, format_args!("/{command}"), |out| {
             out.extend(index.to_le_bytes());

@@ -75,10 +75,7 @@ struct Resources {
 impl Resources {
     fn now() -> Self {
         let count = |folder| std::fs::read_dir(folder).expect("Linux").count();
-        Self {
-            threads: count("/proc/self/task"),
-            files: count("/proc/self/fd") - common::ports::open_files(),
-        }
+        Self { threads: count("/proc/self/task"), files: count("/proc/self/fd") - common::ports::open_files() }
     }
 
     fn assert_back(self) {
@@ -160,10 +157,8 @@ fn through(last: LogIndex, records: impl IntoIterator<Item = Record>) -> Vec<Rec
 async fn settle(site: &Site, last: LogIndex) -> Vec<Record> {
     let mut states = Vec::new();
     for node in site.nodes() {
-        let read = node.read_with(ReadOptions {
-            consistency: ReadConsistency::AtLeast(last),
-            deadline: Some(LIMIT / 2),
-        });
+        let read =
+            node.read_with(ReadOptions { consistency: ReadConsistency::AtLeast(last), deadline: Some(LIMIT / 2) });
         let applied = ends("a last read", read).await.unwrap_or_else(|error| {
             let statuses: Vec<_> = site.nodes().iter().map(|node| node.status()).collect();
             panic!("node {}, entry {last}: {error}\n{statuses:#?}", node.id())

@@ -21,10 +21,7 @@ pub(crate) async fn read(site: Arc<Site>, mut draw: Draw) {
             _ => (ReadConsistency::Linearizable, acknowledged),
         };
         let deadline = draw.one_in(4).then(|| draw.time(Duration::from_millis(20)));
-        let options = ReadOptions {
-            consistency,
-            deadline,
-        };
+        let options = ReadOptions { consistency, deadline };
         let call = ends("a read", node.read_with(options));
         let answer = if draw.one_in(6) {
             tokio::time::timeout(draw.time(Duration::from_millis(2)), call).await
@@ -61,8 +58,7 @@ impl Copy {
         match told {
             WatchEvent::State(part) => {
                 let records = part.records();
-                self.records
-                    .extend(records.map(|(key, value)| record(key, value)));
+                self.records.extend(records.map(|(key, value)| record(key, value)));
                 self.seen = part.complete.then_some(part.index);
             }
             WatchEvent::Changes(entry) => {
@@ -129,9 +125,7 @@ pub(crate) async fn watch(
             // Nothing is lost with a call that is dropped.
             match tokio::time::timeout(timeout, watch.next()).await {
                 Ok(Ok(told)) => copy.take(&told),
-                Ok(Err(
-                    WatchEnded::Stopped { resume_from } | WatchEnded::Behind { resume_from },
-                )) => {
+                Ok(Err(WatchEnded::Stopped { resume_from } | WatchEnded::Behind { resume_from })) => {
                     copy.end(resume_from);
                     break;
                 }

@@ -32,11 +32,7 @@ pub(crate) async fn operate(site: Arc<Site>, mut draw: Draw) {
                 let _ = ends("a transfer", node.transfer_leadership(to)).await;
             }
             3 => {
-                let credentials = site
-                    .places
-                    .certs
-                    .credentials(node.id())
-                    .expect("credentials");
+                let credentials = site.places.certs.credentials(node.id()).expect("credentials");
                 // It fails only at a node that has stopped.
                 let _ = node.reload_credentials(credentials);
             }

@@ -101,11 +101,7 @@ impl Site {
         };
         let builder = clusters::builder(config).snapshots(snapshots);
         let node = builder.lease_reads(1000);
-        ends(
-            "a start",
-            node.start(Ledger::default(), self.places.cluster(id)),
-        )
-        .await
+        ends("a start", node.start(Ledger::default(), self.places.cluster(id))).await
     }
 
     /// Opens a directory whose node may still be closing.

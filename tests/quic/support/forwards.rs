@@ -4,9 +4,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use conveyor_raft::network::{
-    Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, RaftNetwork,
-};
+use conveyor_raft::network::{Forward, ForwardOutcome, ForwardReply, Forwarded, NetworkEvent, RaftNetwork};
 use conveyor_raft::types::EntryKind;
 
 use super::{Node, WAIT};
@@ -14,32 +12,17 @@ use super::{Node, WAIT};
 pub(crate) type Told = Receiver<Forwarded>;
 
 /// Passes `payload` on from one transport to another node.
-pub(crate) fn pass_on(
-    from: &mut Node,
-    to: u64,
-    payload: impl Into<Bytes>,
-    timeout: Duration,
-) -> Told {
+pub(crate) fn pass_on(from: &mut Node, to: u64, payload: impl Into<Bytes>, timeout: Duration) -> Told {
     send(from, to, EntryKind::Command, payload, timeout)
 }
 
-pub(crate) fn send(
-    from: &mut Node,
-    to: u64,
-    kind: EntryKind,
-    payload: impl Into<Bytes>,
-    timeout: Duration,
-) -> Told {
+pub(crate) fn send(from: &mut Node, to: u64, kind: EntryKind, payload: impl Into<Bytes>, timeout: Duration) -> Told {
     let (forward, answer) = proposal(kind, payload, timeout);
     from.transport.forward(to, forward);
     answer
 }
 
-pub(crate) fn proposal(
-    kind: EntryKind,
-    payload: impl Into<Bytes>,
-    timeout: Duration,
-) -> (Forward, Told) {
+pub(crate) fn proposal(kind: EntryKind, payload: impl Into<Bytes>, timeout: Duration) -> (Forward, Told) {
     let (told, answer) = channel();
     let forward = Forward {
         term: 3,
@@ -66,9 +49,5 @@ pub(crate) fn asked(node: &Node) -> (u64, Forward) {
 }
 
 pub(crate) fn applied(index: u64, response: &'static [u8]) -> ForwardOutcome {
-    ForwardOutcome::Applied {
-        index,
-        term: 3,
-        response: Bytes::from_static(response),
-    }
+    ForwardOutcome::Applied { index, term: 3, response: Bytes::from_static(response) }
 }

@@ -37,11 +37,6 @@ pub(crate) fn beat_reply(to: &Heartbeat, from: &Node) -> Message {
 /// A chunk that lies at `offset`, and its bytes.
 pub(crate) fn chunk(offset: u64, len: usize) -> (Message, Bytes) {
     let bytes = Bytes::from(vec![offset as u8; len]);
-    let message = SnapshotChunk {
-        term: 1,
-        id: 9,
-        offset,
-        crc: crc32fast::hash(&bytes),
-    };
+    let message = SnapshotChunk { term: 1, id: 9, offset, crc: crc32fast::hash(&bytes) };
     (Message::SnapshotChunk(message), bytes)
 }

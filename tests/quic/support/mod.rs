@@ -85,10 +85,7 @@ impl Node {
 
     /// For tests in which a busy machine must not end a connection.
     pub(crate) fn patient(certs: &GeneratedCerts, id: NodeId) -> Self {
-        Self::with(TransportOptions {
-            idle_timeout: WAIT / 2,
-            ..options(certs, id)
-        })
+        Self::with(TransportOptions { idle_timeout: WAIT / 2, ..options(certs, id) })
     }
 
     pub(crate) fn with(options: TransportOptions) -> Self {
@@ -96,16 +93,12 @@ impl Node {
     }
 
     pub(crate) fn on_one_thread(options: TransportOptions) -> Self {
-        Self::made(options, |options, sink| {
-            RaftTransport::bind_on_threads(options, Default::default(), 1, sink)
-        })
+        Self::made(options, |options, sink| RaftTransport::bind_on_threads(options, Default::default(), 1, sink))
     }
 
     /// Over a network in memory.
     pub(crate) fn over(options: TransportOptions, socket: Arc<dyn AsyncUdpSocket>) -> Self {
-        Self::made(options, |options, sink| {
-            RaftTransport::bind_over(options, sink, socket)
-        })
+        Self::made(options, |options, sink| RaftTransport::bind_over(options, sink, socket))
     }
 
     fn made(
@@ -127,14 +120,7 @@ impl Node {
         let mut rest = Rest::by(move || [observer.in_use(), vec![queued_by_all()]].concat());
         // There is no core here that answers.
         rest.but(&["messages without an answer"]);
-        Self {
-            rest,
-            id,
-            incarnation,
-            address: transport.local_addr(),
-            transport,
-            events,
-        }
+        Self { rest, id, incarnation, address: transport.local_addr(), transport, events }
     }
 
     /// It goes while these are in use.
@@ -143,30 +129,18 @@ impl Node {
     }
 
     pub(crate) fn peer(&self) -> PeerAddress {
-        PeerAddress {
-            node: self.id,
-            incarnation: None,
-            address: self.address.to_string(),
-        }
+        PeerAddress { node: self.id, incarnation: None, address: self.address.to_string() }
     }
 
     /// The next event that `pick` wants, dropping others.
     pub(crate) fn wait<T>(&self, mut pick: impl FnMut(NetworkEvent) -> Option<T>) -> T {
-        self.wait_for(WAIT, &mut pick)
-            .expect("the event came in time")
+        self.wait_for(WAIT, &mut pick).expect("the event came in time")
     }
 
-    pub(crate) fn wait_for<T>(
-        &self,
-        time: Duration,
-        mut pick: impl FnMut(NetworkEvent) -> Option<T>,
-    ) -> Option<T> {
+    pub(crate) fn wait_for<T>(&self, time: Duration, mut pick: impl FnMut(NetworkEvent) -> Option<T>) -> Option<T> {
         let end = Instant::now() + time;
         loop {
-            match self
-                .events
-                .recv_timeout(end.saturating_duration_since(Instant::now()))
-            {
+            match self.events.recv_timeout(end.saturating_duration_since(Instant::now())) {
                 Ok(event) => {
                     if let Some(found) = pick(event) {
                         return Some(found);
@@ -181,9 +155,7 @@ impl Node {
     /// Waits for the stream of `class` to `node` and gives its epoch.
     pub(crate) fn up(&self, node: NodeId, wanted: Class) -> u64 {
         self.wait(|event| match event {
-            NetworkEvent::Up {
-                peer, class, epoch, ..
-            } if peer.node == node && class == wanted => Some(epoch),
+            NetworkEvent::Up { peer, class, epoch, .. } if peer.node == node && class == wanted => Some(epoch),
             _ => None,
         })
     }
@@ -192,9 +164,7 @@ impl Node {
     pub(crate) fn both_up(&self, node: NodeId) -> (u64, u64) {
         let (mut control, mut data) = (None, None);
         self.wait(|event| {
-            if let NetworkEvent::Up {
-                peer, class, epoch, ..
-            } = event
+            if let NetworkEvent::Up { peer, class, epoch, .. } = event
                 && peer.node == node
             {
                 match class {
@@ -209,12 +179,9 @@ impl Node {
 
     pub(crate) fn down(&self, node: NodeId, wanted: Class) -> (u64, String) {
         self.wait(|event| match event {
-            NetworkEvent::Down {
-                node: from,
-                class,
-                epoch,
-                reason,
-            } if from == node && class == wanted => Some((epoch, reason)),
+            NetworkEvent::Down { node: from, class, epoch, reason } if from == node && class == wanted => {
+                Some((epoch, reason))
+            }
             _ => None,
         })
     }
@@ -251,13 +218,5 @@ pub(crate) fn run_of(prev: LogId, count: u32, size: usize) -> Bytes {
 }
 
 pub(crate) fn append(epoch: u64, seq: u64, prev: LogId, count: u32) -> Message {
-    Message::Append(AppendEntries {
-        term: prev.term.max(1),
-        epoch,
-        seq,
-        prev,
-        commit: 0,
-        sent_at: seq,
-        count,
-    })
+    Message::Append(AppendEntries { term: prev.term.max(1), epoch, seq, prev, commit: 0, sent_at: seq, count })
 }

@@ -11,8 +11,7 @@ use std::task::{Context, Poll, ready};
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{
-    AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, Runtime,
-    TokioRuntime, UdpPoller,
+    AsyncUdpSocket, ConnectionId, ConnectionIdGenerator, Endpoint, EndpointConfig, Runtime, TokioRuntime, UdpPoller,
 };
 use quinn_proto::HashedConnectionIdGenerator;
 

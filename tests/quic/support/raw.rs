@@ -40,9 +40,7 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 /// TLS settings of a hand-made dialer.
 pub(crate) fn client_tls(ca: &str, pair: Option<&PemPair>) -> ClientConfig {
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(ca), provider())
-        .build()
-        .expect("verifier");
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots(ca), provider()).build().expect("verifier");
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("version")
@@ -60,9 +58,7 @@ pub(crate) fn client_tls(ca: &str, pair: Option<&PemPair>) -> ClientConfig {
 
 /// TLS settings of a hand-made acceptor, which asks for a certificate of that CA.
 pub(crate) fn server_tls(ca: &str, pair: &PemPair) -> ServerConfig {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca), provider())
-        .build()
-        .expect("verifier");
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots(ca), provider()).build().expect("verifier");
     let (chain, key) = parts(pair);
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -75,11 +71,7 @@ pub(crate) fn server_tls(ca: &str, pair: &PemPair) -> ServerConfig {
 }
 
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .expect("runtime")
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("runtime")
 }
 
 /// An endpoint that dials only, and keeps the code with which a connection was closed.
@@ -103,10 +95,7 @@ pub(crate) async fn connect(
 ) -> Result<Connection, ConnectionError> {
     let crypto = QuicClientConfig::try_from(tls).expect("suite");
     let config = quinn::ClientConfig::new(Arc::new(crypto));
-    endpoint
-        .connect_with(config, address, name)
-        .expect("dialled")
-        .await
+    endpoint.connect_with(config, address, name).expect("dialled").await
 }
 
 /// What a hello says, with what matters to be set.

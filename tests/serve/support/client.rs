@@ -8,8 +8,7 @@ use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity, connect, detail};
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    Certainty, NotLeader, OutcomeUnknown, ProposeRequest, ProposeResponse, StatusRequest,
-    StatusResponse,
+    Certainty, NotLeader, OutcomeUnknown, ProposeRequest, ProposeResponse, StatusRequest, StatusResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Request, Status};
@@ -65,9 +64,7 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn new(site: &Site) -> Self {
         Self {
-            endpoints: (1..=site.ports.len() as u64)
-                .map(|node| site.endpoint(node))
-                .collect(),
+            endpoints: (1..=site.ports.len() as u64).map(|node| site.endpoint(node)).collect(),
             identity: operator(site),
             current: None,
             hint: None,
@@ -89,10 +86,8 @@ impl Caller {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
-            let mut request = Request::new(ProposeRequest {
-                command: Some(command.clone().into()),
-                ..ProposeRequest::default()
-            });
+            let mut request =
+                Request::new(ProposeRequest { command: Some(command.clone().into()), ..ProposeRequest::default() });
             request.set_timeout(Duration::from_secs(5));
             match router.propose(request).await {
                 Ok(response) => return Fate::Applied(Box::new(response.into_inner())),
@@ -183,15 +178,10 @@ impl Caller {
                 seen.extend(self.status(endpoint).await);
             }
             let all = seen.len() == self.endpoints.len();
-            let same = seen
-                .windows(2)
-                .all(|two| two[0].applied_index == two[1].applied_index);
+            let same = seen.windows(2).all(|two| two[0].applied_index == two[1].applied_index);
             if all && same && seen[0].applied_index >= index {
                 let digests: Vec<_> = seen.iter().map(|status| &status.digest).collect();
-                assert!(
-                    digests.windows(2).all(|two| two[0] == two[1]),
-                    "{digests:?}"
-                );
+                assert!(digests.windows(2).all(|two| two[0] == two[1]), "{digests:?}");
                 return seen.swap_remove(0);
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -44,11 +44,8 @@ pub(crate) struct History {
 impl History {
     /// With the pipeline that the commands change.
     pub(crate) async fn begin(caller: &mut Caller) -> Self {
-        let create = RouterCommand::CreatePipeline {
-            pipeline_id: PIPELINE.into(),
-            name: String::new(),
-            config: Vec::new(),
-        };
+        let create =
+            RouterCommand::CreatePipeline { pipeline_id: PIPELINE.into(), name: String::new(), config: Vec::new() };
         // Made twice it is one; an outcome may be unknown while the nodes elect their first leader.
         for _ in 0..10 {
             if let Fate::Applied(_) = caller.propose(create.clone()).await {
@@ -88,19 +85,11 @@ impl History {
     }
 
     pub(crate) fn last_index(&self) -> u64 {
-        self.acknowledged
-            .values()
-            .next_back()
-            .map_or(0, |response| response.index)
+        self.acknowledged.values().next_back().map_or(0, |response| response.index)
     }
 
     /// All that the caller knows of agree, and each of these nodes has what was answered.
-    pub(crate) async fn check_all(
-        &self,
-        site: &Site,
-        caller: &Caller,
-        nodes: impl IntoIterator<Item = u64>,
-    ) {
+    pub(crate) async fn check_all(&self, site: &Site, caller: &Caller, nodes: impl IntoIterator<Item = u64>) {
         caller.agree(self.last_index()).await;
         for node in nodes {
             let (sidecars, version) = state(site, caller, node, self.last_index()).await;
@@ -112,26 +101,16 @@ impl History {
     fn check(&self, sidecars: &BTreeMap<String, u64>, version: u64) {
         let acknowledged = self.acknowledged.values();
         let indexes: Vec<_> = acknowledged.map(|response| response.index).collect();
-        assert!(
-            indexes.is_sorted_by(|a, b| a < b),
-            "order of indexes: {indexes:?}"
-        );
+        assert!(indexes.is_sorted_by(|a, b| a < b), "order of indexes: {indexes:?}");
         for (n, response) in self.acknowledged.iter().filter(|(n, _)| *n % 2 == 0) {
             let revision = sidecars.get(&format!("sidecar-{n:05}"));
-            assert_eq!(
-                revision,
-                Some(&response.index),
-                "command {n}: missing, or came twice"
-            );
+            assert_eq!(revision, Some(&response.index), "command {n}: missing, or came twice");
         }
         let known = |name: &str| {
             let n: u64 = name.trim_start_matches("sidecar-").parse().expect("number");
             self.acknowledged.contains_key(&n) || self.unknown.contains(&n)
         };
-        assert!(
-            sidecars.keys().all(|name| known(name)),
-            "an unknown sidecar"
-        );
+        assert!(sidecars.keys().all(|name| known(name)), "an unknown sidecar");
 
         // Each change counts one up; those of unknown outcome did so once or never.
         let changes = |n: &&u64| **n % 2 == 1;
@@ -145,30 +124,16 @@ impl History {
         for (n, response) in self.acknowledged.iter().filter(|(n, _)| *n % 2 == 1) {
             let version = response.answer.as_ref().and_then(|answer| answer.version);
             let version = version.expect("version");
-            assert!(
-                version > last,
-                "command {n}: version {version} after {last}"
-            );
+            assert!(version > last, "command {n}: version {version} after {last}");
             last = version;
         }
     }
 }
 
 /// The sidecars with their revisions, and the version of the pipeline, on one node.
-async fn state(
-    site: &Site,
-    caller: &Caller,
-    node: u64,
-    index: u64,
-) -> (BTreeMap<String, u64>, u64) {
-    let mut router = caller
-        .client(&site.endpoint(node))
-        .await
-        .expect("reachable");
-    let request = GetStateRequest {
-        at_least_index: index,
-        ..GetStateRequest::default()
-    };
+async fn state(site: &Site, caller: &Caller, node: u64, index: u64) -> (BTreeMap<String, u64>, u64) {
+    let mut router = caller.client(&site.endpoint(node)).await.expect("reachable");
+    let request = GetStateRequest { at_least_index: index, ..GetStateRequest::default() };
     let mut parts = router.get_state(request).await.expect("state").into_inner();
     let (mut sidecars, mut version) = (BTreeMap::new(), 0);
     while let Some(part) = parts.message().await.expect("part") {

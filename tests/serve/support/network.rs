@@ -62,9 +62,7 @@ impl Links {
         self.passed.fetch_add(1, Ordering::Relaxed);
         let most = state.delay_ms.load(Ordering::Relaxed);
         let latency = self.latency_ms.load(Ordering::Relaxed);
-        Some(Duration::from_millis(
-            latency + random.between(most / 2, most + 1),
-        ))
+        Some(Duration::from_millis(latency + random.between(most / 2, most + 1)))
     }
 }
 
@@ -75,11 +73,7 @@ fn local(port: u16) -> SocketAddr {
 impl Wires {
     /// Between all nodes of a site, none of which runs yet: from now on they find each other here.
     pub(crate) async fn between(site: &mut Site) -> Self {
-        let ports: Vec<_> = site
-            .ports
-            .iter()
-            .map(|(own, _)| (*own, reserve()))
-            .collect();
+        let ports: Vec<_> = site.ports.iter().map(|(own, _)| (*own, reserve())).collect();
         site.found_at(ports.iter().map(|(_, front)| *front).collect());
         Self::at(&ports).await
     }
@@ -108,20 +102,12 @@ impl Wires {
                     to: Some(local(sender)),
                 };
                 tasks.spawn(back.answers(Arc::clone(&way)));
-                let there = Way {
-                    links: Arc::clone(&links),
-                    link: (from, to),
-                    socket: way,
-                    to: None,
-                };
+                let there = Way { links: Arc::clone(&links), link: (from, to), socket: way, to: None };
                 ways.push((local(sender), there));
             }
             tasks.spawn(requests(front, ways));
         }
-        Self {
-            links,
-            _tasks: tasks,
-        }
+        Self { links, _tasks: tasks }
     }
 
     /// What these nodes send to those is lost.

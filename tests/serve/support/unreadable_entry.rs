@@ -23,15 +23,8 @@ async fn start(site: &Site, id: u64) -> RaftNode<AnyBytes> {
     let members = others.map(|node| (node, address(node)));
     let dir = site.path(&format!("data-{id}"));
     let cluster = Cluster::new(dir, credentials.expect("credentials"), listen, members);
-    let log = LogOptions {
-        segment_bytes: 8 << 20,
-        allow_unsupported_fs: true,
-        ..LogOptions::default()
-    };
-    let config = RaftConfig {
-        node_id: id,
-        ..RaftConfig::default()
-    };
+    let log = LogOptions { segment_bytes: 8 << 20, allow_unsupported_fs: true, ..LogOptions::default() };
+    let config = RaftConfig { node_id: id, ..RaftConfig::default() };
     let node = RaftNode::builder(config).log(log);
     let cluster = cluster.client_endpoint(site.endpoint(id));
     node.start(AnyBytes, cluster).await.expect("starts")
@@ -43,10 +36,7 @@ pub(crate) async fn commit(site: &Site) -> u64 {
     for id in 1..=site.ports.len() as u64 {
         nodes.push(start(site, id).await);
     }
-    let forward = ProposeOptions {
-        forward: true,
-        deadline: None,
-    };
+    let forward = ProposeOptions { forward: true, deadline: None };
     let index = loop {
         match nodes[0].propose_with(vec![0xff; 9], forward).await {
             Ok(index) => break index,

@@ -51,11 +51,7 @@ pub(crate) async fn return_without_a_reboot(disk: &SmallDisk) {
     assert!(!verify().status.success());
     disk.attach_again();
     let verified = verify();
-    assert!(
-        stdout(&verified).contains("unclean"),
-        "{}",
-        stderr(&verified)
-    );
+    assert!(stdout(&verified).contains("unclean"), "{}", stderr(&verified));
     let _node = site.start(1);
     assert!(commit(&site).await > index);
 }

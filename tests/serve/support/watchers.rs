@@ -35,11 +35,9 @@ impl Load {
         self.next += 1;
         let coming = round % 2 == 0;
         match kind {
-            0 if round == 0 => RouterCommand::CreatePipeline {
-                pipeline_id: "p".into(),
-                name: String::new(),
-                config: Vec::new(),
-            },
+            0 if round == 0 => {
+                RouterCommand::CreatePipeline { pipeline_id: "p".into(), name: String::new(), config: Vec::new() }
+            }
             0 => RouterCommand::UpdatePipeline {
                 pipeline_id: "p".into(),
                 config: round.to_string().into(),
@@ -51,36 +49,22 @@ impl Load {
                 health: if coming { "degraded" } else { "healthy" }.into(),
             },
             2 if coming => RouterCommand::register_sidecar("shop/a", "a:2", ["orders"]),
-            2 => RouterCommand::DeregisterSidecar {
-                sidecar_id: "shop/a".into(),
-            },
+            2 => RouterCommand::DeregisterSidecar { sidecar_id: "shop/a".into() },
             3 if coming => RouterCommand::assign_pipeline("p", "shop/a", ["orders"]),
-            3 => RouterCommand::register_sidecar(
-                format!("shop/{}", round % 20),
-                format!("a:{round}"),
-                ["bills"],
-            ),
-            4 => RouterCommand::CommitSourceOffset {
-                source_id: "s".into(),
-                partition: 0,
-                offset: round,
-                rewind: false,
-            },
+            3 => RouterCommand::register_sidecar(format!("shop/{}", round % 20), format!("a:{round}"), ["bills"]),
+            4 => {
+                RouterCommand::CommitSourceOffset { source_id: "s".into(), partition: 0, offset: round, rewind: false }
+            }
             5 => RouterCommand::AdvanceWatermark {
                 source_id: "s".into(),
                 partition: 0,
                 position: round,
                 event_time: None,
             },
-            6 if coming => RouterCommand::JoinGroup {
-                service_id: "mask".into(),
-                group_id: "g/1".into(),
-                stage_id: "mask".into(),
-            },
-            6 => RouterCommand::LeaveGroup {
-                service_id: "mask".into(),
-                group_id: "g/1".into(),
-            },
+            6 if coming => {
+                RouterCommand::JoinGroup { service_id: "mask".into(), group_id: "g/1".into(), stage_id: "mask".into() }
+            }
+            6 => RouterCommand::LeaveGroup { service_id: "mask".into(), group_id: "g/1".into() },
             7 => RouterCommand::CommitGroupOffset {
                 group_id: "g/1".into(),
                 source_id: "s".into(),
@@ -133,17 +117,11 @@ pub(crate) struct Seen {
 impl Seen {
     fn take(&mut self, news: WatchNews) {
         match news {
-            WatchNews::State {
-                index,
-                records,
-                complete,
-                ..
-            } => {
+            WatchNews::State { index, records, complete, .. } => {
                 if !std::mem::replace(&mut self.reading, true) {
                     self.mirror.clear();
                 }
-                let record =
-                    |it: conveyor_raft::proto::WatchedRecord| (it.key, it.value.expect("a record"));
+                let record = |it: conveyor_raft::proto::WatchedRecord| (it.key, it.value.expect("a record"));
                 self.mirror.extend(records.into_iter().map(record));
                 if complete {
                     assert!(index >= self.index, "the state goes back");
@@ -153,12 +131,7 @@ impl Seen {
             }
             WatchNews::Changes(entry) => {
                 assert!(!self.reading, "a change within a state");
-                assert!(
-                    entry.index > self.index,
-                    "{} after {}",
-                    entry.index,
-                    self.index
-                );
+                assert!(entry.index > self.index, "{} after {}", entry.index, self.index);
                 self.index = entry.index;
                 for change in &entry.changes {
                     self.follow(change, entry.index);
@@ -166,11 +139,7 @@ impl Seen {
                 self.entries.insert(entry.index, entry.changes);
             }
             WatchNews::Progress { index } => {
-                assert!(
-                    index >= self.index,
-                    "progress to {index} after {}",
-                    self.index
-                );
+                assert!(index >= self.index, "progress to {index} after {}", self.index);
                 self.index = index;
             }
             WatchNews::Reset { .. } => {
@@ -183,10 +152,7 @@ impl Seen {
     /// No change is missing where the record counts its changes, and none comes twice.
     fn follow(&mut self, change: &WatchedChange, index: u64) {
         let Some(value) = &change.value else {
-            assert!(
-                self.mirror.remove(&change.key).is_some(),
-                "{change:?} at {index}"
-            );
+            assert!(self.mirror.remove(&change.key).is_some(), "{change:?} at {index}");
             return;
         };
         if let Some(old) = self.mirror.insert(change.key.clone(), value.clone())
@@ -206,9 +172,7 @@ impl Seen {
     pub(crate) fn agrees_with(&self, other: &Self, prefix: &str) {
         let both = |index: u64| self.hears_changes_of(index) && other.hears_changes_of(index);
         let own = self.entries.iter().filter(|(index, _)| both(**index));
-        let own: Vec<_> = own
-            .map(|(index, changes)| (*index, changes.clone()))
-            .collect();
+        let own: Vec<_> = own.map(|(index, changes)| (*index, changes.clone())).collect();
         let others = other.entries.iter().filter(|(index, _)| both(**index));
         let others: Vec<_> = others
             .map(|(index, changes)| {
@@ -230,10 +194,8 @@ pub(crate) struct Watching {
 
 impl Watching {
     pub(crate) fn begin(client: &Client, prefixes: &[&str]) -> Self {
-        let options = WatchOptions {
-            prefixes: prefixes.iter().map(ToString::to_string).collect(),
-            ..WatchOptions::default()
-        };
+        let options =
+            WatchOptions { prefixes: prefixes.iter().map(ToString::to_string).collect(), ..WatchOptions::default() };
         let client = client.clone();
         let mut watcher = client.watch(options.clone());
         let seen = Arc::new(Mutex::new(Seen::default()));
@@ -244,10 +206,7 @@ impl Watching {
                     Ok(news) => news,
                     // What came meanwhile is not there any more: the state is read anew.
                     Err(WatchFailure::Compacted { oldest }) => {
-                        watcher = client.watch(WatchOptions {
-                            from: WatchFrom::State,
-                            ..options.clone()
-                        });
+                        watcher = client.watch(WatchOptions { from: WatchFrom::State, ..options.clone() });
                         WatchNews::Reset { index: oldest }
                     }
                     Err(error) => panic!("{error}"),
@@ -259,21 +218,11 @@ impl Watching {
     }
 
     pub(crate) fn seen<T>(&self, look: impl FnOnce(&Seen) -> T) -> T {
-        look(
-            &self
-                .seen
-                .lock()
-                .expect("nothing was wrong with what it saw"),
-        )
+        look(&self.seen.lock().expect("nothing was wrong with what it saw"))
     }
 
     pub(crate) fn end(self) -> Seen {
         self.task.abort();
-        std::mem::take(
-            &mut self
-                .seen
-                .lock()
-                .expect("nothing was wrong with what it saw"),
-        )
+        std::mem::take(&mut self.seen.lock().expect("nothing was wrong with what it saw"))
     }
 }

@@ -15,21 +15,12 @@ pub(crate) type Named = (&'static str, Library);
 pub(crate) const SIDES: [Named; 5] = [
     ("conveyor-raft", Library::Ours(Settings::Defaults)),
     ("conveyor-raft, LZ4", Library::Ours(Settings::Lz4)),
-    (
-        "openraft, tonic and raft-log",
-        Library::Openraft(Deployed, "cubic"),
-    ),
+    ("openraft, tonic and raft-log", Library::Openraft(Deployed, "cubic")),
     ("openraft, minimal", Library::Openraft(Minimal, "cubic")),
-    (
-        "conveyor-raft, direct writes",
-        Library::Ours(Settings::DirectWrites),
-    ),
+    ("conveyor-raft, direct writes", Library::Ours(Settings::DirectWrites)),
 ];
 /// Between regions the minimal side gets the congestion control that suits such links best.
-const WITH_BBR: Named = (
-    "openraft, minimal, TCP BBR",
-    Library::Openraft(Minimal, "bbr"),
-);
+const WITH_BBR: Named = ("openraft, minimal, TCP BBR", Library::Openraft(Minimal, "bbr"));
 const DISTANT_SIDES: [Named; 4] = [SIDES[0], SIDES[1], SIDES[2], WITH_BBR];
 /// What the delay between regions adds in each direction, at most.
 const WANDER: Duration = Duration::from_millis(2);
@@ -84,9 +75,7 @@ async fn compare_sides(servers: &Runtime, folder: &Path, libraries: &[(Named, Li
     take_samples(&mut sides, case, timing).await;
     if case.round_trip_ms > 0 {
         let sides = sides.iter().zip(libraries);
-        let payloads: Vec<_> = sides
-            .map(|((_, side), (_, link))| side.check_packets(link.mtu))
-            .collect();
+        let payloads: Vec<_> = sides.map(|((_, side), (_, link))| side.check_packets(link.mtu)).collect();
         println!("the sides' packets carry {payloads:?} bytes");
     }
     finish(sides).await;
@@ -141,9 +130,7 @@ async fn lasting(servers: &Runtime, folder: &Path, libraries: &[(Named, Link)], 
 
 /// The cases of these rows, counted from 1, or all.
 fn chosen(cases: &[Case], rows: &[usize]) -> impl Iterator<Item = Case> {
-    let chosen = (1..)
-        .zip(cases)
-        .filter(|(row, _)| rows.is_empty() || rows.contains(row));
+    let chosen = (1..).zip(cases).filter(|(row, _)| rows.is_empty() || rows.contains(row));
     chosen.map(|(_, case)| *case)
 }
 
@@ -171,16 +158,9 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
 /// Measures these of the first three rows of [`CASES`], or all three, at an MTU of 9000, with offloads and then without.
 pub(crate) async fn jumbo(servers: &Runtime, folder: &Path, rows: &[usize]) {
     for offloads in [true, false] {
-        println!(
-            "MTU {JUMBO_MTU}, {} offloads",
-            if offloads { "with" } else { "without" }
-        );
+        println!("MTU {JUMBO_MTU}, {} offloads", if offloads { "with" } else { "without" });
         for case in chosen(&CASES[..3], rows) {
-            let link = Link {
-                mtu: JUMBO_MTU,
-                offloads,
-                ..Link::of(case)
-            };
+            let link = Link { mtu: JUMBO_MTU, offloads, ..Link::of(case) };
             compare_sides(servers, folder, &SIDES.map(|side| (side, link)), case).await;
         }
     }
@@ -188,11 +168,7 @@ pub(crate) async fn jumbo(servers: &Runtime, folder: &Path, rows: &[usize]) {
 
 /// Measures with these numbers of clients, or with [`FEW_CLIENTS`], and commands of 128 bytes at a round trip of 1 ms.
 pub(crate) async fn few_clients(servers: &Runtime, folder: &Path, counts: &[usize]) {
-    let counts = if counts.is_empty() {
-        &FEW_CLIENTS
-    } else {
-        counts
-    };
+    let counts = if counts.is_empty() { &FEW_CLIENTS } else { counts };
     for &clients in counts {
         let case = case(1, 0, clients, 128);
         // LZ4 and direct writes are for large batches.

@@ -14,10 +14,7 @@ use crate::commands::{Commands, DAY};
 use crate::forwarder::{Bottleneck, Link};
 use crate::network::Network;
 
-const UPLINK: Bottleneck = Bottleneck {
-    bits_per_second: 100_000_000,
-    queue: Duration::from_millis(120),
-};
+const UPLINK: Bottleneck = Bottleneck { bits_per_second: 100_000_000, queue: Duration::from_millis(120) };
 const LEAD: Duration = Duration::from_secs(3);
 const SPAN: Duration = Duration::from_secs(10);
 

@@ -58,11 +58,7 @@ impl Link {
     }
 
     pub(crate) fn behind(self, bottleneck: Bottleneck) -> Self {
-        Self {
-            offloads: false,
-            bottleneck: Some(bottleneck),
-            ..self
-        }
+        Self { offloads: false, bottleneck: Some(bottleneck), ..self }
     }
 
     /// The delay at this time after the forwarder's start, which is the same for every side.
@@ -109,8 +105,7 @@ impl Forwarder {
         let totals = Arc::default();
         let published = Arc::clone(&totals);
         let thread = std::thread::Builder::new().name(crate::map::FORWARDER.to_owned());
-        let started =
-            thread.spawn(move || forward(&devices, link, &published).expect("the forwarder works"));
+        let started = thread.spawn(move || forward(&devices, link, &published).expect("the forwarder works"));
         started.expect("a thread");
         Self(totals)
     }
@@ -126,11 +121,7 @@ fn destination(packet: &[u8]) -> Option<Ipv4Addr> {
     (packet[0] >> 4 == 4).then(|| address.into())
 }
 
-fn forward(
-    devices: &[(Ipv4Addr, SyncDevice)],
-    link: Link,
-    published: &Mutex<Totals>,
-) -> io::Result<()> {
+fn forward(devices: &[(Ipv4Addr, SyncDevice)], link: Link, published: &Mutex<Totals>) -> io::Result<()> {
     // By default timers may be 50 µs late, and the nodes' threads would hold up this one.
     rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN))?;
     if let Err(error) = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20) {
@@ -146,10 +137,7 @@ fn forward(
     let (mut totals, mut buffer) = (Totals::default(), vec![0; VIRTIO_NET_HDR_LEN + (64 << 10)]);
     let header = if link.offloads { VIRTIO_NET_HDR_LEN } else { 0 };
     let begun = Instant::now();
-    let (mut random, tick) = (
-        Random::new(1),
-        link.bottleneck.map_or(Duration::ZERO, |_| TICK),
-    );
+    let (mut random, tick) = (Random::new(1), link.bottleneck.map_or(Duration::ZERO, |_| TICK));
     loop {
         let due = queues.iter().filter_map(|it| Some(it.front()?.0)).min();
         let wait = due.map(|due| due.saturating_duration_since(Instant::now()).max(tick));
@@ -165,8 +153,7 @@ fn forward(
                 let to = destination(&packet[header..]);
                 if let Some(to) = devices.iter().position(|(ip, _)| Some(*ip) == to) {
                     let previous = queues[from].back().map(|it| it.0);
-                    let arrival =
-                        link.arrival(packet.len(), Instant::now() + delay, previous, &mut random);
+                    let arrival = link.arrival(packet.len(), Instant::now() + delay, previous, &mut random);
                     if let Some(at) = arrival {
                         totals.bytes += (packet.len() - header) as u64;
                         queues[from].push_back((at, to, packet.to_vec()));
@@ -181,9 +168,7 @@ fn forward(
                 devices[to].1.send(&packet)?;
             }
         }
-        totals.processor = clock_gettime(ClockId::ThreadCPUTime)
-            .try_into()
-            .map_err(io::Error::other)?;
+        totals.processor = clock_gettime(ClockId::ThreadCPUTime).try_into().map_err(io::Error::other)?;
         *published.lock().expect("no panic") = totals;
     }
 }

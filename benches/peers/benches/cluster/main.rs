@@ -51,10 +51,7 @@ fn main() {
     let workers = std::env::var("PEERS_WORKERS");
     let workers = workers.map_or(OPENRAFT_WORKERS, |it| it.parse().expect("a number"));
     let [servers, clients] = [workers, 2].map(|count| {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(count)
-            .enable_all()
-            .build();
+        let runtime = Builder::new_multi_thread().worker_threads(count).enable_all().build();
         runtime.expect("a runtime")
     });
     let [_, disk] = medium::media();

@@ -31,21 +31,13 @@ struct Ours {
 
 impl Keys for Ours {
     async fn write(&self, nth: u64) {
-        let options = ProposeOptions {
-            deadline: Some(TIMEOUT),
-            forward: false,
-        };
-        let previous = self
-            .leader
-            .propose_with(map::pair(nth, KEYS), options)
-            .await;
+        let options = ProposeOptions { deadline: Some(TIMEOUT), forward: false };
+        let previous = self.leader.propose_with(map::pair(nth, KEYS), options).await;
         assert!(previous.expect("the leader keeps leading").is_some());
     }
 
     async fn read(&self, node: usize, nth: u64) {
-        let applied = self.cluster.nodes[node]
-            .read(ReadConsistency::Linearizable)
-            .await;
+        let applied = self.cluster.nodes[node].read(ReadConsistency::Linearizable).await;
         let map = &applied.expect("the leader answers").view.0;
         assert!(map.contains_key(&map::key(nth, KEYS)));
     }
@@ -142,13 +134,7 @@ impl Side {
         };
         let warm_up = INTERVAL / 2;
         cluster.run(KEYS, warm_up).await;
-        Self {
-            cluster,
-            network,
-            next: KEYS + warm_up,
-            samples: Vec::new(),
-            disk: DiskBytes::default(),
-        }
+        Self { cluster, network, next: KEYS + warm_up, samples: Vec::new(), disk: DiskBytes::default() }
     }
 
     async fn take_sample(&mut self, name: &str) {
@@ -158,9 +144,7 @@ impl Side {
         let (used, seconds) = (used().saturating_sub(used_before), run.time.as_secs_f64());
         let snapshots = self.cluster.snapshots() - snapshots_before;
         if snapshots != NODES as u64 {
-            println!(
-                "{name}: a sample had {snapshots} snapshots instead of {NODES}, so it is not comparable"
-            );
+            println!("{name}: a sample had {snapshots} snapshots instead of {NODES}, so it is not comparable");
         }
         self.next += INTERVAL;
         self.disk.add(run.disk);

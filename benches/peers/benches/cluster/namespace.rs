@@ -18,13 +18,7 @@ const QUEUE: u32 = 10_000;
 
 fn ip(args: &[&str]) -> io::Result<()> {
     let output = Command::new("ip").args(args).output()?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(io::Error::other(
-            String::from_utf8_lossy(&output.stderr).trim(),
-        ))
-    }
+    if output.status.success() { Ok(()) } else { Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim())) }
 }
 
 #[derive(Clone)]
@@ -56,17 +50,8 @@ impl Host {
 
     /// Sets the congestion control of the host's new TCP connections.
     pub(crate) fn use_for_tcp(&self, congestion: &str) {
-        let route = [
-            "route",
-            "replace",
-            "198.18.0.0/24",
-            "dev",
-            DEVICE,
-            "congctl",
-            congestion,
-        ];
-        self.inside(|| ip(&route))
-            .expect("the kernel has this congestion control");
+        let route = ["route", "replace", "198.18.0.0/24", "dev", DEVICE, "congctl", congestion];
+        self.inside(|| ip(&route)).expect("the kernel has this congestion control");
     }
 
     /// The maximum segment size of each of the host's TCP connections.
@@ -75,9 +60,7 @@ impl Host {
         let output = self.inside(|| Command::new("ss").args(args).output());
         let output = output.expect("`ss` (iproute2) runs");
         let text = String::from_utf8_lossy(&output.stdout);
-        let sizes = text
-            .split_whitespace()
-            .filter_map(|field| field.strip_prefix("mss:"));
+        let sizes = text.split_whitespace().filter_map(|field| field.strip_prefix("mss:"));
         sizes.map(|size| size.parse().expect("a number")).collect()
     }
 

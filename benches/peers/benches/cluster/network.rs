@@ -9,10 +9,7 @@ use crate::forwarder::{Forwarder, Link};
 use crate::namespace::Host;
 
 /// A transport with the threads of `PEERS_THREADS`, or else with the default.
-pub(crate) fn bind(
-    options: TransportOptions,
-    sink: EventSink,
-) -> Result<RaftTransport, TransportError> {
+pub(crate) fn bind(options: TransportOptions, sink: EventSink) -> Result<RaftTransport, TransportError> {
     let threads = std::env::var("PEERS_THREADS").ok();
     match threads.map(|count| count.parse().expect("a number")) {
         Some(count) => RaftTransport::bind_on_threads(options, Default::default(), count, sink),

@@ -102,9 +102,7 @@ async fn start_node(
 ) -> Result<Member, Box<dyn Error>> {
     let machine = match state {
         State::Counter => Machine::default(),
-        State::Map(_) => {
-            Machine::with_map(Tree::full(KEYS), folder.join(format!("node-{id}.snapshot")))
-        }
+        State::Map(_) => Machine::with_map(Tree::full(KEYS), folder.join(format!("node-{id}.snapshot"))),
     };
     let config = config(state);
     let (node, to_leader, syncs): (_, _, Box<dyn Fn() -> u64 + Send + Sync>) = match parts {
@@ -115,11 +113,7 @@ async fn start_node(
             let log = SyncedLog::create(folder, id)?;
             let node = Raft::new(id, config, peers, log.clone(), machine.clone()).await?;
             tokio::spawn(openraft_serve::serve(listener, node.clone(), acceptor));
-            (
-                node,
-                ToLeader::Minimal(to_leader),
-                Box::new(move || log.syncs()),
-            )
+            (node, ToLeader::Minimal(to_leader), Box::new(move || log.syncs()))
         }
         Parts::Deployed => {
             let (client, server) = tls::for_tonic(certificates);
@@ -128,29 +122,15 @@ async fn start_node(
             let log = DurableLog::open(&folder.join(id.to_string()), clients)?;
             let node = Raft::new(id, config, peers, log.clone(), machine.clone()).await?;
             tokio::spawn(openraft_grpc::serve(listener, node.clone(), server));
-            (
-                node,
-                ToLeader::Deployed(to_leader),
-                Box::new(move || log.syncs()),
-            )
+            (node, ToLeader::Deployed(to_leader), Box::new(move || log.syncs()))
         }
     };
-    Ok(Member {
-        node,
-        machine,
-        to_leader: Mutex::new(to_leader),
-        syncs,
-    })
+    Ok(Member { node, machine, to_leader: Mutex::new(to_leader), syncs })
 }
 
 impl OpenraftCluster {
     /// Each node is on its host, or on loopback if there are none.
-    pub(crate) async fn start(
-        case: Case,
-        (parts, state): (Parts, State),
-        folder: TempDir,
-        hosts: Vec<Host>,
-    ) -> Self {
+    pub(crate) async fn start(case: Case, (parts, state): (Parts, State), folder: TempDir, hosts: Vec<Host>) -> Self {
         let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
         for id in 0..usize::from(case.nodes) {
             let ip = hosts.get(id).map_or(Ipv4Addr::LOCALHOST, |it| it.ip);
@@ -162,27 +142,12 @@ impl OpenraftCluster {
         let (mut members, certificates) = (Vec::new(), tls::certificates());
         for (id, listener) in (0..).zip(listeners) {
             let (from, addresses) = (hosts.get(id as usize).cloned(), addresses.clone());
-            let route = move |to| Route {
-                from: from.clone(),
-                to: addresses[to as usize],
-            };
-            let node = start_node(
-                (id, listener),
-                route,
-                (parts, state, case.clients),
-                folder.path(),
-                &certificates,
-            );
+            let route = move |to| Route { from: from.clone(), to: addresses[to as usize] };
+            let node = start_node((id, listener), route, (parts, state, case.clients), folder.path(), &certificates);
             members.push(node.await.expect("the node starts"));
         }
-        let voters: BTreeMap<u64, EmptyNode> = (0..case.nodes)
-            .map(|id| (id.into(), EmptyNode {}))
-            .collect();
-        members[0]
-            .node
-            .initialize(voters)
-            .await
-            .expect("a new cluster");
+        let voters: BTreeMap<u64, EmptyNode> = (0..case.nodes).map(|id| (id.into(), EmptyNode {})).collect();
+        members[0].node.initialize(voters).await.expect("a new cluster");
         for Member { node, .. } in &members {
             let led = node.wait(TIMEOUT).current_leader(0, "it leads").await;
             led.expect("the first node leads");
@@ -191,12 +156,7 @@ impl OpenraftCluster {
         let leader = members[0].node.wait(TIMEOUT);
         let applied = leader.applied_index_at_least(Some(1), "it commits").await;
         applied.expect("the leader commits its first entry");
-        Self {
-            members,
-            commands: Commands::of(case.bytes),
-            answered: AtomicU64::new(0),
-            _folder: folder,
-        }
+        Self { members, commands: Commands::of(case.bytes), answered: AtomicU64::new(0), _folder: folder }
     }
 
     /// The commands that the slowest node and the fastest have applied.
@@ -248,11 +208,7 @@ impl Keys for OpenraftCluster {
     }
 
     async fn read(&self, id: usize, nth: u64) {
-        let Member {
-            node,
-            machine,
-            to_leader,
-        } = &self.members[id];
+        let Member { node, machine, to_leader } = &self.members[id];
         if id == 0 {
             let confirmed = node.ensure_linearizable(ReadPolicy::ReadIndex).await;
             confirmed.expect("the leader keeps leading");

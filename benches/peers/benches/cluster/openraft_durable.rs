@@ -37,9 +37,7 @@ impl<T: DeserializeOwned> Decode for Stored<T> {
     fn decode<R: io::Read>(mut from: R) -> io::Result<Self> {
         let mut bytes = vec![0; u32::decode(&mut from)? as usize];
         from.read_exact(&mut bytes)?;
-        postcard::from_bytes(&bytes)
-            .map(Self)
-            .map_err(io::Error::other)
+        postcard::from_bytes(&bytes).map(Self).map_err(io::Error::other)
     }
 }
 
@@ -157,10 +155,7 @@ impl RaftLogStorage<Types> for DurableLog {
     {
         let (mut log, entries) = (self.write(), entries.into_iter());
         log.append(entries.map(|it| (Stored(it.log_id), Stored(it.payload))))?;
-        log.flush(
-            true,
-            Some(Done(Box::new(|result| callback.io_completed(result)))),
-        )
+        log.flush(true, Some(Done(Box::new(|result| callback.io_completed(result)))))
     }
 
     async fn truncate_after(&mut self, last: Option<LogIdOf<Types>>) -> io::Result<()> {

@@ -20,9 +20,7 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint, Server, ServerTlsConf
 use tonic::{Request, Response, Status, Streaming};
 use tower::service_fn;
 
-use crate::openraft_network::{
-    Answer, Answers, Appended, Ask, Node, Route, Transport, answer, unreachable,
-};
+use crate::openraft_network::{Answer, Answers, Appended, Ask, Node, Route, Transport, answer, unreachable};
 use crate::openraft_store::Types;
 
 const ASK: &str = "/raft.Raft/Ask";
@@ -62,9 +60,7 @@ impl<S: Serialize, R> Encoder for Postcard<S, R> {
     type Error = Status;
 
     fn encode(&mut self, item: S, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        postcard::to_io(&item, to.writer())
-            .map(drop)
-            .map_err(failed)
+        postcard::to_io(&item, to.writer()).map(drop).map_err(failed)
     }
 }
 
@@ -85,9 +81,7 @@ impl Client {
         let endpoint = Endpoint::from_shared(format!("https://{}", route.to));
         let endpoint = endpoint.and_then(|it| it.tls_config(tls));
         let connect = service_fn(move |_| route.clone().connect().map_ok(TokioIo::new));
-        let channel = endpoint
-            .expect("valid settings")
-            .connect_with_connector_lazy(connect);
+        let channel = endpoint.expect("valid settings").connect_with_connector_lazy(connect);
         Self(tonic::client::Grpc::new(channel))
     }
 }
@@ -106,39 +100,28 @@ impl Transport for Client {
     ) -> io::Result<Answers<'_>> {
         self.0.ready().await.map_err(io::Error::other)?;
         let path = PathAndQuery::from_static(APPEND);
-        let answers = self
-            .0
-            .streaming(Request::new(row), path, Postcard(PhantomData));
+        let answers = self.0.streaming(Request::new(row), path, Postcard(PhantomData));
         let answers = answers.await.map_err(io::Error::other)?.into_inner();
         let answers = answers.map_ok(|it: Appended| it.map_err(Into::into));
-        Ok(Box::pin(
-            answers.map_err(|it| unreachable(io::Error::other(it)).into()),
-        ))
+        Ok(Box::pin(answers.map_err(|it| unreachable(io::Error::other(it)).into())))
     }
 }
 
-async fn call(
-    node: Node,
-    request: http::Request<Body>,
-) -> Result<http::Response<Body>, Infallible> {
+async fn call(node: Node, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
     if request.uri().path() == ASK {
         let ask = service_fn(|ask: Request<Ask>| {
             let answer = answer(&node, ask.into_inner());
             answer.map_ok(Response::new).map_err(failed)
         });
-        let mut grpc =
-            tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);
+        let mut grpc = tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);
         return Ok(grpc.unary(ask, request).await);
     }
     let append = service_fn(|row: Request<Streaming<AppendEntriesRequest<Types>>>| {
         let row = row.into_inner().filter_map(async |it| it.ok());
-        let answers = node
-            .stream_append(row)
-            .map_ok(|it| -> Appended { it.map_err(Into::into) });
+        let answers = node.stream_append(row).map_ok(|it| -> Appended { it.map_err(Into::into) });
         std::future::ready(Ok(Response::new(answers.map_err(failed))))
     });
-    let mut grpc =
-        tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);
+    let mut grpc = tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);
     Ok(grpc.streaming(append, request).await)
 }
 

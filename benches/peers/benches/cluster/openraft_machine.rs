@@ -68,10 +68,7 @@ pub(crate) struct Machine(Arc<Shared>);
 impl Machine {
     pub(crate) fn with_map(map: Tree, snapshot_file: PathBuf) -> Self {
         Self(Arc::new(Shared {
-            state: Mutex::new(State {
-                map: Some(map),
-                ..State::default()
-            }),
+            state: Mutex::new(State { map: Some(map), ..State::default() }),
             file: Some(snapshot_file),
             ..Shared::default()
         }))
@@ -100,10 +97,7 @@ impl Machine {
         let state = self.0.state.blocking_lock();
         let bytes = postcard::to_stdvec(&(state.commands, &state.map));
         Ok(Snapshot {
-            meta: SnapshotMetaOf::<Types> {
-                last_log_id: state.applied,
-                last_membership: state.membership.clone(),
-            },
+            meta: SnapshotMetaOf::<Types> { last_log_id: state.applied, last_membership: state.membership.clone() },
             snapshot: bytes.map_err(io::Error::other)?.into(),
         })
     }
@@ -153,9 +147,7 @@ impl RaftStateMachine<Types> for Machine {
     type SnapshotData = Bytes;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(
-        &mut self,
-    ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
         let state = self.0.state.lock().await;
         Ok((state.applied, state.membership.clone()))
     }
@@ -171,8 +163,7 @@ impl RaftStateMachine<Types> for Machine {
                 EntryPayload::Blank => None,
                 EntryPayload::Normal(command) => state.apply(&command)?,
                 EntryPayload::Membership(members) => {
-                    state.membership =
-                        StoredMembershipOf::<Types>::new(Some(entry.log_id), members);
+                    state.membership = StoredMembershipOf::<Types>::new(Some(entry.log_id), members);
                     None
                 }
             };
@@ -188,20 +179,12 @@ impl RaftStateMachine<Types> for Machine {
         self.clone()
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<Types>,
-        snapshot: Bytes,
-    ) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, snapshot: Bytes) -> io::Result<()> {
         let (this, meta) = (self.clone(), meta.clone());
         let install = move || {
             let (commands, map) = postcard::from_bytes(&snapshot).map_err(io::Error::other)?;
-            *this.0.state.blocking_lock() = State {
-                applied: meta.last_log_id,
-                membership: meta.last_membership.clone(),
-                commands,
-                map,
-            };
+            *this.0.state.blocking_lock() =
+                State { applied: meta.last_log_id, membership: meta.last_membership.clone(), commands, map };
             this.0.commands.store(commands, Ordering::Relaxed);
             this.keep(Snapshot { meta, snapshot })
         };

@@ -14,8 +14,7 @@ use openraft::network::RPCOption;
 use openraft::network::v2::RaftNetworkV2;
 use openraft::raft::linearizable_read::Linearizer;
 use openraft::raft::{
-    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, VoteRequest, VoteResponse,
 };
 use openraft::{Raft, RaftNetworkFactory, ReadPolicy};
 use serde::{Deserialize, Serialize};
@@ -114,33 +113,21 @@ pub(crate) fn unexpected() -> Unreachable<Types> {
 impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
     type SnapshotData = Bytes;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<Types>,
-        _: RPCOption,
-    ) -> RowAnswer {
+    async fn append_entries(&mut self, rpc: AppendEntriesRequest<Types>, _: RPCOption) -> RowAnswer {
         match self.0.ask(Ask::Append(rpc)).await.map_err(unreachable)? {
             Answer::Append(answer) => Ok(answer.map_err(Into::into)),
             _ => Err(unexpected().into()),
         }
     }
 
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        _: RPCOption,
-    ) -> BoxFuture<'s, Result<Answers<'s>, RPCError<Types>>>
+    fn stream_append<'s, S>(&'s mut self, input: S, _: RPCOption) -> BoxFuture<'s, Result<Answers<'s>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
         Box::pin(async move { Ok(self.0.append(input).await.map_err(unreachable)?) })
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<Types>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+    async fn vote(&mut self, rpc: VoteRequest<Types>, _: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.0.ask(Ask::Vote(rpc)).await.map_err(unreachable)? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected().into()),
@@ -168,13 +155,7 @@ impl<T: Transport> RaftNetworkV2<Types> for Peer<T> {
 
 /// Returns once a follower may be read linearizably, in the way of openraft's guide to reads.
 pub(crate) async fn linearize(follower: &Node, to_leader: &mut impl Transport) -> io::Result<()> {
-    let Answer::Read {
-        leader,
-        noop,
-        committed,
-        applied,
-    } = to_leader.ask(Ask::Read).await?
-    else {
+    let Answer::Read { leader, noop, committed, applied } = to_leader.ask(Ask::Read).await? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
     let ready = Linearizer::new(leader, noop, committed, applied).await_ready(follower);

@@ -45,9 +45,7 @@ async fn serve_row(
     write: &mut WriteHalf,
 ) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel(WAITING);
-    let row = stream::unfold(receiver, async |mut receiver| {
-        receiver.recv().await.map(|rpc| (rpc, receiver))
-    });
+    let row = stream::unfold(receiver, async |mut receiver| receiver.recv().await.map(|rpc| (rpc, receiver)));
     let mut answers = Box::pin(node.stream_append(row));
     let reading = async move {
         let mut next = Some(first);

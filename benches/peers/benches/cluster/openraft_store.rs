@@ -11,8 +11,7 @@ use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{
-    BoxedErrorSource, ChangeMembers, EmptyNode, Entry, EntryPayload, InlineBatch, Membership,
-    OneshotResponder, Vote,
+    BoxedErrorSource, ChangeMembers, EmptyNode, Entry, EntryPayload, InlineBatch, Membership, OneshotResponder, Vote,
 };
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::vote::RaftLeaderId;
@@ -87,11 +86,7 @@ impl RaftLogReader<Types> for Log {
         range: R,
     ) -> io::Result<Vec<EntryOf<Types>>> {
         let kept = locked(&self.0);
-        Ok(kept
-            .entries
-            .range(range)
-            .map(|(_, it)| it.clone())
-            .collect())
+        Ok(kept.entries.range(range).map(|(_, it)| it.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
@@ -105,10 +100,7 @@ impl RaftLogStorage<Types> for Log {
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let kept = locked(&self.0);
         let last = kept.entries.last_key_value().map(|(_, it)| it.log_id());
-        Ok(LogState {
-            last_purged_log_id: kept.purged,
-            last_log_id: last.or(kept.purged),
-        })
+        Ok(LogState { last_purged_log_id: kept.purged, last_log_id: last.or(kept.purged) })
     }
 
     async fn get_log_reader(&mut self) -> Self {

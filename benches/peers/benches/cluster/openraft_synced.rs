@@ -47,9 +47,7 @@ impl SyncedLog {
     pub(crate) fn create(folder: &Path, node: u64) -> io::Result<Self> {
         let file = File::create_new(folder.join(format!("node-{node}.log")))?;
         let zeros = vec![0; 1 << 20];
-        (0..FILE)
-            .step_by(zeros.len())
-            .try_for_each(|at| file.write_all_at(&zeros, at))?;
+        (0..FILE).step_by(zeros.len()).try_for_each(|at| file.write_all_at(&zeros, at))?;
         file.sync_all()?;
         let (jobs, taken) = channel();
         let syncs = Arc::default();
@@ -82,9 +80,7 @@ fn keep_writing(file: &File, jobs: &Receiver<Job>, syncs: &AtomicU64) {
         if at + length > FILE {
             at = 0;
         }
-        let written = file
-            .write_all_at(&bytes, at)
-            .and_then(|()| file.sync_data());
+        let written = file.write_all_at(&bytes, at).and_then(|()| file.sync_data());
         syncs.fetch_add(1, Ordering::Relaxed);
         at += length;
         bytes.clear();

@@ -10,9 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsConnector;
 
-use crate::openraft_network::{
-    Answer, Answers, Ask, Route, RowAnswer, Transport, unexpected, unreachable,
-};
+use crate::openraft_network::{Answer, Answers, Ask, Route, RowAnswer, Transport, unexpected, unreachable};
 use crate::openraft_store::Types;
 
 pub(super) type ReadHalf = BufReader<Box<dyn AsyncRead + Send + Sync + Unpin>>;
@@ -38,10 +36,7 @@ where
     R: AsyncRead + Send + Sync + Unpin + 'static,
     W: AsyncWrite + Send + Sync + Unpin + 'static,
 {
-    (
-        BufReader::with_capacity(1 << 16, Box::new(read)),
-        Box::new(write),
-    )
+    (BufReader::with_capacity(1 << 16, Box::new(read)), Box::new(write))
 }
 
 /// The way to one node; connected when it is needed.
@@ -53,11 +48,7 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(route: Route, tls: TlsConnector) -> Self {
-        Self {
-            route,
-            tls,
-            connection: None,
-        }
+        Self { route, tls, connection: None }
     }
 
     /// The connection, for as long as the caller needs it; put back when all is well.
@@ -67,9 +58,7 @@ impl Link {
         }
         let name = crate::tls::NAME.try_into().map_err(io::Error::other)?;
         let stream = self.route.clone().connect().await?;
-        Ok(connection(tokio::io::split(
-            self.tls.connect(name, stream).await?,
-        )))
+        Ok(connection(tokio::io::split(self.tls.connect(name, stream).await?)))
     }
 }
 
@@ -88,10 +77,7 @@ impl Transport for Link {
     ) -> io::Result<Answers<'_>> {
         let (read, write) = self.take().await?;
         let writer = Writer(tokio::spawn(write_row(row, write)));
-        Ok(Box::pin(stream::unfold(
-            Some((self, read, writer)),
-            next_answer,
-        )))
+        Ok(Box::pin(stream::unfold(Some((self, read, writer)), next_answer)))
     }
 }
 
@@ -121,9 +107,7 @@ type Row<'s> = Option<(&'s mut Link, ReadHalf, Writer)>;
 async fn next_answer(row: Row<'_>) -> Option<(RowAnswer, Row<'_>)> {
     let (link, mut read, mut writer) = row?;
     match receive(&mut read).await {
-        Ok(Answer::Next(answer)) => {
-            Some((Ok(answer.map_err(Into::into)), Some((link, read, writer))))
-        }
+        Ok(Answer::Next(answer)) => Some((Ok(answer.map_err(Into::into)), Some((link, read, writer)))),
         Ok(Answer::End) => {
             if let Ok(Ok(write)) = (&mut writer.0).await {
                 link.connection = Some((read, write));

@@ -146,13 +146,7 @@ pub(crate) fn processor_time(network: Option<&Network>) -> Duration {
 }
 
 impl Side {
-    pub(crate) async fn start(
-        servers: &Runtime,
-        folder: &Path,
-        library: Library,
-        case: Case,
-        link: Link,
-    ) -> Self {
+    pub(crate) async fn start(servers: &Runtime, folder: &Path, library: Library, case: Case, link: Link) -> Self {
         let network = (case.round_trip_ms > 0).then(|| Network::new(case.nodes, link));
         let cluster = match library {
             Library::Ours(settings) => {
@@ -169,12 +163,7 @@ impl Side {
                 Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), case).await)
             }
         };
-        Self {
-            case,
-            cluster,
-            network,
-            commits: 0,
-        }
+        Self { case, cluster, network, commits: 0 }
     }
 
     /// Fills the logs of conveyor-raft's sides until their files are reused.
@@ -217,9 +206,7 @@ impl Side {
         match &self.cluster {
             Cluster::Ours(nodes) => {
                 let links = nodes.leader().transport_stats();
-                let links = links
-                    .iter()
-                    .filter(|link| link.dialled && link.class == LinkClass::Data);
+                let links = links.iter().filter(|link| link.dialled && link.class == LinkClass::Data);
                 links.map(|link| link.mtu).collect()
             }
             Cluster::Openraft(_) => network.hosts[0].tcp_segment_sizes(),
@@ -230,10 +217,7 @@ impl Side {
     pub(crate) fn check_packets(&self, mtu: u16) -> u16 {
         let sizes = self.packet_sizes(self.network.as_ref().expect("a network"));
         let least = *sizes.iter().min().expect("the leader has connections");
-        assert!(
-            least.abs_diff(mtu) <= MOST_OVERHEAD,
-            "an MTU of {mtu} carries payloads of {sizes:?}"
-        );
+        assert!(least.abs_diff(mtu) <= MOST_OVERHEAD, "an MTU of {mtu} carries payloads of {sizes:?}");
         least
     }
 

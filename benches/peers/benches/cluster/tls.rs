@@ -19,10 +19,7 @@ pub(crate) fn certificates() -> GeneratedCerts {
 
 /// For tonic, which chooses the cipher itself.
 pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsConfig) {
-    let (ca, own) = (
-        Certificate::from_pem(&made.ca.client_ca().cert),
-        &made.nodes[0].edge,
-    );
+    let (ca, own) = (Certificate::from_pem(&made.ca.client_ca().cert), &made.nodes[0].edge);
     (
         ClientTlsConfig::new().ca_certificate(ca).domain_name(NAME),
         ServerTlsConfig::new().identity(Identity::from_pem(&own.cert, &own.key)),
@@ -30,17 +27,13 @@ pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsCon
 }
 
 /// For the bench's own transport, with the cipher that conveyor-raft uses.
-pub(crate) fn ends(
-    made: &GeneratedCerts,
-) -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
+pub(crate) fn ends(made: &GeneratedCerts) -> Result<(TlsConnector, TlsAcceptor), Box<dyn std::error::Error>> {
     let provider = Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..ring::default_provider()
     });
     let (mut roots, own) = (RootCertStore::empty(), &made.nodes[0].edge);
-    roots.add(CertificateDer::from_pem_slice(
-        made.ca.client_ca().cert.as_bytes(),
-    )?)?;
+    roots.add(CertificateDer::from_pem_slice(made.ca.client_ca().cert.as_bytes())?)?;
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)

@@ -8,8 +8,8 @@ use clap::{Args, Subcommand};
 use conveyor_raft::backup::{BackupId, Compression};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest,
-    ListSnapshotsResponse, RestoreSnapshotRequest, SnapshotMetadata,
+    CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest, ListSnapshotsRequest, ListSnapshotsResponse,
+    RestoreSnapshotRequest, SnapshotMetadata,
 };
 use conveyor_raft::server::program::{Host, backup as local};
 use serde_json::json;
@@ -132,16 +132,10 @@ enum BackupCommand {
 
 pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
     match args.command {
-        BackupCommand::Create {
-            client,
-            id,
-            compression,
-        } => {
+        BackupCommand::Create { client, id, compression } => {
             let client = Client::new(client)?;
-            let request = CreateSnapshotRequest {
-                snapshot_id: id.unwrap_or_default(),
-                compression: compression.to_string(),
-            };
+            let request =
+                CreateSnapshotRequest { snapshot_id: id.unwrap_or_default(), compression: compression.to_string() };
             let made = nodes::create(&client, request).await?;
             client.print(&made, show)
         }
@@ -151,12 +145,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Upload(args) => transfer::upload(args).await,
         BackupCommand::Verify(args) => local::verify(&Host::router(), &args),
         BackupCommand::Restore(args) => local::restore(&Host::router(), &args),
-        BackupCommand::RestoreNode {
-            client,
-            id,
-            cluster,
-            validate_only,
-        } => {
+        BackupCommand::RestoreNode { client, id, cluster, validate_only } => {
             let request = RestoreSnapshotRequest {
                 snapshot_id: id,
                 validate_only,
@@ -169,12 +158,9 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
             print_deleted(&client, &nodes::delete(&client, &id).await?, true);
             Ok(())
         }
-        BackupCommand::Cleanup {
-            client,
-            keep,
-            prefix,
-            dry_run,
-        } => cleanup(client, keep, &prefix.unwrap_or_default(), dry_run).await,
+        BackupCommand::Cleanup { client, keep, prefix, dry_run } => {
+            cleanup(client, keep, &prefix.unwrap_or_default(), dry_run).await
+        }
     }
 }
 
@@ -192,11 +178,7 @@ async fn backups(backup: &mut BackupClient<Channel>) -> Result<ListSnapshotsResp
 fn show(snapshot: &SnapshotMetadata) {
     say!("{}", snapshot.snapshot_id);
     if snapshot.size_bytes > 0 {
-        say!(
-            "  size        {} bytes, {}",
-            count(snapshot.size_bytes),
-            snapshot.compression
-        );
+        say!("  size        {} bytes, {}", count(snapshot.size_bytes), snapshot.compression);
     }
     say!("  entry       {}.{}", snapshot.term, snapshot.commit_index);
     say!("  log time    {}", output::time(snapshot.timestamp));
@@ -204,11 +186,7 @@ fn show(snapshot: &SnapshotMetadata) {
     say!("  cluster     {}", snapshot.cluster_id);
     show_count("sidecars", snapshot.sidecar_count);
     show_count("groups", snapshot.group_count);
-    say!(
-        "  format      {}, feature level {}",
-        snapshot.state_format,
-        snapshot.feature_level
-    );
+    say!("  format      {}, feature level {}", snapshot.state_format, snapshot.feature_level);
 }
 
 /// Only the router's records are counted. A line with 0 would make the state of any other machine look empty.
@@ -278,9 +256,7 @@ async fn describe(args: ClientArgs, id: Option<String>) -> Result<(), Failure> {
     }
     match list.snapshots.iter().find(|one| one.snapshot_id == id) {
         Some(snapshot) => client.print(snapshot, show),
-        None => Err(Failure::new(format!(
-            "there is no backup {id} on this node; see `backup list`"
-        ))),
+        None => Err(Failure::new(format!("there is no backup {id} on this node; see `backup list`"))),
     }
 }
 
@@ -295,24 +271,21 @@ async fn restore_node(args: ClientArgs, request: RestoreSnapshotRequest) -> Resu
         show_count("services", done.service_count);
         show_count("pipelines", done.pipeline_count);
         if done.restored {
-say!(
+            say!(
                 "Restored. The node restarts as the first member, incarnation {}; then add other nodes \
                  (`members add`).",
                 done.incarnation
             )
-} else {
-say!("All checks passed. Nothing was changed.")
-}
+        } else {
+            say!("All checks passed. Nothing was changed.")
+        }
     })
 }
 
 /// Prints a deleted backup, or one that a dry run would delete.
 fn print_deleted(client: &Client, id: &str, deleted: bool) {
     match (client.json, deleted) {
-        (true, _) => say!(
-            "{}",
-            output::document(json!({ "snapshot_id": id, "deleted": deleted }))
-        ),
+        (true, _) => say!("{}", output::document(json!({ "snapshot_id": id, "deleted": deleted }))),
         (false, true) => say!("deleted {id}"),
         (false, false) => say!("would delete {id}"),
     }
@@ -380,11 +353,7 @@ mod tests {
             ..SnapshotMetadata::default()
         };
         // Restored from the first, at entry 100.
-        let all = vec![
-            one("old-1", 1, 100),
-            one("old-2", 2, 900),
-            one("new", 3, 150),
-        ];
+        let all = vec![one("old-1", 1, 100), one("old-2", 2, 900), one("new", 3, 150)];
         assert_eq!(outdated(all, 1), ["old-1", "old-2"]);
     }
 }

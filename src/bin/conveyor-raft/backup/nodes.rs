@@ -7,8 +7,8 @@ use conveyor_raft::grpc::{certainty, detail};
 use conveyor_raft::proto::backup_client::BackupClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::{
-    BackupFailed, Consistency, CreateSnapshotRequest, DeleteSnapshotRequest,
-    GetStateMetadataRequest, ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
+    BackupFailed, Consistency, CreateSnapshotRequest, DeleteSnapshotRequest, GetStateMetadataRequest,
+    ListSnapshotsRequest, SnapshotMetadata, StateMetadata, SummaryRequest,
 };
 use futures_util::future::join_all;
 use tonic::transport::Channel;
@@ -21,10 +21,7 @@ use crate::output::note;
 
 /// Creates a backup at the first endpoint that can confirm it. If none can, the one with the newest state makes an
 /// unconfirmed backup, unless a confirmed one has the name.
-pub(super) async fn create(
-    client: &Client,
-    mut request: CreateSnapshotRequest,
-) -> Result<SnapshotMetadata, Failure> {
+pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) -> Result<SnapshotMetadata, Failure> {
     let (mut last, mut unconfirmed) = (Failure::new("no endpoint given"), Vec::new());
     for (nth, endpoint) in client.endpoints().iter().enumerate() {
         let (node, state) = match state_at(client, endpoint).await {
@@ -70,10 +67,7 @@ pub(super) async fn create(
     for (endpoint, node, state) in unconfirmed {
         let dated = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
         request.snapshot_id = unconfirmed_name(if name.is_empty() { &dated } else { &name });
-        match BackupClient::new(node)
-            .create_snapshot(request.clone())
-            .await
-        {
+        match BackupClient::new(node).create_snapshot(request.clone()).await {
             Err(status) if has_reason(&status, "Directory") => {
                 last = failure_of(&status);
                 warn_of_directory(client, endpoint);
@@ -142,9 +136,8 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
 /// directory, unless its release is 0.1.4 or earlier.
 async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
     // A search behind a balancer would slow every `create`. A backup that it misses is older, so `fetch` passes over it.
-    let connections = (client.endpoints().iter()).map(|endpoint| async move {
-        Some((endpoint.as_str(), client.channel(endpoint).await.ok()?))
-    });
+    let connections = (client.endpoints().iter())
+        .map(|endpoint| async move { Some((endpoint.as_str(), client.channel(endpoint).await.ok()?)) });
     let nodes = join_all(connections).await.into_iter().flatten().collect();
     let search = backups_at(client, nodes, &[&unconfirmed_name(&made.snapshot_id)]).await;
     for mut old in search.found {
@@ -152,17 +145,12 @@ async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
             continue;
         }
         let (name, endpoint) = (&old.backup.snapshot_id, old.endpoint);
-        let request = client.request(DeleteSnapshotRequest {
-            snapshot_id: name.clone(),
-        });
+        let request = client.request(DeleteSnapshotRequest { snapshot_id: name.clone() });
         match old.node.delete_snapshot(request).await {
             Ok(_) => note!("note: the backup replaces {name} at {endpoint}"),
             // Several nodes share the directory.
             Err(status) if status.code() == Code::NotFound => {}
-            Err(status) => note!(
-                "warning: {name} remains at {endpoint}: {}",
-                status.message()
-            ),
+            Err(status) => note!("warning: {name} remains at {endpoint}: {}", status.message()),
         }
     }
 }
@@ -170,11 +158,7 @@ async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
 async fn state_at(client: &Client, endpoint: &str) -> Result<(Channel, StateMetadata), Failure> {
     let node = client.channel(endpoint).await?;
     let request = client.request(GetStateMetadataRequest {});
-    let state = read(
-        BackupClient::new(node.clone())
-            .get_state_metadata(request)
-            .await,
-    )?;
+    let state = read(BackupClient::new(node.clone()).get_state_metadata(request).await)?;
     Ok((node, state))
 }
 
@@ -185,10 +169,7 @@ async fn create_confirmed(
     request: &CreateSnapshotRequest,
 ) -> Result<Option<SnapshotMetadata>, Status> {
     // Releases up to 0.1.3 do not confirm a backup themselves.
-    let summary = client.request(SummaryRequest {
-        consistency: Consistency::Linearizable as i32,
-        at_least_index: 0,
-    });
+    let summary = client.request(SummaryRequest { consistency: Consistency::Linearizable as i32, at_least_index: 0 });
     let has_read = match RouterClient::new(node.clone()).summary(summary).await {
         Ok(_) => true,
         // The node runs another state machine.
@@ -196,15 +177,11 @@ async fn create_confirmed(
         Err(_) => return Ok(None),
     };
     // No timeout, since the duration depends on the size of the state.
-    let made = BackupClient::new(node)
-        .create_snapshot(request.clone())
-        .await;
+    let made = BackupClient::new(node).create_snapshot(request.clone()).await;
     match &made {
         Err(status) if has_reason(status, "Unconfirmed") => return Ok(None),
         Ok(made) if !has_read && !made.metadata().contains_key("conveyor-raft-confirmed") => {
-            note!(
-                "warning: the node's release does not confirm backups, so this one may lack acknowledged commands"
-            );
+            note!("warning: the node's release does not confirm backups, so this one may lack acknowledged commands");
         }
         _ => {}
     }
@@ -217,10 +194,7 @@ fn has_reason(status: &Status, reason: &str) -> bool {
 
 /// Finds the backup that a name means, and returns its node and its name there. If there is none, it returns the first
 /// node that responds, which can tell why.
-pub(super) async fn find(
-    client: &Client,
-    name: &str,
-) -> Result<(BackupClient<Channel>, String), Failure> {
+pub(super) async fn find(client: &Client, name: &str) -> Result<(BackupClient<Channel>, String), Failure> {
     // Otherwise a directory that cannot be read would make a wrong name look like a passing failure.
     name.parse::<BackupId>()?;
     let Search { found, unread } = both_forms(client, name).await;
@@ -237,9 +211,7 @@ pub(super) async fn find(
 /// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only if
 /// there is none does it take the unconfirmed form. Returns the name of the deleted backup.
 pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
-    let request = |name: &str| DeleteSnapshotRequest {
-        snapshot_id: name.to_owned(),
-    };
+    let request = |name: &str| DeleteSnapshotRequest { snapshot_id: name.to_owned() };
     let mut first = BackupClient::new(client.any().await?);
     let deleted = first.delete_snapshot(request(name)).await;
     let Err(status) = &deleted else {
@@ -316,11 +288,7 @@ async fn backups_named<'a>(client: &'a Client, names: &[&str]) -> Search<'a> {
     backups_at(client, connect_to_all(client).await, names).await
 }
 
-async fn backups_at<'a>(
-    client: &Client,
-    nodes: Vec<(&'a str, Channel)>,
-    names: &[&str],
-) -> Search<'a> {
+async fn backups_at<'a>(client: &Client, nodes: Vec<(&'a str, Channel)>, names: &[&str]) -> Search<'a> {
     let ask = |(endpoint, channel)| async move {
         let mut node = BackupClient::new(channel);
         (endpoint, list(client, &mut node).await, node)
@@ -330,15 +298,9 @@ async fn backups_at<'a>(
         match listed {
             Ok(mut all) => {
                 all.retain(|it| names.contains(&&*it.snapshot_id));
-                search.found.extend(all.into_iter().map(|backup| Found {
-                    backup,
-                    endpoint,
-                    node: node.clone(),
-                }));
+                search.found.extend(all.into_iter().map(|backup| Found { backup, endpoint, node: node.clone() }));
             }
-            Err(status) if has_reason(&status, "Directory") => {
-                search.unread.push((endpoint, status))
-            }
+            Err(status) if has_reason(&status, "Directory") => search.unread.push((endpoint, status)),
             Err(_) => {}
         }
     }
@@ -346,16 +308,13 @@ async fn backups_at<'a>(
 }
 
 /// The backups of a node. A damaged file has its name too, and counts as the oldest.
-async fn list(
-    client: &Client,
-    node: &mut BackupClient<Channel>,
-) -> Result<Vec<SnapshotMetadata>, Status> {
+async fn list(client: &Client, node: &mut BackupClient<Channel>) -> Result<Vec<SnapshotMetadata>, Status> {
     let request = client.request(ListSnapshotsRequest {});
     let all = node.list_snapshots(request).await?.into_inner();
-    let damaged = all.damaged.into_iter().map(|it| SnapshotMetadata {
-        snapshot_id: it.snapshot_id,
-        ..SnapshotMetadata::default()
-    });
+    let damaged = all
+        .damaged
+        .into_iter()
+        .map(|it| SnapshotMetadata { snapshot_id: it.snapshot_id, ..SnapshotMetadata::default() });
     Ok(all.snapshots.into_iter().chain(damaged).collect())
 }
 
@@ -366,8 +325,6 @@ fn unconfirmed_name(name: &str) -> String {
 
 fn warn_if_unconfirmed(name: &str, endpoint: &str) {
     if name.starts_with(BackupId::UNCONFIRMED) {
-        note!(
-            "warning: no quorum has confirmed the backup {name} at {endpoint}, so it may lack acknowledged commands"
-        );
+        note!("warning: no quorum has confirmed the backup {name} at {endpoint}, so it may lack acknowledged commands");
     }
 }

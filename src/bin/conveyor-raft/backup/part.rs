@@ -17,8 +17,7 @@ use crate::output::note;
 
 /// These bytes identify a backup, since they include its head with the length and the checksum.
 const BEGINNING: usize = 512;
-const IN_USE: &str =
-    "another `backup fetch` is writing it; wait for that one, or give another --out";
+const IN_USE: &str = "another `backup fetch` is writing it; wait for that one, or give another --out";
 const CHANGED: &str = "another process has changed or moved it, so this run has saved nothing";
 
 pub(super) struct Part {
@@ -68,11 +67,7 @@ impl Part {
     fn claim(file: File, path: &Path) -> io::Result<Self> {
         // Any other error means that the file system has no locks.
         let is_locked = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-        let part = Self {
-            file,
-            path: path.to_owned(),
-            beginning: None,
-        };
+        let part = Self { file, path: path.to_owned(), beginning: None };
         if is_locked || !part.has_its_name() {
             return Err(io::Error::other(IN_USE));
         }
@@ -139,10 +134,7 @@ impl Part {
         if let Err(error) = sync_names(&out.with_file_name("."))
             && error.kind() != ErrorKind::PermissionDenied
         {
-            note!(
-                "{}: its name may not survive a power cut: {error}",
-                out.display()
-            );
+            note!("{}: its name may not survive a power cut: {error}", out.display());
         }
         Ok(())
     }

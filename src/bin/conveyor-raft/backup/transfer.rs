@@ -56,9 +56,7 @@ pub(super) struct FetchArgs {
 pub(super) async fn fetch(args: FetchArgs) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let (backup, id) = nodes::find(&client, &args.id).await?;
-    let out = args
-        .out
-        .unwrap_or_else(|| format!("{}.snapshot", args.id).into());
+    let out = args.out.unwrap_or_else(|| format!("{}.snapshot", args.id).into());
     if out == Path::new("-") {
         let none = (0, Hash::new(&SHA256));
         let fetched = Fetching::new(backup, &id, io::stdout(), none).run();
@@ -108,23 +106,12 @@ struct Fetching<'a, W> {
 impl<'a, W: Write> Fetching<'a, W> {
     /// Continues after the bytes that `out` has already.
     fn new(backup: BackupClient<Channel>, id: &'a str, out: W, (at, hash): (u64, Hash)) -> Self {
-        Self {
-            backup,
-            id,
-            out,
-            at,
-            hash,
-            whole: None,
-            bar: output::progress_bar(Some(0), BAR),
-        }
+        Self { backup, id, out, at, hash, whole: None, bar: output::progress_bar(Some(0), BAR) }
     }
 
     /// Whether the node's backup begins with these bytes. The download then accepts no other backup.
     async fn begins_with(&mut self, bytes: &[u8]) -> Result<bool, Failure> {
-        let request = StreamSnapshotRequest {
-            snapshot_id: self.id.to_owned(),
-            offset: 0,
-        };
+        let request = StreamSnapshotRequest { snapshot_id: self.id.to_owned(), offset: 0 };
         let mut stream = read(self.backup.stream_snapshot(request).await)?;
         let first = stream.message().await.map_err(|status| unread(&status))?;
         let first = first.ok_or_else(|| Failure::new(ENDED_EARLY).with(Exit::Unavailable))?;
@@ -158,10 +145,7 @@ impl<'a, W: Write> Fetching<'a, W> {
 
     /// Makes one call. Returns the error if it can be retried.
     async fn go_on(&mut self) -> Result<Option<Failure>, Failure> {
-        let request = StreamSnapshotRequest {
-            snapshot_id: self.id.to_owned(),
-            offset: self.at,
-        };
+        let request = StreamSnapshotRequest { snapshot_id: self.id.to_owned(), offset: self.at };
         let mut stream = match self.backup.stream_snapshot(request).await {
             Ok(stream) => stream.into_inner(),
             Err(status) => return self.broke_off(&status).map(Some),
@@ -201,9 +185,7 @@ impl<'a, W: Write> Fetching<'a, W> {
             self.bar.set_length(whole.0);
         }
         let written = self.out.write_all(&chunk.data);
-        written
-            .and_then(|()| self.out.flush())
-            .context("cannot write")?;
+        written.and_then(|()| self.out.flush()).context("cannot write")?;
         self.hash.update(&chunk.data);
         self.at += chunk.data.len() as u64;
         self.bar.set_position(self.at);
@@ -217,19 +199,12 @@ impl<'a, W: Write> Fetching<'a, W> {
             0 => failure,
             at => {
                 let (why, at) = (failure.to_string(), count(at));
-                let text = format!(
-                    "{why}; {at} bytes were received, and the same command continues from there"
-                );
+                let text = format!("{why}; {at} bytes were received, and the same command continues from there");
                 Failure::new(text).with(failure.exit())
             }
         };
-        let refused =
-            detail::<BackupFailed>(status).is_some_and(|failed| failed.reason != "Silent");
-        if self.whole.is_none() || refused || failure.exit() != Exit::Unavailable {
-            Err(failure)
-        } else {
-            Ok(failure)
-        }
+        let refused = detail::<BackupFailed>(status).is_some_and(|failed| failed.reason != "Silent");
+        if self.whole.is_none() || refused || failure.exit() != Exit::Unavailable { Err(failure) } else { Ok(failure) }
     }
 }
 

@@ -31,10 +31,7 @@ pub(super) struct DevCluster {
 impl DevCluster {
     pub(super) async fn start(folder: &Folder, budgets: Budgets) -> Result<Self, Failure> {
         warn_of_file_system(folder)?;
-        let mut cluster = Self {
-            nodes: Vec::new(),
-            edges: Vec::new(),
-        };
+        let mut cluster = Self { nodes: Vec::new(), edges: Vec::new() };
         for (id, ports) in (1..).zip(&folder.ports) {
             let started = start_node(folder, id, *ports, budgets).await;
             let (node, edge) = started.context(format!("node {id}"))?;
@@ -50,10 +47,7 @@ impl DevCluster {
 
     /// The client endpoints of the nodes, in order.
     pub(super) fn endpoints(&self) -> Vec<String> {
-        let urls = self
-            .edges
-            .iter()
-            .map(|edge| format!("http://{}", edge.address()));
+        let urls = self.edges.iter().map(|edge| format!("http://{}", edge.address()));
         urls.collect()
     }
 
@@ -161,12 +155,7 @@ fn warn_of_file_system(folder: &Folder) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn start_node(
-    folder: &Folder,
-    id: u64,
-    ports: Ports,
-    budgets: Budgets,
-) -> Result<(RaftNode, Edge), Failure> {
+async fn start_node(folder: &Folder, id: u64, ports: Ports, budgets: Budgets) -> Result<(RaftNode, Edge), Failure> {
     let credentials = folder.credentials(id)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, ports.clients)).await;
     let listener = listener.context(format!("port {} for clients", ports.clients))?;
@@ -175,16 +164,12 @@ async fn start_node(
         1 => Cluster::single(folder.data(id), credentials),
         _ => {
             let others = (1..).zip(&folder.ports).filter(|(other, _)| *other != id);
-            let members =
-                others.map(|(other, ports)| (other, format!("127.0.0.1:{}", ports.peers)));
+            let members = others.map(|(other, ports)| (other, format!("127.0.0.1:{}", ports.peers)));
             let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.peers));
             Cluster::new(folder.data(id), credentials, listen, members)
         }
     };
-    let config = RaftConfig {
-        node_id: id,
-        ..RaftConfig::default()
-    };
+    let config = RaftConfig { node_id: id, ..RaftConfig::default() };
     let log = LogOptions {
         segment_bytes: SEGMENT_BYTES,
         // The data of a trial does not need a reliable file system.

@@ -144,21 +144,15 @@ impl<'a> Feeder<'a> {
             let Some(command) = self.next_command(input).await else {
                 return Ok(());
             };
-            let at = PipelineTicket {
-                ticket: self.first_ticket + self.under_way.len() as u64,
-                ..PipelineTicket::default()
-            };
+            let at =
+                PipelineTicket { ticket: self.first_ticket + self.under_way.len() as u64, ..PipelineTicket::default() };
             let Some(pipeline) = self.find_leader().await? else {
                 self.waiting.push_front(command);
                 return Ok(());
             };
             let since = Instant::now();
             pipeline.submit(at, &command.command, ProposeOptions::default());
-            self.under_way.push_back(Pending {
-                command,
-                since,
-                answer: None,
-            });
+            self.under_way.push_back(Pending { command, since, answer: None });
         }
         Ok(())
     }
@@ -205,12 +199,7 @@ impl<'a> Feeder<'a> {
             }
             let leader = self.cluster.wait_for_leader(TIMEOUT).await?;
             let (pipeline, outcomes) = leader.pipeline();
-            self.route = Some(Route {
-                leader,
-                term: leader.current_term(),
-                pipeline,
-                outcomes,
-            });
+            self.route = Some(Route { leader, term: leader.current_term(), pipeline, outcomes });
         }
         Ok(self.route.as_ref().map(|route| &route.pipeline))
     }
@@ -218,10 +207,7 @@ impl<'a> Feeder<'a> {
     /// Waits before the commands that were refused are submitted again.
     async fn pause(&self, error: &ProposeError) -> Result<(), Failure> {
         if self.progress.elapsed() > TIMEOUT {
-            return Err(Failure::new(format!(
-                "no command was accepted for {} s: {error}",
-                TIMEOUT.as_secs()
-            )));
+            return Err(Failure::new(format!("no command was accepted for {} s: {error}", TIMEOUT.as_secs())));
         }
         let pause = match error {
             ProposeError::Overloaded { retry_after_ms, .. } => *retry_after_ms,
@@ -292,7 +278,6 @@ impl<'a> Feeder<'a> {
         }
         self.drawn = Instant::now();
         self.bar.set_position(position);
-        self.bar
-            .set_message(format!("{} commands", output::count(self.tally.commands())));
+        self.bar.set_message(format!("{} commands", output::count(self.tally.commands())));
     }
 }

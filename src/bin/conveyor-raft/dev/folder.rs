@@ -50,24 +50,14 @@ impl Folder {
                 .tempdir()
                 .context("cannot make a temporary directory")?;
             let ports = create_cluster_dir(temporary.path(), nodes)?;
-            return Ok(Self {
-                path: temporary.path().to_owned(),
-                ports,
-                _temporary: Some(temporary),
-            });
+            return Ok(Self { path: temporary.path().to_owned(), ports, _temporary: Some(temporary) });
         };
         let ports = match fs::read_to_string(dir.join(DEV_FILE)) {
             Ok(text) => read_ports(dir, &text, nodes)?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                create_cluster_dir(dir, nodes)?
-            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => create_cluster_dir(dir, nodes)?,
             Err(error) => return Err(error).context(dir.join(DEV_FILE).display()),
         };
-        Ok(Self {
-            path: dir.to_owned(),
-            ports,
-            _temporary: None,
-        })
+        Ok(Self { path: dir.to_owned(), ports, _temporary: None })
     }
 
     pub(super) fn credentials(&self, node: u64) -> Result<Credentials, Failure> {
@@ -76,11 +66,7 @@ impl Folder {
         if !secret.exists() && certs.join("node-1").exists() {
             return Ok(Credentials::load(&CredentialFiles::in_dir(certs, node))?);
         }
-        Ok(Credentials::from_secret(
-            &Secret::load(secret)?,
-            CLUSTER,
-            node,
-        )?)
+        Ok(Credentials::from_secret(&Secret::load(secret)?, CLUSTER, node)?)
     }
 
     pub(super) fn data(&self, node: u64) -> PathBuf {
@@ -116,9 +102,7 @@ fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     // For scripts that give `--certs` to every cluster.
     let ca = ClusterCa::from_secret(&secret, CLUSTER)?;
     ca.export_client(dir.join(CERTS), ClientRole::Operator, "operator")?;
-    let file = DevFile {
-        nodes: free_ports(nodes)?,
-    };
+    let file = DevFile { nodes: free_ports(nodes)? };
     fs::write(dir.join(DEV_FILE), toml::to_string(&file)?).context(what())?;
     Ok(file.nodes)
 }
@@ -131,18 +115,9 @@ fn free_ports(nodes: u64) -> Result<Vec<Ports>, Failure> {
         UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok()
     };
     let mut free = PORTS.skip(first).chain(PORTS.take(first)).filter(is_free);
-    let ports = (0..nodes).map(|_| {
-        Some(Ports {
-            peers: free.next()?,
-            clients: free.next()?,
-        })
-    });
+    let ports = (0..nodes).map(|_| Some(Ports { peers: free.next()?, clients: free.next()? }));
     ports.collect::<Option<_>>().ok_or_else(|| {
-        Failure::new(format!(
-            "cannot find free ports from {} to {} on 127.0.0.1",
-            PORTS.start,
-            PORTS.end - 1
-        ))
+        Failure::new(format!("cannot find free ports from {} to {} on 127.0.0.1", PORTS.start, PORTS.end - 1))
     })
 }
 
@@ -178,17 +153,9 @@ mod tests {
         let folder = Folder::open(None, 1).expect("folder");
         fs::remove_file(folder.path.join(SECRET)).expect("a secret");
         fs::remove_dir_all(folder.path.join(CERTS)).expect("certificates");
-        let options = InitOptions {
-            label: CLUSTER.to_owned(),
-            nodes: vec![1],
-            hosts: Vec::new(),
-            days: 1,
-        };
+        let options = InitOptions { label: CLUSTER.to_owned(), nodes: vec![1], hosts: Vec::new(), days: 1 };
         let made = init(folder.path.join(CERTS), &options).expect("certificates");
-        assert_eq!(
-            folder.credentials(1).expect("loaded").cluster(),
-            made.cluster
-        );
+        assert_eq!(folder.credentials(1).expect("loaded").cluster(), made.cluster);
     }
 
     #[test]

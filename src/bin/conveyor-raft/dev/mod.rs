@@ -82,18 +82,12 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Failure> {
     worked?.verdict()
 }
 
-async fn work(
-    args: &DevArgs,
-    cluster: &DevCluster,
-    source: Option<Source>,
-) -> Result<Report, Failure> {
+async fn work(args: &DevArgs, cluster: &DevCluster, source: Option<Source>) -> Result<Report, Failure> {
     cluster.wait_until_ready(TIMEOUT).await?;
     let tally = match source {
         Some(source) => {
             let size = source.size;
-            Feeder::new(cluster, size, args.format.json())
-                .run(source.spawn(router_command, |_| false)?)
-                .await?
+            Feeder::new(cluster, size, args.format.json()).run(source.spawn(router_command, |_| false)?).await?
         }
         None => Tally::default(),
     };

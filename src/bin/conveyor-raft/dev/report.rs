@@ -63,11 +63,7 @@ impl Report {
         };
         let summary: Option<Summary> = states.first().map(|state| state.view.summary());
         let seconds = tally.elapsed.as_secs_f64();
-        let rate = if seconds > 0.0 {
-            tally.commands() as f64 / seconds
-        } else {
-            0.0
-        };
+        let rate = if seconds > 0.0 { tally.commands() as f64 / seconds } else { 0.0 };
         Self {
             commands: tally.commands(),
             seconds,
@@ -82,12 +78,7 @@ impl Report {
             invalid_lines: tally.invalid,
             rejected_lines: tally.rejected,
             leader: cluster.leader().map(|leader| leader.id()),
-            term: cluster
-                .nodes()
-                .iter()
-                .map(|node| node.current_term())
-                .max()
-                .unwrap_or(0),
+            term: cluster.nodes().iter().map(|node| node.current_term()).max().unwrap_or(0),
             nodes,
             digests_agree,
             state: summary.map(|summary| summary.counts).unwrap_or_default(),
@@ -131,17 +122,10 @@ impl Report {
                 node.endpoint
             );
         }
-        let counts: Vec<_> = self
-            .state
-            .iter()
-            .map(|(name, number)| format!("{} {}", count(*number), name.replace('_', " ")))
-            .collect();
+        let counts: Vec<_> =
+            self.state.iter().map(|(name, number)| format!("{} {}", count(*number), name.replace('_', " "))).collect();
         say!("state: {}", counts.join(", "));
-        let all: Vec<_> = self
-            .nodes
-            .iter()
-            .map(|node| node.endpoint.as_str())
-            .collect();
+        let all: Vec<_> = self.nodes.iter().map(|node| node.endpoint.as_str()).collect();
         let all = all.join(",");
         let Some(first) = self.nodes.first() else {
             return;
@@ -161,20 +145,11 @@ impl Report {
     pub(super) fn verdict(&self) -> Result<(), Failure> {
         let mut wrong = Vec::new();
         if !self.digests_agree {
-            wrong.push(
-                "the nodes' digests differ at the same index: please report this bug".to_owned(),
-            );
+            wrong.push("the nodes' digests differ at the same index: please report this bug".to_owned());
         }
         if self.bad_lines > 0 {
-            wrong.push(format!(
-                "invalid lines in the input: {}",
-                self.invalid_lines.total()
-            ));
+            wrong.push(format!("invalid lines in the input: {}", self.invalid_lines.total()));
         }
-        if wrong.is_empty() {
-            Ok(())
-        } else {
-            Err(Failure::new(wrong.join("; ")))
-        }
+        if wrong.is_empty() { Ok(()) } else { Err(Failure::new(wrong.join("; "))) }
     }
 }

@@ -43,24 +43,14 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
             }
         }
     });
-    let tally = Feeder::new(&cluster, None, false)
-        .run(receive)
-        .await
-        .expect("fed");
+    let tally = Feeder::new(&cluster, None, false).run(receive).await.expect("fed");
     input.await.expect("input");
-    let counts = (
-        tally.unchanged,
-        tally.rejected.count,
-        tally.applied + tally.unknown,
-    );
+    let counts = (tally.unchanged, tally.rejected.count, tally.applied + tally.unknown);
     assert_eq!(counts, (0, 0, COMMANDS), "unknown: {}", tally.unknown);
 
     let others = cluster.nodes().iter().filter(|node| node.id() != lost);
     for node in others {
-        let state = node
-            .wait_applied(tally.last_index, TIMEOUT)
-            .await
-            .expect("applied");
+        let state = node.wait_applied(tally.last_index, TIMEOUT).await.expect("applied");
         let offset = state.view.source_offset("orders", 0).expect("offset");
         assert_eq!(offset.offset, COMMANDS);
     }
@@ -71,10 +61,7 @@ async fn a_lost_leader_changes_no_order_and_repeats_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_that_the_leader_refuses_are_not_overtaken() {
     let folder = Folder::open(None, 1).expect("folder");
-    let budgets = Budgets {
-        queued: 100,
-        ..Budgets::default()
-    };
+    let budgets = Budgets { queued: 100, ..Budgets::default() };
     let cluster = DevCluster::start(&folder, budgets).await.expect("cluster");
     cluster.wait_until_ready(TIMEOUT).await.expect("leader");
     let (send, receive) = mpsc::channel(COMMANDS as usize);

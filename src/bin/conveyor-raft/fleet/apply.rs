@@ -6,9 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use conveyor_raft::RouterCommand;
 use conveyor_raft::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
-use conveyor_raft::proto::conveyor_etl::router::{
-    CreatePipelineRequest, PipelineConfig, UpdatePipelineRequest,
-};
+use conveyor_raft::proto::conveyor_etl::router::{CreatePipelineRequest, PipelineConfig, UpdatePipelineRequest};
 use conveyor_raft::router::PipelineFilter;
 use prost::Message;
 
@@ -91,10 +89,7 @@ fn check(config: &PipelineConfig) -> Result<(), Failure> {
         config: config.encode_to_vec(),
     };
     create.validate_names().and_then(|()| create.validate())?;
-    let (count, most) = (
-        config.stages.len(),
-        conveyor_raft::router::limits::MAX_STAGES,
-    );
+    let (count, most) = (config.stages.len(), conveyor_raft::router::limits::MAX_STAGES);
     if count > most {
         let why = format!("it has {count} stages, and at most {most} are allowed");
         return Err(Failure::new(why));
@@ -109,14 +104,9 @@ fn check(config: &PipelineConfig) -> Result<(), Failure> {
 
 fn tell_what_is_ignored(manifests: &Manifests) {
     let skipped = manifests.skipped.iter();
-    let skipped: Vec<_> = skipped
-        .map(|(kind, count)| format!("{count} {kind}"))
-        .collect();
+    let skipped: Vec<_> = skipped.map(|(kind, count)| format!("{count} {kind}")).collect();
     if !skipped.is_empty() {
-        note!(
-            "note: skipped {}: the router keeps only pipelines",
-            skipped.join(", ")
-        );
+        note!("note: skipped {}: the router keeps only pipelines", skipped.join(", "));
     }
     if !manifests.with_dlq.is_empty() {
         let ids = manifests.with_dlq.join(", ");
@@ -125,20 +115,12 @@ fn tell_what_is_ignored(manifests: &Manifests) {
 }
 
 /// Makes the call that Conveyor's operator makes.
-async fn write(
-    client: &Client,
-    answered: &mut Answered,
-    config: &PipelineConfig,
-    exists: bool,
-) -> Result<(), Failure> {
+async fn write(client: &Client, answered: &mut Answered, config: &PipelineConfig, exists: bool) -> Result<(), Failure> {
     let call = async |node| {
         let (mut admin, pipeline_id) = (RouterAdminClient::new(node), config.id.clone());
         let config = Some(config.clone());
         let (success, error) = if exists {
-            let request = client.request(UpdatePipelineRequest {
-                pipeline_id,
-                config,
-            });
+            let request = client.request(UpdatePipelineRequest { pipeline_id, config });
             answer(admin.update_pipeline(request).await).map(|it| (it.success, it.error))?
         } else {
             let request = client.request(CreatePipelineRequest { config });

@@ -42,12 +42,7 @@ impl Change {
     pub(super) const UNCHANGED: &str = "unchanged";
 
     pub(super) fn new(kind: &'static str, id: &str, action: &'static str) -> Self {
-        Self {
-            kind,
-            id: id.to_owned(),
-            action,
-            ..Self::default()
-        }
+        Self { kind, id: id.to_owned(), action, ..Self::default() }
     }
 
     /// Names the record.
@@ -91,11 +86,7 @@ impl Step {
     fn subject(&self) -> String {
         match &self.1[..] {
             [one] => one.subject(),
-            all => all
-                .iter()
-                .take(1)
-                .map(|it| format!("{} {}", it.kind, it.id))
-                .collect(),
+            all => all.iter().take(1).map(|it| format!("{} {}", it.kind, it.id)).collect(),
         }
     }
 }
@@ -126,11 +117,7 @@ impl Editor {
             step.0.validate().context(step.subject())?;
         }
         let mut made = vec![self.dry_run; steps.len()];
-        let outcome = if self.dry_run {
-            Ok(())
-        } else {
-            self.propose(&steps, &mut made).await
-        };
+        let outcome = if self.dry_run { Ok(()) } else { self.propose(&steps, &mut made).await };
         let applied = made.iter().filter(|made| **made).count() as u64;
         let steps = steps.into_iter().zip(made);
         let done = steps.filter(|(step, made)| *made || !step.is_needed());
@@ -140,20 +127,11 @@ impl Editor {
 
     /// Uses a session, so that a change of leader neither loses nor repeats a command.
     async fn propose(&self, steps: &[Step], made: &mut [bool]) -> Result<(), Failure> {
-        let mut needed: Vec<_> = steps
-            .iter()
-            .zip(made)
-            .filter(|it| it.0.is_needed())
-            .collect();
+        let mut needed: Vec<_> = steps.iter().zip(made).filter(|it| it.0.is_needed()).collect();
         if needed.is_empty() {
             return Ok(());
         }
-        let session = self
-            .client
-            .cluster
-            .open_session()
-            .await
-            .map_err(unanswered)?;
+        let session = self.client.cluster.open_session().await.map_err(unanswered)?;
         // A few checkpoints would exceed the size of a request.
         let is_small = |step: &Step| !matches!(step.0, RouterCommand::SaveServiceCheckpoint { .. });
         let runs = needed.chunk_by_mut(|a, b| is_small(a.0) && is_small(b.0));

@@ -38,10 +38,7 @@ pub(super) fn service_of(stage: &Stage) -> &str {
 
 fn services<'a>(config: &'a PipelineConfig, types: &[StageType]) -> Vec<&'a str> {
     let stages = config.stages.iter();
-    stages
-        .filter(|it| types.contains(&it.stage_type()))
-        .map(service_of)
-        .collect()
+    stages.filter(|it| types.contains(&it.stage_type())).map(service_of).collect()
 }
 
 fn steps(config: &PipelineConfig) -> Vec<&str> {
@@ -72,20 +69,10 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
             set("group_id", selector.group_id.clone());
         }
     }
-    let edges = config
-        .edges
-        .iter()
-        .map(|it| (&it.from_stage, &it.to_stage, it.condition.is_some()));
-    let chain = config
-        .stages
-        .array_windows()
-        .map(|[a, b]| (&a.id, &b.id, false));
+    let edges = config.edges.iter().map(|it| (&it.from_stage, &it.to_stage, it.condition.is_some()));
+    let chain = config.stages.array_windows().map(|[a, b]| (&a.id, &b.id, false));
     let shown = |(from, to, has_condition)| {
-        if has_condition {
-            format!("{from} to {to} on a condition")
-        } else {
-            format!("{from} to {to}")
-        }
+        if has_condition { format!("{from} to {to} on a condition") } else { format!("{from} to {to}") }
     };
     if edges.clone().eq(chain) {
         set("edges", "a chain".to_owned())
@@ -146,16 +133,10 @@ fn every_change_is_named() {
     let after = config(&["a", "b"], "lake");
     let said = |before: &_| Vec::from_iter(between(before, &after).iter().map(ToString::to_string));
     assert!(said(&after).is_empty());
-    assert_eq!(
-        said(&config(&["b", "a"], "lake")),
-        ["steps: [b, a] -> [a, b]"]
-    );
+    assert_eq!(said(&config(&["b", "a"], "lake")), ["steps: [b, a] -> [a, b]"]);
     assert_eq!(
         said(&config(&["a", "mask", "a"], "s3")),
-        [
-            "sink: s3 -> lake",
-            "steps: [a, mask, a] -> [a, b]; removes mask, a; adds b"
-        ]
+        ["sink: s3 -> lake", "steps: [a, mask, a] -> [a, b]; removes mask, a; adds b"]
     );
     let mut before = after.clone();
     before.stages[1].name = "other".to_owned();

@@ -73,16 +73,8 @@ fn a_chain_has_arrows_and_a_branch_names_its_targets() {
         next: next.iter().copied().map(str::to_owned).collect(),
         ..Stage::default()
     };
-    let mut stages = [
-        stage("a", &["b"]),
-        stage("b", &["c", "d"]),
-        stage("c", &[]),
-        stage("d", &[]),
-    ];
-    stages[0].sidecars = vec![StageSidecar {
-        sidecar_id: "shop/a-0".to_owned(),
-        state: "joining".to_owned(),
-    }];
+    let mut stages = [stage("a", &["b"]), stage("b", &["c", "d"]), stage("c", &[]), stage("d", &[])];
+    stages[0].sidecars = vec![StageSidecar { sidecar_id: "shop/a-0".to_owned(), state: "joining".to_owned() }];
     stages[2].waits_for = Some("a sidecar that offers c".to_owned());
     let drawn = [
         "  A (stage a)",

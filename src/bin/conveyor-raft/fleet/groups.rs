@@ -86,20 +86,13 @@ struct Selection {
     source: Option<String>,
 
     /// Only these partitions of the source
-    #[arg(
-        short,
-        long = "partition",
-        value_name = "NUMBER",
-        value_delimiter = ',',
-        requires = "source"
-    )]
+    #[arg(short, long = "partition", value_name = "NUMBER", value_delimiter = ',', requires = "source")]
     partitions: Vec<u32>,
 }
 
 impl Selection {
     fn has(&self, offset: &Offset) -> bool {
-        passes(self.source.as_slice(), &offset.source)
-            && passes(&self.partitions, &offset.partition)
+        passes(self.source.as_slice(), &offset.source) && passes(&self.partitions, &offset.partition)
     }
 }
 
@@ -204,12 +197,7 @@ impl Group {
 
     async fn with_offsets(self, client: &Client) -> Result<Self, Failure> {
         let pages = client.cluster.get_group_offsets(&self.id, None, CURRENT);
-        let offsets = pages
-            .with_size(PAGE)
-            .all()
-            .await
-            .map_err(unanswered)?
-            .offsets;
+        let offsets = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
         let offsets = offsets.into_iter().map(|it| Offset {
             source: it.source_id,
             partition: it.partition,
@@ -217,10 +205,7 @@ impl Group {
             source_offset: None,
             lag: None,
         });
-        Ok(Self {
-            offsets: offsets.collect(),
-            ..self
-        })
+        Ok(Self { offsets: offsets.collect(), ..self })
     }
 
     /// The state refuses such a change too, but a dry run does not reach it.
@@ -245,9 +230,7 @@ impl Group {
 
     fn nothing_selected(&self) -> Failure {
         let id = &self.id;
-        Failure::new(format!(
-            "no offset of group {id} is selected; `groups describe` shows its offsets"
-        ))
+        Failure::new(format!("no offset of group {id} is selected; `groups describe` shows its offsets"))
     }
 }
 
@@ -283,12 +266,7 @@ async fn read_lag(client: &Client, groups: &mut [Group]) -> Result<(), Failure> 
     let sources: BTreeSet<_> = offsets.map(|it| it.source.clone()).collect();
     let reads = stream::iter(sources).map(async |source| {
         let pages = client.cluster.get_source_offsets(&source, None, CURRENT);
-        let ends = pages
-            .with_size(PAGE)
-            .all()
-            .await
-            .map_err(unanswered)?
-            .offsets;
+        let ends = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
         let ends: BTreeMap<_, _> = ends.iter().map(|it| (it.partition, it.offset)).collect();
         Ok::<_, Failure>((source, ends))
     });
@@ -358,17 +336,7 @@ fn describe(group: &Group, view: &View) {
         ]
     });
     say!("");
-    view.table(
-        [
-            "SOURCE",
-            "PARTITION",
-            "OFFSET",
-            "SOURCE OFFSET",
-            "LAG",
-            "OWNER",
-        ],
-        rows,
-    );
+    view.table(["SOURCE", "PARTITION", "OFFSET", "SOURCE OFFSET", "LAG", "OWNER"], rows);
 }
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {
@@ -376,24 +344,15 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let group = Group::read(&editor.client, &args.group).await?;
     group.refuse_if_in_use()?;
     let place = |it: &Offset| (it.source.clone(), it.partition);
-    let current: BTreeMap<_, _> = group
-        .offsets
-        .iter()
-        .map(|it| (place(it), it.offset))
-        .collect();
+    let current: BTreeMap<_, _> = group.offsets.iter().map(|it| (place(it), it.offset)).collect();
     let mut wanted = BTreeMap::new();
     if let Some(file) = &args.target.from_file {
         let saved = saved::<Saved>(file, "groups describe")?;
         let saved = saved.iter().flat_map(|it| &it.offsets);
-        wanted.extend(
-            saved
-                .filter(|it| selection.has(it))
-                .map(|it| (place(it), it.offset)),
-        );
+        wanted.extend(saved.filter(|it| selection.has(it)).map(|it| (place(it), it.offset)));
     } else {
         let named = selection.source.iter();
-        let named =
-            named.flat_map(|source| selection.partitions.iter().map(|it| (source.clone(), *it)));
+        let named = named.flat_map(|source| selection.partitions.iter().map(|it| (source.clone(), *it)));
         let existing = group.offsets.iter().filter(|it| selection.has(it));
         for place in existing.map(place).chain(named) {
             let record = group.offset(&place.0, place.1);
@@ -407,17 +366,10 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let (mut offsets, mut changes) = (BTreeMap::<_, BTreeMap<_, _>>::new(), Vec::new());
     for (place, offset) in wanted {
         let (from, (source, partition)) = (current.get(&place).map(u64::to_string), place);
-        changes.push(set(
-            group.offset(&source, partition),
-            from,
-            offset.to_string(),
-        ));
+        changes.push(set(group.offset(&source, partition), from, offset.to_string()));
         offsets.entry(source).or_default().insert(partition, offset);
     }
-    let command = RouterCommand::ResetGroupOffsets {
-        group_id: group.id,
-        offsets,
-    };
+    let command = RouterCommand::ResetGroupOffsets { group_id: group.id, offsets };
     editor.run(vec![Step(command, changes)]).await
 }
 
@@ -428,20 +380,12 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
     for id in args.groups {
         let group = Group::read(&editor.client, &id).await?;
         group.refuse_if_in_use()?;
-        let deleted = |it: &Offset| Change {
-            from: Some(it.offset.to_string()),
-            ..group.offset(&it.source, it.partition)
-        };
-        let selected: Vec<_> = group
-            .offsets
-            .iter()
-            .filter(|it| args.selection.has(it))
-            .collect();
+        let deleted =
+            |it: &Offset| Change { from: Some(it.offset.to_string()), ..group.offset(&it.source, it.partition) };
+        let selected: Vec<_> = group.offsets.iter().filter(|it| args.selection.has(it)).collect();
         if args.selection.source.is_none() {
             let changes = selected.into_iter().map(deleted);
-            let changes = changes
-                .chain([Change::new("group", &id, "deleted")])
-                .collect();
+            let changes = changes.chain([Change::new("group", &id, "deleted")]).collect();
             steps.push(Step(RouterCommand::DeleteGroup { group_id: id }, changes));
             continue;
         }

@@ -55,13 +55,7 @@ impl NamespaceArgs {
     /// # Errors
     /// If any name has no record. A name is never completed from another namespace, since a repeated `delete` would
     /// then remove a second record.
-    fn find<T>(
-        &self,
-        kind: &str,
-        names: &[String],
-        all: Vec<T>,
-        id: impl Fn(&T) -> &str,
-    ) -> Result<Vec<T>, Failure> {
+    fn find<T>(&self, kind: &str, names: &[String], all: Vec<T>, id: impl Fn(&T) -> &str) -> Result<Vec<T>, Failure> {
         let mut found = Vec::new();
         for name in names {
             let ids = self.ids(name);
@@ -78,11 +72,7 @@ impl NamespaceArgs {
 }
 
 /// Says that there is no such record, and suggests those of `ids` with a similar name in any namespace.
-pub(super) fn not_found<'a>(
-    kind: &str,
-    wanted: &str,
-    ids: impl Iterator<Item = &'a str>,
-) -> Failure {
+pub(super) fn not_found<'a>(kind: &str, wanted: &str, ids: impl Iterator<Item = &'a str>) -> Failure {
     let name = |id: &str| id.rsplit('/').next().unwrap_or(id).to_lowercase();
     let likeness = |id| strsim::normalized_damerau_levenshtein(&name(id), &name(wanted));
     let mut similar: Vec<_> = ids.map(|id| (likeness(id), id)).collect();

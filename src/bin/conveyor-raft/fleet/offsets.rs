@@ -67,22 +67,11 @@ struct Selection {
     services: Vec<String>,
 
     /// Only these partitions
-    #[arg(
-        short,
-        long = "partition",
-        value_name = "NUMBER",
-        value_delimiter = ',',
-        conflicts_with = "services"
-    )]
+    #[arg(short, long = "partition", value_name = "NUMBER", value_delimiter = ',', conflicts_with = "services")]
     partitions: Vec<u32>,
 
     /// Only these kinds of records
-    #[arg(
-        long = "kind",
-        value_name = "KIND",
-        value_delimiter = ',',
-        ignore_case = true
-    )]
+    #[arg(long = "kind", value_name = "KIND", value_delimiter = ',', ignore_case = true)]
     kinds: Vec<Kind>,
 }
 
@@ -134,16 +123,10 @@ impl Selection {
     }
 
     fn has(&self, (kind, id, partition): &Key) -> bool {
-        let ids = if partition.is_some() {
-            &self.sources
-        } else {
-            &self.services
-        };
+        let ids = if partition.is_some() { &self.sources } else { &self.services };
         (!self.names_ids() || ids.contains(id))
             && passes(&self.kinds, kind)
-            && partition.map_or(self.partitions.is_empty(), |it| {
-                passes(&self.partitions, &it)
-            })
+            && partition.map_or(self.partitions.is_empty(), |it| passes(&self.partitions, &it))
     }
 
     fn among(&self, all: impl IntoIterator<Item = Position>) -> Positions {
@@ -160,30 +143,15 @@ impl Selection {
         let (cluster, mut all) = (&client.cluster, Vec::new());
         for source in &self.sources {
             let pages = cluster.get_source_offsets(source, None, CURRENT);
-            let offsets = pages
-                .with_size(PAGE)
-                .all()
-                .await
-                .map_err(unanswered)?
-                .offsets;
+            let offsets = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
             all.extend(offsets.into_iter().map(Record::SourceOffset));
             let pages = cluster.get_watermarks(source, None, CURRENT);
-            let watermarks = pages
-                .with_size(PAGE)
-                .all()
-                .await
-                .map_err(unanswered)?
-                .watermarks;
+            let watermarks = pages.with_size(PAGE).all().await.map_err(unanswered)?.watermarks;
             all.extend(watermarks.into_iter().map(Record::Watermark));
         }
         for service in &self.services {
             let found = cluster.get_service_checkpoint(service, CURRENT).await;
-            all.extend(
-                found
-                    .map_err(unanswered)?
-                    .checkpoint
-                    .map(Record::Checkpoint),
-            );
+            all.extend(found.map_err(unanswered)?.checkpoint.map(Record::Checkpoint));
         }
         Ok(self.among(all.into_iter().filter_map(Position::of)))
     }
@@ -193,20 +161,13 @@ impl Selection {
         let sources = self.sources.iter().map(|id| ("source", id, true));
         let services = self.services.iter().map(|id| ("service", id, false));
         for (what, id, is_source) in sources.chain(services) {
-            if !found
-                .keys()
-                .any(|key| key.1 == *id && key.2.is_some() == is_source)
-            {
+            if !found.keys().any(|key| key.1 == *id && key.2.is_some() == is_source) {
                 return Err(Failure::new(format!(
                     "no record of {what} {id:?} is selected; `offsets list` shows all; nothing was changed"
                 )));
             }
         }
-        if found.is_empty() {
-            Err(Failure::new("no record is selected; nothing was changed"))
-        } else {
-            Ok(())
-        }
+        if found.is_empty() { Err(Failure::new("no record is selected; nothing was changed")) } else { Ok(()) }
     }
 }
 
@@ -223,9 +184,7 @@ pub(crate) async fn run(args: OffsetsArgs) -> Result<(), Failure> {
 
 async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let found = match args.pipeline.clone() {
-        Some(name) => args
-            .selection
-            .among(of_pipeline(&view.client, &args.namespace, name).await?),
+        Some(name) => args.selection.among(of_pipeline(&view.client, &args.namespace, name).await?),
         None => args.selection.read(&view.client).await?,
     };
     let found: Vec<_> = found.into_values().collect();
@@ -238,53 +197,24 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
 }
 
 /// The records that Conveyor's control plane returns when the pipeline resumes.
-async fn of_pipeline(
-    client: &Client,
-    namespace: &NamespaceArgs,
-    name: String,
-) -> Result<Vec<Position>, Failure> {
+async fn of_pipeline(client: &Client, namespace: &NamespaceArgs, name: String) -> Result<Vec<Position>, Failure> {
     let ids = async |id: &str| {
         let pipelines = reads::pipelines(client, id).await?.into_iter();
-        Ok(pipelines
-            .filter_map(|it| Some(it.pipeline?.pipeline_id))
-            .collect())
+        Ok(pipelines.filter_map(|it| Some(it.pipeline?.pipeline_id)).collect())
     };
     let mut own = Selection::default();
-    for id in namespace
-        .read("pipeline", &[name], ids, String::as_str)
-        .await?
-    {
+    for id in namespace.read("pipeline", &[name], ids, String::as_str).await? {
         // This answer lacks the offsets inside checkpoints, so only its ids are taken.
         let found = reads::pipeline_checkpoints(client, &id).await?;
         let marked = found.watermarks.into_iter().map(|it| it.source_id);
-        own.sources.extend(
-            found
-                .source_offsets
-                .into_keys()
-                .chain(marked)
-                .collect::<BTreeSet<_>>(),
-        );
-        own.services.extend(
-            found
-                .service_checkpoints
-                .into_iter()
-                .map(|it| it.service_id),
-        );
+        own.sources.extend(found.source_offsets.into_keys().chain(marked).collect::<BTreeSet<_>>());
+        own.services.extend(found.service_checkpoints.into_iter().map(|it| it.service_id));
     }
-    if own.names_ids() {
-        Ok(own.read(client).await?.into_values().collect())
-    } else {
-        Ok(Vec::new())
-    }
+    if own.names_ids() { Ok(own.read(client).await?.into_values().collect()) } else { Ok(Vec::new()) }
 }
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {
-    let ResetArgs {
-        mut selection,
-        target,
-        event_time,
-        change,
-    } = args;
+    let ResetArgs { mut selection, target, event_time, change } = args;
     let saved = match &target.from_file {
         Some(file) => Some(selection.among(saved(file, "offsets list")?)),
         None => {
@@ -302,11 +232,7 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     let mut steps = Vec::new();
     for (key, position) in wanted {
         let before = current.get(&key);
-        let mut change = set(
-            positions::change(&key),
-            before.map(Position::value),
-            position.value(),
-        );
+        let mut change = set(positions::change(&key), before.map(Position::value), position.value());
         let command = position.set()?;
         // Checkpoints with one id can still differ.
         if before.cloned().map(Position::set).transpose()?.as_ref() != Some(&command) {
@@ -343,12 +269,7 @@ fn numbered(
     let mut keys: Vec<_> = current.keys().cloned().collect();
     for source in &selection.sources {
         for partition in &selection.partitions {
-            keys.extend(
-                selection
-                    .kinds
-                    .iter()
-                    .map(|kind| (*kind, source.clone(), Some(*partition))),
-            );
+            keys.extend(selection.kinds.iter().map(|kind| (*kind, source.clone(), Some(*partition))));
         }
     }
     let each = keys.into_iter().map(|key| {
@@ -356,17 +277,8 @@ fn numbered(
         let number = target.of(before, &positions::change(&key))?;
         let (source, partition) = (key.1.clone(), key.2.unwrap_or_default());
         let position = match key.0 {
-            Kind::Watermark => Position::Watermark {
-                source,
-                partition,
-                position: number,
-                event_time,
-            },
-            _ => Position::Offset(Offset {
-                source,
-                partition,
-                offset: number,
-            }),
+            Kind::Watermark => Position::Watermark { source, partition, position: number, event_time },
+            _ => Position::Offset(Offset { source, partition, offset: number }),
         };
         Ok((key, position))
     });
@@ -378,10 +290,7 @@ async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let found = args.selection.read(&editor.client).await?;
     args.selection.check_found(&found)?;
     let steps = found.into_iter().map(|(key, position)| {
-        let change = Change {
-            from: Some(position.value()),
-            ..positions::change(&key)
-        };
+        let change = Change { from: Some(position.value()), ..positions::change(&key) };
         Step(positions::delete(key), vec![change])
     });
     editor.run(steps.collect()).await

@@ -168,11 +168,7 @@ struct Pipeline {
 
 impl From<PipelineDescription> for Pipeline {
     fn from(description: PipelineDescription) -> Self {
-        let PipelineDescription {
-            running_version,
-            mut waits,
-            ..
-        } = description;
+        let PipelineDescription { running_version, mut waits, .. } = description;
         let record = description.pipeline.unwrap_or_default();
         // A pipeline that was proposed as a command may have any bytes as its configuration.
         let config = record.description().unwrap_or_default();
@@ -189,14 +185,10 @@ impl From<PipelineDescription> for Pipeline {
         let rests_on = silent(description.stages.iter().filter(is_resting));
         let silent = silent(description.stages.iter());
         let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
-        let mut stages: Vec<_> = (config.stages.iter())
-            .map(|it| described_stage(it, &config))
-            .collect();
+        let mut stages: Vec<_> = (config.stages.iter()).map(|it| described_stage(it, &config)).collect();
         for stage in &mut stages {
             let own = waits.extract_if(.., |it| it.stage_id == stage.id);
-            stage.waits_for = own
-                .map(|it| it.reason)
-                .reduce(|a, b| format!("{a}, and for {b}"));
+            stage.waits_for = own.map(|it| it.reason).reduce(|a, b| format!("{a}, and for {b}"));
             let same = |it: &&mut Stage| it.id == stage.id && it.service == stage.service;
             if let Some(placed) = placed.iter_mut().find(same).filter(|_| !is_behind) {
                 stage.sidecars = std::mem::take(&mut placed.sidecars);
@@ -278,11 +270,7 @@ pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
             let view = View::new(shown.view)?;
             view.run(async || list(&args, &view).await).await
         }
-        Command::Describe {
-            pipeline,
-            namespace,
-            view,
-        } => {
+        Command::Describe { pipeline, namespace, view } => {
             let (view, names) = (View::new(view)?, [pipeline]);
             let show = async || {
                 for mut found in find(&view.client, &namespace, &names).await? {
@@ -318,17 +306,10 @@ pub(crate) async fn summary(client: &Client) -> Result<String, Failure> {
         (count > 0).then(|| format!("{} {}", output::count(count), word(state)))
     });
     let counts = counts.reduce(|a, b| format!("{a}, {b}"));
-    Ok(format!(
-        "pipelines: {}",
-        counts.as_deref().unwrap_or("none")
-    ))
+    Ok(format!("pipelines: {}", counts.as_deref().unwrap_or("none")))
 }
 
-async fn find(
-    client: &Client,
-    namespace: &NamespaceArgs,
-    names: &[String],
-) -> Result<Vec<Pipeline>, Failure> {
+async fn find(client: &Client, namespace: &NamespaceArgs, names: &[String]) -> Result<Vec<Pipeline>, Failure> {
     let read = async |id: &str| read(client, id).await;
     namespace.read("pipeline", names, read, |it| &it.id).await
 }
@@ -345,14 +326,7 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
             && passes(&args.state, &it.state)
             && args.service.as_ref().is_none_or(runs)
     });
-    let titles = [
-        "PIPELINE",
-        "STATE",
-        "VERSION",
-        "STAGES",
-        "SIDECARS",
-        "WAITS FOR",
-    ];
+    let titles = ["PIPELINE", "STATE", "VERSION", "STAGES", "SIDECARS", "WAITS FOR"];
     view.list("pipelines", &all, titles, |it| {
         let stages = it.stages.iter().chain(&it.running_stages);
         let sidecars = stages.flat_map(|it| &it.sidecars).map(|it| &it.sidecar_id);
@@ -378,11 +352,7 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
 }
 
 fn describe(pipeline: &Pipeline, view: &View) {
-    let Pipeline {
-        version,
-        running_version,
-        ..
-    } = pipeline;
+    let Pipeline { version, running_version, .. } = pipeline;
     let state = match pipeline.state {
         State::Unplaced => "unplaced: it takes no records".to_owned(),
         State::Hosted => "hosted: the router's host runs it instead of sidecars".to_owned(),
@@ -392,10 +362,7 @@ fn describe(pipeline: &Pipeline, view: &View) {
         }
         state => word(&state),
     };
-    let labels = pipeline
-        .labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"));
+    let labels = pipeline.labels.iter().map(|(key, value)| format!("{key}={value}"));
     view.field("Pipeline", &pipeline.id);
     view.field("State", &state);
     view.field("Waits for", &pipeline.waits_for.join("; "));
@@ -404,8 +371,7 @@ fn describe(pipeline: &Pipeline, view: &View) {
         view.field("Rests on", &text);
     }
     if let Some(sidecars) = name_silent(pipeline.silent.difference(&pipeline.rests_on)) {
-        let text =
-            format!("{sidecars} may have missed a change of the routes, and then refuses records");
+        let text = format!("{sidecars} may have missed a change of the routes, and then refuses records");
         view.field("Warning", &text);
     }
     for SharedPort { port, services } in &pipeline.shared_ports {
@@ -421,10 +387,7 @@ fn describe(pipeline: &Pipeline, view: &View) {
     view.field("Updated", &pipeline.updated_at);
     match &pipeline.stages[..] {
         [] => say!("\nVersion {version} describes no stages."),
-        stages => say!(
-            "\nStages of version {version}:\n{}",
-            draw(stages, view.width)
-        ),
+        stages => say!("\nStages of version {version}:\n{}", draw(stages, view.width)),
     }
     if !pipeline.running_stages.is_empty() {
         let drawn = draw(&pipeline.running_stages, view.width);
@@ -432,15 +395,10 @@ fn describe(pipeline: &Pipeline, view: &View) {
     }
 }
 
-async fn change(
-    args: NamedArgs,
-    step: impl Fn(&Pipeline) -> Result<Step, Failure>,
-) -> Result<(), Failure> {
+async fn change(args: NamedArgs, step: impl Fn(&Pipeline) -> Result<Step, Failure>) -> Result<(), Failure> {
     let editor = Editor::new(args.change)?;
     let found = find(&editor.client, &args.namespace, &args.pipelines).await?;
-    editor
-        .run(found.iter().map(step).collect::<Result<_, _>>()?)
-        .await
+    editor.run(found.iter().map(step).collect::<Result<_, _>>()?).await
 }
 
 fn switch(pipeline: &Pipeline, on: bool) -> Step {
@@ -451,11 +409,7 @@ fn switch(pipeline: &Pipeline, on: bool) -> Step {
         (RouterCommand::DisablePipeline { pipeline_id }, "disabled")
     };
     let needed = on == (pipeline.state == State::Disabled);
-    Step::when(
-        needed,
-        command,
-        Change::new("pipeline", &pipeline.id, action),
-    )
+    Step::when(needed, command, Change::new("pipeline", &pipeline.id, action))
 }
 
 fn delete(pipeline: &Pipeline, force: bool) -> Result<Step, Failure> {
@@ -466,8 +420,5 @@ fn delete(pipeline: &Pipeline, force: bool) -> Result<Step, Failure> {
         )));
     }
     let change = Change::new("pipeline", &pipeline_id, "deleted");
-    Ok(Step(
-        RouterCommand::DeletePipeline { pipeline_id },
-        vec![change],
-    ))
+    Ok(Step(RouterCommand::DeletePipeline { pipeline_id }, vec![change]))
 }

@@ -22,10 +22,7 @@ pub(super) fn shared_ports<'a>(
     let mut services = BTreeMap::<&str, BTreeSet<&str>>::new();
     for stage in stages {
         for sidecar in &stage.sidecars {
-            services
-                .entry(&sidecar.sidecar_id)
-                .or_default()
-                .insert(&stage.service);
+            services.entry(&sidecar.sidecar_id).or_default().insert(&stage.service);
         }
     }
     let mut roles = BTreeMap::<u16, BTreeSet<_>>::new();
@@ -38,10 +35,7 @@ pub(super) fn shared_ports<'a>(
     roles.retain(|_, roles| roles.len() > 1);
     let shared = roles.into_iter().map(|(port, roles)| {
         let services: BTreeSet<&str> = roles.into_iter().flatten().copied().collect();
-        SharedPort {
-            port,
-            services: services.into_iter().map(str::to_owned).collect(),
-        }
+        SharedPort { port, services: services.into_iter().map(str::to_owned).collect() }
     });
     shared.collect()
 }
@@ -51,34 +45,15 @@ pub(super) fn shared_ports<'a>(
 fn only_sidecars_of_different_services_share_a_port() {
     let stage = |(service, id): (&str, &str)| Stage {
         service: service.to_owned(),
-        sidecars: vec![conveyor_raft::proto::StageSidecar {
-            sidecar_id: id.to_owned(),
-            state: "active".to_owned(),
-        }],
+        sidecars: vec![conveyor_raft::proto::StageSidecar { sidecar_id: id.to_owned(), state: "active".to_owned() }],
         ..Stage::default()
     };
-    let stages = [
-        ("read", "a"),
-        ("sort", "a"),
-        ("mask", "b"),
-        ("mask", "c"),
-        ("write", "d"),
-    ]
-    .map(stage);
+    let stages = [("read", "a"), ("sort", "a"), ("mask", "b"), ("mask", "c"), ("write", "d")].map(stage);
     let shared = |sink| {
-        let endpoints = [
-            ("a", "a:1"),
-            ("b", "b:2"),
-            ("c", "c:2"),
-            ("d", sink),
-            ("other", "e:1"),
-        ];
+        let endpoints = [("a", "a:1"), ("b", "b:2"), ("c", "c:2"), ("d", sink), ("other", "e:1")];
         shared_ports(stages.iter(), endpoints.into_iter())
     };
     assert_eq!(shared("d:3"), []);
     let services = vec!["mask".to_owned(), "write".to_owned()];
-    assert_eq!(
-        shared("http://[fd00::1]:2/"),
-        [SharedPort { port: 2, services }]
-    );
+    assert_eq!(shared("http://[fd00::1]:2/"), [SharedPort { port: 2, services }]);
 }

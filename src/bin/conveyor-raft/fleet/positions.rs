@@ -60,27 +60,18 @@ impl Position {
     /// `None` for the other records of the state.
     pub(super) fn of(record: Record) -> Option<Self> {
         Some(match record {
-            Record::SourceOffset(it) => Self::Offset(Offset {
-                source: it.source_id,
-                partition: it.partition,
-                offset: it.offset,
-            }),
+            Record::SourceOffset(it) => {
+                Self::Offset(Offset { source: it.source_id, partition: it.partition, offset: it.offset })
+            }
             Record::Watermark(it) => Self::Watermark {
                 source: it.source_id,
                 partition: it.partition,
                 position: it.position,
-                event_time: it.event_time.map(|it| EventTime {
-                    seconds: it.seconds,
-                    nanos: it.nanos,
-                }),
+                event_time: it.event_time.map(|it| EventTime { seconds: it.seconds, nanos: it.nanos }),
             },
             Record::Checkpoint(it) => {
                 let offsets = it.source_offsets.iter().flat_map(|(source, all)| {
-                    all.offsets.iter().map(|(&partition, &offset)| Offset {
-                        source: source.clone(),
-                        partition,
-                        offset,
-                    })
+                    all.offsets.iter().map(|(&partition, &offset)| Offset { source: source.clone(), partition, offset })
                 });
                 Self::Checkpoint {
                     offsets: offsets.collect(),
@@ -97,9 +88,7 @@ impl Position {
     pub(super) fn key(&self) -> Key {
         match self {
             Self::Offset(it) => (Kind::Offset, it.source.clone(), Some(it.partition)),
-            Self::Watermark {
-                source, partition, ..
-            } => (Kind::Watermark, source.clone(), Some(*partition)),
+            Self::Watermark { source, partition, .. } => (Kind::Watermark, source.clone(), Some(*partition)),
             Self::Checkpoint { service, .. } => (Kind::Checkpoint, service.clone(), None),
         }
     }
@@ -117,16 +106,8 @@ impl Position {
     pub(super) fn shown(&self) -> (String, Option<String>) {
         match self {
             Self::Offset(it) => (it.offset.to_string(), None),
-            Self::Watermark {
-                position,
-                event_time,
-                ..
-            } => (position.to_string(), event_time.map(time)),
-            Self::Checkpoint {
-                checkpoint_id,
-                created_at,
-                ..
-            } => (checkpoint_id.clone(), Some(created_at.clone())),
+            Self::Watermark { position, event_time, .. } => (position.to_string(), event_time.map(time)),
+            Self::Checkpoint { checkpoint_id, created_at, .. } => (checkpoint_id.clone(), Some(created_at.clone())),
         }
     }
 
@@ -147,30 +128,13 @@ impl Position {
                 offset: it.offset,
                 rewind: true,
             },
-            Self::Watermark {
-                source,
-                partition,
-                position,
-                event_time,
-            } => RouterCommand::ResetWatermark {
-                source_id: source,
-                partition,
-                position,
-                event_time,
-            },
-            Self::Checkpoint {
-                service,
-                checkpoint_id,
-                data_base64,
-                offsets,
-                ..
-            } => {
+            Self::Watermark { source, partition, position, event_time } => {
+                RouterCommand::ResetWatermark { source_id: source, partition, position, event_time }
+            }
+            Self::Checkpoint { service, checkpoint_id, data_base64, offsets, .. } => {
                 let mut source_offsets = BTreeMap::<_, BTreeMap<_, _>>::new();
                 for it in offsets {
-                    source_offsets
-                        .entry(it.source)
-                        .or_default()
-                        .insert(it.partition, it.offset);
+                    source_offsets.entry(it.source).or_default().insert(it.partition, it.offset);
                 }
                 let data = STANDARD.decode(data_base64);
                 RouterCommand::SaveServiceCheckpoint {
@@ -187,14 +151,8 @@ impl Position {
 /// The command that deletes a record.
 pub(super) fn delete((kind, id, partition): Key) -> RouterCommand {
     match kind {
-        Kind::Offset => RouterCommand::DeleteSourceOffsets {
-            source_id: id,
-            partition,
-        },
-        Kind::Watermark => RouterCommand::DeleteWatermarks {
-            source_id: id,
-            partition,
-        },
+        Kind::Offset => RouterCommand::DeleteSourceOffsets { source_id: id, partition },
+        Kind::Watermark => RouterCommand::DeleteWatermarks { source_id: id, partition },
         Kind::Checkpoint => RouterCommand::DeleteServiceCheckpoint { service_id: id },
     }
 }
@@ -206,19 +164,13 @@ pub(super) fn change((kind, id, partition): &Key) -> Change {
         Kind::Watermark => "watermark",
         Kind::Checkpoint => "checkpoint",
     };
-    Change {
-        partition: *partition,
-        ..Change::new(kind, id, "deleted")
-    }
+    Change { partition: *partition, ..Change::new(kind, id, "deleted") }
 }
 
 /// RFC 3339, unless the time is beyond its years.
 fn time(EventTime { seconds, nanos }: EventTime) -> String {
     let time = jiff::Timestamp::new(seconds, nanos);
-    time.map_or_else(
-        |_| format!("{seconds}.{nanos:09} s"),
-        |time| time.to_string(),
-    )
+    time.map_or_else(|_| format!("{seconds}.{nanos:09} s"), |time| time.to_string())
 }
 
 /// Parses an RFC 3339 time.
@@ -227,10 +179,7 @@ pub(super) fn event_time(text: &str) -> Result<EventTime, String> {
     let time = time.map_err(|_| "expected a time with its zone, such as 2026-03-01T12:00:00Z")?;
     // Before the epoch, jiff's fraction is negative.
     let (seconds, nanos) = (time.as_second(), time.subsec_nanosecond());
-    Ok(EventTime {
-        seconds: seconds - i64::from(nanos < 0),
-        nanos: nanos.rem_euclid(1_000_000_000),
-    })
+    Ok(EventTime { seconds: seconds - i64::from(nanos < 0), nanos: nanos.rem_euclid(1_000_000_000) })
 }
 
 #[cfg(test)]

@@ -2,15 +2,11 @@
 
 use conveyor_raft::ReadConsistency;
 use conveyor_raft::proto::conveyor_etl::checkpoint::checkpoint_service_client::CheckpointServiceClient;
-use conveyor_raft::proto::conveyor_etl::checkpoint::{
-    GetPipelineCheckpointsRequest, GetPipelineCheckpointsResponse,
-};
+use conveyor_raft::proto::conveyor_etl::checkpoint::{GetPipelineCheckpointsRequest, GetPipelineCheckpointsResponse};
 use conveyor_raft::proto::fleet_client::FleetClient;
 use conveyor_raft::proto::router_client::RouterClient;
 use conveyor_raft::proto::state_record::Record;
-use conveyor_raft::proto::{
-    Consistency, DescribeRequest, GetStateRequest, PipelineDescription, SidecarDescription,
-};
+use conveyor_raft::proto::{Consistency, DescribeRequest, GetStateRequest, PipelineDescription, SidecarDescription};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
@@ -27,59 +23,36 @@ pub(super) const ALL: &str = "";
 const MAX_MESSAGE: usize = 64 << 20;
 
 /// The pipeline with this id, or [`ALL`].
-pub(super) async fn pipelines(
-    client: &Client,
-    id: &str,
-) -> Result<Vec<PipelineDescription>, Failure> {
+pub(super) async fn pipelines(client: &Client, id: &str) -> Result<Vec<PipelineDescription>, Failure> {
     let call = async |node| {
         let mut fleet = FleetClient::new(node).max_decoding_message_size(MAX_MESSAGE);
-        fleet
-            .describe_pipelines(DescribeRequest { id: id.to_owned() })
-            .await
+        fleet.describe_pipelines(DescribeRequest { id: id.to_owned() }).await
     };
     collect(client, call, Some).await
 }
 
 /// The sidecar with this id, or [`ALL`].
-pub(super) async fn sidecars(
-    client: &Client,
-    id: &str,
-) -> Result<Vec<SidecarDescription>, Failure> {
+pub(super) async fn sidecars(client: &Client, id: &str) -> Result<Vec<SidecarDescription>, Failure> {
     let call = async |node| {
         let mut fleet = FleetClient::new(node).max_decoding_message_size(MAX_MESSAGE);
-        fleet
-            .describe_sidecars(DescribeRequest { id: id.to_owned() })
-            .await
+        fleet.describe_sidecars(DescribeRequest { id: id.to_owned() }).await
     };
     collect(client, call, Some).await
 }
 
-pub(super) async fn pipeline_checkpoints(
-    client: &Client,
-    id: &str,
-) -> Result<GetPipelineCheckpointsResponse, Failure> {
+pub(super) async fn pipeline_checkpoints(client: &Client, id: &str) -> Result<GetPipelineCheckpointsResponse, Failure> {
     let call = async |node| {
         let mut service = CheckpointServiceClient::new(node).max_decoding_message_size(MAX_MESSAGE);
-        let request = GetPipelineCheckpointsRequest {
-            pipeline_id: id.to_owned(),
-        };
-        Ok(in_time(client, service.get_pipeline_checkpoints(request))
-            .await?
-            .into_inner())
+        let request = GetPipelineCheckpointsRequest { pipeline_id: id.to_owned() };
+        Ok(in_time(client, service.get_pipeline_checkpoints(request)).await?.into_inner())
     };
     client.at_any(call).await
 }
 
 /// Goes through the whole state, and keeps only what `pick` returns.
-pub(super) async fn records<T>(
-    client: &Client,
-    pick: impl Fn(Record) -> Option<T>,
-) -> Result<Vec<T>, Failure> {
+pub(super) async fn records<T>(client: &Client, pick: impl Fn(Record) -> Option<T>) -> Result<Vec<T>, Failure> {
     let call = async |node| {
-        let request = GetStateRequest {
-            at_least_index: 0,
-            consistency: Consistency::Linearizable.into(),
-        };
+        let request = GetStateRequest { at_least_index: 0, consistency: Consistency::Linearizable.into() };
         let mut router = RouterClient::new(node).max_decoding_message_size(MAX_MESSAGE);
         router.get_state(request).await
     };
@@ -107,10 +80,7 @@ async fn collect<M, I: IntoIterator>(
     client.at_any(read).await
 }
 
-async fn in_time<T>(
-    client: &Client,
-    answer: impl Future<Output = Result<T, Status>>,
-) -> Result<T, Failure> {
+async fn in_time<T>(client: &Client, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Failure> {
     match tokio::time::timeout(client.timeout(), answer).await {
         Ok(Ok(answer)) => Ok(answer),
         // Another endpoint may have been upgraded already.
@@ -119,9 +89,7 @@ async fn in_time<T>(
         )
         .with(Exit::Unavailable)),
         Ok(Err(status)) => Err(unread(&status)),
-        Err(_) => Err(Failure::new(
-            "the node does not answer in time; `status --all` shows who answers and who leads",
-        )
-        .with(Exit::Unavailable)),
+        Err(_) => Err(Failure::new("the node does not answer in time; `status --all` shows who answers and who leads")
+            .with(Exit::Unavailable)),
     }
 }

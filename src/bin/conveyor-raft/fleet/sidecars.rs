@@ -61,9 +61,7 @@ enum Command {
     ///
     /// Conveyor's sidecar registers only at its start. One that is removed while it runs keeps its routes until its
     /// pod is restarted, so drain it first.
-    #[command(
-        after_help = "Example:\n  conveyor-raft sidecars remove --lost --dry-run -c client.toml"
-    )]
+    #[command(after_help = "Example:\n  conveyor-raft sidecars remove --lost --dry-run -c client.toml")]
     Remove(RemoveArgs),
 }
 
@@ -209,14 +207,9 @@ impl Sidecar {
     fn routes(&self) -> Option<String> {
         let mut all = self.pipelines.iter().chain(&self.unconfirmed);
         let first = all.next().filter(|_| self.state != State::Lost)?;
-        let more = all
-            .any(|it| it != first)
-            .then_some(" and of other pipelines");
+        let more = all.any(|it| it != first).then_some(" and of other pipelines");
         let more = more.unwrap_or_default();
-        Some(format!(
-            "sidecar {} still has routes of {first}{more}",
-            self.id
-        ))
+        Some(format!("sidecar {} still has routes of {first}{more}", self.id))
     }
 }
 
@@ -227,11 +220,7 @@ pub(crate) async fn run(args: SidecarsArgs) -> Result<(), Failure> {
             let view = View::new(shown.view)?;
             view.run(async || list(&args, &view).await).await
         }
-        Command::Describe {
-            sidecar,
-            namespace,
-            view,
-        } => {
+        Command::Describe { sidecar, namespace, view } => {
             let (view, names) = (View::new(view)?, [sidecar]);
             let show = async || {
                 for mut sidecar in find(&view.client, &namespace, &names).await? {
@@ -252,11 +241,7 @@ async fn read(client: &Client, id: &str) -> Result<Vec<Sidecar>, Failure> {
     Ok(all.into_iter().map(Sidecar::from).collect())
 }
 
-async fn find(
-    client: &Client,
-    namespace: &NamespaceArgs,
-    names: &[String],
-) -> Result<Vec<Sidecar>, Failure> {
+async fn find(client: &Client, namespace: &NamespaceArgs, names: &[String]) -> Result<Vec<Sidecar>, Failure> {
     let read = async |id: &str| read(client, id).await;
     namespace.read("sidecar", names, read, |it| &it.id).await
 }
@@ -266,10 +251,7 @@ async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure>
     for description in reads::pipelines(client, ALL).await? {
         let pipeline = description.pipeline.unwrap_or_default().pipeline_id;
         for stage in description.stages {
-            let own = stage
-                .sidecars
-                .into_iter()
-                .find(|it| it.sidecar_id == sidecar);
+            let own = stage.sidecars.into_iter().find(|it| it.sidecar_id == sidecar);
             found.extend(own.map(|own| Work {
                 pipeline: pipeline.clone(),
                 stage: stage.stage_id,
@@ -318,32 +300,23 @@ fn describe(sidecar: &Sidecar, view: &View) {
     view.field("Unconfirmed", &sidecar.unconfirmed.join(", "));
     if !sidecar.services.is_empty() {
         say!("");
-        let rows = sidecar.services.iter().map(|it| {
-            [
-                &it.service_name,
-                &it.service_type,
-                &it.health,
-                &it.local_endpoint,
-            ]
-            .map(String::clone)
-        });
+        let rows = sidecar
+            .services
+            .iter()
+            .map(|it| [&it.service_name, &it.service_type, &it.health, &it.local_endpoint].map(String::clone));
         view.table(["SERVICE", "TYPE", "HEALTH", "ENDPOINT"], rows);
     }
     if !sidecar.stages.is_empty() {
         say!("");
         let rows = sidecar.stages.iter();
-        let rows =
-            rows.map(|it| [&it.pipeline, &it.stage, &it.service, &it.state].map(String::clone));
+        let rows = rows.map(|it| [&it.pipeline, &it.stage, &it.service, &it.state].map(String::clone));
         view.table(["PIPELINE", "STAGE", "SERVICE", "STATE"], rows);
     }
 }
 
 /// Repeats a read while no node can answer it. Kubernetes stops a pod as soon as its hook fails, so the restart of a
 /// node must not end the wait for a drain.
-async fn patiently<T>(
-    give_up: Instant,
-    read: impl AsyncFn() -> Result<T, Failure>,
-) -> Result<T, Failure> {
+async fn patiently<T>(give_up: Instant, read: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
     loop {
         match read().await {
             Err(failure) if failure.exit() == Exit::Unavailable && Instant::now() < give_up => {
@@ -361,16 +334,8 @@ async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let found = patiently(give_up, named).await?;
     let steps = found.iter().map(|it| {
         let sidecar_id = it.id.clone();
-        let change = Change::new(
-            "sidecar",
-            &it.id,
-            if undo { "undrained" } else { "draining" },
-        );
-        Step::when(
-            it.draining == undo,
-            RouterCommand::DrainSidecar { sidecar_id, undo },
-            change,
-        )
+        let change = Change::new("sidecar", &it.id, if undo { "undrained" } else { "draining" });
+        Step::when(it.draining == undo, RouterCommand::DrainSidecar { sidecar_id, undo }, change)
     });
     editor.run(steps.collect()).await?;
     let Some(seconds) = args.wait.filter(|_| !editor.dry_run) else {
@@ -411,11 +376,7 @@ async fn remove(args: RemoveArgs) -> Result<(), Failure> {
     } else {
         found = find(&editor.client, &args.namespace, &args.sidecars).await?;
     }
-    if let Some(routes) = found
-        .iter()
-        .find_map(Sidecar::routes)
-        .filter(|_| !args.force)
-    {
+    if let Some(routes) = found.iter().find_map(Sidecar::routes).filter(|_| !args.force) {
         return Err(Failure::new(format!(
             "{routes}, and would keep them: drain it first, or give --force; nothing was changed"
         )));

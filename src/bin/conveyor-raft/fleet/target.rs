@@ -48,12 +48,7 @@ impl TargetArgs {
 /// Completes the report of a record whose value is set.
 pub(super) fn set(record: Change, from: Option<String>, to: String) -> Change {
     let is_same = from.as_ref() == Some(&to);
-    Change {
-        action: if is_same { Change::UNCHANGED } else { "reset" },
-        from,
-        to: Some(to),
-        ..record
-    }
+    Change { action: if is_same { Change::UNCHANGED } else { "reset" }, from, to: Some(to), ..record }
 }
 
 /// Reads the JSON or YAML that `command` has printed, in any form in which it may have been saved.
@@ -63,9 +58,7 @@ pub(super) fn saved<T: DeserializeOwned>(path: &Path, command: &str) -> Result<V
         let value = item.value.map_err(Failure::new);
         let read = value.and_then(|value| Ok(serde_json::from_value(value)?));
         let (file, place) = (path.display(), item.place);
-        read.context(format!(
-            "{file}, {place}, is not as `{command} -o json` prints it"
-        ))
+        read.context(format!("{file}, {place}, is not as `{command} -o json` prints it"))
     });
     items.collect()
 }

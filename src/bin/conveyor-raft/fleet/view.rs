@@ -63,10 +63,7 @@ impl View {
     }
 
     /// Runs `show` once, or with `--watch` until Ctrl-C. A watch that has begun outlasts elections and restarts.
-    pub(super) async fn run(
-        &self,
-        show: impl AsyncFn() -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+    pub(super) async fn run(&self, show: impl AsyncFn() -> Result<(), Failure>) -> Result<(), Failure> {
         show().await?;
         if !self.watch {
             return Ok(());
@@ -98,18 +95,12 @@ impl View {
     }
 
     /// Prints a value as JSON or by `text`. A watch redraws a terminal, and gives other outputs only what is new.
-    pub(super) fn print<T: Serialize>(
-        &self,
-        value: &T,
-        text: impl FnOnce(&T),
-    ) -> Result<(), Failure> {
+    pub(super) fn print<T: Serialize>(&self, value: &T, text: impl FnOnce(&T)) -> Result<(), Failure> {
         let is_text = !self.client.json;
         if self.watch && is_text && io::stdout().is_terminal() {
             output::written(write!(io::stdout(), "{}", output::CLEAR).and(io::stdout().flush()));
         } else if self.watch {
-            let before = self
-                .printed
-                .replace(without_clock(serde_json::to_value(value)?));
+            let before = self.printed.replace(without_clock(serde_json::to_value(value)?));
             if before == *self.printed.borrow() {
                 return Ok(());
             }
@@ -134,17 +125,8 @@ impl View {
         })
     }
 
-    pub(super) fn table<const N: usize>(
-        &self,
-        titles: [&str; N],
-        rows: impl IntoIterator<Item = [String; N]>,
-    ) {
-        let table = fitted(
-            titles,
-            rows.into_iter().collect(),
-            self.width,
-            Timestamp::now(),
-        );
+    pub(super) fn table<const N: usize>(&self, titles: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
+        let table = fitted(titles, rows.into_iter().collect(), self.width, Timestamp::now());
         say!("{}", table.trim_end());
     }
 
@@ -161,10 +143,7 @@ impl View {
 fn without_clock(value: Value) -> Value {
     match value {
         Value::Array(records) => records.into_iter().map(without_clock).collect(),
-        Value::Object(fields) => fields
-            .into_iter()
-            .filter(|it| it.0 != "silent_ms")
-            .collect(),
+        Value::Object(fields) => fields.into_iter().filter(|it| it.0 != "silent_ms").collect(),
         other => other,
     }
 }
@@ -237,14 +216,7 @@ mod tests {
     fn a_narrow_table_shows_ages() {
         let times = ["1969-12-31T21:00:00Z", "1970-01-01T00:05:00Z", ""];
         let rows = times.map(|time| ["a", time].map(str::to_owned));
-        let table = |width| {
-            fitted(
-                ["ID", "TIME"],
-                rows.to_vec(),
-                Some(width),
-                Timestamp::UNIX_EPOCH,
-            )
-        };
+        let table = |width| fitted(["ID", "TIME"], rows.to_vec(), Some(width), Timestamp::UNIX_EPOCH);
         assert!(table(24).contains(times[0]));
         assert_eq!(table(23), "ID  AGE\na   3h\na   -5m\na   -\n");
     }

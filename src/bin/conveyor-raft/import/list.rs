@@ -13,11 +13,7 @@ use crate::manifest::pipeline_of;
 
 /// What to ask a cluster for.
 #[derive(Clone, Default, Deserialize)]
-#[serde(
-    default,
-    deny_unknown_fields,
-    expecting = "an object of sources, services and groups"
-)]
+#[serde(default, deny_unknown_fields, expecting = "an object of sources, services and groups")]
 pub(super) struct List {
     pub(super) sources: BTreeSet<String>,
     pub(super) services: BTreeSet<String>,
@@ -32,10 +28,7 @@ impl List {
         let mut list = Self::default();
         for path in paths {
             for item in Source::open(path)?.items {
-                let added = item
-                    .value
-                    .map_err(Failure::new)
-                    .and_then(|it| list.add(&it));
+                let added = item.value.map_err(Failure::new).and_then(|it| list.add(&it));
                 added.context(format!("{}, {}", path.display(), item.place))?;
             }
         }
@@ -47,8 +40,7 @@ impl List {
             (Some(_), Some(items)) => return items.iter().try_for_each(|item| self.add(item)),
             (Some("Pipeline"), _) => {
                 let config = pipeline_of(value).context("Pipeline")?;
-                self.sources
-                    .extend(config.stages.first().map(|source| source.name.clone()));
+                self.sources.extend(config.stages.first().map(|source| source.name.clone()));
                 self.pipelines.push(config);
             }
             (Some(kind), _) => {

@@ -84,10 +84,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
         Err(error) if may_have_effect(error.certainty()) => return Err(unanswered(error)),
         Err(error) => return Err(client.failure_at_leader(error).await),
     };
-    let mut writer = Writer {
-        session,
-        refused: BTreeMap::new(),
-    };
+    let mut writer = Writer { session, refused: BTreeMap::new() };
     let (mut old, new) = both().await?;
     old.retain(|name, record| match record.compare(new.get(name)) {
         Compared::Missing | Compared::Behind => true,
@@ -97,19 +94,11 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
     writer.write(&old, &new, &named).await?;
     // It would expire anyway.
     let _ = writer.session.close().await;
-    let copied = old
-        .keys()
-        .filter(|it| !writer.refused.contains_key(*it))
-        .count() as u64;
+    let copied = old.keys().filter(|it| !writer.refused.contains_key(*it)).count() as u64;
 
     let (again, new) = both().await?;
     old.extend(again);
-    let mut report = Report {
-        copied,
-        different: writer.refused,
-        unknown: unknown(&named, &old),
-        ..Report::default()
-    };
+    let mut report = Report { copied, different: writer.refused, unknown: unknown(&named, &old), ..Report::default() };
     report.compare(&old, &new);
     client.print(&report, Report::print)?;
     match report.different.len() {
@@ -155,10 +144,7 @@ impl Writer {
         Ok(())
     }
 
-    async fn send(
-        &mut self,
-        commands: impl IntoIterator<Item = (&String, RouterCommand)>,
-    ) -> Result<(), Failure> {
+    async fn send(&mut self, commands: impl IntoIterator<Item = (&String, RouterCommand)>) -> Result<(), Failure> {
         let mut refuse = |name: &String, why| _ = self.refused.entry(name.clone()).or_insert(why);
         // Checked here, since a checkpoint may be too large even for a request.
         let valid = commands.into_iter().filter(|(name, command)| {
@@ -192,15 +178,9 @@ fn unknown(named: &List, old: &Records) -> Vec<String> {
     let (mut found, mut notes, mut watermarks) = (BTreeSet::new(), BTreeSet::new(), false);
     for record in old.values() {
         match record {
-            Record::Offset {
-                group: Some(group), ..
-            } => {
-                if found.insert(("group", group))
-                    && !matches!(named.groups.get(group), Some(Some(_)))
-                {
-                    notes.insert(format!(
-                        "the stage of group {group:?}: name it in a file to create the group"
-                    ));
+            Record::Offset { group: Some(group), .. } => {
+                if found.insert(("group", group)) && !matches!(named.groups.get(group), Some(Some(_))) {
+                    notes.insert(format!("the stage of group {group:?}: name it in a file to create the group"));
                 }
             }
             Record::Offset { source, .. } => _ = found.insert(("source", source)),
@@ -218,44 +198,27 @@ fn unknown(named: &List, old: &Records) -> Vec<String> {
     let sources = named.sources.iter().map(|id| ("source", id));
     let services = named.services.iter().map(|id| ("service", id));
     let groups = named.groups.keys().map(|id| ("group", id));
-    let absent = sources
-        .chain(services)
-        .chain(groups)
-        .filter(|it| !found.contains(it));
-    notes.extend(
-        absent.map(|(kind, id)| format!("{kind} {id:?}: the old node has nothing under this id")),
-    );
+    let absent = sources.chain(services).chain(groups).filter(|it| !found.contains(it));
+    notes.extend(absent.map(|(kind, id)| format!("{kind} {id:?}: the old node has nothing under this id")));
     let general = [
-        found
-            .is_empty()
-            .then_some("all offsets: a restarted old node shows none before its next commit"),
+        found.is_empty().then_some("all offsets: a restarted old node shows none before its next commit"),
         (!watermarks).then_some("watermarks: the old node returns none; sources report them again"),
-        named
-            .pipelines
-            .is_empty()
-            .then_some("pipelines: no definitions were given"),
+        named.pipelines.is_empty().then_some("pipelines: no definitions were given"),
         Some("ids that are neither in the files nor listed by this old node"),
     ];
-    notes
-        .into_iter()
-        .chain(general.into_iter().flatten().map(str::to_owned))
-        .collect()
+    notes.into_iter().chain(general.into_iter().flatten().map(str::to_owned)).collect()
 }
 
 impl Report {
     fn compare(&mut self, old: &Records, new: &Records) {
         for (name, record) in old {
             let mut differs = |why: &str| {
-                self.different
-                    .entry(name.clone())
-                    .or_insert_with(|| why.to_owned());
+                self.different.entry(name.clone()).or_insert_with(|| why.to_owned());
             };
             match record.compare(new.get(name)) {
                 Compared::Equal => self.equal += 1,
                 Compared::Ahead => self.ahead += 1,
-                Compared::Different => {
-                    differs("the new cluster has another: --overwrite replaces it")
-                }
+                Compared::Different => differs("the new cluster has another: --overwrite replaces it"),
                 Compared::Missing | Compared::Behind => {
                     differs("changed meanwhile: stop commits to the old cluster and repeat");
                 }
@@ -265,11 +228,8 @@ impl Report {
 
     fn print(&self) {
         let different = self.different.len() as u64;
-        let [copied, equal, ahead, different] =
-            [self.copied, self.equal, self.ahead, different].map(count);
-        say!(
-            "copied {copied}; now equal {equal}, further in the new cluster {ahead}, different {different}"
-        );
+        let [copied, equal, ahead, different] = [self.copied, self.equal, self.ahead, different].map(count);
+        say!("copied {copied}; now equal {equal}, further in the new cluster {ahead}, different {different}");
         for (name, why) in &self.different {
             say!("different: {name}: {why}");
         }

@@ -1,9 +1,9 @@
 //! Reads either cluster through Conveyor's own calls.
 
 use conveyor_raft::proto::conveyor_etl::checkpoint::{
-    GetCheckpointRequest, GetCheckpointResponse, GetGroupOffsetsRequest, GetGroupOffsetsResponse,
-    GetOffsetRequest, GetOffsetResponse, GetPipelineCheckpointsRequest,
-    GetPipelineCheckpointsResponse, GetWatermarkRequest, GetWatermarkResponse,
+    GetCheckpointRequest, GetCheckpointResponse, GetGroupOffsetsRequest, GetGroupOffsetsResponse, GetOffsetRequest,
+    GetOffsetResponse, GetPipelineCheckpointsRequest, GetPipelineCheckpointsResponse, GetWatermarkRequest,
+    GetWatermarkResponse,
 };
 use conveyor_raft::proto::conveyor_etl::common::ServiceType;
 use conveyor_raft::proto::conveyor_etl::registry::{ListServicesRequest, ListServicesResponse};
@@ -43,12 +43,7 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(client: &'a Client, node: Channel, old: bool) -> Self {
-        Self {
-            client,
-            node: Grpc::new(node).max_decoding_message_size(MAX_ANSWER),
-            old,
-            package: "conveyor_etl",
-        }
+        Self { client, node: Grpc::new(node).max_decoding_message_size(MAX_ANSWER), old, package: "conveyor_etl" }
     }
 
     async fn call<T: Message + Default + 'static>(
@@ -78,12 +73,10 @@ impl<'a> Reader<'a> {
 
     /// Adds the ids that the node can list.
     pub(super) async fn discover(&mut self, list: &mut List) -> Result<(), Failure> {
-        let listed: ListServicesResponse =
-            self.call(SERVICES, ListServicesRequest::default()).await?;
+        let listed: ListServicesResponse = self.call(SERVICES, ListServicesRequest::default()).await?;
         for service in listed.services.into_iter().filter_map(|it| it.identity) {
             if service.service_type() == ServiceType::Source {
-                list.sources
-                    .extend([service.service_id.clone(), service.name]);
+                list.sources.extend([service.service_id.clone(), service.name]);
             }
             list.services.insert(service.service_id);
             list.groups.entry(service.group_id).or_default();
@@ -92,8 +85,7 @@ impl<'a> Reader<'a> {
         let request = GetPipelineCheckpointsRequest::default();
         let all: GetPipelineCheckpointsResponse = self.call(SOURCES, request).await?;
         list.sources.extend(all.source_offsets.into_keys());
-        list.sources
-            .extend(all.watermarks.into_iter().map(|it| it.source_id));
+        list.sources.extend(all.watermarks.into_iter().map(|it| it.source_id));
         list.sources.remove("");
         list.groups.remove("");
         Ok(())
@@ -103,10 +95,7 @@ impl<'a> Reader<'a> {
     pub(super) async fn records(&mut self, list: &mut List) -> Result<Records, Failure> {
         let mut records = Vec::new();
         for group in list.groups.keys() {
-            let request = GetGroupOffsetsRequest {
-                group_id: group.clone(),
-                source_id: None,
-            };
+            let request = GetGroupOffsetsRequest { group_id: group.clone(), source_id: None };
             let answer: GetGroupOffsetsResponse = self.call(GROUP_OFFSETS, request).await?;
             for (source, all) in answer.source_offsets {
                 records.extend(all.offsets.into_iter().map(offset(Some(group), &source)));
@@ -114,9 +103,7 @@ impl<'a> Reader<'a> {
             }
         }
         for service in list.services.iter().cloned() {
-            let request = GetCheckpointRequest {
-                service_id: service.clone(),
-            };
+            let request = GetCheckpointRequest { service_id: service.clone() };
             let saved: GetCheckpointResponse = self.call(CHECKPOINT, request).await?;
             list.sources.extend(saved.source_offsets.keys().cloned());
             records.extend(saved.found.then_some(Record::Checkpoint { service, saved }));
@@ -131,9 +118,7 @@ impl<'a> Reader<'a> {
             let config = if self.old {
                 Some(defined.clone())
             } else {
-                self.call::<GetPipelineResponse>(PIPELINE, request)
-                    .await?
-                    .config
+                self.call::<GetPipelineResponse>(PIPELINE, request).await?.config
             };
             records.extend(config.map(Record::Pipeline));
         }
@@ -141,40 +126,23 @@ impl<'a> Reader<'a> {
     }
 
     async fn of_source(&mut self, source: &str) -> Result<Vec<Record>, Failure> {
-        let request = GetOffsetRequest {
-            source_id: source.to_owned(),
-            partition: None,
-        };
+        let request = GetOffsetRequest { source_id: source.to_owned(), partition: None };
         let answer: GetOffsetResponse = self.call(OFFSETS, request).await?;
         let offsets = answer.offsets.into_iter().map(offset(None, source));
-        let request = GetWatermarkRequest {
-            source_id: source.to_owned(),
-            partition: None,
-        };
+        let request = GetWatermarkRequest { source_id: source.to_owned(), partition: None };
         let answer: GetWatermarkResponse = self.call(WATERMARKS, request).await?;
         // An old node also returns those of sources whose ids begin alike.
-        let own = answer
-            .watermarks
-            .into_iter()
-            .filter(|it| it.source_id == source);
+        let own = answer.watermarks.into_iter().filter(|it| it.source_id == source);
         let watermarks = own.map(|it| Record::Watermark {
             source: it.source_id,
             partition: it.partition,
             position: it.position,
-            event_time: it.timestamp.map(|time| EventTime {
-                seconds: time.seconds,
-                nanos: time.nanos,
-            }),
+            event_time: it.timestamp.map(|time| EventTime { seconds: time.seconds, nanos: time.nanos }),
         });
         Ok(offsets.chain(watermarks).collect())
     }
 }
 
 fn offset(group: Option<&String>, source: &str) -> impl Fn((u32, u64)) -> Record {
-    move |(partition, offset)| Record::Offset {
-        group: group.cloned(),
-        source: source.to_owned(),
-        partition,
-        offset,
-    }
+    move |(partition, offset)| Record::Offset { group: group.cloned(), source: source.to_owned(), partition, offset }
 }

@@ -48,18 +48,11 @@ pub(super) enum Compared {
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Offset {
-                group,
-                source,
-                partition,
-                ..
-            } => {
+            Self::Offset { group, source, partition, .. } => {
                 write!(f, "offset of {source:?}, partition {partition}")?;
                 group.iter().try_for_each(|it| write!(f, ", group {it:?}"))
             }
-            Self::Watermark {
-                source, partition, ..
-            } => write!(f, "watermark of {source:?}, partition {partition}"),
+            Self::Watermark { source, partition, .. } => write!(f, "watermark of {source:?}, partition {partition}"),
             Self::Checkpoint { service, .. } => write!(f, "checkpoint of {service:?}"),
             Self::Pipeline(config) => write!(f, "pipeline {:?}", config.id),
         }
@@ -71,11 +64,7 @@ impl Record {
     pub(super) fn progress(&self) -> Option<(u64, Option<EventTime>)> {
         match *self {
             Self::Offset { offset, .. } => Some((offset, None)),
-            Self::Watermark {
-                position,
-                event_time,
-                ..
-            } => Some((position, event_time)),
+            Self::Watermark { position, event_time, .. } => Some((position, event_time)),
             _ => None,
         }
     }
@@ -105,18 +94,8 @@ impl Record {
 
     pub(super) fn commands(&self, exists: bool) -> Vec<RouterCommand> {
         vec![match self.clone() {
-            Self::Offset {
-                group,
-                source: source_id,
-                partition,
-                offset,
-            } => match group {
-                None => RouterCommand::CommitSourceOffset {
-                    source_id,
-                    partition,
-                    offset,
-                    rewind: false,
-                },
+            Self::Offset { group, source: source_id, partition, offset } => match group {
+                None => RouterCommand::CommitSourceOffset { source_id, partition, offset, rewind: false },
                 Some(group_id) => RouterCommand::CommitGroupOffset {
                     group_id,
                     source_id,
@@ -127,17 +106,9 @@ impl Record {
                     rewind: false,
                 },
             },
-            Self::Watermark {
-                source: source_id,
-                partition,
-                position,
-                event_time,
-            } => RouterCommand::AdvanceWatermark {
-                source_id,
-                partition,
-                position,
-                event_time,
-            },
+            Self::Watermark { source: source_id, partition, position, event_time } => {
+                RouterCommand::AdvanceWatermark { source_id, partition, position, event_time }
+            }
             Self::Checkpoint { service, saved } => {
                 let offsets = saved.source_offsets.into_iter();
                 RouterCommand::SaveServiceCheckpoint {
@@ -162,17 +133,9 @@ fn pipeline_commands(mut pipeline: PipelineConfig, exists: bool) -> Vec<RouterCo
     };
     let (config, pipeline_id, name) = (pipeline.encode_to_vec(), pipeline.id, pipeline.name);
     let write = if exists {
-        RouterCommand::UpdatePipeline {
-            pipeline_id,
-            config,
-            expected_version: None,
-        }
+        RouterCommand::UpdatePipeline { pipeline_id, config, expected_version: None }
     } else {
-        RouterCommand::CreatePipeline {
-            pipeline_id,
-            name,
-            config,
-        }
+        RouterCommand::CreatePipeline { pipeline_id, name, config }
     };
     vec![write, switch]
 }

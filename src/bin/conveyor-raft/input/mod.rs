@@ -92,11 +92,7 @@ impl Source {
 
     /// Reads what a command has printed with `-o json` or `-o yaml`, from a file or from standard input for `-`.
     pub(crate) fn saved(path: &Path) -> Result<Self, Failure> {
-        let file: Bytes = if path == Path::new("-") {
-            Box::new(io::stdin())
-        } else {
-            Box::new(File::open(path)?)
-        };
+        let file: Bytes = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
         let mut bytes = Vec::new();
         text::decode(file)?.read_to_end(&mut bytes)?;
         // No line of JSON looks like the start of a YAML document or list item.
@@ -104,10 +100,7 @@ impl Source {
         if lines.any(|it| it == b"---" || it.starts_with(b"- ")) {
             bytes = serde_json::to_vec(&serde_yaml_ng::from_slice::<Value>(&bytes)?)?;
         }
-        Ok(Self {
-            items: Box::new(items(Box::new(io::Cursor::new(bytes)), Shape::Object)),
-            size: None,
-        })
+        Ok(Self { items: Box::new(items(Box::new(io::Cursor::new(bytes)), Shape::Object)), size: None })
     }
 
     fn of_file(mut file: File, shape: Shape) -> io::Result<Self> {
@@ -120,26 +113,18 @@ impl Source {
             check(Box::new(file.try_clone()?), shape)?;
             file.seek(SeekFrom::Start(start))?;
         }
-        Ok(Self {
-            items: Box::new(items(Box::new(file), shape)),
-            size: metadata.is_file().then_some(metadata.len()),
-        })
+        Ok(Self { items: Box::new(items(Box::new(file), shape)), size: metadata.is_file().then_some(metadata.len()) })
     }
 
     /// Commands from the command line; each argument counts as a line.
     pub(crate) fn of_arguments(arguments: Vec<String>, shape: Shape) -> Self {
         let each = (1..).zip(arguments).flat_map(move |(line, text)| {
-            items_of_argument(&text, shape)
-                .into_iter()
-                .map(move |mut item| {
-                    item.place.line = line;
-                    item
-                })
+            items_of_argument(&text, shape).into_iter().map(move |mut item| {
+                item.place.line = line;
+                item
+            })
         });
-        Self {
-            items: Box::new(each),
-            size: None,
-        }
+        Self { items: Box::new(each), size: None }
     }
 
     /// Reads commands on a separate thread, since a pipe may block for ever. It does not read beyond a large command
@@ -158,8 +143,7 @@ impl Source {
         let runtime = tokio::runtime::Handle::current();
         let pass_on = move |item: Item<T>| {
             let must_wait = item.value.as_ref().is_ok_and(is_large);
-            send.blocking_send(item).is_ok()
-                && (!must_wait || runtime.block_on(send.reserve_many(AHEAD)).is_ok())
+            send.blocking_send(item).is_ok() && (!must_wait || runtime.block_on(send.reserve_many(AHEAD)).is_ok())
         };
         std::thread::Builder::new()
             .name("input".to_owned())
@@ -181,11 +165,7 @@ pub(crate) fn single_value(text: &str) -> serde_json::Result<Value> {
 /// Reads an argument as a file would be read. It gives at least one item.
 fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
     const LINE_ENDS: [char; 2] = ['\n', '\r'];
-    let invalid = |why| Item {
-        place: Place::at_line(1),
-        position: 0,
-        value: Err(why),
-    };
+    let invalid = |why| Item { place: Place::at_line(1), position: 0, value: Err(why) };
     // The text of a file from Windows may have a byte-order mark or Ctrl-Z.
     let bare = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '\u{1a}'));
     // Valid JSON has no line end within a string. On a single line, it needs no indentation.
@@ -253,11 +233,7 @@ fn items(bytes: Bytes, shape: Shape) -> impl Iterator<Item = Item<Value>> + Send
             },
         })
     });
-    parsed.map(move |(place, value)| Item {
-        place,
-        position: position.load(Ordering::Relaxed),
-        value,
-    })
+    parsed.map(move |(place, value)| Item { place, position: position.load(Ordering::Relaxed), value })
 }
 
 /// Counts bytes before they are decoded, for a progress bar.

@@ -90,15 +90,9 @@ fn settings_take_the_same_encodings() {
 
 #[test]
 fn an_invalid_line_costs_no_other_line() {
-    for invalid in [
-        &b"{\"A\":"[..],
-        b"{\"A\":{\"b\":1}",
-        b"{\"A\":\"b",
-        b"{} {}",
-        b"{\"A\":1,\"A\":2}",
-        b"[INFO] done",
-        b"\xff",
-    ] {
+    for invalid in
+        [&b"{\"A\":"[..], b"{\"A\":{\"b\":1}", b"{\"A\":\"b", b"{} {}", b"{\"A\":1,\"A\":2}", b"[INFO] done", b"\xff"]
+    {
         let text = [b"{}\n", invalid, b"\n{}\n", invalid, b"\n\"Noop\"\n{"].concat();
         let expected: Vec<_> = (1..=6).map(|line| (line, line % 2 == 1)).collect();
         assert_eq!(lines(&text), expected, "{}", invalid.escape_ascii());
@@ -183,10 +177,7 @@ fn an_argument_without_a_command_or_with_a_line_end_in_a_string_is_refused_whole
         ("{\"Set\":\"one\ntwo\"}", "write a line end as \\n"),
         ("{\"Set\":\"one\rtwo\"}", "write a line end as \\n"),
         ("[\"key\",\"one\ntwo\"]", "write a line end as \\n"),
-        (
-            "{\"Set\":\"one\n\"Clear\"\n2\n\"}",
-            "nothing of this argument",
-        ),
+        ("{\"Set\":\"one\n\"Clear\"\n2\n\"}", "nothing of this argument"),
     ] {
         let read = of_argument(text);
         let is_refused = matches!(&read[..], [Err(why)] if why.contains(cause));
@@ -196,15 +187,8 @@ fn an_argument_without_a_command_or_with_a_line_end_in_a_string_is_refused_whole
 
 #[test]
 fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
-    let read = |number: f64| {
-        router_command(json!({ "Noop": {}, "at_ms": number }))
-            .ok()?
-            .at_ms
-    };
-    assert_eq!(
-        [88120.0, 1.5, -1.0, 1e15].map(read),
-        [Some(88120), None, None, None]
-    );
+    let read = |number: f64| router_command(json!({ "Noop": {}, "at_ms": number })).ok()?.at_ms;
+    assert_eq!([88120.0, 1.5, -1.0, 1e15].map(read), [Some(88120), None, None, None]);
 }
 
 #[test]

@@ -40,14 +40,7 @@ pub(super) struct Values {
 
 impl Values {
     pub(super) fn new(text: Bytes, shape: Shape) -> Self {
-        Self {
-            shape,
-            text: BufReader::new(text),
-            line: 1,
-            indent: 0,
-            items: None,
-            has_lines: false,
-        }
+        Self { shape, text: BufReader::new(text), line: 1, indent: 0, items: None, has_lines: false }
     }
 
     /// Returns a value as soon as it is complete.
@@ -73,9 +66,7 @@ impl Values {
                 },
                 (Some(b']'), Some(_)) => self.items = None,
                 (Some(b','), _) => {}
-                (Some(first @ (b'{' | b'"' | b'[')), Some(_))
-                    if first != b'[' || self.shape == Shape::Any =>
-                {
+                (Some(first @ (b'{' | b'"' | b'[')), Some(_)) if first != b'[' || self.shape == Shape::Any => {
                     self.items = item;
                     return Ok(Some((place, Ok(self.rest_of_value("", line)?))));
                 }
@@ -98,9 +89,7 @@ impl Values {
     fn begin_array(&mut self) -> io::Result<Option<Parsed>> {
         let line = self.line;
         self.text.consume(1);
-        if self.shape == Shape::Object
-            || matches!(self.skip_blanks()?, None | Some(b'{' | b'[' | b']'))
-        {
+        if self.shape == Shape::Object || matches!(self.skip_blanks()?, None | Some(b'{' | b'[' | b']')) {
             self.items = Some(0);
             return Ok(None);
         }
@@ -180,11 +169,7 @@ impl Values {
             )));
         }
         let column = indent + error.column();
-        let cure = if text.contains(['\u{201c}', '\u{201d}']) {
-            ": replace curly quotes by \""
-        } else {
-            ""
-        };
+        let cure = if text.contains(['\u{201c}', '\u{201d}']) { ": replace curly quotes by \"" } else { "" };
         let expected = if is_object { "a JSON object" } else { "JSON" };
         let why = format!("not {expected}: {why} at column {column}{cure}");
         Ok(Some(Err(why)))

@@ -13,13 +13,7 @@ use crate::failure::{Context, Failure};
 use crate::input::{read_standard_input, read_text};
 
 /// Conveyor's other kinds. They describe workloads, of which the router keeps nothing.
-const OTHER_KINDS: [&str; 5] = [
-    "Source",
-    "Transform",
-    "Sink",
-    "ConveyorCluster",
-    "RouterCluster",
-];
+const OTHER_KINDS: [&str; 5] = ["Source", "Transform", "Sink", "ConveyorCluster", "RouterCluster"];
 
 /// What some files describe.
 #[derive(Default)]
@@ -40,19 +34,11 @@ impl Manifests {
     ///
     /// # Errors
     /// If any file is invalid or none has a pipeline, so that nothing of a faulty set is applied.
-    pub(crate) fn read(
-        paths: &[PathBuf],
-        recursive: bool,
-        namespace: Option<String>,
-    ) -> Result<Self, Failure> {
-        let mut all = Self {
-            namespace,
-            ..Self::default()
-        };
+    pub(crate) fn read(paths: &[PathBuf], recursive: bool, namespace: Option<String>) -> Result<Self, Failure> {
+        let mut all = Self { namespace, ..Self::default() };
         for path in paths {
             if path == Path::new("-") {
-                all.add_text(&read_standard_input()?)
-                    .context("standard input")?;
+                all.add_text(&read_standard_input()?).context("standard input")?;
                 continue;
             }
             for file in files(path, recursive)? {
@@ -110,8 +96,7 @@ impl Manifests {
         if is("List") || (is_ours && is("PipelineList")) {
             let implied = if is("List") { "" } else { "Pipeline" };
             let mut items = (1..).zip(top.get("items").items("items")?);
-            return items
-                .try_for_each(|(nth, it)| self.add(it, implied).context(format!("item {nth}")));
+            return items.try_for_each(|(nth, it)| self.add(it, implied).context(format!("item {nth}")));
         }
         let name = if !is_ours {
             format!("{kind} ({version})")
@@ -132,22 +117,16 @@ impl Manifests {
         let config = resource.config(namespace.unwrap_or(DEFAULT_NAMESPACE))?;
         let id = config.id.clone();
         if let Some(given) = namespace.filter(|it| id != format!("{it}/{}", config.name)) {
-            return Err(Failure::new(format!(
-                "pipeline {id} is not in the namespace {given} of --namespace"
-            )));
+            return Err(Failure::new(format!("pipeline {id} is not in the namespace {given} of --namespace")));
         }
         match self.pipelines.get(&id) {
-            Some(first) if *first != config => Err(Failure::new(format!(
-                "pipeline {id} is defined twice, with differences"
-            ))),
+            Some(first) if *first != config => {
+                Err(Failure::new(format!("pipeline {id} is defined twice, with differences")))
+            }
             Some(_) => Ok(()),
             None => {
-                let warnings = resource
-                    .warnings()
-                    .into_iter()
-                    .chain(names::warnings(&config));
-                self.warnings
-                    .extend(warnings.map(|it| format!("pipeline {id}: {it}")));
+                let warnings = resource.warnings().into_iter().chain(names::warnings(&config));
+                self.warnings.extend(warnings.map(|it| format!("pipeline {id}: {it}")));
                 self.with_dlq.extend(resource.has_dlq().then(|| id.clone()));
                 self.pipelines.insert(id, config);
                 Ok(())
@@ -193,10 +172,7 @@ fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>, Failure> {
             if recursive {
                 found.extend(files(&entry.path(), recursive)?);
             }
-        } else if [".yaml", ".yml", ".json"]
-            .iter()
-            .any(|it| name.ends_with(it))
-        {
+        } else if [".yaml", ".yml", ".json"].iter().any(|it| name.ends_with(it)) {
             found.push(entry.path());
         }
     }

@@ -27,7 +27,9 @@ fn is_label(key: &str, value: &str) -> bool {
 pub(super) fn warnings(config: &PipelineConfig) -> Vec<String> {
     let mut found = Vec::new();
     let mut warn = |what, text: &str, rule| {
-        found.push(format!("Kubernetes would refuse the {what} {text:?}: use at most {rule}, with a letter or digit at each end"));
+        found.push(format!(
+            "Kubernetes would refuse the {what} {text:?}: use at most {rule}, with a letter or digit at each end"
+        ));
     };
     let services = config.stages.iter().map(|it| &it.name);
     for full in [&config.id].into_iter().chain(services) {

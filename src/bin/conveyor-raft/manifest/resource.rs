@@ -29,14 +29,7 @@ const OTHER_METADATA: &[&str] = &[
 ];
 
 /// The fields of `dlq` in Conveyor's definitions and READMEs.
-const DLQ: [&str; 6] = [
-    "sink",
-    "enabled",
-    "maxRetries",
-    "backoffMs",
-    "retryBackoffMs",
-    "maxRetryBackoffMs",
-];
+const DLQ: [&str; 6] = ["sink", "enabled", "maxRetries", "backoffMs", "retryBackoffMs", "maxRetryBackoffMs"];
 
 pub(super) struct Resource<'a> {
     top: Fields<'a>,
@@ -63,9 +56,7 @@ fn is_on(node: &Node, field: &str) -> Result<bool, Failure> {
         _ if matches!(node, Node::Null) => Ok(true),
         "true" | "yes" | "y" | "on" => Ok(true),
         "false" | "no" | "n" | "off" => Ok(false),
-        _ => Err(Failure::new(format!(
-            "{field} is {word:?}: write true or false"
-        ))),
+        _ => Err(Failure::new(format!("{field} is {word:?}: write true or false"))),
     }
 }
 
@@ -79,21 +70,11 @@ fn required(node: &Node, field: &str) -> Result<String, Failure> {
 impl<'a> Resource<'a> {
     pub(super) fn new(top: Fields<'a>) -> Result<Self, Failure> {
         let below = |parent: &Fields<'a>, key| {
-            let why = || {
-                format!(
-                    "expected fields as KEY: VALUE, indented below {key} or merged by <<: *ANCHOR"
-                )
-            };
+            let why = || format!("expected fields as KEY: VALUE, indented below {key} or merged by <<: *ANCHOR");
             Fields::of(parent.get(key)).ok_or_else(|| Failure::new(why()))
         };
         let (metadata, spec) = (below(&top, "metadata")?, below(&top, "spec")?);
-        Ok(Self {
-            labels: below(&metadata, "labels")?,
-            dlq: below(&spec, "dlq")?,
-            top,
-            metadata,
-            spec,
-        })
+        Ok(Self { labels: below(&metadata, "labels")?, dlq: below(&spec, "dlq")?, top, metadata, spec })
     }
 
     pub(super) fn has_dlq(&self) -> bool {
@@ -104,10 +85,7 @@ impl<'a> Resource<'a> {
     /// unprocessed.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let unknown = |field: &str, place: &str, known: &[&str]| {
-            let (known, cure) = (
-                known.join(", "),
-                pasted_character(field).unwrap_or_default(),
-            );
+            let (known, cure) = (known.join(", "), pasted_character(field).unwrap_or_default());
             Err(Failure::new(format!(
                 "unknown field {field:?} {place}, which has {known}: check its spelling and indentation {cure}"
             )))
@@ -139,30 +117,19 @@ impl<'a> Resource<'a> {
         let (metadata, spec) = (&self.metadata, &self.spec);
         let unknown = self.dlq.values.keys().filter(|it| !DLQ.contains(it));
         let mut all = Vec::from_iter(unknown.map(|it| format!("unknown field {it:?} in spec.dlq")));
-        if is_on(self.dlq.get("enabled"), "").is_ok_and(|on| !on)
-            && !spec.values.contains_key("enabled")
-        {
+        if is_on(self.dlq.get("enabled"), "").is_ok_and(|on| !on) && !spec.values.contains_key("enabled") {
             all.push("enabled is indented below dlq, so the pipeline itself is enabled".to_owned());
         }
         for fields in [&self.top, metadata, &self.labels, spec] {
-            all.extend(fields.replaced.map(|it| {
-                format!(
-                    "the << below {it:?} replaces its value, as in kubectl: put << first to keep it"
-                )
-            }));
+            all.extend(
+                fields.replaced.map(|it| {
+                    format!("the << below {it:?} replaces its value, as in kubectl: put << first to keep it")
+                }),
+            );
         }
-        let names = [
-            metadata.get("name"),
-            metadata.get("namespace"),
-            spec.get("source"),
-            spec.get("sink"),
-        ];
+        let names = [metadata.get("name"), metadata.get("namespace"), spec.get("source"), spec.get("sink")];
         let steps = spec.get("steps").items("").unwrap_or_default();
-        for node in names
-            .into_iter()
-            .chain(steps)
-            .chain(self.labels.values.values().copied())
-        {
+        for node in names.into_iter().chain(steps).chain(self.labels.values.values().copied()) {
             if let Node::Unquoted(text) = node {
                 all.push(format!("Kubernetes would refuse {text} without quotes"));
             }
@@ -194,11 +161,7 @@ impl<'a> Resource<'a> {
         };
         let mut stages = vec![stage("source", StageType::Source, source)];
         for (nth, step) in steps.into_iter().enumerate() {
-            stages.push(stage(
-                &format!("transform-{nth}"),
-                StageType::Transform,
-                step,
-            ));
+            stages.push(stage(&format!("transform-{nth}"), StageType::Transform, step));
         }
         stages.push(stage("sink", StageType::Sink, sink));
         let edges = stages.array_windows().map(|[from, to]| Edge {

@@ -34,10 +34,7 @@ fn a_resource_gets_the_ids_that_the_operator_gives_it() {
     let names = config.stages.iter().map(|it| &it.name);
     assert!(names.eq(["kafka", "mask", "archive"]));
     let edges = config.edges.iter().map(|it| [&it.from_stage, &it.to_stage]);
-    assert!(edges.eq([
-        ["orders-source", "orders-transform-0"],
-        ["orders-transform-0", "orders-sink"]
-    ]));
+    assert!(edges.eq([["orders-source", "orders-transform-0"], ["orders-transform-0", "orders-sink"]]));
 }
 
 #[test]
@@ -57,13 +54,8 @@ fn other_forms_of_a_manifest_give_the_same_pipeline() {
         format!("{ORDERS}  dlq: {{enabled: true, backoffMs: 5}}\n"),
         format!("{source}---\n{ORDERS}").replace("kind: ", "kind: Etl"),
         format!("{json}\n{}", json.replace("\"1\"", r#""\ud83d\ude00""#)),
-        format!(
-            "kind: PipelineList\nitems: [{}]",
-            json.replace(r#""kind": "Pipeline","#, "")
-        ),
-        format!(
-            "kind: List\nitems: [{json}, {{kind: Sink, spec: {{sink: [1], sink: !x {{a: 2}}}}}}]"
-        ),
+        format!("kind: PipelineList\nitems: [{}]", json.replace(r#""kind": "Pipeline","#, "")),
+        format!("kind: List\nitems: [{json}, {{kind: Sink, spec: {{sink: [1], sink: !x {{a: 2}}}}}}]"),
         json.replace("        ", "\t"),
         format!(
             r#"{{"apiVersion": "v1", "kind": "List", "items": [{json}, {{"kind": "Sink", "spec": {{"grpc": {{}}}}}}]}}"#
@@ -116,10 +108,7 @@ fn doubtful_input_gets_one_warning() {
         ("archive\n", &format!("archive\n{ORDERS}"), "lines of ---"),
     ] {
         let said = warnings(from, to);
-        assert!(
-            matches!(&said[..], [one] if one.contains(cause)),
-            "{said:?}"
-        );
+        assert!(matches!(&said[..], [one] if one.contains(cause)), "{said:?}");
     }
 }
 
@@ -127,10 +116,7 @@ fn doubtful_input_gets_one_warning() {
 fn names_and_labels_stay_as_typed() {
     let text = ORDERS.replace("orders", "007\n  labels: {version: 1.10, live: true}");
     let config = only(&text.replace("mask", "1e3"));
-    assert_eq!(
-        (&*config.id, &*config.stages[1].name),
-        ("default/007", "1e3")
-    );
+    assert_eq!((&*config.id, &*config.stages[1].name), ("default/007", "1e3"));
     assert!(config.metadata.values().eq(["true", "1.10"]));
 }
 
@@ -140,11 +126,7 @@ fn a_mistake_is_refused_with_its_cause() {
     for (from, to, cause) in [
         ("steps", "step", "unknown field \"step\" in spec"),
         ("  sink", "sink", "unknown field \"sink\" at the top level"),
-        (
-            "orders",
-            "orders\n  namspace: a",
-            "\"namspace\" in metadata",
-        ),
+        ("orders", "orders\n  namspace: a", "\"namspace\" in metadata"),
         ("archive", dlq, "\"steps\" in spec.dlq"),
         ("  sink: archive\n", "", "spec.sink is missing"),
         ("- mask", "-", "an item of spec.steps is missing"),
@@ -159,16 +141,8 @@ fn a_mistake_is_refused_with_its_cause() {
         ("orders", "{{ .Values.name }}", "render it first"),
         ("archive", "archive\n  enabled: maybe", "true or false"),
         ("archive\n", "archive\nkind: Sink", "a line of ---"),
-        (
-            "archive",
-            "archive\n  steps: []",
-            "duplicate field \"steps\"",
-        ),
-        (
-            "archive",
-            "archive\n  <<: {stepz: [a]}",
-            "\"stepz\" in spec",
-        ),
+        ("archive", "archive\n  steps: []", "duplicate field \"steps\""),
+        ("archive", "archive\n  <<: {stepz: [a]}", "\"stepz\" in spec"),
         ("archive", "archive\n  <<: shared", "<<: *ANCHOR"),
         ("archive\n", &format!("s3\n---\n{ORDERS}"), "defined twice"),
     ] {
@@ -191,19 +165,10 @@ fn directories_are_read_without_hidden_and_other_files() {
     let read = |recursive| Manifests::read(&[dir.path().into()], recursive, Some("shop".into()));
     let why = read(false).err().expect("no pipeline").to_string();
     assert!(why.contains("-R"), "{why}");
-    assert!(
-        read(true)
-            .expect("valid")
-            .pipelines
-            .keys()
-            .eq(["shop/orders"])
-    );
+    assert!(read(true).expect("valid").pipelines.keys().eq(["shop/orders"]));
 
     let elsewhere = ORDERS.replace("orders", "orders\n  namespace: bank");
     fs::write(below.join("bank.yaml"), elsewhere).expect("written");
     let why = read(true).err().expect("another namespace").to_string();
-    assert!(
-        why.contains("bank.yaml: document 1: pipeline bank/orders is not in"),
-        "{why}"
-    );
+    assert!(why.contains("bank.yaml: document 1: pipeline bank/orders is not in"), "{why}");
 }

@@ -7,10 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{
-    DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess,
-    Visitor,
-};
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor};
 
 use crate::failure::Failure;
 use crate::input::pasted_character;
@@ -37,8 +34,7 @@ pub(super) fn documents(text: &str) -> Result<Vec<Node>, Failure> {
     read.collect::<Result<_, _>>().or_else(|error| {
         // Objects that follow each other, as jq prints them, and escaped surrogates are JSON but not YAML.
         let json = serde_json::Deserializer::from_str(text).into_iter();
-        json.collect::<Result<_, _>>()
-            .map_err(|_| explain(&error, text))
+        json.collect::<Result<_, _>>().map_err(|_| explain(&error, text))
     })
 }
 
@@ -58,9 +54,7 @@ fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
     } else {
         // After a key with a wrong space, the parser fails only on the next line.
         let above = at.and_then(|at| text.lines().nth(at.checked_sub(1)?));
-        let above = above
-            .and_then(pasted_character)
-            .map(|it| it.replace("the line", "the line above"));
+        let above = above.and_then(pasted_character).map(|it| it.replace("the line", "the line above"));
         pasted_character(line).or(above).unwrap_or_default()
     };
     Failure::new(format!("{error} {cure}"))
@@ -116,9 +110,7 @@ impl Node {
         match self {
             Self::Null => Ok(""),
             Self::Text(text) | Self::Unquoted(text) => Ok(text),
-            _ => Err(Failure::new(format!(
-                "{field} must be a single value: check the indentation below it"
-            ))),
+            _ => Err(Failure::new(format!("{field} must be a single value: check the indentation below it"))),
         }
     }
 

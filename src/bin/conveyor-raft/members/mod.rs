@@ -12,8 +12,8 @@ use conveyor_raft::node::CONTESTED_ADVICE;
 use conveyor_raft::proto::cluster_client::ClusterClient;
 use conveyor_raft::proto::member_change::Change;
 use conveyor_raft::proto::{
-    ChangeMembersRequest, ChangeRefused, Invalid, Member, MemberChange, MembershipResponse,
-    ReplaceMember, Standing, StatusResponse,
+    ChangeMembersRequest, ChangeRefused, Invalid, Member, MemberChange, MembershipResponse, ReplaceMember, Standing,
+    StatusResponse,
 };
 use tokio::task::JoinSet;
 
@@ -218,25 +218,15 @@ struct ChangeArgs {
 pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
     let (change, requested, node) = match args.command {
         MembersCommand::Show(client) => return show(&Client::new(client)?).await,
-        MembersCommand::Add {
-            node,
-            learner,
-            new,
-            change,
-        } => return add(node, learner, new, change).await,
-        MembersCommand::Replace {
-            node,
-            with,
-            new,
-            change,
-        } => return replace(node, with.unwrap_or(node), new, change).await,
+        MembersCommand::Add { node, learner, new, change } => return add(node, learner, new, change).await,
+        MembersCommand::Replace { node, with, new, change } => {
+            return replace(node, with.unwrap_or(node), new, change).await;
+        }
         MembersCommand::Promote { node, wait, change } => return promote(node, wait, change).await,
         MembersCommand::Update(args) => return update(args).await,
         MembersCommand::Skip { entry, change } => {
             let client = Client::new(change.client)?;
-            note!(
-                "warning: a skip may undo an acknowledged command, if any node has ever applied entry {entry}"
-            );
+            note!("warning: a skip may undo an acknowledged command, if any node has ever applied entry {entry}");
             return make(&client, Change::Skip(entry), change.expected, None).await;
         }
         MembersCommand::Remove { node, change } => (change, Change::Remove(node), node),
@@ -247,12 +237,7 @@ pub(crate) async fn run(args: MembersArgs) -> Result<(), Failure> {
     done.context(format!("node {node}"))
 }
 
-async fn add(
-    node: u64,
-    learner: bool,
-    new: NewMemberArgs,
-    change: ChangeArgs,
-) -> Result<(), Failure> {
+async fn add(node: u64, learner: bool, new: NewMemberArgs, change: ChangeArgs) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
     let added = async |view: &MembershipResponse| {
         let member = known_member(view, node, &new)?;
@@ -270,20 +255,11 @@ async fn add(
     let wait = new.wait;
     let member = new_member(&view, node, new)?;
     let awaited = wait.then(|| member.clone());
-    let requested = if learner {
-        Change::AddLearner(member)
-    } else {
-        Change::AddVoter(member)
-    };
+    let requested = if learner { Change::AddLearner(member) } else { Change::AddVoter(member) };
     make(&client, requested, change.expected, awaited).await
 }
 
-async fn replace(
-    old: u64,
-    with: u64,
-    new: NewMemberArgs,
-    change: ChangeArgs,
-) -> Result<(), Failure> {
+async fn replace(old: u64, with: u64, new: NewMemberArgs, change: ChangeArgs) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
     let added = async |view: &MembershipResponse| {
         let member = known_member(view, with, &new)?;
@@ -372,22 +348,10 @@ fn member(view: &MembershipResponse, node: u64) -> Result<Member, Failure> {
 }
 
 /// The new member: as the waiting node reports itself, unless the arguments say otherwise.
-fn new_member(
-    view: &MembershipResponse,
-    node: u64,
-    args: NewMemberArgs,
-) -> Result<Member, Failure> {
-    let waiting: Vec<_> = view
-        .waiting
-        .iter()
-        .filter(|it| it.node_id == node)
-        .collect();
+fn new_member(view: &MembershipResponse, node: u64, args: NewMemberArgs) -> Result<Member, Failure> {
+    let waiting: Vec<_> = view.waiting.iter().filter(|it| it.node_id == node).collect();
     let reported = match (&args.incarnation, waiting.as_slice()) {
-        (Some(incarnation), _) => Member {
-            node_id: node,
-            incarnation: incarnation.clone(),
-            ..Member::default()
-        },
+        (Some(incarnation), _) => Member { node_id: node, incarnation: incarnation.clone(), ..Member::default() },
         (None, [one]) => (*one).clone(),
         (None, []) => {
             let first = loopback_advice(view).map_or(String::new(), |it| format!("{it}; then "));
@@ -407,11 +371,7 @@ fn new_member(
     if let Some(advice) = loopback_advice(view).filter(|_| !is_loopback(&address)) {
         note!("warning: {advice}");
     }
-    Ok(Member {
-        address,
-        client_endpoint: args.client_endpoint.unwrap_or(reported.client_endpoint),
-        ..reported
-    })
+    Ok(Member { address, client_endpoint: args.client_endpoint.unwrap_or(reported.client_endpoint), ..reported })
 }
 
 fn is_loopback(address: &str) -> bool {
@@ -421,12 +381,7 @@ fn is_loopback(address: &str) -> bool {
 
 /// What a cluster of one needs before it can grow, if it still has a loopback address, as it does by default.
 fn loopback_advice(view: &MembershipResponse) -> Option<String> {
-    let [
-        Member {
-            node_id, address, ..
-        },
-    ] = &view.in_force.as_ref()?.members[..]
-    else {
+    let [Member { node_id, address, .. }] = &view.in_force.as_ref()?.members[..] else {
         return None;
     };
     is_loopback(address).then(|| {
@@ -473,10 +428,7 @@ async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bo
 /// Whether a member refuses an empty data directory because `member` is connected. The operator would take that one for
 /// the voter.
 async fn is_contested(client: &Client, member: &Member) -> bool {
-    let sentence = format!(
-        "{CONTESTED_ADVICE} {}@{}",
-        member.node_id, member.incarnation
-    );
+    let sentence = format!("{CONTESTED_ADVICE} {}@{}", member.node_id, member.incarnation);
     let refuses = |status: &StatusResponse| status.advice().contains(&sentence);
     find_status(client, None, refuses).await.is_some()
 }
@@ -502,22 +454,14 @@ async fn find_status(
 }
 
 /// Reports a change that was made before.
-async fn already_done(
-    client: &Client,
-    view: &MembershipResponse,
-    member: Member,
-    wait: bool,
-) -> Result<(), Failure> {
+async fn already_done(client: &Client, view: &MembershipResponse, member: Member, wait: bool) -> Result<(), Failure> {
     let votes = member.standing() == Standing::Voter;
     if wait {
         wait_until_it_votes(client, &member, Instant::now() + client.timeout()).await?;
     }
     let index = view.in_force.as_ref().map_or(0, |it| it.index);
     match (client.json, votes || wait) {
-        (true, _) => say!(
-            "{}",
-            output::document(serde_json::json!({ "index": index }))
-        ),
+        (true, _) => say!("{}", output::document(serde_json::json!({ "index": index }))),
         (false, true) => say!("node {} votes already", member.node_id),
         (false, false) => say!("node {} is a member already", member.node_id),
     }
@@ -532,21 +476,13 @@ async fn make(
     awaited: Option<Member>,
 ) -> Result<(), Failure> {
     let give_up = Instant::now() + client.timeout();
-    let request = ChangeMembersRequest {
-        changes: vec![MemberChange {
-            change: Some(requested),
-        }],
-        expected_index,
-    };
+    let request = ChangeMembersRequest { changes: vec![MemberChange { change: Some(requested) }], expected_index };
     let index = propose(client, &request, give_up).await?;
     if let Some(new) = &awaited {
         wait_until_it_votes(client, new, give_up).await?;
     }
     match (client.json, awaited) {
-        (true, _) => say!(
-            "{}",
-            output::document(serde_json::json!({ "index": index }))
-        ),
+        (true, _) => say!("{}", output::document(serde_json::json!({ "index": index }))),
         (false, None) => say!("changed at index {index}"),
         (false, Some(new)) => say!("changed at index {index}; node {} votes", new.node_id),
     }
@@ -554,11 +490,7 @@ async fn make(
 }
 
 /// Retries only while the change certainly had no effect.
-async fn propose(
-    client: &Client,
-    request: &ChangeMembersRequest,
-    give_up: Instant,
-) -> Result<u64, Failure> {
+async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Instant) -> Result<u64, Failure> {
     loop {
         let answer = client.cluster.at_leader(async |channel| {
             let mut cluster = ClusterClient::new(channel);
@@ -588,11 +520,7 @@ async fn propose(
     }
 }
 
-async fn wait_until_it_votes(
-    client: &Client,
-    new: &Member,
-    give_up: Instant,
-) -> Result<(), Failure> {
+async fn wait_until_it_votes(client: &Client, new: &Member, give_up: Instant) -> Result<(), Failure> {
     // Each endpoint by itself: the answer of a lost machine takes as long as there is time.
     let mut waiting = JoinSet::new();
     for endpoint in client.endpoints() {
@@ -608,12 +536,8 @@ async fn wait_until_it_votes(
     let node = new.node_id;
     let leader = find_status(client, None, |it| it.node_id == it.leader_id).await;
     let cause = leader.and_then(|leader| why_unreached(&leader, node));
-    let cause = cause
-        .as_deref()
-        .unwrap_or("it becomes a voter once it has stored the leader's log");
-    Err(Failure::new(format!(
-        "node {node} does not vote yet: {cause}; see `members show`"
-    )))
+    let cause = cause.as_deref().unwrap_or("it becomes a voter once it has stored the leader's log");
+    Err(Failure::new(format!("node {node} does not vote yet: {cause}; see `members show`")))
 }
 
 /// Which node is asked whether a member votes.
@@ -629,9 +553,7 @@ async fn wait_at(client: Client, endpoint: String, ask: Ask, new: Member) {
     loop {
         at = match client.reach(&at).await.map(|node| node.view) {
             Ok(view) if votes(&view, &new) => return,
-            Ok(view) if ask == Ask::ItsLeader && !view.leader_endpoint.is_empty() => {
-                view.leader_endpoint
-            }
+            Ok(view) if ask == Ask::ItsLeader && !view.leader_endpoint.is_empty() => view.leader_endpoint,
             // Errors may be temporary.
             _ => endpoint.clone(),
         };

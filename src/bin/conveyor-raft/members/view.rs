@@ -118,10 +118,7 @@ pub(super) async fn show(client: &Client) -> Result<(), Failure> {
     let view = look(client).await?;
     let releases = releases(client).await;
     if client.json {
-        let shown = Shown {
-            view: &view,
-            versions: &releases,
-        };
+        let shown = Shown { view: &view, versions: &releases };
         say!("{}", output::json(&shown)?);
         return Ok(());
     }
@@ -140,34 +137,19 @@ pub(super) async fn show(client: &Client) -> Result<(), Failure> {
 
 fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases) {
     let committed = view.committed.as_ref().map(|it| it.index);
-    let state = if committed == Some(current.index) {
-        "committed"
-    } else {
-        "not committed yet"
-    };
+    let state = if committed == Some(current.index) { "committed" } else { "not committed yet" };
     say!("members at index {}, {state}", current.index);
     for member in &current.members {
-        let leads = if member.node_id == view.leader_id {
-            "leads"
-        } else {
-            ""
-        };
+        let leads = if member.node_id == view.leader_id { "leads" } else { "" };
         print_member(member, releases.get(&member.node_id), leads);
     }
-    let removed: Vec<_> = current
-        .old_voters
-        .iter()
-        .map(|old| old.node_id.to_string())
-        .collect();
+    let removed: Vec<_> = current.old_voters.iter().map(|old| old.node_id.to_string()).collect();
     if !removed.is_empty() {
         let old = removed.join(", ");
         say!("a change is in progress; until it is committed, the old voters also decide: {old}");
     }
     if !current.skipped.is_empty() {
-        say!(
-            "entries that no state machine applies: {:?}",
-            current.skipped
-        );
+        say!("entries that no state machine applies: {:?}", current.skipped);
     }
 }
 

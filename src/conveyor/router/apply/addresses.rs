@@ -34,9 +34,7 @@ impl Store<'_> {
         }
         if let Some(old) = old.map(address) {
             index.take(&old, id);
-            if self.state.level2.endpoint_holders.contains_key(&old)
-                && index.of(&old).next().is_none()
-            {
+            if self.state.level2.endpoint_holders.contains_key(&old) && index.of(&old).next().is_none() {
                 self.set_holder(&old, None);
             }
         }

@@ -25,14 +25,12 @@ impl<'a> ChangeReporter<'a> {
     }
 
     pub(super) fn put_record(&mut self, record: &impl WatchedRecord) {
-        self.changes
-            .put(self.cause, record.key(), |out| record.write(out));
+        self.changes.put(self.cause, record.key(), |out| record.write(out));
     }
 
     /// Reports a record of which only the lease has changed.
     pub(super) fn renew(&mut self, record: &impl WatchedRecord) {
-        self.changes
-            .put(Cause::Renewal, record.key(), |out| record.write(out));
+        self.changes.put(Cause::Renewal, record.key(), |out| record.write(out));
     }
 
     pub(super) fn delete(&mut self, key: StateKey<'_>) {
@@ -44,12 +42,7 @@ impl<'a> ChangeReporter<'a> {
         self.put_progress(keys, number, &numbers);
     }
 
-    pub(super) fn put_watermark(
-        &mut self,
-        keys: &Arc<ProgressKeys>,
-        number: u32,
-        value: &Watermark,
-    ) {
+    pub(super) fn put_watermark(&mut self, keys: &Arc<ProgressKeys>, number: u32, value: &Watermark) {
         let numbers = [value.position, value.revision];
         match value.event_time {
             None => self.put_progress(keys, number, &numbers),
@@ -97,10 +90,7 @@ impl RecordEncoder for ProgressKeys {
         let mut numbers = change.as_chunks().0.iter().copied().map(u64::from_le_bytes);
         let (first, revision) = (numbers.next(), numbers.next());
         let (first, revision) = (first.unwrap_or_default(), revision.unwrap_or_default());
-        let offset = Offset {
-            offset: first,
-            revision,
-        };
+        let offset = Offset { offset: first, revision };
         let mut encode = |record: &dyn WatchedRecord| {
             // Writing to a `String` does not fail.
             let _ = write!(key, "{}", record.key());
@@ -114,10 +104,8 @@ impl RecordEncoder for ProgressKeys {
                 let event_time = numbers.next().zip(numbers.next());
                 let watermark = Watermark {
                     position: first,
-                    event_time: event_time.map(|(seconds, nanos)| EventTime {
-                        seconds: seconds as i64,
-                        nanos: nanos as i32,
-                    }),
+                    event_time: event_time
+                        .map(|(seconds, nanos)| EventTime { seconds: seconds as i64, nanos: nanos as i32 }),
                     revision,
                 };
                 encode(&(key, &watermark));

@@ -42,11 +42,7 @@ impl Store<'_> {
         let Some((sidecar, delivery)) = self.state.level2.deliveries.get_key_value(sidecar) else {
             return;
         };
-        let kept = delivery
-            .pipelines
-            .values()
-            .filter(|it| **it > REPEATED)
-            .count();
+        let kept = delivery.pipelines.values().filter(|it| **it > REPEATED).count();
         if kept == delivery.pipelines.len() {
             return;
         }
@@ -74,8 +70,7 @@ impl Store<'_> {
     /// Every answer may have been lost. A table can be repeated from the state, but nothing else names a deleted pipeline.
     fn keeps_revocation(&self, sidecar: &str, pipeline: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
-        self.state.level2.uses_level3
-            && sidecar.is_some_and(|it| !it.assignments.contains_key(pipeline))
+        self.state.level2.uses_level3 && sidecar.is_some_and(|it| !it.assignments.contains_key(pipeline))
     }
 
     /// Forgets the deliveries to a sidecar that was removed.

@@ -37,11 +37,7 @@ impl ExpirySearch {
     }
 
     /// The command that removes what has expired at `active_us`, the longest expired first.
-    pub(crate) fn expire_command(
-        &mut self,
-        state: &RouterState,
-        active_us: Micros,
-    ) -> Option<RouterCommand> {
+    pub(crate) fn expire_command(&mut self, state: &RouterState, active_us: Micros) -> Option<RouterCommand> {
         self.search_part(state, active_us);
         while self.complete_us < active_us {
             self.search_part(state, active_us);
@@ -54,10 +50,7 @@ impl ExpirySearch {
             let ids = expired.iter().filter(|it| it.1 == services);
             ids.map(|(.., id)| id.into()).collect()
         };
-        Some(RouterCommand::ExpireLeases {
-            sidecars: ids(false),
-            services: ids(true),
-        })
+        Some(RouterCommand::ExpireLeases { sidecars: ids(false), services: ids(true) })
     }
 
     /// Continues the search of all leases, the sidecars' first, or begins another.
@@ -97,10 +90,7 @@ impl ExpirySearch {
             let deadline = if is_service {
                 state.services.get(&id).and_then(|it| it.deadline_us())
             } else {
-                state
-                    .sidecars
-                    .get(&id)
-                    .and_then(|it| it.lease.deadline_us())
+                state.sidecars.get(&id).and_then(|it| it.lease.deadline_us())
             };
             if deadline == Some(noted) {
                 expired.push((noted, is_service, id));
@@ -135,11 +125,7 @@ mod tests {
     #[test]
     fn a_call_searches_a_part_of_the_leases_and_none_expires_late() {
         let (mut machine, mut search) = (RouterStateMachine::new(), ExpirySearch::default());
-        let mut at = ApplyContext {
-            index: 0,
-            term: 1,
-            time_us: 0,
-        };
+        let mut at = ApplyContext { index: 0, term: 1, time_us: 0 };
         let mut apply = |second: usize, command| {
             at.index += 1;
             at.time_us = second as u64 * 1_000_000;
@@ -158,10 +144,8 @@ mod tests {
                 let service_id = id(nth);
                 state = apply(second, RouterCommand::RenewLease { service_id });
             }
-            let expected = (second > 30).then(|| RouterCommand::ExpireLeases {
-                sidecars: Vec::new(),
-                services: vec![id(7)],
-            });
+            let expected =
+                (second > 30).then(|| RouterCommand::ExpireLeases { sidecars: Vec::new(), services: vec![id(7)] });
             let now_us = second as u64 * 1_000_000;
             assert_eq!(search.expire_command(&state, now_us), expected, "{second}");
             let passed = search.passed.as_ref().map(|(_, id)| id.parse::<usize>());

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use super::hash_indexes::Entry;
 use super::revocations::Release;
 use super::store::Store;
-use super::{
-    Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within,
-};
+use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within};
 use crate::router::state::{GroupKey, bucket};
 use crate::router::{Behind, GroupState, Id, Offset, OrderedMap, RouterCommand};
 
@@ -26,48 +24,28 @@ pub(super) enum Committer<'a> {
 impl Store<'_> {
     pub(super) fn apply_group(&mut self, command: RouterCommand) -> Applied {
         match command {
-            RouterCommand::JoinGroup {
-                service_id,
-                group_id,
-                stage_id,
-            } => self.join(&service_id, &group_id, &stage_id),
-            RouterCommand::EnterGroup {
-                service_id,
-                group_id,
-                stage_id,
-            } => self.enter(&service_id, &group_id, &stage_id),
-            RouterCommand::SpreadPartitions {
-                group_id,
-                assignments,
-                generation,
-            } => self.spread_partitions(&group_id, assignments, generation, Release::AnyRenewal),
-            RouterCommand::MovePartitions {
-                group_id,
-                assignments,
-                generation,
-            } => self.spread_partitions(&group_id, assignments, generation, Release::OnceTold),
-            RouterCommand::LeaveGroup {
-                service_id,
-                group_id,
-            } => {
+            RouterCommand::JoinGroup { service_id, group_id, stage_id } => self.join(&service_id, &group_id, &stage_id),
+            RouterCommand::EnterGroup { service_id, group_id, stage_id } => {
+                self.enter(&service_id, &group_id, &stage_id)
+            }
+            RouterCommand::SpreadPartitions { group_id, assignments, generation } => {
+                self.spread_partitions(&group_id, assignments, generation, Release::AnyRenewal)
+            }
+            RouterCommand::MovePartitions { group_id, assignments, generation } => {
+                self.spread_partitions(&group_id, assignments, generation, Release::OnceTold)
+            }
+            RouterCommand::LeaveGroup { service_id, group_id } => {
                 let left = self.leave(&group_id, &service_id);
                 let group = self.state.groups.get(group_id.as_str());
-                let output = CommandOutput::Generation {
-                    generation: group.map_or(0, |group| group.generation),
-                };
+                let output = CommandOutput::Generation { generation: group.map_or(0, |group| group.generation) };
                 outcome(left, output)
             }
-            RouterCommand::AssignPartitions {
-                group_id,
-                assignments,
-                generation,
-            } => self.assign_partitions(&group_id, assignments, generation),
-            RouterCommand::CommitGroupOffsets {
-                group_id,
-                service_id,
-                generation,
-                offsets,
-            } => self.commit_group_offsets(&group_id, &service_id, generation, &offsets),
+            RouterCommand::AssignPartitions { group_id, assignments, generation } => {
+                self.assign_partitions(&group_id, assignments, generation)
+            }
+            RouterCommand::CommitGroupOffsets { group_id, service_id, generation, offsets } => {
+                self.commit_group_offsets(&group_id, &service_id, generation, &offsets)
+            }
             _ => unchanged(CommandOutput::None),
         }
     }
@@ -80,10 +58,7 @@ impl Store<'_> {
         let groups = &self.state.groups;
         match groups.get(group_id) {
             Some(old) if old.members.is_empty() && *old.stage_id != *stage => {
-                self.put_group(GroupState {
-                    stage_id: stage.into(),
-                    ..GroupState::clone(old)
-                });
+                self.put_group(GroupState { stage_id: stage.into(), ..GroupState::clone(old) });
             }
             None if groups.len() >= limits::MAX_GROUPS => {
                 let unused = groups.values().find(|it| self.state.is_unused(it));
@@ -161,18 +136,14 @@ impl Store<'_> {
         let Some(old) = self.state.groups.get(group_id).cloned() else {
             return Err(not_found("group", group_id));
         };
-        assignments
-            .values_mut()
-            .for_each(|list| list.sort_unstable());
+        assignments.values_mut().for_each(|list| list.sort_unstable());
         let current = old.generation;
         if generation == current && generation == old.assigned_generation {
             let assigned = |(id, own): (&Id, &Arc<[u32]>)| {
                 let given = assignments.get(&**id).map_or(&[][..], Vec::as_slice);
                 *given == **own
             };
-            let members = assignments
-                .keys()
-                .all(|id| old.members.contains_key(id.as_str()));
+            let members = assignments.keys().all(|id| old.members.contains_key(id.as_str()));
             if members && old.members.iter().all(assigned) {
                 return unchanged(CommandOutput::Generation { generation });
             }
@@ -196,10 +167,7 @@ impl Store<'_> {
             let partitions = assignments.remove(&**member).unwrap_or_default();
             for &partition in &partitions {
                 if group.owners.insert(partition, member.clone()).is_some() {
-                    return Err(Rejection::Duplicate {
-                        kind: "partition",
-                        id: partition.to_string(),
-                    });
+                    return Err(Rejection::Duplicate { kind: "partition", id: partition.to_string() });
                 }
             }
             if *partitions != **own {
@@ -282,12 +250,9 @@ impl Store<'_> {
             let entry = self.hash_indexes.group_offsets.get(&key).map(|it| it.entry);
             match self.raise_group_offset(&key, entry, number, offset, false) {
                 Ok(raised) => changed |= raised,
-                Err(current) => behind.push(Behind {
-                    source_id: source.as_str().into(),
-                    partition,
-                    watermark: false,
-                    current,
-                }),
+                Err(current) => {
+                    behind.push(Behind { source_id: source.as_str().into(), partition, watermark: false, current })
+                }
             }
         }
         let output = CommandOutput::GroupOffsets { behind };
@@ -303,11 +268,7 @@ impl Store<'_> {
             return Ok(());
         }
         let new = keys.filter(|key| !known.contains_key(key));
-        within(
-            "group_offsets",
-            known.len() + new.count(),
-            limits::MAX_OFFSETS,
-        )
+        within("group_offsets", known.len() + new.count(), limits::MAX_OFFSETS)
     }
 
     /// As [`raise`](Self::raise), or adds a new offset. `entry`: the offset's, if it is not new. `group`: the
@@ -335,19 +296,14 @@ fn fence_generation(group: &GroupState, generation: u64) -> Result<(), Rejection
     if generation >= group.assigned_generation {
         return Ok(());
     }
-    Err(Rejection::StaleGeneration {
-        current: group.generation,
-    })
+    Err(Rejection::StaleGeneration { current: group.generation })
 }
 
 fn fence_owner(owner: Option<&Id>, service: &str, partition: u32) -> Result<(), Rejection> {
     if owner.is_some_and(|owner| **owner == *service) {
         return Ok(());
     }
-    Err(Rejection::NotOwner {
-        partition,
-        owner: owner.cloned(),
-    })
+    Err(Rejection::NotOwner { partition, owner: owner.cloned() })
 }
 
 fn joined(group: &GroupState, service: &str) -> CommandOutput {

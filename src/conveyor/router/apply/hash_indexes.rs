@@ -8,8 +8,7 @@ use crate::router::collections::HashIndex;
 use crate::router::digest::{KeyDigest, RecordHasher};
 use crate::router::state::GroupKey;
 use crate::router::{
-    EventTime, GlobalWatermark, GroupPartition, GroupState, GrowOnlyMap, Id, RouterState,
-    SourcePartition, Watermark,
+    EventTime, GlobalWatermark, GroupPartition, GroupState, GrowOnlyMap, Id, RouterState, SourcePartition, Watermark,
 };
 
 /// An offset or a watermark.
@@ -68,11 +67,7 @@ impl SourceWatermarks {
 
     fn slowest(&self) -> Option<GlobalWatermark> {
         let (&(event_time, partition), &position) = self.partitions.first_key_value()?;
-        Some(GlobalWatermark {
-            partition,
-            position,
-            event_time,
-        })
+        Some(GlobalWatermark { partition, position, event_time })
     }
 }
 
@@ -102,8 +97,7 @@ impl HashIndexes {
             indexes.add_partition(PartitionRecord::Offset, key.clone(), slot, hasher);
         }
         for (key, slot) in checkpoints.watermarks.slots() {
-            let entry =
-                indexes.add_partition(PartitionRecord::Watermark, key.clone(), slot, hasher);
+            let entry = indexes.add_partition(PartitionRecord::Watermark, key.clone(), slot, hasher);
             indexes.sources[entry.owner].insert(key.partition, checkpoints.watermarks.at(slot));
         }
         for (source, slot) in state.indexes.slowest.slots() {
@@ -159,10 +153,7 @@ impl HashIndexes {
     /// The number of a source, which is added if it is new.
     fn source_number(&mut self, source: &Id) -> u32 {
         let found = self.sources.find(&**source);
-        found.unwrap_or_else(|| {
-            self.sources
-                .add(source.clone(), SourceWatermarks::default())
-        })
+        found.unwrap_or_else(|| self.sources.add(source.clone(), SourceWatermarks::default()))
     }
 
     /// The id of a source; all keys of a source share its text.
@@ -202,12 +193,7 @@ impl HashIndexes {
             ),
         };
         let feed_number = self.progress_keys.add(feed_key);
-        let entry = Entry {
-            slot,
-            key_digest,
-            owner,
-            feed_number,
-        };
+        let entry = Entry { slot, key_digest, owner, feed_number };
         index.add(key, entry);
         entry
     }
@@ -287,24 +273,16 @@ impl HashIndexes {
                 })
         }
         let (sources, groups) = (&self.sources, &self.groups);
-        same(
-            (&self.source_offsets, sources),
-            (&anew.source_offsets, &anew.sources),
-            |it| *it,
-        ) && same(
-            (&self.watermarks, sources),
-            (&anew.watermarks, &anew.sources),
-            |it| *it,
-        ) && same(
-            (&self.group_offsets, groups),
-            (&anew.group_offsets, &anew.groups),
-            |it| it.entry,
-        ) && self.group_offsets.all().iter().all(|(key, offset)| {
-            let group = &groups[offset.entry.owner];
-            offset.owner.as_ref().is_none_or(|(generation, owner)| {
-                *generation < group.generation || group.owners.get(&key.partition) == Some(owner)
+        same((&self.source_offsets, sources), (&anew.source_offsets, &anew.sources), |it| *it)
+            && same((&self.watermarks, sources), (&anew.watermarks, &anew.sources), |it| *it)
+            && same((&self.group_offsets, groups), (&anew.group_offsets, &anew.groups), |it| it.entry)
+            && self.group_offsets.all().iter().all(|(key, offset)| {
+                let group = &groups[offset.entry.owner];
+                offset.owner.as_ref().is_none_or(|(generation, owner)| {
+                    *generation < group.generation || group.owners.get(&key.partition) == Some(owner)
+                })
             })
-        }) && groups.all().len() == anew.groups.all().len()
+            && groups.all().len() == anew.groups.all().len()
             && anew.groups.all().iter().all(|(id, group)| {
                 let own = groups.find(id);
                 own.is_some_and(|number| Arc::ptr_eq(&groups[number], group))

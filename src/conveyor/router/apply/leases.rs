@@ -31,10 +31,7 @@ impl Store<'_> {
             }
         }
         let changed = !gone_sidecars.is_empty() || !gone_services.is_empty();
-        let output = CommandOutput::Expired {
-            sidecars: gone_sidecars,
-            services: gone_services,
-        };
+        let output = CommandOutput::Expired { sidecars: gone_sidecars, services: gone_services };
         outcome(changed, output)
     }
 }

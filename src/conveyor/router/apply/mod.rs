@@ -40,11 +40,7 @@ fn unchanged(output: CommandOutput) -> Applied {
 }
 
 fn outcome(changed: bool, output: CommandOutput) -> Applied {
-    if changed {
-        applied(output)
-    } else {
-        unchanged(output)
-    }
+    if changed { applied(output) } else { unchanged(output) }
 }
 
 fn not_found(kind: &'static str, id: impl Into<String>) -> Rejection {
@@ -57,10 +53,7 @@ fn within(which: &str, count: usize, limit: usize) -> Result<(), Rejection> {
     if count <= limit {
         return Ok(());
     }
-    Err(Rejection::LimitExceeded {
-        which: which.into(),
-        limit: limit as u64,
-    })
+    Err(Rejection::LimitExceeded { which: which.into(), limit: limit as u64 })
 }
 
 impl Store<'_> {
@@ -95,14 +88,9 @@ impl Store<'_> {
             | C::UpdateSidecarHeartbeat { .. }
             | C::AssignPipeline { .. }
             | C::RevokePipeline { .. } => self.apply_sidecar(command),
-            C::ClaimEndpoint {
-                sidecar_id,
-                if_vacant,
-            } => self.claim_endpoint(&sidecar_id, if_vacant),
+            C::ClaimEndpoint { sidecar_id, if_vacant } => self.claim_endpoint(&sidecar_id, if_vacant),
             C::ExpireLeases { sidecars, services } => self.expire(&sidecars, &services),
-            C::PlacePipeline { .. } | C::UpdatePool { .. } | C::DrainSidecar { .. } => {
-                self.apply_placement(command)
-            }
+            C::PlacePipeline { .. } | C::UpdatePool { .. } | C::DrainSidecar { .. } => self.apply_placement(command),
             C::DeleteGroup { .. }
             | C::DeleteUnusedGroups { .. }
             | C::ResetGroupOffsets { .. }
@@ -140,18 +128,12 @@ impl Store<'_> {
     pub(crate) fn apply_frequent(&mut self, command: &FrequentCommand<'_>) -> Applied {
         match *command {
             FrequentCommand::RenewLease { service_id } => self.renew(service_id),
-            FrequentCommand::CommitSourceOffset {
-                source_id,
-                partition,
-                offset,
-                rewind,
-            } => self.commit_source_offset(source_id, partition, offset, rewind),
-            FrequentCommand::AdvanceWatermark {
-                source_id,
-                partition,
-                position,
-                event_time,
-            } => self.advance_watermark(source_id, partition, position, event_time),
+            FrequentCommand::CommitSourceOffset { source_id, partition, offset, rewind } => {
+                self.commit_source_offset(source_id, partition, offset, rewind)
+            }
+            FrequentCommand::AdvanceWatermark { source_id, partition, position, event_time } => {
+                self.advance_watermark(source_id, partition, position, event_time)
+            }
             FrequentCommand::CommitGroupOffset {
                 group_id,
                 source_id,
@@ -168,12 +150,7 @@ impl Store<'_> {
                 };
                 self.commit_group_offset(key, offset, committer, rewind)
             }
-            FrequentCommand::CommitPartitionOffset {
-                group_id,
-                source_id,
-                partition,
-                offset,
-            } => {
+            FrequentCommand::CommitPartitionOffset { group_id, source_id, partition, offset } => {
                 let key = GroupKey(group_id, source_id, partition);
                 self.commit_group_offset(key, offset, Committer::Owner, false)
             }

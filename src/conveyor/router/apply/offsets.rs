@@ -8,42 +8,30 @@ use super::store::Store;
 use super::{Applied, CommandOutput, Rejection, applied, limits, outcome, unchanged, within};
 use crate::router::state::SourceKey;
 use crate::router::{
-    Behind, Checkpoints, EventTime, GlobalWatermark, GrowOnlyMap, Offset, RouterCommand,
-    ServiceCheckpoint, SourcePartition, SourceWatermark, Watermark,
+    Behind, Checkpoints, EventTime, GlobalWatermark, GrowOnlyMap, Offset, RouterCommand, ServiceCheckpoint,
+    SourcePartition, SourceWatermark, Watermark,
 };
 
 impl Store<'_> {
     pub(super) fn apply_source(&mut self, command: RouterCommand) -> Applied {
         match command {
-            RouterCommand::SaveServiceCheckpoint {
-                service_id,
-                checkpoint_id,
-                data,
-                source_offsets,
-            } => self.save_checkpoint(ServiceCheckpoint {
-                service_id: service_id.into(),
-                checkpoint_id: checkpoint_id.into(),
-                data,
-                source_offsets,
-                created_at_ms: self.state.clock.time_ms(),
-                revision: self.state.clock.index,
-            }),
-            RouterCommand::ReportSource {
-                source_id,
-                offsets,
-                watermarks,
-            } => self.report_source(&source_id, &offsets, &watermarks),
+            RouterCommand::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } => self
+                .save_checkpoint(ServiceCheckpoint {
+                    service_id: service_id.into(),
+                    checkpoint_id: checkpoint_id.into(),
+                    data,
+                    source_offsets,
+                    created_at_ms: self.state.clock.time_ms(),
+                    revision: self.state.clock.index,
+                }),
+            RouterCommand::ReportSource { source_id, offsets, watermarks } => {
+                self.report_source(&source_id, &offsets, &watermarks)
+            }
             _ => unchanged(CommandOutput::None),
         }
     }
 
-    pub(super) fn commit_source_offset(
-        &mut self,
-        source: &str,
-        partition: u32,
-        offset: u64,
-        rewind: bool,
-    ) -> Applied {
+    pub(super) fn commit_source_offset(&mut self, source: &str, partition: u32, offset: u64, rewind: bool) -> Applied {
         let offsets = &self.state.checkpoints.source_offsets;
         room("source_offsets", offsets, source, iter::once(&partition))?;
         let raised = self.raise_source_offset(source, partition, offset, rewind);
@@ -52,19 +40,10 @@ impl Store<'_> {
     }
 
     /// Raises an offset like [`raise`](Self::raise), or adds it if it is new.
-    fn raise_source_offset(
-        &mut self,
-        source: &str,
-        partition: u32,
-        offset: u64,
-        rewind: bool,
-    ) -> Result<bool, u64> {
+    fn raise_source_offset(&mut self, source: &str, partition: u32, offset: u64, rewind: bool) -> Result<bool, u64> {
         let revision = self.state.clock.index;
         let new = Offset { offset, revision };
-        let found = self
-            .hash_indexes
-            .source_offsets
-            .get(&SourceKey(source, partition));
+        let found = self.hash_indexes.source_offsets.get(&SourceKey(source, partition));
         let Some(&entry) = found else {
             self.new_source_offset(source, partition, new);
             return Ok(true);
@@ -121,16 +100,9 @@ impl Store<'_> {
         event_time: Option<EventTime>,
     ) -> Result<(Watermark, Option<GlobalWatermark>), u64> {
         let revision = self.state.clock.index;
-        let found = self
-            .hash_indexes
-            .watermarks
-            .get(&SourceKey(source, partition));
+        let found = self.hash_indexes.watermarks.get(&SourceKey(source, partition));
         let Some(&entry) = found else {
-            let new = Watermark {
-                position,
-                event_time,
-                revision,
-            };
+            let new = Watermark { position, event_time, revision };
             let global = self.new_watermark(source, partition, new);
             return Ok((new, Some(global)));
         };
@@ -143,11 +115,7 @@ impl Store<'_> {
         if (position, event_time) == (old.position, old.event_time) {
             return Ok((old, None));
         }
-        let new = Watermark {
-            position,
-            event_time,
-            revision,
-        };
+        let new = Watermark { position, event_time, revision };
         *watermarks.at_mut(entry.slot) = new;
         let global = self.exchange_watermark(entry, partition, Some(&old), &new);
         Ok((new, Some(global)))
@@ -160,22 +128,12 @@ impl Store<'_> {
         watermarks: &BTreeMap<u32, SourceWatermark>,
     ) -> Applied {
         let known = &self.state.checkpoints;
-        room(
-            "source_offsets",
-            &known.source_offsets,
-            source,
-            offsets.keys(),
-        )?;
+        room("source_offsets", &known.source_offsets, source, offsets.keys())?;
         room("watermarks", &known.watermarks, source, watermarks.keys())?;
         let (mut behind, mut changed) = (Vec::new(), false);
         let mut note = |raised, partition, watermark| match raised {
             Ok(raised) => changed |= raised,
-            Err(current) => behind.push(Behind {
-                source_id: source.into(),
-                partition,
-                watermark,
-                current,
-            }),
+            Err(current) => behind.push(Behind { source_id: source.into(), partition, watermark, current }),
         };
         for (&partition, &offset) in offsets {
             let raised = self.raise_source_offset(source, partition, offset, false);
@@ -186,10 +144,7 @@ impl Store<'_> {
             let raised = self.raise_watermark(source, partition, position, event_time);
             note(raised.map(|(_, global)| global.is_some()), partition, true);
         }
-        let output = CommandOutput::SourceReported {
-            behind,
-            global: self.state.global_watermark(source),
-        };
+        let output = CommandOutput::SourceReported { behind, global: self.state.global_watermark(source) };
         outcome(changed, output)
     }
 
@@ -208,15 +163,9 @@ impl Store<'_> {
         }
         let others = self.state.checkpoint_bytes - old.map_or(0, |old| old.size());
         if others + new.size() > limits::MAX_CHECKPOINTS {
-            return Err(Rejection::LimitExceeded {
-                which: "checkpoints".into(),
-                limit: limits::MAX_CHECKPOINTS,
-            });
+            return Err(Rejection::LimitExceeded { which: "checkpoints".into(), limit: limits::MAX_CHECKPOINTS });
         }
-        let output = CommandOutput::CheckpointSaved {
-            created_at_ms: new.created_at_ms,
-            revision: new.revision,
-        };
+        let output = CommandOutput::CheckpointSaved { created_at_ms: new.created_at_ms, revision: new.revision };
         self.put_checkpoint(new);
         applied(output)
     }
@@ -238,10 +187,6 @@ pub(super) fn room<'a, V>(
 
 impl Watermark {
     pub(crate) fn of(self, partition: u32) -> GlobalWatermark {
-        GlobalWatermark {
-            partition,
-            position: self.position,
-            event_time: self.event_time,
-        }
+        GlobalWatermark { partition, position: self.position, event_time: self.event_time }
     }
 }

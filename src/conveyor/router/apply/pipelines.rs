@@ -3,25 +3,19 @@
 use std::sync::Arc;
 
 use super::store::Store;
-use super::{
-    Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within,
-};
+use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, outcome, unchanged, within};
 use crate::router::{Id, PipelineState, Placement, RouterCommand, SidecarState};
 use crate::state_machine::Cause;
 
 impl Store<'_> {
     pub(super) fn apply_pipeline(&mut self, command: RouterCommand) -> Applied {
         match command {
-            RouterCommand::CreatePipeline {
-                pipeline_id,
-                name,
-                config,
-            } => self.create_pipeline(pipeline_id, name, config),
-            RouterCommand::UpdatePipeline {
-                pipeline_id,
-                config,
-                expected_version,
-            } => self.update_pipeline(pipeline_id, config, expected_version),
+            RouterCommand::CreatePipeline { pipeline_id, name, config } => {
+                self.create_pipeline(pipeline_id, name, config)
+            }
+            RouterCommand::UpdatePipeline { pipeline_id, config, expected_version } => {
+                self.update_pipeline(pipeline_id, config, expected_version)
+            }
             RouterCommand::DeletePipeline { pipeline_id } => self.delete_pipeline(&pipeline_id),
             RouterCommand::EnablePipeline { pipeline_id } => self.set_enabled(pipeline_id, true),
             RouterCommand::DisablePipeline { pipeline_id } => self.set_enabled(pipeline_id, false),
@@ -31,11 +25,7 @@ impl Store<'_> {
 
     fn create_pipeline(&mut self, id: String, name: String, config: Vec<u8>) -> Applied {
         let pipeline_id = Id::from(id);
-        let name = if name.is_empty() {
-            pipeline_id.clone()
-        } else {
-            Id::from(name)
-        };
+        let name = if name.is_empty() { pipeline_id.clone() } else { Id::from(name) };
         if let Some(old) = self.state.pipelines.get(&*pipeline_id) {
             let version = old.version;
             return if old.name == name && *old.config == *config {
@@ -44,11 +34,7 @@ impl Store<'_> {
                 Err(Rejection::AlreadyExists { version })
             };
         }
-        within(
-            "pipelines",
-            self.state.pipelines.len() + 1,
-            limits::MAX_PIPELINES,
-        )?;
+        within("pipelines", self.state.pipelines.len() + 1, limits::MAX_PIPELINES)?;
         let time_ms = self.state.clock.time_ms();
         self.put_pipeline(PipelineState {
             pipeline_id,
@@ -90,9 +76,7 @@ impl Store<'_> {
         let Some(old) = self.state.pipelines.get(id.as_str()).cloned() else {
             return Err(not_found("pipeline", id));
         };
-        let output = CommandOutput::Pipeline {
-            version: old.version,
-        };
+        let output = CommandOutput::Pipeline { version: old.version };
         if old.enabled == enabled {
             return unchanged(output);
         }
@@ -112,10 +96,7 @@ impl Store<'_> {
         self.changes.set_cause(Cause::Cascade);
         self.change_placement(id, |placement| {
             placement.revoke_all();
-            *placement = Placement {
-                runners: std::mem::take(&mut placement.runners),
-                ..Placement::default()
-            };
+            *placement = Placement { runners: std::mem::take(&mut placement.runners), ..Placement::default() };
         });
         for sidecar in &sidecars {
             self.drop_assignment(sidecar, id);

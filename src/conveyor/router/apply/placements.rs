@@ -12,16 +12,10 @@ use crate::state_machine::Cause;
 impl Store<'_> {
     pub(super) fn apply_placement(&mut self, command: RouterCommand) -> Applied {
         match command {
-            RouterCommand::PlacePipeline {
-                pipeline_id,
-                placement,
-                revision,
-            } => self.place_pipeline(&pipeline_id.into(), *placement, revision),
-            RouterCommand::UpdatePool {
-                pool_id,
-                joined,
-                left,
-            } => {
+            RouterCommand::PlacePipeline { pipeline_id, placement, revision } => {
+                self.place_pipeline(&pipeline_id.into(), *placement, revision)
+            }
+            RouterCommand::UpdatePool { pool_id, joined, left } => {
                 let pools = &self.state.level2.pools;
                 if !pools.contains_key(pool_id.as_str()) {
                     within("pools", pools.len() + 1, limits::MAX_SERVICES)?;
@@ -60,11 +54,7 @@ impl Store<'_> {
         }
         if old.is_none() {
             // The placement of a deleted pipeline stays until its sidecars have heard of that.
-            within(
-                "placements",
-                placements.len() + 1,
-                2 * limits::MAX_PIPELINES,
-            )?;
+            within("placements", placements.len() + 1, 2 * limits::MAX_PIPELINES)?;
         }
         for runner in &placement.runners {
             let id = &runner.sidecar_id;
@@ -80,10 +70,7 @@ impl Store<'_> {
         self.take_placement(pipeline);
         let mut holders: BTreeSet<Id> = self.state.sidecars_of(pipeline).cloned().collect();
         holders.extend(self.state.level2.holders(&placement).cloned());
-        let placed = Arc::new(Placed {
-            placement,
-            revision: self.state.clock.index,
-        });
+        let placed = Arc::new(Placed { placement, revision: self.state.clock.index });
         if placed.placement != Placement::default() {
             let new = self.hasher.placement(pipeline, &placed);
             self.exchange(0, new);
@@ -132,12 +119,7 @@ impl Store<'_> {
     }
 
     /// Returns whether anything changed.
-    fn update_pool<'a>(
-        &mut self,
-        pool: &Id,
-        joined: Vec<Replica>,
-        left: impl IntoIterator<Item = &'a str>,
-    ) -> bool {
+    fn update_pool<'a>(&mut self, pool: &Id, joined: Vec<Replica>, left: impl IntoIterator<Item = &'a str>) -> bool {
         let mut changed = self.leave_pool(pool, left);
         for replica in joined {
             let Some((sidecar, _)) = self.state.sidecars.get_key_value(&replica.sidecar_id) else {
@@ -146,10 +128,8 @@ impl Store<'_> {
             let (sidecar, members) = (sidecar.clone(), self.state.level2.pools.get(pool));
             let old = members.and_then(|members| members.get(&sidecar));
             let next = members.map_or(0, |members| members.len() as u32);
-            let new = PoolMember {
-                slot: old.map_or(next, |old| old.slot),
-                local_endpoints: replica.local_endpoints.into(),
-            };
+            let new =
+                PoolMember { slot: old.map_or(next, |old| old.slot), local_endpoints: replica.local_endpoints.into() };
             if old != Some(&new) {
                 self.set_member(pool, &sidecar, Some(new));
                 changed.insert(sidecar);
@@ -164,11 +144,7 @@ impl Store<'_> {
     }
 
     /// Removes members, and moves the last ones into their slots. Returns both.
-    fn leave_pool<'a>(
-        &mut self,
-        pool: &Id,
-        left: impl IntoIterator<Item = &'a str>,
-    ) -> BTreeSet<Id> {
+    fn leave_pool<'a>(&mut self, pool: &Id, left: impl IntoIterator<Item = &'a str>) -> BTreeSet<Id> {
         let before = self.state.level2.pools.get(pool).cloned();
         let before = before.unwrap_or_default();
         let left = left.into_iter().filter_map(|id| before.get_key_value(id));
@@ -182,10 +158,7 @@ impl Store<'_> {
             if slot < len
                 && let Some((other, member)) = last.next()
             {
-                let moved = PoolMember {
-                    slot,
-                    ..member.clone()
-                };
+                let moved = PoolMember { slot, ..member.clone() };
                 self.set_member(pool, other, Some(moved));
                 changed.insert(other.clone());
             }

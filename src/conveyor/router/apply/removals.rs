@@ -38,43 +38,21 @@ impl Store<'_> {
                 changed
             }
             C::ResetGroupOffsets { group_id, offsets } => self.reset_group(&group_id, &offsets)?,
-            C::DeleteGroupOffsets {
-                group_id,
-                source_id,
-                partition,
-            } => {
+            C::DeleteGroupOffsets { group_id, source_id, partition } => {
                 let group = self.idle_group(&group_id)?;
                 let changed = self.delete_group_offsets(&group_id, Some(&source_id), partition);
                 if changed {
                     // The group may be unused now, which the leader learns from its record.
-                    self.put_group(GroupState {
-                        revision: self.state.clock.index,
-                        ..GroupState::clone(&group)
-                    });
+                    self.put_group(GroupState { revision: self.state.clock.index, ..GroupState::clone(&group) });
                 }
                 changed
             }
-            C::DeleteSourceOffsets {
-                source_id,
-                partition,
-            } => self.delete_source_offsets(&source_id, partition),
-            C::ResetWatermark {
-                source_id,
-                partition,
-                position,
-                event_time,
-            } => {
-                let new = Watermark {
-                    position,
-                    event_time,
-                    revision: self.state.clock.index,
-                };
+            C::DeleteSourceOffsets { source_id, partition } => self.delete_source_offsets(&source_id, partition),
+            C::ResetWatermark { source_id, partition, position, event_time } => {
+                let new = Watermark { position, event_time, revision: self.state.clock.index };
                 self.reset_watermark(&source_id, partition, new)?
             }
-            C::DeleteWatermarks {
-                source_id,
-                partition,
-            } => self.delete_watermarks(&source_id, partition),
+            C::DeleteWatermarks { source_id, partition } => self.delete_watermarks(&source_id, partition),
             C::DeleteServiceCheckpoint { service_id } => self.delete_checkpoint(&service_id),
             _ => false,
         };
@@ -129,12 +107,7 @@ impl Store<'_> {
         Ok(changed)
     }
 
-    fn delete_group_offsets(
-        &mut self,
-        group: &str,
-        source: Option<&str>,
-        only: Option<u32>,
-    ) -> bool {
+    fn delete_group_offsets(&mut self, group: &str, source: Option<&str>, only: Option<u32>) -> bool {
         let found = self.state.group_offsets(group, source);
         let found = found.filter(|(_, partition, _)| only.is_none_or(|only| only == *partition));
         let found: Vec<_> = found.map(|(id, nth, it)| (id.clone(), nth, it)).collect();
@@ -232,9 +205,7 @@ impl Store<'_> {
         }
         if let Some(name) = name {
             let records = self.level2();
-            records
-                .checkpoint_names
-                .insert(service.clone(), name.clone());
+            records.checkpoint_names.insert(service.clone(), name.clone());
             records.indexes.checkpoints_by_name.add(name, service);
             let new = self.hasher.checkpoint_name(service, name);
             self.exchange(0, new);

@@ -58,10 +58,7 @@ impl Store<'_> {
         let mut staying = Vec::new();
         if rule == Release::OnceTold {
             let listed: BTreeSet<_> = wanted.values().flatten().collect();
-            let dropped = group
-                .owners
-                .iter()
-                .filter(|(it, _)| !listed.contains(it) && is_held(**it));
+            let dropped = group.owners.iter().filter(|(it, _)| !listed.contains(it) && is_held(**it));
             staying.extend(dropped.map(|(partition, owner)| (*partition, owner)));
         }
         let mut assignments = wanted;
@@ -95,9 +92,7 @@ impl Store<'_> {
         let mut revoked = BTreeMap::clone(before);
         for (partition, since_us) in told {
             let owner = self.state.partition_owner(group, *partition);
-            if owner.is_some_and(|it| it.as_str() == member)
-                && before.get(partition) == Some(since_us)
-            {
+            if owner.is_some_and(|it| it.as_str() == member) && before.get(partition) == Some(since_us) {
                 revoked.insert(*partition, RELEASED);
             }
         }

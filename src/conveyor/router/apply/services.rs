@@ -40,11 +40,7 @@ impl Store<'_> {
                 let sidecar_id = sidecar_id.map(stored).transpose()?;
                 let service_id = Id::from(service_id);
                 self.register_service(ServiceState {
-                    service_name: if service_name.is_empty() {
-                        service_id.clone()
-                    } else {
-                        service_name.into()
-                    },
+                    service_name: if service_name.is_empty() { service_id.clone() } else { service_name.into() },
                     service_id,
                     service_type: service_type.into(),
                     endpoint: endpoint.into(),
@@ -57,42 +53,29 @@ impl Store<'_> {
                     lease: self.lease(lease_ms),
                 })
             }
-            RouterCommand::EndRegistration {
-                service_id,
-                registration_id,
-            } if !self.state.has_registration(&service_id, &registration_id) => {
+            RouterCommand::EndRegistration { service_id, registration_id }
+                if !self.state.has_registration(&service_id, &registration_id) =>
+            {
                 unchanged(CommandOutput::ServiceDeregistered { groups: Vec::new() })
             }
-            RouterCommand::DeregisterService { service_id }
-            | RouterCommand::EndRegistration { service_id, .. } => {
+            RouterCommand::DeregisterService { service_id } | RouterCommand::EndRegistration { service_id, .. } => {
                 match self.remove_service(&service_id) {
                     Some((_, groups)) => applied(CommandOutput::ServiceDeregistered { groups }),
                     None => unchanged(CommandOutput::ServiceDeregistered { groups: Vec::new() }),
                 }
             }
-            RouterCommand::UpdateServiceHealth { service_id, health } => {
-                self.update_health(service_id, &health)
+            RouterCommand::UpdateServiceHealth { service_id, health } => self.update_health(service_id, &health),
+            RouterCommand::RenewService { service_id, health } => self.renew_and_report(&service_id, health.as_deref()),
+            RouterCommand::RenewRegistration { service_id, registration_id, health, told } => {
+                self.renew_registration(&service_id, registration_id, health, &told)
             }
-            RouterCommand::RenewService { service_id, health } => {
-                self.renew_and_report(&service_id, health.as_deref())
-            }
-            RouterCommand::RenewRegistration {
-                service_id,
-                registration_id,
-                health,
-                told,
-            } => self.renew_registration(&service_id, registration_id, health, &told),
             _ => unchanged(CommandOutput::None),
         }
     }
 
     fn register_service(&mut self, new: ServiceState) -> Applied {
         let Some(old) = self.state.services.get(&*new.service_id).cloned() else {
-            within(
-                "services",
-                self.state.services.len() + 1,
-                limits::MAX_SERVICES,
-            )?;
+            within("services", self.state.services.len() + 1, limits::MAX_SERVICES)?;
             let output = CommandOutput::ServiceRegistered {
                 lease_ms: new.lease.lease_ms,
                 revision: new.revision,
@@ -101,28 +84,13 @@ impl Store<'_> {
             self.put_service(new);
             return applied(output);
         };
-        let again = ServiceState {
-            registered_at_ms: old.registered_at_ms,
-            ..new
-        };
-        let same = ServiceState {
-            health: old.health,
-            revision: old.revision,
-            lease: old.lease,
-            ..again.clone()
-        } == *old
+        let again = ServiceState { registered_at_ms: old.registered_at_ms, ..new };
+        let same = ServiceState { health: old.health, revision: old.revision, lease: old.lease, ..again.clone() }
+            == *old
             && old.lease.lease_ms == again.lease.lease_ms;
         // A new health is a change of the record, a renewed lease is not.
-        let revision = if same && old.health == again.health {
-            old.revision
-        } else {
-            again.revision
-        };
-        let output = CommandOutput::ServiceRegistered {
-            lease_ms: again.lease.lease_ms,
-            revision,
-            replaced: true,
-        };
+        let revision = if same && old.health == again.health { old.revision } else { again.revision };
+        let output = CommandOutput::ServiceRegistered { lease_ms: again.lease.lease_ms, revision, replaced: true };
         self.put_service(ServiceState { revision, ..again });
         outcome(!same, output)
     }
@@ -176,19 +144,12 @@ impl Store<'_> {
             groups.push(group.group_id.clone());
             revision = revision.max(group.revision);
         }
-        applied(CommandOutput::ServiceRenewed {
-            lease_ms: lease.lease_ms,
-            groups,
-            revision,
-        })
+        applied(CommandOutput::ServiceRenewed { lease_ms: lease.lease_ms, groups, revision })
     }
 
     pub(super) fn renew(&mut self, service_id: &str) -> Applied {
         let lease = self.renewed_lease(service_id)?;
-        applied(CommandOutput::LeaseRenewed {
-            lease_ms: lease.lease_ms,
-            expires_at_ms: lease.expires_at_ms(),
-        })
+        applied(CommandOutput::LeaseRenewed { lease_ms: lease.lease_ms, expires_at_ms: lease.expires_at_ms() })
     }
 
     fn update_health(&mut self, service_id: String, health: &str) -> Applied {

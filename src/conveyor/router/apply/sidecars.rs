@@ -7,26 +7,17 @@ use super::store::Store;
 use super::{Applied, CommandOutput, Rejection, applied, limits, not_found, unchanged, within};
 use crate::router::command::parse_health;
 use crate::router::{
-    Assignment, Deregistered, Health, Id, LocalService, OrderedMap, RouterCommand, SidecarPipeline,
-    SidecarService, SidecarState, StageAssignment, StageTarget,
+    Assignment, Deregistered, Health, Id, LocalService, OrderedMap, RouterCommand, SidecarPipeline, SidecarService,
+    SidecarState, StageAssignment, StageTarget,
 };
 use crate::state_machine::Cause;
 
 impl Store<'_> {
     pub(super) fn apply_sidecar(&mut self, command: RouterCommand) -> Applied {
         match command {
-            RouterCommand::RegisterSidecar {
-                sidecar_id,
-                endpoint,
-                services,
-                pod_name,
-                namespace,
-                lease_ms,
-            } => {
+            RouterCommand::RegisterSidecar { sidecar_id, endpoint, services, pod_name, namespace, lease_ms } => {
                 let (by_namespace, by_pod) = sidecar_id.split_once('/').unwrap_or_default();
-                let or = |given: &str, other: &str| {
-                    Id::from(if given.is_empty() { other } else { given })
-                };
+                let or = |given: &str, other: &str| Id::from(if given.is_empty() { other } else { given });
                 self.register_sidecar(SidecarState {
                     endpoint: endpoint.into(),
                     pod_name: or(&pod_name, by_pod),
@@ -42,31 +33,22 @@ impl Store<'_> {
                 })
             }
             RouterCommand::DeregisterSidecar { sidecar_id } => self.deregister_sidecar(&sidecar_id),
-            RouterCommand::UpdateSidecarHeartbeat {
-                sidecar_id,
-                timestamp,
-                health,
-            } => self.heartbeat(sidecar_id, timestamp, &health),
-            RouterCommand::AssignPipeline {
-                pipeline_id,
-                sidecar_id,
-                stages,
-            } => self.assign_pipeline(pipeline_id, sidecar_id, stages),
-            RouterCommand::RevokePipeline {
-                pipeline_id,
-                sidecar_id,
-            } => self.revoke_pipeline(&pipeline_id, &sidecar_id),
+            RouterCommand::UpdateSidecarHeartbeat { sidecar_id, timestamp, health } => {
+                self.heartbeat(sidecar_id, timestamp, &health)
+            }
+            RouterCommand::AssignPipeline { pipeline_id, sidecar_id, stages } => {
+                self.assign_pipeline(pipeline_id, sidecar_id, stages)
+            }
+            RouterCommand::RevokePipeline { pipeline_id, sidecar_id } => {
+                self.revoke_pipeline(&pipeline_id, &sidecar_id)
+            }
             _ => unchanged(CommandOutput::None),
         }
     }
 
     fn register_sidecar(&mut self, new: SidecarState) -> Applied {
         let Some(old) = self.sidecar(&new.sidecar_id) else {
-            within(
-                "sidecars",
-                self.state.sidecars.len() + 1,
-                limits::MAX_SIDECARS,
-            )?;
+            within("sidecars", self.state.sidecars.len() + 1, limits::MAX_SIDECARS)?;
             let output = registered(&new, Vec::new());
             self.put_sidecar(new);
             return applied(output);
@@ -80,11 +62,7 @@ impl Store<'_> {
         }
         let old = self.sidecar(&new.sidecar_id).unwrap_or(old);
         let (assignments, dropped) = keep_assignments(&old, &new.services);
-        let revision = if dropped.is_empty() {
-            old.assignments_revision
-        } else {
-            new.revision
-        };
+        let revision = if dropped.is_empty() { old.assignments_revision } else { new.revision };
         let new = SidecarState {
             assignments,
             assignments_revision: revision,
@@ -142,26 +120,16 @@ impl Store<'_> {
             let goes_there = |stage: &StageAssignment| matches!(&stage.target, StageTarget::Remote { sidecar_id, .. } if sidecar_id == id);
             for (pipeline_id, assignment) in &sidecar.assignments {
                 if assignment.stages.iter().any(goes_there) {
-                    users.push(SidecarPipeline {
-                        sidecar_id: sidecar_id.clone(),
-                        pipeline_id: pipeline_id.clone(),
-                    });
+                    users.push(SidecarPipeline { sidecar_id: sidecar_id.clone(), pipeline_id: pipeline_id.clone() });
                 }
             }
         }
         users
     }
 
-    fn heartbeat(
-        &mut self,
-        id: String,
-        timestamp: u64,
-        health: &BTreeMap<String, String>,
-    ) -> Applied {
-        let health: Result<BTreeMap<&str, Health>, Rejection> = health
-            .iter()
-            .map(|(name, word)| Ok((name.as_str(), parse_health(word)?)))
-            .collect();
+    fn heartbeat(&mut self, id: String, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
+        let health: Result<BTreeMap<&str, Health>, Rejection> =
+            health.iter().map(|(name, word)| Ok((name.as_str(), parse_health(word)?))).collect();
         let health = health?;
         let Some((lease, assignments_revision)) = self.renew_sidecar(&id, Some(timestamp)) else {
             return Err(not_found("sidecar", id));
@@ -175,10 +143,7 @@ impl Store<'_> {
         if !health.is_empty() {
             self.apply_health(&id, &bound, &health);
         }
-        applied(CommandOutput::Heartbeat {
-            expires_at_ms: lease.expires_at_ms(),
-            assignments_revision,
-        })
+        applied(CommandOutput::Heartbeat { expires_at_ms: lease.expires_at_ms(), assignments_revision })
     }
 
     /// Sets the health, by name, of the services that the sidecar offers and of those bound to it. Ignores
@@ -199,14 +164,8 @@ impl Store<'_> {
             health.copied().unwrap_or(service.health)
         };
         let services = sidecar.services.iter();
-        if services
-            .clone()
-            .any(|service| said(service) != service.health)
-        {
-            let services = services.map(|service| SidecarService {
-                health: said(service),
-                ..service.clone()
-            });
+        if services.clone().any(|service| said(service) != service.health) {
+            let services = services.map(|service| SidecarService { health: said(service), ..service.clone() });
             self.put_sidecar(SidecarState {
                 services: services.collect(),
                 revision: self.state.clock.index,
@@ -215,54 +174,31 @@ impl Store<'_> {
         }
     }
 
-    fn assign_pipeline(
-        &mut self,
-        pipeline_id: String,
-        sidecar_id: String,
-        stages: Vec<StageAssignment>,
-    ) -> Applied {
+    fn assign_pipeline(&mut self, pipeline_id: String, sidecar_id: String, stages: Vec<StageAssignment>) -> Applied {
         let Some(sidecar) = self.sidecar(&sidecar_id) else {
             return Err(not_found("sidecar", sidecar_id));
         };
         let mut seen = BTreeSet::new();
         if let Some(twice) = stages.iter().find(|stage| !seen.insert(&stage.stage_id)) {
-            return Err(Rejection::Duplicate {
-                kind: "stage",
-                id: twice.stage_id.clone(),
-            });
+            return Err(Rejection::Duplicate { kind: "stage", id: twice.stage_id.clone() });
         }
         let unknown_targets = self.unknown_targets(&stages);
         if let Some(old) = sidecar.assignments.get(pipeline_id.as_str())
             && old.stages == stages
         {
-            return unchanged(CommandOutput::PipelineAssigned {
-                revision: old.revision,
-                unknown_targets,
-            });
+            return unchanged(CommandOutput::PipelineAssigned { revision: old.revision, unknown_targets });
         }
         let mut new = SidecarState::clone(&sidecar);
         let revision = self.state.clock.index;
         let stored = self.state.pipelines.get_key_value(pipeline_id.as_str());
         let pipeline_id = stored.map_or_else(|| pipeline_id.into(), |(id, _)| id.clone());
-        let assignment = Assignment {
-            pipeline_id: pipeline_id.clone(),
-            stages,
-            revision,
-        };
-        new.assignments
-            .insert(pipeline_id.clone(), Arc::new(assignment));
-        within(
-            "assignments",
-            new.assignments.len(),
-            limits::MAX_ASSIGNMENTS,
-        )?;
+        let assignment = Assignment { pipeline_id: pipeline_id.clone(), stages, revision };
+        new.assignments.insert(pipeline_id.clone(), Arc::new(assignment));
+        within("assignments", new.assignments.len(), limits::MAX_ASSIGNMENTS)?;
         new.assignments_revision = revision;
         self.take_placement(&pipeline_id);
         self.put_sidecar(new);
-        applied(CommandOutput::PipelineAssigned {
-            revision,
-            unknown_targets,
-        })
+        applied(CommandOutput::PipelineAssigned { revision, unknown_targets })
     }
 
     fn unknown_targets(&self, stages: &[StageAssignment]) -> Vec<Id> {
@@ -278,9 +214,7 @@ impl Store<'_> {
     fn revoke_pipeline(&mut self, pipeline_id: &str, sidecar_id: &str) -> Applied {
         if self.drop_assignment(sidecar_id, pipeline_id) {
             self.take_placement(pipeline_id);
-            return applied(CommandOutput::PipelineRevoked {
-                revision: self.state.clock.index,
-            });
+            return applied(CommandOutput::PipelineRevoked { revision: self.state.clock.index });
         }
         let sidecar = self.state.sidecars.get(sidecar_id);
         unchanged(CommandOutput::PipelineRevoked {
@@ -322,14 +256,9 @@ fn has_same_services(old: &SidecarState, new: &SidecarState) -> bool {
 
 /// The assignments that stay when a sidecar offers `services` from now on, and the pipelines of the dropped
 /// ones: those with a stage on a local endpoint that is no longer offered.
-fn keep_assignments(
-    old: &SidecarState,
-    services: &[SidecarService],
-) -> (OrderedMap<Id, Arc<Assignment>>, Vec<Id>) {
+fn keep_assignments(old: &SidecarState, services: &[SidecarService]) -> (OrderedMap<Id, Arc<Assignment>>, Vec<Id>) {
     let endpoints = |services: &[SidecarService]| -> BTreeSet<Id> {
-        let all = services
-            .iter()
-            .map(|service| service.local_endpoint.clone());
+        let all = services.iter().map(|service| service.local_endpoint.clone());
         all.filter(|endpoint| !endpoint.is_empty()).collect()
     };
     let now = endpoints(services);

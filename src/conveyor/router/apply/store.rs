@@ -9,9 +9,8 @@ use super::hash_indexes::{Entry, HashIndexes, PartitionRecord};
 use crate::router::digest::RecordHasher;
 use crate::router::state::{GroupKey, Level2, Pairs, add_location};
 use crate::router::{
-    Assignment, GlobalWatermark, GroupPartition, GroupState, Id, Lease, Offset, OrderedMap,
-    PipelineState, RouterState, ServiceCheckpoint, ServiceState, SidecarState, SourcePartition,
-    StateKey, Watermark,
+    Assignment, GlobalWatermark, GroupPartition, GroupState, Id, Lease, Offset, OrderedMap, PipelineState, RouterState,
+    ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, StateKey, Watermark,
 };
 use crate::state_machine::Cause;
 use crate::types::Micros;
@@ -70,11 +69,7 @@ impl Store<'_> {
 
     /// A lease that begins now.
     pub(super) fn lease(&self, lease_ms: u32) -> Lease {
-        Lease {
-            lease_ms,
-            last_heartbeat_ms: self.state.clock.time_ms(),
-            renewed_us: self.state.clock.active_us(),
-        }
+        Lease { lease_ms, last_heartbeat_ms: self.state.clock.time_ms(), renewed_us: self.state.clock.active_us() }
     }
 
     /// Renews a service's lease. Returns it and the sidecar that the service is bound to, or `None` if there
@@ -95,11 +90,7 @@ impl Store<'_> {
 
     /// Renews a sidecar's lease, and sets the timestamp of its heartbeat if one is given. Returns the lease
     /// and the revision of the assignments.
-    pub(super) fn renew_sidecar(
-        &mut self,
-        id: &str,
-        timestamp: Option<u64>,
-    ) -> Option<(Lease, u64)> {
+    pub(super) fn renew_sidecar(&mut self, id: &str, timestamp: Option<u64>) -> Option<(Lease, u64)> {
         let clock = self.state.clock;
         let sidecar = Arc::make_mut(self.state.sidecars.get_mut(id)?);
         let before = (sidecar.lease, sidecar.timestamp);
@@ -131,12 +122,7 @@ impl Store<'_> {
         Some(old)
     }
 
-    fn exchange_sidecar(
-        &mut self,
-        id: &Id,
-        old: Option<&SidecarState>,
-        new: Option<&SidecarState>,
-    ) {
+    fn exchange_sidecar(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) {
         let gone = old.map_or(0, |sidecar| self.hasher.sidecar(sidecar));
         let added = new.map_or(0, |sidecar| self.hasher.sidecar(sidecar));
         self.exchange(gone, added);
@@ -154,12 +140,7 @@ impl Store<'_> {
     }
 
     /// Returns whether more than its assignments changed.
-    fn report_sidecar(
-        &mut self,
-        id: &Id,
-        old: Option<&SidecarState>,
-        new: Option<&SidecarState>,
-    ) -> bool {
+    fn report_sidecar(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) -> bool {
         let revision = |sidecar: Option<&SidecarState>| sidecar.map(|sidecar| sidecar.revision);
         let changed = revision(old) != revision(new);
         match new {
@@ -170,12 +151,7 @@ impl Store<'_> {
         changed
     }
 
-    fn exchange_assignments(
-        &mut self,
-        id: &Id,
-        old: Option<&SidecarState>,
-        new: Option<&SidecarState>,
-    ) {
+    fn exchange_assignments(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) {
         let none = OrderedMap::new();
         let before = old.map_or(&none, |sidecar| &sidecar.assignments);
         let after = new.map_or(&none, |sidecar| &sidecar.assignments);
@@ -210,13 +186,7 @@ impl Store<'_> {
         self.exchange_assignment(id, pipeline, old.as_deref(), new.as_deref());
     }
 
-    fn exchange_assignment(
-        &mut self,
-        id: &Id,
-        pipeline: &Id,
-        old: Option<&Assignment>,
-        new: Option<&Assignment>,
-    ) {
+    fn exchange_assignment(&mut self, id: &Id, pipeline: &Id, old: Option<&Assignment>, new: Option<&Assignment>) {
         if let Some(old) = old {
             let gone = self.hasher.assignment(id, old);
             self.exchange(gone, 0);
@@ -244,12 +214,7 @@ impl Store<'_> {
         }
     }
 
-    fn exchange_locations(
-        &mut self,
-        id: &Id,
-        old: Option<&SidecarState>,
-        new: Option<&SidecarState>,
-    ) {
+    fn exchange_locations(&mut self, id: &Id, old: Option<&SidecarState>, new: Option<&SidecarState>) {
         let names = |sidecar: Option<&SidecarState>| -> BTreeSet<Id> {
             let services = sidecar.map_or(&[][..], |sidecar| &sidecar.services);
             let names = services.iter().map(|service| service.service_name.clone());
@@ -259,8 +224,7 @@ impl Store<'_> {
         for name in before.difference(&after) {
             let gone = self.hasher.location(name, id);
             self.exchange(gone, 0);
-            self.changes
-                .delete(StateKey::Location((&**name).into(), (&**id).into()));
+            self.changes.delete(StateKey::Location((&**name).into(), (&**id).into()));
             let locations = &mut self.state.service_locations;
             let Some(sidecars) = locations.get_mut(&**name) else {
                 continue;
@@ -334,15 +298,10 @@ impl Store<'_> {
     }
 
     pub(super) fn new_source_offset(&mut self, source: &str, partition: u32, value: Offset) {
-        let key = SourcePartition {
-            source_id: self.hash_indexes.source_id(source),
-            partition,
-        };
+        let key = SourcePartition { source_id: self.hash_indexes.source_id(source), partition };
         let offsets = &mut self.state.checkpoints.source_offsets;
         let slot = offsets.insert(key.clone(), value);
-        let entry =
-            self.hash_indexes
-                .add_partition(PartitionRecord::Offset, key, slot, self.hasher);
+        let entry = self.hash_indexes.add_partition(PartitionRecord::Offset, key, slot, self.hasher);
         self.exchange_offset(entry, None, value);
     }
 
@@ -369,21 +328,11 @@ impl Store<'_> {
     }
 
     /// Returns the watermark of the source.
-    pub(super) fn new_watermark(
-        &mut self,
-        source: &str,
-        partition: u32,
-        value: Watermark,
-    ) -> GlobalWatermark {
-        let key = SourcePartition {
-            source_id: self.hash_indexes.source_id(source),
-            partition,
-        };
+    pub(super) fn new_watermark(&mut self, source: &str, partition: u32, value: Watermark) -> GlobalWatermark {
+        let key = SourcePartition { source_id: self.hash_indexes.source_id(source), partition };
         let watermarks = &mut self.state.checkpoints.watermarks;
         let slot = watermarks.insert(key.clone(), value);
-        let entry =
-            self.hash_indexes
-                .add_partition(PartitionRecord::Watermark, key, slot, self.hasher);
+        let entry = self.hash_indexes.add_partition(PartitionRecord::Watermark, key, slot, self.hasher);
         self.exchange_watermark(entry, partition, None, &value)
     }
 

@@ -101,21 +101,13 @@ impl<K, V: Copy + Default> GrowOnlyMap<K, V> {
 
 impl<K, V: Clone> Clone for GrowOnlyMap<K, V> {
     fn clone(&self) -> Self {
-        Self {
-            slots: self.slots.clone(),
-            values: self.values.clone(),
-            free: self.free.clone(),
-        }
+        Self { slots: self.slots.clone(), values: self.values.clone(), free: self.free.clone() }
     }
 }
 
 impl<K, V> Default for GrowOnlyMap<K, V> {
     fn default() -> Self {
-        Self {
-            slots: OrderedMap::new(),
-            values: PersistentVec::default(),
-            free: OrderedMap::new(),
-        }
+        Self { slots: OrderedMap::new(), values: PersistentVec::default(), free: OrderedMap::new() }
     }
 }
 
@@ -191,10 +183,7 @@ impl<V: Copy + Default> PersistentVec<V> {
 
 impl<V> Default for PersistentVec<V> {
     fn default() -> Self {
-        Self {
-            len: 0,
-            blocks: Vec::new(),
-        }
+        Self { len: 0, blocks: Vec::new() }
     }
 }
 
@@ -217,10 +206,7 @@ mod tests {
     fn a_clone_keeps_its_values_and_keys_are_in_order() {
         let mut map = GrowOnlyMap::default();
         for number in (0..1000_u32).rev() {
-            assert_eq!(
-                map.insert(Id::from(format!("{number:04}")), number),
-                999 - number
-            );
+            assert_eq!(map.insert(Id::from(format!("{number:04}")), number), 999 - number);
         }
         let before = map.clone();
         assert_eq!(*map.at(499), 500);
@@ -228,23 +214,15 @@ mod tests {
         *map.at_mut(498) = 8;
         assert_ne!(map, before);
         map.insert("1000".into(), 9);
-        assert_eq!(
-            (before.len(), before["0500"], before["0501"]),
-            (1000, 500, 501)
-        );
+        assert_eq!((before.len(), before["0500"], before["0501"]), (1000, 500, 501));
         assert_eq!((map.len(), map["0500"], map["0501"]), (1001, 7, 8));
         assert_eq!((map.get("1000"), before.get("1000")), (Some(&9), None));
         assert_ne!(map, before);
         assert!(map.iter().map(|(key, _)| key).is_sorted());
         let some = map.range(Id::from("0499")..Id::from("0502"));
-        assert_eq!(
-            some.map(|(_, value)| *value).collect::<Vec<_>>(),
-            [499, 7, 8]
-        );
+        assert_eq!(some.map(|(_, value)| *value).collect::<Vec<_>>(), [499, 7, 8]);
         let mut again = GrowOnlyMap::default();
-        before
-            .iter()
-            .for_each(|(key, value)| _ = again.insert(key.clone(), *value));
+        before.iter().for_each(|(key, value)| _ = again.insert(key.clone(), *value));
         assert_eq!(again, before, "for any order of insertion");
     }
 

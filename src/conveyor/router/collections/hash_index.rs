@@ -33,12 +33,8 @@ impl<K: Hash, T> HashIndex<K, T> {
     #[inline]
     pub(crate) fn find<Q: Hash + Equivalent<K> + ?Sized>(&self, key: &Q) -> Option<u32> {
         let half = self.half(key);
-        let same = |&(other, number): &(u32, u32)| {
-            other == half && key.equivalent(&self.entries[number as usize].0)
-        };
-        self.numbers
-            .find(whole(half), same)
-            .map(|(_, number)| *number)
+        let same = |&(other, number): &(u32, u32)| other == half && key.equivalent(&self.entries[number as usize].0);
+        self.numbers.find(whole(half), same).map(|(_, number)| *number)
     }
 
     /// The entry of `key`.
@@ -51,8 +47,7 @@ impl<K: Hash, T> HashIndex<K, T> {
     pub(crate) fn add(&mut self, key: K, entry: T) -> u32 {
         let (half, number) = (self.half(&key), self.entries.len() as u32);
         let again = |(half, _): &(u32, u32)| whole(*half);
-        self.numbers
-            .insert_unique(whole(half), (half, number), again);
+        self.numbers.insert_unique(whole(half), (half, number), again);
         self.entries.push((key, entry));
         number
     }
@@ -88,11 +83,7 @@ impl<K, T> HashIndex<K, T> {
 
 impl<K, T> Default for HashIndex<K, T> {
     fn default() -> Self {
-        Self {
-            numbers: HashTable::new(),
-            entries: Vec::new(),
-            hasher: DefaultHashBuilder::default(),
-        }
+        Self { numbers: HashTable::new(), entries: Vec::new(), hasher: DefaultHashBuilder::default() }
     }
 }
 
@@ -128,17 +119,10 @@ mod tests {
             assert_eq!(index.add(key(number), number + 1), number);
         }
         for number in 0..3000 {
-            let GroupPartition {
-                group_id,
-                source_id,
-                partition,
-            } = key(number);
+            let GroupPartition { group_id, source_id, partition } = key(number);
             let found = index.find(&GroupKey(&group_id, &source_id, partition));
             assert_eq!(found, Some(number));
-            assert_eq!(
-                (index[number], index.key(number)),
-                (number + 1, &key(number))
-            );
+            assert_eq!((index[number], index.key(number)), (number + 1, &key(number)));
             let other = GroupKey(&group_id, &source_id, partition + 1);
             assert_eq!(index.find(&other), None);
             index[number] = 7;

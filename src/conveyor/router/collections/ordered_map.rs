@@ -170,9 +170,8 @@ mod tests {
 
     #[test]
     fn a_clone_keeps_its_values() {
-        let mut map: OrderedMap<Id, u32> = (0..1000_u32)
-            .map(|number| (Id::from(format!("{number:04}")), number))
-            .collect();
+        let mut map: OrderedMap<Id, u32> =
+            (0..1000_u32).map(|number| (Id::from(format!("{number:04}")), number)).collect();
         let before = map.clone();
         map.insert("0500".into(), 7);
         assert_ne!(map, before);
@@ -182,10 +181,7 @@ mod tests {
         assert_eq!((map["0500"], map.get("0501")), (7, None));
         assert_ne!(map, before);
         assert!(map.keys().is_sorted());
-        let some: Vec<u32> = map
-            .range(Id::from("0499")..Id::from("0503"))
-            .map(|(_, value)| *value)
-            .collect();
+        let some: Vec<u32> = map.range(Id::from("0499")..Id::from("0503")).map(|(_, value)| *value).collect();
         assert_eq!(some, [499, 7, 502]);
     }
 }

@@ -46,17 +46,11 @@ pub(crate) fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), C
     }
     out.reserve(ENVELOPE + len);
     out.extend_from_slice(&[VERSION, 0]);
-    message.encode(out).map_err(|cause| CommandError {
-        field: command.name().into(),
-        why: cause.to_string(),
-    })
+    message.encode(out).map_err(|cause| CommandError { field: command.name().into(), why: cause.to_string() })
 }
 
 /// Appends the payload of a frequent command to `out`.
-pub(crate) fn encode_frequent(
-    command: &FrequentCommand<'_>,
-    out: &mut Vec<u8>,
-) -> Result<(), CommandError> {
+pub(crate) fn encode_frequent(command: &FrequentCommand<'_>, out: &mut Vec<u8>) -> Result<(), CommandError> {
     command.validate()?;
     // A few ids and numbers: far below the limit, and mostly no longer than this.
     out.reserve(192);
@@ -72,24 +66,15 @@ pub(crate) fn frequent(payload: &[u8]) -> Option<FrequentCommand<'_>> {
 
 /// The command in `payload`.
 pub(crate) fn decode(payload: &[u8]) -> Result<RouterCommand, CommandError> {
-    let error = |field: &str, why: String| CommandError {
-        field: field.into(),
-        why,
-    };
+    let error = |field: &str, why: String| CommandError { field: field.into(), why };
     let Some((&[version, flags], body)) = payload.split_first_chunk() else {
         return Err(error("payload", "ends inside its envelope".into()));
     };
     if version != VERSION {
-        return Err(error(
-            "version",
-            format!("is {version}, and this release reads {VERSION}: upgrade this node"),
-        ));
+        return Err(error("version", format!("is {version}, and this release reads {VERSION}: upgrade this node")));
     }
     if flags != 0 {
-        return Err(error(
-            "flags",
-            format!("are {flags:#04x}, which this release does not know: upgrade this node"),
-        ));
+        return Err(error("flags", format!("are {flags:#04x}, which this release does not know: upgrade this node")));
     }
     let message = proto::RouterCommand::decode(body)
         .map_err(|cause| error("payload", format!("is no RouterCommand: {cause}")))?;

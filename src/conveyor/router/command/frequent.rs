@@ -82,50 +82,35 @@ impl<'a> FrequentCommand<'a> {
             Self::RenewLease { service_id } => message.message(RENEW_LEASE, |fields| {
                 fields.text(1, service_id);
             }),
-            Self::CommitSourceOffset {
-                source_id,
-                partition,
-                offset,
-                rewind,
-            } => message.message(COMMIT_SOURCE_OFFSET, |fields| {
-                fields.text(1, source_id).number(2, partition.into());
-                fields.number(3, offset).number(4, rewind.into());
-            }),
-            Self::AdvanceWatermark {
-                source_id,
-                partition,
-                position,
-                event_time,
-            } => message.message(ADVANCE_WATERMARK, |fields| {
-                fields.text(1, source_id).number(2, partition.into());
-                fields.number(3, position);
-                if let Some(time) = event_time {
-                    fields.message(4, |fields| time.write(fields));
-                }
-            }),
-            Self::CommitGroupOffset {
-                group_id,
-                source_id,
-                partition,
-                offset,
-                service_id,
-                generation,
-                rewind,
-            } => message.message(COMMIT_GROUP_OFFSET, |fields| {
-                fields.text(1, group_id).text(2, source_id);
-                fields.number(3, partition.into()).number(4, offset);
-                fields.given_text(5, service_id);
-                fields.given_number(6, generation).number(7, rewind.into());
-            }),
-            Self::CommitPartitionOffset {
-                group_id,
-                source_id,
-                partition,
-                offset,
-            } => message.message(COMMIT_PARTITION_OFFSET, |fields| {
-                fields.text(1, group_id).text(2, source_id);
-                fields.number(3, partition.into()).number(4, offset);
-            }),
+            Self::CommitSourceOffset { source_id, partition, offset, rewind } => {
+                message.message(COMMIT_SOURCE_OFFSET, |fields| {
+                    fields.text(1, source_id).number(2, partition.into());
+                    fields.number(3, offset).number(4, rewind.into());
+                })
+            }
+            Self::AdvanceWatermark { source_id, partition, position, event_time } => {
+                message.message(ADVANCE_WATERMARK, |fields| {
+                    fields.text(1, source_id).number(2, partition.into());
+                    fields.number(3, position);
+                    if let Some(time) = event_time {
+                        fields.message(4, |fields| time.write(fields));
+                    }
+                })
+            }
+            Self::CommitGroupOffset { group_id, source_id, partition, offset, service_id, generation, rewind } => {
+                message.message(COMMIT_GROUP_OFFSET, |fields| {
+                    fields.text(1, group_id).text(2, source_id);
+                    fields.number(3, partition.into()).number(4, offset);
+                    fields.given_text(5, service_id);
+                    fields.given_number(6, generation).number(7, rewind.into());
+                })
+            }
+            Self::CommitPartitionOffset { group_id, source_id, partition, offset } => {
+                message.message(COMMIT_PARTITION_OFFSET, |fields| {
+                    fields.text(1, group_id).text(2, source_id);
+                    fields.number(3, partition.into()).number(4, offset);
+                })
+            }
         };
     }
 
@@ -189,10 +174,7 @@ impl EventTime {
     }
 
     fn read(mut fields: FieldReader<'_>) -> Option<Self> {
-        let time = Self {
-            seconds: fields.number(1)? as i64,
-            nanos: fields.number(2)? as i32,
-        };
+        let time = Self { seconds: fields.number(1)? as i64, nanos: fields.number(2)? as i32 };
         fields.end(time)
     }
 }
@@ -210,18 +192,11 @@ mod tests {
     fn commands() -> Vec<RouterCommand> {
         let ids = ["s", "é/%", &"a".repeat(117), &"b".repeat(300)].map(ToOwned::to_owned);
         let time = |seconds, nanos| Some(EventTime { seconds, nanos });
-        let times = [
-            None,
-            time(0, 0),
-            time(1_700_000_000, 999_999_999),
-            time(-1, 0),
-        ];
+        let times = [None, time(0, 0), time(1_700_000_000, 999_999_999), time(-1, 0)];
         let mut all = Vec::new();
         for (nth, id) in ids.iter().cycle().take(28).enumerate() {
             let (number, partition) = (NUMBERS[nth % NUMBERS.len()], nth as u32 / 2);
-            all.push(RouterCommand::RenewLease {
-                service_id: id.clone(),
-            });
+            all.push(RouterCommand::RenewLease { service_id: id.clone() });
             all.push(RouterCommand::CommitSourceOffset {
                 source_id: id.clone(),
                 partition,
@@ -274,11 +249,7 @@ mod tests {
             for (at, bit) in (0..places).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
                 let mut damaged = message.clone();
                 damaged[at] ^= 1 << bit;
-                for bytes in [
-                    &damaged[..],
-                    &damaged[..at],
-                    &[&damaged[..], &message].concat(),
-                ] {
+                for bytes in [&damaged[..], &damaged[..at], &[&damaged[..], &message].concat()] {
                     let Some(read) = FrequentCommand::read(bytes) else {
                         continue;
                     };

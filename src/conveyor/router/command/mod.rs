@@ -78,10 +78,7 @@ pub enum RouterCommand {
         #[serde(skip_serializing_if = "String::is_empty")]
         name: String,
         /// Opaque bytes.
-        #[serde(
-            skip_serializing_if = "Vec::is_empty",
-            serialize_with = "super::json::bytes"
-        )]
+        #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "super::json::bytes")]
         config: Vec<u8>,
     },
     /// Replaces a pipeline's config and raises its version.
@@ -141,10 +138,7 @@ pub enum RouterCommand {
         /// The checkpoint's id.
         checkpoint_id: String,
         /// Opaque bytes.
-        #[serde(
-            skip_serializing_if = "Vec::is_empty",
-            serialize_with = "super::json::bytes"
-        )]
+        #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "super::json::bytes")]
         data: Vec<u8>,
         /// Offsets by source and partition; not merged into the source offsets.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -484,10 +478,7 @@ pub struct LocalService {
 
 impl<T: Into<String>> From<T> for LocalService {
     fn from(service_name: T) -> Self {
-        Self {
-            service_name: service_name.into(),
-            ..Self::default()
-        }
+        Self { service_name: service_name.into(), ..Self::default() }
     }
 }
 
@@ -503,10 +494,7 @@ pub struct StageAssignment {
 
 impl<T: Into<String>> From<T> for StageAssignment {
     fn from(stage_id: T) -> Self {
-        Self {
-            stage_id: stage_id.into(),
-            target: StageTarget::default(),
-        }
+        Self { stage_id: stage_id.into(), target: StageTarget::default() }
     }
 }
 
@@ -535,9 +523,7 @@ impl StageTarget {
 
 impl Default for StageTarget {
     fn default() -> Self {
-        Self::Local {
-            endpoint: String::new(),
-        }
+        Self::Local { endpoint: String::new() }
     }
 }
 
@@ -562,9 +548,7 @@ impl RouterCommand {
 
     /// Removes a service.
     pub fn deregister_service(service_id: impl Into<String>) -> Self {
-        Self::DeregisterService {
-            service_id: service_id.into(),
-        }
+        Self::DeregisterService { service_id: service_id.into() }
     }
 
     /// A sidecar with the default lease that offers `services`.
@@ -585,9 +569,7 @@ impl RouterCommand {
 
     /// Removes a sidecar.
     pub fn deregister_sidecar(sidecar_id: impl Into<String>) -> Self {
-        Self::DeregisterSidecar {
-            sidecar_id: sidecar_id.into(),
-        }
+        Self::DeregisterSidecar { sidecar_id: sidecar_id.into() }
     }
 
     /// Assigns stages of a pipeline to a sidecar.
@@ -605,10 +587,7 @@ impl RouterCommand {
 
     /// Removes a pipeline from a sidecar.
     pub fn revoke_pipeline(pipeline_id: impl Into<String>, sidecar_id: impl Into<String>) -> Self {
-        Self::RevokePipeline {
-            pipeline_id: pipeline_id.into(),
-            sidecar_id: sidecar_id.into(),
-        }
+        Self::RevokePipeline { pipeline_id: pipeline_id.into(), sidecar_id: sidecar_id.into() }
     }
 
     /// A `CommitSourceOffset` of about `bytes` encoded bytes (exact from 64 to about 500), for benchmarks and
@@ -632,12 +611,7 @@ impl RouterCommand {
             len -= 1;
         }
         source_id.extend(std::iter::repeat_n('.', len - shortest));
-        Self::CommitSourceOffset {
-            source_id,
-            partition: 0,
-            offset: number,
-            rewind: false,
-        }
+        Self::CommitSourceOffset { source_id, partition: 0, offset: number, rewind: false }
     }
 
     /// Whether the command may lower an offset or a watermark, which needs the role operator.

@@ -113,13 +113,7 @@ impl PlacedStage {
 }
 
 impl RunnerState {
-    pub(crate) const ALL: [Self; 5] = [
-        Self::Joining,
-        Self::Active,
-        Self::Replaced,
-        Self::Leaving,
-        Self::Revoked,
-    ];
+    pub(crate) const ALL: [Self; 5] = [Self::Joining, Self::Active, Self::Replaced, Self::Leaving, Self::Revoked];
 
     /// Returns the name that commands use.
     pub fn as_str(self) -> &'static str {

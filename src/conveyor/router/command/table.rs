@@ -164,9 +164,6 @@ impl TryFrom<proto::RouterCommand> for RouterCommand {
         let unknown = "is missing, or of a kind that this release does not know: upgrade this node";
         let command = message.command.ok_or_else(|| unknown.to_owned());
         let command = command.and_then(Self::from_message);
-        command.map_err(|why| CommandError {
-            field: "command".into(),
-            why,
-        })
+        command.map_err(|why| CommandError { field: "command".into(), why })
     }
 }

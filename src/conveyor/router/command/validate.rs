@@ -5,8 +5,8 @@ mod names;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    EventTime, FrequentCommand, LocalService, Placement, Replica, RouterCommand, SourceWatermark,
-    StageAssignment, StageTarget, limits,
+    EventTime, FrequentCommand, LocalService, Placement, Replica, RouterCommand, SourceWatermark, StageAssignment,
+    StageTarget, limits,
 };
 use crate::router::{Health, Rejection};
 use crate::state_machine::CommandError;
@@ -19,20 +19,14 @@ pub(super) trait Valid {
 }
 
 fn invalid(field: &str, why: impl Into<String>) -> Check {
-    Err(Rejection::Invalid {
-        field: field.into(),
-        why: why.into(),
-    })
+    Err(Rejection::Invalid { field: field.into(), why: why.into() })
 }
 
 fn at_most(which: &str, count: usize, limit: usize) -> Check {
     if count <= limit {
         return Ok(());
     }
-    Err(Rejection::LimitExceeded {
-        which: which.into(),
-        limit: limit as u64,
-    })
+    Err(Rejection::LimitExceeded { which: which.into(), limit: limit as u64 })
 }
 
 #[inline]
@@ -78,10 +72,7 @@ fn kind(field: &str, kind: &str) -> Check {
 }
 
 pub(crate) fn parse_health(word: &str) -> Result<Health, Rejection> {
-    word.parse().map_err(|error| Rejection::Invalid {
-        field: "health".into(),
-        why: format!("{error}"),
-    })
+    word.parse().map_err(|error| Rejection::Invalid { field: "health".into(), why: format!("{error}") })
 }
 
 fn lease(lease_ms: u32) -> Check {
@@ -89,11 +80,7 @@ fn lease(lease_ms: u32) -> Check {
         0 | limits::MIN_LEASE_MS..=limits::MAX_LEASE_MS => Ok(()),
         _ => invalid(
             "lease_ms",
-            format!(
-                "must be 0 (never expires) or {} to {}",
-                limits::MIN_LEASE_MS,
-                limits::MAX_LEASE_MS
-            ),
+            format!("must be 0 (never expires) or {} to {}", limits::MIN_LEASE_MS, limits::MAX_LEASE_MS),
         ),
     }
 }
@@ -124,9 +111,7 @@ impl Valid for String {
     fn check(&self, field: &str) -> Check {
         match field {
             "endpoint" => text(field, self, limits::MAX_ENDPOINT),
-            "name" | "service_name" | "pod_name" | "namespace" => {
-                text(field, self, limits::MAX_NAME)
-            }
+            "name" | "service_name" | "pod_name" | "namespace" => text(field, self, limits::MAX_NAME),
             "health" => parse_health(self).map(drop),
             "service_type" => {
                 kind(field, self)?;
@@ -234,10 +219,7 @@ impl Valid for Vec<StageAssignment> {
             stage.stage_id.check("stage_id")?;
             match &stage.target {
                 StageTarget::Local { endpoint } => endpoint.check("endpoint"),
-                StageTarget::Remote {
-                    sidecar_id,
-                    endpoint,
-                } => {
+                StageTarget::Remote { sidecar_id, endpoint } => {
                     sidecar_id.check("sidecar_id")?;
                     endpoint.check("endpoint")
                 }
@@ -268,11 +250,7 @@ impl Valid for Vec<Replica> {
     fn check(&self, _field: &str) -> Check {
         self.iter().try_for_each(|it| {
             id("sidecar_id", &it.sidecar_id)?;
-            at_most(
-                "local_endpoints",
-                it.local_endpoints.len(),
-                limits::MAX_STAGES,
-            )
+            at_most("local_endpoints", it.local_endpoints.len(), limits::MAX_STAGES)
         })
     }
 }
@@ -281,14 +259,10 @@ impl Valid for Vec<Replica> {
 fn invalid_field(rejection: Rejection) -> CommandError {
     match rejection {
         Rejection::Invalid { field, why } => CommandError { field, why },
-        Rejection::LimitExceeded { which, limit } => CommandError {
-            field: which,
-            why: format!("over the limit of {limit}"),
-        },
-        other => CommandError {
-            field: "command".into(),
-            why: other.to_string(),
-        },
+        Rejection::LimitExceeded { which, limit } => {
+            CommandError { field: which, why: format!("over the limit of {limit}") }
+        }
+        other => CommandError { field: "command".into(), why: other.to_string() },
     }
 }
 
@@ -323,29 +297,15 @@ impl FrequentCommand<'_> {
         match *self {
             Self::RenewLease { service_id } => id("service_id", service_id),
             Self::CommitSourceOffset { source_id, .. } => id("source_id", source_id),
-            Self::AdvanceWatermark {
-                source_id,
-                event_time,
-                ..
-            } => {
+            Self::AdvanceWatermark { source_id, event_time, .. } => {
                 id("source_id", source_id)?;
                 event_time.check("event_time")
             }
-            Self::CommitPartitionOffset {
-                group_id,
-                source_id,
-                ..
-            } => {
+            Self::CommitPartitionOffset { group_id, source_id, .. } => {
                 id("group_id", group_id)?;
                 id("source_id", source_id)
             }
-            Self::CommitGroupOffset {
-                group_id,
-                source_id,
-                service_id,
-                generation,
-                ..
-            } => {
+            Self::CommitGroupOffset { group_id, source_id, service_id, generation, .. } => {
                 id("group_id", group_id)?;
                 id("source_id", source_id)?;
                 optional_id("service_id", service_id)?;

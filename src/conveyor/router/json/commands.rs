@@ -6,9 +6,7 @@ use serde_json::Value;
 
 use super::fields::{Fields, event_time, partitions, string, unsigned};
 use crate::router::limits::DEFAULT_LEASE_MS;
-use crate::router::{
-    EventTime, LocalService, Placement, Replica, SourceWatermark, StageAssignment, StageTarget,
-};
+use crate::router::{EventTime, LocalService, Placement, Replica, SourceWatermark, StageAssignment, StageTarget};
 
 /// The type of a command's field. Its name tells whether it may be missing.
 pub(in crate::router) trait Parse {
@@ -88,18 +86,14 @@ fn service_type(stated: String) -> String {
 }
 
 fn stage(f: &mut Fields) -> StageAssignment {
-    let what =
-        "{\"Local\":{\"endpoint\":...}} or {\"Remote\":{\"sidecar_id\":...,\"endpoint\":...}}";
+    let what = "{\"Local\":{\"endpoint\":...}} or {\"Remote\":{\"sidecar_id\":...,\"endpoint\":...}}";
     StageAssignment {
         stage_id: f.string("stage_id"),
         target: f.variant("target", what, |name, f| match name {
-            "Local" => Some(StageTarget::Local {
-                endpoint: f.string_or_empty("endpoint"),
-            }),
-            "Remote" => Some(StageTarget::Remote {
-                sidecar_id: f.string("sidecar_id"),
-                endpoint: f.string("endpoint"),
-            }),
+            "Local" => Some(StageTarget::Local { endpoint: f.string_or_empty("endpoint") }),
+            "Remote" => {
+                Some(StageTarget::Remote { sidecar_id: f.string("sidecar_id"), endpoint: f.string("endpoint") })
+            }
             _ => None,
         }),
     }
@@ -114,10 +108,7 @@ fn watermark(value: Value) -> Option<SourceWatermark> {
         None | Some(Value::Null) => None,
         Some(value) => Some(event_time(value)?),
     };
-    object.is_empty().then_some(SourceWatermark {
-        position,
-        event_time,
-    })
+    object.is_empty().then_some(SourceWatermark { position, event_time })
 }
 
 /// Offsets by source and partition, nested or flat: `"orders:3": 9`, split at the last colon.

@@ -30,9 +30,7 @@ pub(super) fn suggestion<'a>(name: &str, names: impl Iterator<Item = &'a str>) -
         .map(|each| (strsim::osa_distance(name, each), each))
         .filter(|(distance, each)| *distance <= 1 + each.len() / 4)
         .min();
-    near.map_or_else(String::new, |(_, each)| {
-        format!(" (did you mean \"{each}\"?)")
-    })
+    near.map_or_else(String::new, |(_, each)| format!(" (did you mean \"{each}\"?)"))
 }
 
 /// The remaining fields of an object, the names requested so far, and the first error.
@@ -47,11 +45,7 @@ pub(in crate::router) struct Fields {
 
 impl Fields {
     pub(super) fn new(left: Map<String, Value>) -> Self {
-        Self {
-            left,
-            asked: Vec::new(),
-            wrong: None,
-        }
+        Self { left, asked: Vec::new(), wrong: None }
     }
 
     /// # Errors
@@ -85,12 +79,7 @@ impl Fields {
     }
 
     /// The value of the first of `names`, parsed by `read`. The error says that it must be `what`.
-    fn optional<T>(
-        &mut self,
-        names: &[&'static str],
-        what: &str,
-        read: impl FnOnce(Value) -> Option<T>,
-    ) -> Option<T> {
+    fn optional<T>(&mut self, names: &[&'static str], what: &str, read: impl FnOnce(Value) -> Option<T>) -> Option<T> {
         let value = self.take(names)?;
         let read = read(value);
         if read.is_none() {
@@ -120,9 +109,7 @@ impl Fields {
     }
 
     pub(super) fn optional_u64(&mut self, name: &'static str) -> Option<u64> {
-        self.optional(&[name], "a whole number from 0 on", |value| {
-            unsigned(&value)
-        })
+        self.optional(&[name], "a whole number from 0 on", |value| unsigned(&value))
     }
 
     pub(super) fn u64(&mut self, name: &'static str) -> u64 {
@@ -178,9 +165,7 @@ impl Fields {
                 return None;
             };
             let pairs = object.into_iter();
-            pairs
-                .map(|(key, value)| read(&key, value).map(|value| (key, value)))
-                .collect()
+            pairs.map(|(key, value)| read(&key, value).map(|value| (key, value))).collect()
         });
         map.unwrap_or_default()
     }
@@ -221,12 +206,7 @@ impl Fields {
     }
 
     /// A list of objects; a string stands for an object with only `key`.
-    pub(super) fn objects<T>(
-        &mut self,
-        names: &[&'static str],
-        key: &str,
-        read: impl Fn(&mut Fields) -> T,
-    ) -> Vec<T> {
+    pub(super) fn objects<T>(&mut self, names: &[&'static str], key: &str, read: impl Fn(&mut Fields) -> T) -> Vec<T> {
         let name = names[0];
         let Some(value) = self.take(names) else {
             return Vec::new();
@@ -293,10 +273,7 @@ pub(super) fn string(value: Value) -> Option<String> {
     }
 }
 
-pub(super) fn partitions<T>(
-    value: Value,
-    read: impl Fn(Value) -> Option<T>,
-) -> Option<BTreeMap<u32, T>> {
+pub(super) fn partitions<T>(value: Value, read: impl Fn(Value) -> Option<T>) -> Option<BTreeMap<u32, T>> {
     let Value::Object(object) = value else {
         return None;
     };

@@ -28,10 +28,7 @@ pub(super) use fields::Fields;
 use fields::suggestion;
 
 /// Serializes bytes as a string.
-pub(crate) fn bytes<T: AsRef<[u8]>, S: Serializer>(
-    bytes: &T,
-    serializer: S,
-) -> Result<S::Ok, S::Error> {
+pub(crate) fn bytes<T: AsRef<[u8]>, S: Serializer>(bytes: &T, serializer: S) -> Result<S::Ok, S::Error> {
     proto::bytes_as_text(bytes.as_ref(), serializer)
 }
 
@@ -63,11 +60,7 @@ impl Serialize for Line {
         let at_ms = self.at_ms;
         match &self.command {
             // `Noop` alone serializes as a string, which has no room for the time.
-            RouterCommand::Noop => Noop {
-                fields: BTreeMap::new(),
-                at_ms,
-            }
-            .serialize(serializer),
+            RouterCommand::Noop => Noop { fields: BTreeMap::new(), at_ms }.serialize(serializer),
             command => Form { command, at_ms }.serialize(serializer),
         }
     }
@@ -96,9 +89,7 @@ pub fn parse_line(line: &str) -> Result<Option<Line>, LineError> {
     }
     let value: Value = serde_json::from_str(line).map_err(|error| {
         // The caller states the line; serde_json counts from 1 within it.
-        let why = error
-            .to_string()
-            .replace(" at line 1 column ", " at column ");
+        let why = error.to_string().replace(" at line 1 column ", " at column ");
         LineError::new(format!("not a JSON value: {why}"))
     })?;
     parse(value).map(Some)
@@ -116,10 +107,9 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     };
     let at_ms = match object.remove("at_ms") {
         None => None,
-        Some(value) => Some(
-            fields::unsigned(&value)
-                .ok_or_else(|| LineError::new("at_ms: must be a number of milliseconds"))?,
-        ),
+        Some(value) => {
+            Some(fields::unsigned(&value).ok_or_else(|| LineError::new("at_ms: must be a number of milliseconds"))?)
+        }
     };
     let mut entries = object.into_iter();
     let (Some((name, body)), None) = (entries.next(), entries.next()) else {
@@ -139,16 +129,10 @@ pub fn parse(value: Value) -> Result<Line, LineError> {
     if name == "UpdatePipeline" {
         fields.require("config", false);
     }
-    let name = if name == "AdvanceWatermark" && fields.flag("rewind") {
-        "ResetWatermark"
-    } else {
-        name
-    };
+    let name = if name == "AdvanceWatermark" && fields.flag("rewind") { "ResetWatermark" } else { name };
     let command = RouterCommand::from_fields(name, &mut fields);
     fields.finish().map_err(named)?;
-    command
-        .validate()
-        .map_err(|error| named(error.to_string()))?;
+    command.validate().map_err(|error| named(error.to_string()))?;
     Ok(Line { command, at_ms })
 }
 

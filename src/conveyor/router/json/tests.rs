@@ -4,10 +4,7 @@ use super::*;
 use crate::router::{EventTime, LocalService, StageAssignment};
 
 fn command(line: &str) -> RouterCommand {
-    parse_line(line)
-        .expect("parses")
-        .expect("a command")
-        .command
+    parse_line(line).expect("parses").expect("a command").command
 }
 
 /// The command in a JSON value, even if it is invalid.
@@ -40,49 +37,27 @@ fn errors_name_command_and_field() {
             "{{\"RegisterService\":{{\"service_id\":\"a\",\"service_type\":\"source\",\"endpoint\":\"e\"{more}}}}}"
         ))
     };
-    assert_eq!(
-        service(",\"lables\":{}"),
-        "RegisterService: unknown field \"lables\" (did you mean \"labels\"?)"
-    );
-    assert_eq!(
-        service(",\"zzz\":{}"),
-        "RegisterService: unknown field \"zzz\""
-    );
-    assert_eq!(
-        service(",\"lease_ms\":5"),
-        "RegisterService: lease_ms: must be 0 (never expires) or 1000 to 604800000"
-    );
-    assert_eq!(
-        service(",\"labels\":{\"a\":1}"),
-        "RegisterService: labels: must be an object of strings"
-    );
-    assert_eq!(
-        error("{\"RenewLease\":{}}"),
-        "RenewLease: missing field \"service_id\""
-    );
+    assert_eq!(service(",\"lables\":{}"), "RegisterService: unknown field \"lables\" (did you mean \"labels\"?)");
+    assert_eq!(service(",\"zzz\":{}"), "RegisterService: unknown field \"zzz\"");
+    assert_eq!(service(",\"lease_ms\":5"), "RegisterService: lease_ms: must be 0 (never expires) or 1000 to 604800000");
+    assert_eq!(service(",\"labels\":{\"a\":1}"), "RegisterService: labels: must be an object of strings");
+    assert_eq!(error("{\"RenewLease\":{}}"), "RenewLease: missing field \"service_id\"");
     assert_eq!(
         error("{\"RenewLease\":{\"service_idd\":\"a\"}}"),
         "RenewLease: unknown field \"service_idd\" (did you mean \"service_id\"?)"
     );
-    assert_eq!(
-        error("{\"RenewLeese\":{}}"),
-        "unknown command \"RenewLeese\" (did you mean \"RenewLease\"?)"
-    );
+    assert_eq!(error("{\"RenewLeese\":{}}"), "unknown command \"RenewLeese\" (did you mean \"RenewLease\"?)");
     let long = "x".repeat(513);
     assert_eq!(
         error(&format!("{{\"RenewLease\":{{\"service_id\":\"{long}\"}}}}")),
         "RenewLease: service_id: over the limit of 512"
     );
     assert_eq!(
-        error(
-            "{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\"services\":[{\"service_nam\":\"x\"}]}}"
-        ),
+        error("{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\"services\":[{\"service_nam\":\"x\"}]}}"),
         "RegisterSidecar: services[0]: unknown field \"service_nam\" (did you mean \"service_name\"?)"
     );
     assert_eq!(
-        error(
-            "{\"CommitSourceOffset\":{\"source_id\":\"s\",\"partition\":4294967296,\"offset\":1}}"
-        ),
+        error("{\"CommitSourceOffset\":{\"source_id\":\"s\",\"partition\":4294967296,\"offset\":1}}"),
         "CommitSourceOffset: partition: must be a whole number from 0 to 4294967295"
     );
     assert_eq!(
@@ -90,16 +65,10 @@ fn errors_name_command_and_field() {
         "UpdateServiceHealth: health: must be healthy, degraded, unhealthy or unknown"
     );
     let cut = error("{\"RenewLease\":");
-    assert!(
-        cut.starts_with("not a JSON value") && cut.ends_with(" at column 14"),
-        "{cut}"
-    );
+    assert!(cut.starts_with("not a JSON value") && cut.ends_with(" at column 14"), "{cut}");
     assert!(error("[]").starts_with("must be one command"));
     assert!(error("{\"Noop\":{},\"RenewLease\":{}}").starts_with("must be one command"));
-    assert!(
-        error("{\"AssignPartitions\":{\"group_id\":\"g\",\"generation\":1}}")
-            .contains("assignments")
-    );
+    assert!(error("{\"AssignPartitions\":{\"group_id\":\"g\",\"generation\":1}}").contains("assignments"));
 }
 
 #[test]
@@ -112,9 +81,7 @@ fn an_update_of_a_pipeline_states_its_config() {
 
 #[test]
 fn upstreams_spellings_are_aliases() {
-    let plain = command(
-        "{\"AssignPipeline\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\"stages\":[\"a\"]}}",
-    );
+    let plain = command("{\"AssignPipeline\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\"stages\":[\"a\"]}}");
     let alias = command(
         "{\"AssignPipelineToSidecar\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\"stage_assignments\":[{\"stage_id\":\"a\",\"target\":{\"Local\":{\"endpoint\":\"\"}}}]}}",
     );
@@ -126,10 +93,7 @@ fn upstreams_spellings_are_aliases() {
     let sidecar = command(
         "{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\"local_services\":[\"a\",{\"service_name\":\"b\",\"service_type\":\"SERVICE_TYPE_SOURCE\"}]}}",
     );
-    let b = LocalService {
-        service_type: "source".into(),
-        ..LocalService::from("b")
-    };
+    let b = LocalService { service_type: "source".into(), ..LocalService::from("b") };
     let expected = RouterCommand::register_sidecar("s", "e", [LocalService::from("a"), b]);
     assert_eq!(sidecar, expected);
     assert!(
@@ -141,51 +105,32 @@ fn upstreams_spellings_are_aliases() {
             "{{\"SaveServiceCheckpoint\":{{\"service_id\":\"s\",\"checkpoint_id\":\"c\",\"source_offsets\":{offsets}}}}}"
         ))
     };
-    assert_eq!(
-        checkpoint("{\"a:b:3\":9,\"a:b:4\":\"10\"}"),
-        checkpoint("{\"a:b\":{\"3\":9,\"4\":10}}")
-    );
+    assert_eq!(checkpoint("{\"a:b:3\":9,\"a:b:4\":\"10\"}"), checkpoint("{\"a:b\":{\"3\":9,\"4\":10}}"));
 }
 
 #[test]
 fn bytes_numbers_and_times_have_several_forms() {
-    let config = |form: &str| match command(&format!(
-        "{{\"CreatePipeline\":{{\"pipeline_id\":\"p\",\"config\":{form}}}}}"
-    )) {
-        RouterCommand::CreatePipeline { config, .. } => config,
-        other => panic!("{other:?}"),
-    };
+    let config =
+        |form: &str| match command(&format!("{{\"CreatePipeline\":{{\"pipeline_id\":\"p\",\"config\":{form}}}}}")) {
+            RouterCommand::CreatePipeline { config, .. } => config,
+            other => panic!("{other:?}"),
+        };
     assert_eq!(config("\"a: b\\n\""), b"a: b\n");
     assert_eq!(config("\"base64:AAEC\""), [0, 1, 2]);
     assert_eq!(config("[0,1,255]"), [0, 1, 255]);
     assert_eq!(config("{\"b\": [1, 2]}"), b"{\"b\":[1,2]}");
-    assert!(
-        error("{\"CreatePipeline\":{\"pipeline_id\":\"p\",\"config\":[256]}}").contains("config")
-    );
+    assert!(error("{\"CreatePipeline\":{\"pipeline_id\":\"p\",\"config\":[256]}}").contains("config"));
     let time = |form: &str| match command(&format!(
         "{{\"AdvanceWatermark\":{{\"source_id\":\"s\",\"partition\":\"1\",\"position\":\"18446744073709551615\",\"event_time\":{form}}}}}"
     )) {
-        RouterCommand::AdvanceWatermark {
-            position: u64::MAX,
-            event_time,
-            ..
-        } => event_time,
+        RouterCommand::AdvanceWatermark { position: u64::MAX, event_time, .. } => event_time,
         other => panic!("{other:?}"),
     };
-    let expected = EventTime {
-        seconds: 1_767_225_600,
-        nanos: 500_000_000,
-    };
+    let expected = EventTime { seconds: 1_767_225_600, nanos: 500_000_000 };
     assert_eq!(time("\"2026-01-01T00:00:00.5Z\""), Some(expected));
     assert_eq!(time("\"2026-01-01T01:00:00.5+01:00\""), Some(expected));
-    assert_eq!(
-        time("{\"seconds\":1767225600,\"nanos\":500000000}"),
-        Some(expected)
-    );
-    let before = EventTime {
-        seconds: -1,
-        nanos: 250_000_000,
-    };
+    assert_eq!(time("{\"seconds\":1767225600,\"nanos\":500000000}"), Some(expected));
+    let before = EventTime { seconds: -1, nanos: 250_000_000 };
     assert_eq!(time("\"1969-12-31T23:59:59.25Z\""), Some(before));
     assert_eq!(time("null"), None);
 }
@@ -201,17 +146,10 @@ fn printing_round_trips() {
             "s",
             [StageAssignment {
                 stage_id: "x".into(),
-                target: super::super::StageTarget::Remote {
-                    sidecar_id: "t".into(),
-                    endpoint: "e".into(),
-                },
+                target: super::super::StageTarget::Remote { sidecar_id: "t".into(), endpoint: "e".into() },
             }],
         ),
-        RouterCommand::CreatePipeline {
-            pipeline_id: "p".into(),
-            name: "n".into(),
-            config: vec![0xff, 0],
-        },
+        RouterCommand::CreatePipeline { pipeline_id: "p".into(), name: "n".into(), config: vec![0xff, 0] },
         RouterCommand::UpdatePipeline {
             pipeline_id: "p".into(),
             config: b"base64:AA==".to_vec(),
@@ -222,13 +160,7 @@ fn printing_round_trips() {
             offsets: BTreeMap::from([(3, 4)]),
             watermarks: BTreeMap::from([(
                 1,
-                super::super::SourceWatermark {
-                    position: 9,
-                    event_time: Some(EventTime {
-                        seconds: -5,
-                        nanos: 7,
-                    }),
-                },
+                super::super::SourceWatermark { position: 9, event_time: Some(EventTime { seconds: -5, nanos: 7 }) },
             )]),
         },
         RouterCommand::AssignPartitions {
@@ -249,10 +181,7 @@ fn printing_round_trips() {
     for original in all {
         let printed = serde_json::to_string(&original).expect("prints");
         assert_eq!(command(&printed), original, "{printed}");
-        let line = Line {
-            command: original,
-            at_ms: Some(7),
-        };
+        let line = Line { command: original, at_ms: Some(7) };
         let printed = serde_json::to_string(&line).expect("prints");
         assert_eq!(parse_line(&printed), Ok(Some(line)), "{printed}");
     }
@@ -268,18 +197,10 @@ fn a_value_of_a_wrong_form_is_an_error_and_no_default() {
     let members = r#"{"AssignPartitions":{"group_id":"g","generation":1,"assignments":@}}"#;
     for (line, good, wrong) in [
         (stages, "null", r#""a" [1]"#),
-        (
-            target,
-            r#"{"Local":{}}"#,
-            r#"1 {"Far":{}} {"Local":{"a":1}} {"Local":{},"Remote":{}}"#,
-        ),
+        (target, r#"{"Local":{}}"#, r#"1 {"Far":{}} {"Local":{"a":1}} {"Local":{},"Remote":{}}"#),
         (offset, "999999999999999.0", r#"1.5 -1.0 1e15 "a" null"#),
         (mark, r#"{"position":1}"#, r#"1 {} {"position":1,"a":1}"#),
-        (
-            time,
-            r#"{"seconds":"-1"}"#,
-            r#"1 "noon" {"nanos":1} {"seconds":1,"a":1}"#,
-        ),
+        (time, r#"{"seconds":"-1"}"#, r#"1 "noon" {"nanos":1} {"seconds":1,"a":1}"#),
         (members, "null", r#"[] {"a":1} {"a":[4294967296]}"#),
     ] {
         command(&line.replace('@', good));

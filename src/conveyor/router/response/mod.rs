@@ -28,14 +28,7 @@ pub struct RouterResponse {
 /// The kind of record that a rejection names.
 type Kind = &'static str;
 
-const KINDS: [Kind; 6] = [
-    "service",
-    "sidecar",
-    "pipeline",
-    "group",
-    "stage",
-    "partition",
-];
+const KINDS: [Kind; 6] = ["service", "sidecar", "pipeline", "group", "stage", "partition"];
 
 fn known_kind<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Kind, D::Error> {
     let word = String::deserialize(deserializer)?;
@@ -59,10 +52,7 @@ impl RouterResponse {
     /// Decodes a stored response, and marks it as a duplicate.
     pub(crate) fn from_stored(bytes: &[u8]) -> Option<Self> {
         let first: Self = serde_json::from_slice(bytes).ok()?;
-        Some(Self {
-            duplicate: true,
-            ..first
-        })
+        Some(Self { duplicate: true, ..first })
     }
 
     /// The output, whether or not anything changed.
@@ -291,9 +281,7 @@ pub enum Rejection {
         id: String,
     },
     /// Another pipeline has this id.
-    #[error(
-        "the pipeline exists with another name or config at version {version}: use UpdatePipeline"
-    )]
+    #[error("the pipeline exists with another name or config at version {version}: use UpdatePipeline")]
     AlreadyExists {
         /// The version that exists.
         version: u64,
@@ -346,17 +334,13 @@ pub enum Rejection {
         owner: Option<Id>,
     },
     /// The group has an assignment: commits must state `service_id` and `generation`.
-    #[error(
-        "the group is at generation {current} and has an assignment: state service_id and generation"
-    )]
+    #[error("the group is at generation {current} and has an assignment: state service_id and generation")]
     FenceRequired {
         /// The group's generation.
         current: u64,
     },
     /// The group has members, whose commits would undo the command.
-    #[error(
-        "the group has {members} members: stop them first, or wait until their leases have expired"
-    )]
+    #[error("the group has {members} members: stop them first, or wait until their leases have expired")]
     GroupInUse {
         /// Their number.
         members: u64,
@@ -416,59 +400,31 @@ mod tests {
         let watermark = GlobalWatermark {
             partition: 3,
             position: u64::MAX,
-            event_time: Some(EventTime {
-                seconds: i64::MIN,
-                nanos: 9,
-            }),
+            event_time: Some(EventTime { seconds: i64::MIN, nanos: 9 }),
         };
         let (id, kinds) = ("shop/\u{e9}\"".to_owned(), KINDS);
-        let about = kinds.map(|kind| Rejection::NotFound {
-            kind,
-            id: id.clone(),
-        });
+        let about = kinds.map(|kind| Rejection::NotFound { kind, id: id.clone() });
         let mut all: Vec<_> = about.into_iter().map(Outcome::Rejected).collect();
         all.extend([
             Outcome::Applied(CommandOutput::None),
-            Outcome::Applied(CommandOutput::Health {
-                previous: Health::Degraded,
-            }),
-            Outcome::Unchanged(CommandOutput::LeaseRenewed {
-                lease_ms: 5,
-                expires_at_ms: None,
-            }),
+            Outcome::Applied(CommandOutput::Health { previous: Health::Degraded }),
+            Outcome::Unchanged(CommandOutput::LeaseRenewed { lease_ms: 5, expires_at_ms: None }),
             Outcome::Applied(CommandOutput::Watermark {
                 own: watermark,
-                global: GlobalWatermark {
-                    event_time: None,
-                    ..watermark
-                },
+                global: GlobalWatermark { event_time: None, ..watermark },
             }),
             Outcome::Applied(CommandOutput::SidecarDeregistered(Box::new(Deregistered {
                 services: vec!["a".into()],
                 groups: Vec::new(),
                 pipelines: vec!["b".into(), "c".into()],
-                remote_users: vec![SidecarPipeline {
-                    sidecar_id: "d".into(),
-                    pipeline_id: "e".into(),
-                }],
+                remote_users: vec![SidecarPipeline { sidecar_id: "d".into(), pipeline_id: "e".into() }],
             }))),
             Outcome::Applied(CommandOutput::SourceReported {
-                behind: vec![Behind {
-                    source_id: "s".into(),
-                    partition: 1,
-                    watermark: true,
-                    current: 1 << 60,
-                }],
+                behind: vec![Behind { source_id: "s".into(), partition: 1, watermark: true, current: 1 << 60 }],
                 global: None,
             }),
-            Outcome::Rejected(Rejection::NotOwner {
-                partition: 1,
-                owner: Some("me".into()),
-            }),
-            Outcome::Rejected(Rejection::Duplicate {
-                kind: "stage",
-                id: id.clone(),
-            }),
+            Outcome::Rejected(Rejection::NotOwner { partition: 1, owner: Some("me".into()) }),
+            Outcome::Rejected(Rejection::Duplicate { kind: "stage", id: id.clone() }),
         ]);
         all
     }
@@ -476,13 +432,8 @@ mod tests {
     #[test]
     fn remembered_responses_come_back_marked_as_duplicates() {
         for outcome in outcomes() {
-            let first = RouterResponse {
-                index: u64::MAX,
-                term: 7,
-                time_ms: 1_700_000_000_000,
-                duplicate: false,
-                outcome,
-            };
+            let first =
+                RouterResponse { index: u64::MAX, term: 7, time_ms: 1_700_000_000_000, duplicate: false, outcome };
             let bytes = first.to_stored().expect("it can be kept");
             let again = RouterResponse::from_stored(&bytes).expect("its own bytes");
             assert!(again.duplicate);

@@ -56,9 +56,9 @@ impl RouterResponse {
             .number(4, self.duplicate.into())
             .number(5, matches!(self.outcome, Outcome::Unchanged(_)).into());
         match &self.outcome {
-            Outcome::Applied(output) | Outcome::Unchanged(output) => fields
-                .number(6, output_number(output)?.into())
-                .message(7, |answer| output.write(answer.0)),
+            Outcome::Applied(output) | Outcome::Unchanged(output) => {
+                fields.number(6, output_number(output)?.into()).message(7, |answer| output.write(answer.0))
+            }
             Outcome::Rejected(rejection) => fields.message(8, |message| {
                 PeerRejection::new(rejection).encode_raw(message.0);
             }),
@@ -177,41 +177,22 @@ impl PeerRejection {
                 Vec::new()
             }
         };
-        Self {
-            reason: rejection.reason().to_owned(),
-            number,
-            texts: texts.into_iter().map(str::to_owned).collect(),
-        }
+        Self { reason: rejection.reason().to_owned(), number, texts: texts.into_iter().map(str::to_owned).collect() }
     }
 
     fn into_rejection(self) -> Option<Rejection> {
         let (number, mut texts) = (self.number, self.texts.into_iter());
         let kind = |word: String| KINDS.into_iter().find(|kind| *kind == word);
         Some(match self.reason.as_str() {
-            "Invalid" => Rejection::Invalid {
-                field: texts.next()?,
-                why: texts.next()?,
-            },
-            "LimitExceeded" => Rejection::LimitExceeded {
-                which: texts.next()?,
-                limit: number,
-            },
-            "NotFound" => Rejection::NotFound {
-                kind: kind(texts.next()?)?,
-                id: texts.next()?,
-            },
-            "Duplicate" => Rejection::Duplicate {
-                kind: kind(texts.next()?)?,
-                id: texts.next()?,
-            },
-            "StageMismatch" => Rejection::StageMismatch {
-                current: texts.next()?.into(),
-            },
+            "Invalid" => Rejection::Invalid { field: texts.next()?, why: texts.next()? },
+            "LimitExceeded" => Rejection::LimitExceeded { which: texts.next()?, limit: number },
+            "NotFound" => Rejection::NotFound { kind: kind(texts.next()?)?, id: texts.next()? },
+            "Duplicate" => Rejection::Duplicate { kind: kind(texts.next()?)?, id: texts.next()? },
+            "StageMismatch" => Rejection::StageMismatch { current: texts.next()?.into() },
             "NotMember" => Rejection::NotMember { id: texts.next()? },
-            "NotOwner" => Rejection::NotOwner {
-                partition: number.try_into().ok()?,
-                owner: texts.next().map(Into::into),
-            },
+            "NotOwner" => {
+                Rejection::NotOwner { partition: number.try_into().ok()?, owner: texts.next().map(Into::into) }
+            }
             "AlreadyExists" => Rejection::AlreadyExists { version: number },
             "VersionMismatch" => Rejection::VersionMismatch { current: number },
             "Behind" => Rejection::Behind { current: number },

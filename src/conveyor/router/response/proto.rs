@@ -60,20 +60,14 @@ impl CommandOutput {
         let mut fields = FieldWriter(out);
         match *self {
             Self::None => {}
-            Self::LeaseRenewed {
-                lease_ms,
-                expires_at_ms,
-            } => {
+            Self::LeaseRenewed { lease_ms, expires_at_ms } => {
                 fields.given_number(2, Some(lease_ms.into()));
                 fields.given_number(3, expires_at_ms);
             }
             Self::Offset { current } => {
                 fields.given_number(7, Some(current));
             }
-            Self::Heartbeat {
-                expires_at_ms,
-                assignments_revision,
-            } => {
+            Self::Heartbeat { expires_at_ms, assignments_revision } => {
                 fields.given_number(3, expires_at_ms);
                 fields.given_number(10, Some(assignments_revision));
             }
@@ -88,9 +82,7 @@ impl CommandOutput {
 
 impl GlobalWatermark {
     fn write(self, fields: &mut FieldWriter<'_>) {
-        fields
-            .number(1, self.partition.into())
-            .number(2, self.position);
+        fields.number(1, self.partition.into()).number(2, self.position);
         if let Some(time) = self.event_time {
             fields.message(3, |fields| time.write(fields));
         }
@@ -116,31 +108,15 @@ mod tests {
             };
             all.extend([
                 CommandOutput::Offset { current: number },
-                CommandOutput::LeaseRenewed {
-                    lease_ms: number as u32,
-                    expires_at_ms: given,
-                },
-                CommandOutput::Heartbeat {
-                    expires_at_ms: given,
-                    assignments_revision: number,
-                },
-                CommandOutput::Watermark {
-                    own,
-                    global: GlobalWatermark {
-                        event_time: None,
-                        ..own
-                    },
-                },
+                CommandOutput::LeaseRenewed { lease_ms: number as u32, expires_at_ms: given },
+                CommandOutput::Heartbeat { expires_at_ms: given, assignments_revision: number },
+                CommandOutput::Watermark { own, global: GlobalWatermark { event_time: None, ..own } },
             ]);
         }
         for output in all {
             let mut written = Vec::new();
             output.write(&mut written);
-            assert_eq!(
-                written,
-                proto::Answer::from(&output).encode_to_vec(),
-                "{output:?}"
-            );
+            assert_eq!(written, proto::Answer::from(&output).encode_to_vec(), "{output:?}");
         }
     }
 }

@@ -30,16 +30,10 @@ pub(super) fn records(level2: &Level2) -> Vec<Level2Record> {
     });
     let draining = level2.draining.keys().map(|id| Record::Draining(id.into()));
     let revocations = level2.revocations.iter().map(|(group, partitions)| {
-        Record::Revocations(proto::Revocations {
-            group_id: group.into(),
-            partitions: BTreeMap::clone(partitions),
-        })
+        Record::Revocations(proto::Revocations { group_id: group.into(), partitions: BTreeMap::clone(partitions) })
     });
     let names = level2.checkpoint_names.iter().map(|(service, name)| {
-        Record::CheckpointName(proto::CheckpointName {
-            service_id: service.into(),
-            service_name: name.into(),
-        })
+        Record::CheckpointName(proto::CheckpointName { service_id: service.into(), service_name: name.into() })
     });
     let namespaces = level2.checkpoint_namespaces.iter();
     let namespaces = namespaces.map(|(service, namespace)| {
@@ -48,25 +42,17 @@ pub(super) fn records(level2: &Level2) -> Vec<Level2Record> {
             namespace: namespace.into(),
         })
     });
-    let retired = level2.retired.iter().map(|(&bucket, &generation)| {
-        Record::RetiredGeneration(proto::RetiredGeneration { bucket, generation })
-    });
+    let retired = level2
+        .retired
+        .iter()
+        .map(|(&bucket, &generation)| Record::RetiredGeneration(proto::RetiredGeneration { bucket, generation }));
     let holders = level2.endpoint_holders.iter().map(|(address, sidecar)| {
-        Record::EndpointHolder(proto::EndpointHolder {
-            address: address.into(),
-            sidecar_id: sidecar.into(),
-        })
+        Record::EndpointHolder(proto::EndpointHolder { address: address.into(), sidecar_id: sidecar.into() })
     });
     let all = placements.chain(members).chain(deliveries(level2));
     let all = all.chain(draining).chain(revocations).chain(names);
-    let record = |record| Level2Record {
-        record: Some(record),
-    };
-    all.chain(retired)
-        .chain(namespaces)
-        .chain(holders)
-        .map(record)
-        .collect()
+    let record = |record| Level2Record { record: Some(record) };
+    all.chain(retired).chain(namespaces).chain(holders).map(record).collect()
 }
 
 /// Sidecars with equal deliveries share a record, or a snapshot would grow with sidecars times pipelines.
@@ -81,9 +67,7 @@ fn deliveries(level2: &Level2) -> impl Iterator<Item = Record> {
         Record::Deliveries(proto::Deliveries {
             sidecars,
             term,
-            pipelines: pipelines
-                .map(|(id, it)| (id.into(), u32::from(*it)))
-                .collect(),
+            pipelines: pipelines.map(|(id, it)| (id.into(), u32::from(*it))).collect(),
         })
     })
 }
@@ -111,10 +95,7 @@ pub(super) fn add(level2: &mut Level2, message: Level2Record) -> Result<(), Stri
         Record::Deliveries(record) => {
             let pipelines = record.pipelines.into_iter();
             let pipelines = pipelines.map(|(id, count)| (Id::from(id), count as u8));
-            let delivery = Delivery {
-                term: record.term,
-                pipelines: OrderedMap::from_iter(pipelines),
-            };
+            let delivery = Delivery { term: record.term, pipelines: OrderedMap::from_iter(pipelines) };
             for sidecar in record.sidecars {
                 level2.deliveries.insert(sidecar.into(), delivery.clone());
             }
@@ -122,9 +103,7 @@ pub(super) fn add(level2: &mut Level2, message: Level2Record) -> Result<(), Stri
         Record::Draining(sidecar) => drop(level2.draining.insert(sidecar.into(), ())),
         Record::Revocations(record) => {
             let partitions = Arc::new(record.partitions);
-            level2
-                .revocations
-                .insert(record.group_id.into(), partitions);
+            level2.revocations.insert(record.group_id.into(), partitions);
         }
         Record::CheckpointName(record) => {
             let (service, name) = (record.service_id.into(), record.service_name.into());

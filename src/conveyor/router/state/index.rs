@@ -34,10 +34,7 @@ impl Pairs {
     }
 
     /// The second ids paired with `first`, in order.
-    pub(crate) fn of<'a, 'k>(
-        &'a self,
-        first: &'k str,
-    ) -> impl Iterator<Item = &'a Id> + use<'a, 'k> {
+    pub(crate) fn of<'a, 'k>(&'a self, first: &'k str) -> impl Iterator<Item = &'a Id> + use<'a, 'k> {
         self.after(first, None)
     }
 
@@ -59,11 +56,7 @@ impl Pairs {
     }
 
     /// The same for a key that the iterator has to own.
-    pub(crate) fn after_owned<'a>(
-        &'a self,
-        first: Id,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &'a Id> + use<'a> {
+    pub(crate) fn after_owned<'a>(&'a self, first: Id, after: Option<&str>) -> impl Iterator<Item = &'a Id> + use<'a> {
         let start = match after {
             Some(after) => Bound::Excluded((first.clone(), Id::from(after))),
             None => Bound::Included((first.clone(), Id::from(""))),
@@ -120,12 +113,7 @@ impl Indexes {
     /// Most changes of a service, such as its endpoint or health, touch no index.
     pub(crate) fn replace_service(&mut self, old: Option<&ServiceState>, new: &ServiceState) {
         fn indexed(it: &ServiceState) -> impl PartialEq {
-            let ids = (
-                &it.service_name,
-                &it.service_type,
-                &it.group_id,
-                &it.sidecar_id,
-            );
+            let ids = (&it.service_name, &it.service_type, &it.group_id, &it.sidecar_id);
             (ids, &it.labels)
         }
         match old {
@@ -164,9 +152,7 @@ impl Indexes {
             }
         }
         for sidecar in state.sidecars.values() {
-            indexes
-                .sidecars_by_address
-                .add(&address(&sidecar.endpoint), &sidecar.sidecar_id);
+            indexes.sidecars_by_address.add(&address(&sidecar.endpoint), &sidecar.sidecar_id);
             for assignment in sidecar.assignments.values() {
                 indexes.assignment(&sidecar.sidecar_id, assignment, Pairs::add);
             }
@@ -202,11 +188,7 @@ impl RouterState {
     }
 }
 
-pub(crate) fn add_location(
-    locations: &mut OrderedMap<Id, OrderedMap<Id, ()>>,
-    name: &Id,
-    sidecar: &Id,
-) {
+pub(crate) fn add_location(locations: &mut OrderedMap<Id, OrderedMap<Id, ()>>, name: &Id, sidecar: &Id) {
     if let Some(sidecars) = locations.get_mut(name) {
         sidecars.insert(sidecar.clone(), ());
     } else {

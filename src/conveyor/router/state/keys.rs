@@ -127,11 +127,7 @@ pub(crate) struct PairKey<'a>(pub(crate) &'a str, pub(crate) &'a str);
 
 /// Keys of one source or group mostly share the text of its id, so the pointers are compared first.
 fn text(one: &str, other: &Id) -> Ordering {
-    if std::ptr::eq(one, &**other) {
-        Ordering::Equal
-    } else {
-        one.cmp(other)
-    }
+    if std::ptr::eq(one, &**other) { Ordering::Equal } else { one.cmp(other) }
 }
 
 macro_rules! comparable {
@@ -158,9 +154,7 @@ comparable!(SourceKey, SourcePartition, |one, other| {
 
 comparable!(GroupKey, GroupPartition, |one, other| {
     let group = text(one.0, &other.group_id);
-    group
-        .then_with(|| text(one.1, &other.source_id))
-        .then(one.2.cmp(&other.partition))
+    group.then_with(|| text(one.1, &other.source_id)).then(one.2.cmp(&other.partition))
 });
 
 comparable!(PairKey, (Id, Id), |one, other| {

@@ -89,12 +89,7 @@ pub(crate) fn bucket(group: &str) -> u32 {
 }
 
 impl Level2Indexes {
-    pub(crate) fn placement(
-        &mut self,
-        pipeline: &Id,
-        placement: &Placement,
-        change: fn(&mut Pairs, &Id, &Id),
-    ) {
+    pub(crate) fn placement(&mut self, pipeline: &Id, placement: &Placement, change: fn(&mut Pairs, &Id, &Id)) {
         for runner in &placement.runners {
             change(&mut self.runs, &runner.sidecar_id, pipeline);
         }

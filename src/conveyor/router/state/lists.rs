@@ -9,8 +9,8 @@ use serde::Serialize;
 use super::keys::{GroupKey, SourceKey};
 use super::namespaces::namespace_of;
 use super::{
-    Assignment, GroupPartition, GroupState, Health, Lease, Offset, PipelineState, RouterState,
-    ServiceCheckpoint, ServiceState, SidecarState, SourcePartition, Watermark,
+    Assignment, GroupPartition, GroupState, Health, Lease, Offset, PipelineState, RouterState, ServiceCheckpoint,
+    ServiceState, SidecarState, SourcePartition, Watermark,
 };
 use crate::router::{GrowOnlyMap, Id, OrderedMap, StageTarget};
 
@@ -117,25 +117,19 @@ impl RouterState {
     }
 
     /// The pipelines that match `filter`, in the order of their ids.
-    pub fn list_pipelines<'a>(
-        &'a self,
-        filter: &'a PipelineFilter,
-    ) -> impl Iterator<Item = &'a Arc<PipelineState>> {
+    pub fn list_pipelines<'a>(&'a self, filter: &'a PipelineFilter) -> impl Iterator<Item = &'a Arc<PipelineState>> {
         let found = entries_after(&self.pipelines, filter.after.as_deref());
         let pipelines = found.map(|(_, pipeline)| pipeline);
         pipelines.filter(|pipeline| pipeline.enabled || !filter.enabled_only)
     }
 
     /// The sidecars that match `filter`, in the order of their ids.
-    pub fn list_sidecars<'a>(
-        &'a self,
-        filter: &'a SidecarFilter,
-    ) -> impl Iterator<Item = &'a Arc<SidecarState>> {
+    pub fn list_sidecars<'a>(&'a self, filter: &'a SidecarFilter) -> impl Iterator<Item = &'a Arc<SidecarState>> {
         let found = entries_after(&self.sidecars, filter.after.as_deref());
         let namespace = filter.namespace.as_deref();
-        found.map(|(_, sidecar)| sidecar).filter(move |sidecar| {
-            namespace.is_none_or(|namespace| *sidecar.namespace == *namespace)
-        })
+        found
+            .map(|(_, sidecar)| sidecar)
+            .filter(move |sidecar| namespace.is_none_or(|namespace| *sidecar.namespace == *namespace))
     }
 
     /// The groups after id `after`, or all, in the order of their ids.
@@ -144,11 +138,7 @@ impl RouterState {
     }
 
     /// The assignments of a sidecar for the pipelines after `after`, or all, in their order.
-    pub fn assignments_after(
-        &self,
-        sidecar: &str,
-        after: Option<&str>,
-    ) -> impl Iterator<Item = &Arc<Assignment>> {
+    pub fn assignments_after(&self, sidecar: &str, after: Option<&str>) -> impl Iterator<Item = &Arc<Assignment>> {
         let sidecar = self.sidecars.get(sidecar).into_iter();
         let found = sidecar.flat_map(move |sidecar| entries_after(&sidecar.assignments, after));
         found.map(|(_, assignment)| assignment)
@@ -167,9 +157,7 @@ impl RouterState {
             Some(LocationKey::Service(id)) => (None, Some(id.as_str())),
         };
         let ids = offered.zip(self.service_locations.get(name));
-        let ids = ids
-            .into_iter()
-            .flat_map(|(after, ids)| entries_after(ids, after));
+        let ids = ids.into_iter().flat_map(|(after, ids)| entries_after(ids, after));
         let sidecars = ids.filter_map(|(id, ())| self.sidecars.get(&**id));
         let offered = sidecars.flat_map(move |sidecar| offers(sidecar, name));
         let ids = self.indexes.services_by_name.after(name, registered);
@@ -238,9 +226,7 @@ impl RouterState {
             let table = sidecar.assignments.get(pipeline);
             for stage in table.into_iter().flat_map(|it| &it.stages) {
                 names.insert((&stage.stage_id, namespace_of(pipeline)));
-                if matches!(stage.target, StageTarget::Local { .. })
-                    && !sidecar.namespace.is_empty()
-                {
+                if matches!(stage.target, StageTarget::Local { .. }) && !sidecar.namespace.is_empty() {
                     names.insert((&stage.stage_id, &sidecar.namespace));
                 }
             }
@@ -253,26 +239,15 @@ impl RouterState {
             let named = self.indexes.services_by_name.of(name);
             let removed = self.level2.indexes.checkpoints_by_name.of(name);
             let removed = removed.filter(|id| !self.services.contains_key(*id));
-            let found = named
-                .chain(removed)
-                .map(Id::as_str)
-                .chain(Some(name).filter(is_service));
+            let found = named.chain(removed).map(Id::as_str).chain(Some(name).filter(is_service));
             let inside = ["", namespace, namespace_of(name)];
-            services.extend(
-                found.filter(|id| {
-                    namespace.is_empty() || inside.contains(&self.service_namespace(id))
-                }),
-            );
+            services.extend(found.filter(|id| namespace.is_empty() || inside.contains(&self.service_namespace(id))));
         }
         let stages: BTreeSet<&str> = names.into_iter().map(|(name, _)| name).collect();
         let checkpoints = services.iter().filter_map(|service| newest.get(*service));
         let checkpoints: Vec<_> = checkpoints.collect();
         let named = checkpoints.iter().flat_map(|it| it.source_offsets.keys());
-        let sources = stages
-            .iter()
-            .filter(|it| !is_service(it))
-            .chain(&services)
-            .copied();
+        let sources = stages.iter().filter(|it| !is_service(it)).chain(&services).copied();
         PipelineCheckpoints {
             state: self,
             sources: sources.chain(named.map(String::as_str)).collect(),
@@ -283,10 +258,7 @@ impl RouterState {
     }
 }
 
-fn offers<'a>(
-    sidecar: &'a SidecarState,
-    name: &'a str,
-) -> impl Iterator<Item = (LocationKey, Location)> + 'a {
+fn offers<'a>(sidecar: &'a SidecarState, name: &'a str) -> impl Iterator<Item = (LocationKey, Location)> + 'a {
     let services = sidecar.services.iter();
     let services = services.filter(move |service| *service.service_name == *name);
     services.map(|service| {

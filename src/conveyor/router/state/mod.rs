@@ -166,12 +166,7 @@ impl FromStr for Health {
     type Err = ParseHealthError;
 
     fn from_str(word: &str) -> Result<Self, ParseHealthError> {
-        let all = [
-            Self::Healthy,
-            Self::Degraded,
-            Self::Unhealthy,
-            Self::Unknown,
-        ];
+        let all = [Self::Healthy, Self::Degraded, Self::Unhealthy, Self::Unknown];
         let found = all.into_iter().find(|health| health.as_str() == word);
         found.ok_or(ParseHealthError)
     }

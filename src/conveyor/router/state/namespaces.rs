@@ -13,9 +13,7 @@ pub(crate) fn namespace_of(id: &str) -> &str {
 impl RouterState {
     /// The namespace of a sidecar, which may have been removed.
     pub(crate) fn sidecar_namespace<'a>(&'a self, id: &'a str) -> &'a str {
-        self.sidecars
-            .get(id)
-            .map_or(namespace_of(id), |it| &it.namespace)
+        self.sidecars.get(id).map_or(namespace_of(id), |it| &it.namespace)
     }
 
     /// The namespace of the sidecar that a service was registered with.

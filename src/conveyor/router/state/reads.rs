@@ -8,9 +8,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::index::label_key;
 use super::lists::{Location, entries_after};
-use super::{
-    Assignment, GroupKey, GroupState, Health, Offset, RouterState, ServiceState, SourceKey,
-};
+use super::{Assignment, GroupKey, GroupState, Health, Offset, RouterState, ServiceState, SourceKey};
 use crate::router::{EventTime, Id};
 use crate::types::{LogIndex, Micros, Term};
 
@@ -138,11 +136,7 @@ impl RouterState {
     }
 
     /// The offsets of a source in the order of its partitions; only that of `partition` if given.
-    pub fn source_offsets(
-        &self,
-        source: &str,
-        partition: Option<u32>,
-    ) -> impl Iterator<Item = (u32, Offset)> {
+    pub fn source_offsets(&self, source: &str, partition: Option<u32>) -> impl Iterator<Item = (u32, Offset)> {
         let found = self.source_offsets_in(source, partitions(partition));
         found.map(|(key, offset)| (key.partition, *offset))
     }
@@ -155,11 +149,7 @@ impl RouterState {
     }
 
     /// The watermarks of a source in the order of its partitions; only that of `partition` if given.
-    pub fn watermarks(
-        &self,
-        source: &str,
-        partition: Option<u32>,
-    ) -> impl Iterator<Item = GlobalWatermark> {
+    pub fn watermarks(&self, source: &str, partition: Option<u32>) -> impl Iterator<Item = GlobalWatermark> {
         let found = self.watermarks_in(source, partitions(partition));
         found.map(|(key, watermark)| watermark.of(key.partition))
     }

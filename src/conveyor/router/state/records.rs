@@ -8,10 +8,7 @@ use crate::proto::state_record::Record as Proto;
 use crate::router::messages::ToProto;
 
 fn full_service(service: &ServiceState) -> Proto {
-    Proto::Service(proto::ServiceRecord {
-        lease: Some(service.lease.into()),
-        ..service.into()
-    })
+    Proto::Service(proto::ServiceRecord { lease: Some(service.lease.into()), ..service.into() })
 }
 
 /// Builds the record of a sidecar, with the assignments of the pipelines that `has` accepts.
@@ -27,20 +24,14 @@ fn full_sidecar(sidecar: &SidecarState, has: impl Fn(&str) -> bool) -> Proto {
 }
 
 /// Name, number of records, and the records.
-type Section<'a> = (
-    &'static str,
-    usize,
-    Box<dyn Iterator<Item = proto::StateRecord> + 'a>,
-);
+type Section<'a> = (&'static str, usize, Box<dyn Iterator<Item = proto::StateRecord> + 'a>);
 
 fn section<'a, T>(
     name: &'static str,
     records: impl ExactSizeIterator<Item = T> + 'a,
     to_proto: impl Fn(T) -> Proto + 'a,
 ) -> Section<'a> {
-    let record = move |record| proto::StateRecord {
-        record: Some(to_proto(record)),
-    };
+    let record = move |record| proto::StateRecord { record: Some(to_proto(record)) };
     (name, records.len(), Box::new(records.map(record)))
 }
 
@@ -51,40 +42,19 @@ const SAMPLE_BYTES: usize = 1 << 20;
 impl RouterState {
     /// The state's records by section: name, number of records, and the records in key order. Clients that
     /// request the whole state get them.
-    pub fn sections(
-        &self,
-    ) -> [(
-        &'static str,
-        usize,
-        Box<dyn Iterator<Item = proto::StateRecord> + '_>,
-    ); 8] {
+    pub fn sections(&self) -> [(&'static str, usize, Box<dyn Iterator<Item = proto::StateRecord> + '_>); 8] {
         let checkpoints = &self.checkpoints;
         let (offsets, watermarks) = (&checkpoints.source_offsets, &checkpoints.watermarks);
-        let (group_offsets, newest) =
-            (&checkpoints.group_offsets, &checkpoints.service_checkpoints);
+        let (group_offsets, newest) = (&checkpoints.group_offsets, &checkpoints.service_checkpoints);
         [
-            section("sidecars", self.sidecars.iter(), |(_, it)| {
-                full_sidecar(it, |_| true)
-            }),
+            section("sidecars", self.sidecars.iter(), |(_, it)| full_sidecar(it, |_| true)),
             section("services", self.services.iter(), |(_, it)| full_service(it)),
-            section("pipelines", self.pipelines.iter(), |(_, it)| {
-                Proto::Pipeline(it.to_proto())
-            }),
-            section("groups", self.groups.iter(), |(_, it)| {
-                Proto::Group(it.as_ref().into())
-            }),
-            section("source_offsets", offsets.iter(), |it| {
-                Proto::SourceOffset(it.into())
-            }),
-            section("watermarks", watermarks.iter(), |it| {
-                Proto::Watermark(it.into())
-            }),
-            section("group_offsets", group_offsets.iter(), |it| {
-                Proto::GroupOffset(it.into())
-            }),
-            section("service_checkpoints", newest.iter(), |(_, it)| {
-                Proto::Checkpoint(it.to_proto())
-            }),
+            section("pipelines", self.pipelines.iter(), |(_, it)| Proto::Pipeline(it.to_proto())),
+            section("groups", self.groups.iter(), |(_, it)| Proto::Group(it.as_ref().into())),
+            section("source_offsets", offsets.iter(), |it| Proto::SourceOffset(it.into())),
+            section("watermarks", watermarks.iter(), |it| Proto::Watermark(it.into())),
+            section("group_offsets", group_offsets.iter(), |it| Proto::GroupOffset(it.into())),
+            section("service_checkpoints", newest.iter(), |(_, it)| Proto::Checkpoint(it.to_proto())),
         ]
     }
 
@@ -92,9 +62,7 @@ impl RouterState {
     pub(in crate::router) fn stored_sections(&self) -> [Section<'_>; 8] {
         let mut sections = self.sections();
         let is_stored = |pipeline: &str| !self.level2.placements.contains_key(pipeline);
-        sections[0] = section("sidecars", self.sidecars.iter(), move |(_, it)| {
-            full_sidecar(it, is_stored)
-        });
+        sections[0] = section("sidecars", self.sidecars.iter(), move |(_, it)| full_sidecar(it, is_stored));
         sections
     }
 

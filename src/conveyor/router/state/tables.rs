@@ -28,12 +28,7 @@ impl<'a> Tables<'a> {
                 targets.entry(stage).or_default().push(runner);
             }
         }
-        Self {
-            pipeline,
-            placed,
-            targets,
-            made: Vec::new(),
-        }
+        Self { pipeline, placed, targets, made: Vec::new() }
     }
 
     /// The table of a sidecar, if it has one. A table is never empty: the sidecar would drop the records.
@@ -42,11 +37,7 @@ impl<'a> Tables<'a> {
         if let Some(same) = self.made.iter().find(|table| table.stages == stages) {
             return Some(Arc::clone(same));
         }
-        let table = Arc::new(Assignment {
-            pipeline_id: self.pipeline.clone(),
-            stages,
-            revision: self.placed.revision,
-        });
+        let table = Arc::new(Assignment { pipeline_id: self.pipeline.clone(), stages, revision: self.placed.revision });
         if self.made.len() < SHARED {
             self.made.push(Arc::clone(&table));
         }
@@ -81,8 +72,7 @@ impl<'a> Tables<'a> {
         let mut routes = Vec::new();
         for stage in &self.placed.placement.stages {
             let id = &stage.stage_id;
-            let is_fed =
-                || stage.fed_by.is_empty() || stage.fed_by.iter().any(|it| own.contains_key(it));
+            let is_fed = || stage.fed_by.is_empty() || stage.fed_by.iter().any(|it| own.contains_key(it));
             if let Some(endpoint) = own.get(id) {
                 routes.push(local((id, endpoint)));
             } else if !stage.is_source() && is_fed() {
@@ -99,21 +89,13 @@ impl<'a> Tables<'a> {
 }
 
 fn local((stage, endpoint): (&Id, &Id)) -> StageAssignment {
-    StageAssignment {
-        stage_id: stage.into(),
-        target: StageTarget::Local {
-            endpoint: endpoint.into(),
-        },
-    }
+    StageAssignment { stage_id: stage.into(), target: StageTarget::Local { endpoint: endpoint.into() } }
 }
 
 fn remote(stage: &Id, target: &Runner) -> StageAssignment {
     StageAssignment {
         stage_id: stage.into(),
-        target: StageTarget::Remote {
-            sidecar_id: (&target.sidecar_id).into(),
-            endpoint: (&target.endpoint).into(),
-        },
+        target: StageTarget::Remote { sidecar_id: (&target.sidecar_id).into(), endpoint: (&target.endpoint).into() },
     }
 }
 

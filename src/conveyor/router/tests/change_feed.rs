@@ -19,10 +19,7 @@ fn scanned(state: &RouterState, prefix: &str, piece: usize) -> Mirror {
         RouterStateMachine::scan(state, prefix, after.as_deref(), &mut |key, write| {
             let mut value = Vec::new();
             write(&mut value);
-            assert!(
-                mirror.insert(key.to_owned(), value).is_none(),
-                "{key} twice"
-            );
+            assert!(mirror.insert(key.to_owned(), value).is_none(), "{key} twice");
             last = Some(key.to_owned());
             count += 1;
             count < piece
@@ -47,8 +44,7 @@ fn without_lease(value: &[u8]) -> proto::WatchedValue {
 
 fn bare(mirror: &Mirror) -> BTreeMap<&String, proto::WatchedValue> {
     let each = mirror.iter();
-    each.map(|(key, value)| (key, without_lease(value)))
-        .collect()
+    each.map(|(key, value)| (key, without_lease(value))).collect()
 }
 
 fn follow(mirror: &mut Mirror, change: &Change<'_>) {
@@ -79,21 +75,12 @@ fn a_mirror_of_all_changes_equals_the_state() {
             assert_eq!(response, unwatched.apply(&context, command));
             assert_eq!(machine.digest(), unwatched.digest());
             if matches!(response.outcome, Outcome::Rejected(_)) {
-                assert!(
-                    changes.is_empty(),
-                    "{:?}",
-                    changes.iter().collect::<Vec<_>>()
-                );
+                assert!(changes.is_empty(), "{:?}", changes.iter().collect::<Vec<_>>());
             }
             let keys: BTreeSet<_> = changes.iter().map(|change| change.key).collect();
             assert_eq!(keys.len(), changes.len(), "a record twice");
             for change in changes.iter() {
-                assert_eq!(
-                    StateKey::parse(&change.key)
-                        .map(|key| key.to_string())
-                        .as_deref(),
-                    Some(&*change.key)
-                );
+                assert_eq!(StateKey::parse(&change.key).map(|key| key.to_string()).as_deref(), Some(&*change.key));
                 follow(&mut all, &change);
                 if change.cause != Cause::Renewal {
                     follow(&mut without, &change);
@@ -123,15 +110,8 @@ fn router(lines: &[&str]) -> (RouterStateMachine, u64) {
 }
 
 fn changes_of(machine: &mut RouterStateMachine, index: u64, line: &str) -> Vec<String> {
-    let command = json::parse_line(line)
-        .expect("parses")
-        .expect("a command")
-        .command;
-    let context = ApplyContext {
-        index,
-        term: 1,
-        time_us: index * 1_000_000,
-    };
+    let command = json::parse_line(line).expect("parses").expect("a command").command;
+    let context = ApplyContext { index, term: 1, time_us: index * 1_000_000 };
     let mut changes = Changes::recording(false);
     changes.begin(index, context.time_us);
     machine.apply_and_tell(&context, command, &mut changes);
@@ -162,31 +142,19 @@ fn cascading_changes_are_reported_as_such() {
         "Cascade delete /services/mask",
         "Cascade put /groups/g",
     ];
-    let mut by_command = changes_of(
-        &mut machine,
-        at + 1,
-        r#"{"DeregisterSidecar":{"sidecar_id":"shop/a"}}"#,
-    );
+    let mut by_command = changes_of(&mut machine, at + 1, r#"{"DeregisterSidecar":{"sidecar_id":"shop/a"}}"#);
     assert_eq!(by_command.remove(0), "Command delete /sidecars/shop%2Fa");
     by_command.sort();
     assert_eq!(by_command, gone);
 
     let (mut machine, at) = router(SHOP);
-    let mut expired = changes_of(
-        &mut machine,
-        at + 60,
-        r#"{"ExpireLeases":{"sidecars":["shop/a"]}}"#,
-    );
+    let mut expired = changes_of(&mut machine, at + 60, r#"{"ExpireLeases":{"sidecars":["shop/a"]}}"#);
     assert_eq!(expired.remove(0), "Expired delete /sidecars/shop%2Fa");
     expired.sort();
     assert_eq!(expired, gone);
 
     let (mut machine, at) = router(SHOP);
-    let deleted = changes_of(
-        &mut machine,
-        at + 1,
-        r#"{"DeletePipeline":{"pipeline_id":"p"}}"#,
-    );
+    let deleted = changes_of(&mut machine, at + 1, r#"{"DeletePipeline":{"pipeline_id":"p"}}"#);
     assert_eq!(
         deleted,
         [
@@ -202,66 +170,45 @@ fn heartbeats_report_no_change_and_an_assignment_none_of_its_sidecar() {
     let (mut machine, at) = router(SHOP);
     let mut report = |nth, line| changes_of(&mut machine, at + nth, line);
     let nothing: [&str; 0] = [];
-    assert_eq!(
-        report(1, r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a"}}"#),
-        nothing
-    );
-    assert_eq!(
-        report(2, r#"{"RenewLease":{"service_id":"mask"}}"#),
-        nothing
-    );
+    assert_eq!(report(1, r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a"}}"#), nothing);
+    assert_eq!(report(2, r#"{"RenewLease":{"service_id":"mask"}}"#), nothing);
     // Repeated registrations renew the lease.
     assert_eq!(report(3, SHOP[0]), nothing);
     assert_eq!(report(4, SHOP[2]), nothing);
     assert_eq!(
-        report(
-            5,
-            r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a","health":{"mask":"degraded"}}}"#
-        ),
+        report(5, r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a","health":{"mask":"degraded"}}}"#),
         ["Command put /services/mask"]
     );
     assert_eq!(
-        report(
-            6,
-            r#"{"RevokePipeline":{"pipeline_id":"p","sidecar_id":"shop/a"}}"#
-        ),
+        report(6, r#"{"RevokePipeline":{"pipeline_id":"p","sidecar_id":"shop/a"}}"#),
         ["Command delete /assignments/shop%2Fa/p"]
     );
     assert_eq!(
-        report(
-            7,
-            r#"{"CommitSourceOffset":{"source_id":"s/1","partition":3,"offset":9}}"#
-        ),
+        report(7, r#"{"CommitSourceOffset":{"source_id":"s/1","partition":3,"offset":9}}"#),
         ["Command put /offsets/source/s%2F1/3"]
     );
     // A rejected command changes nothing.
-    assert_eq!(
-        report(
-            8,
-            r#"{"CommitSourceOffset":{"source_id":"s/1","partition":3,"offset":8}}"#
-        ),
-        nothing
-    );
+    assert_eq!(report(8, r#"{"CommitSourceOffset":{"source_id":"s/1","partition":3,"offset":8}}"#), nothing);
 }
 
 #[test]
 fn a_scan_finds_all_keys_of_a_prefix_in_pieces_of_any_size() {
     let mut lines: Vec<String> = SHOP.iter().map(ToString::to_string).collect();
-    for id in [
-        "shop", "shop/", "shop%", "shop-a", "shop/é", "s", "shop/a/b", "%2F",
-    ] {
-        lines.push(format!(r#"{{"RegisterSidecar":{{"sidecar_id":"{id}","endpoint":"x:1","services":["orders","{id}"]}}}}"#));
+    for id in ["shop", "shop/", "shop%", "shop-a", "shop/é", "s", "shop/a/b", "%2F"] {
         lines.push(format!(
-            r#"{{"AssignPipeline":{{"pipeline_id":"{id}","sidecar_id":"shop/a","stages":[]}}}}"#
+            r#"{{"RegisterSidecar":{{"sidecar_id":"{id}","endpoint":"x:1","services":["orders","{id}"]}}}}"#
         ));
+        lines.push(format!(r#"{{"AssignPipeline":{{"pipeline_id":"{id}","sidecar_id":"shop/a","stages":[]}}}}"#));
         for partition in [0, 3, 11] {
-            lines.push(format!(r#"{{"CommitSourceOffset":{{"source_id":"{id}","partition":{partition},"offset":1}}}}"#));
-            lines.push(format!(r#"{{"AdvanceWatermark":{{"source_id":"{id}","partition":{partition},"position":1}}}}"#));
-            lines.push(format!(r#"{{"CommitGroupOffset":{{"group_id":"g","source_id":"{id}","partition":{partition},"offset":1}}}}"#));
+            lines
+                .push(format!(r#"{{"CommitSourceOffset":{{"source_id":"{id}","partition":{partition},"offset":1}}}}"#));
+            lines
+                .push(format!(r#"{{"AdvanceWatermark":{{"source_id":"{id}","partition":{partition},"position":1}}}}"#));
+            lines.push(format!(
+                r#"{{"CommitGroupOffset":{{"group_id":"g","source_id":"{id}","partition":{partition},"offset":1}}}}"#
+            ));
         }
-        lines.push(format!(
-            r#"{{"SaveServiceCheckpoint":{{"service_id":"{id}","checkpoint_id":"c"}}}}"#
-        ));
+        lines.push(format!(r#"{{"SaveServiceCheckpoint":{{"service_id":"{id}","checkpoint_id":"c"}}}}"#));
     }
     let lines: Vec<&str> = lines.iter().map(String::as_str).collect();
     let (machine, _) = router(&lines);
@@ -279,12 +226,7 @@ fn a_scan_finds_all_keys_of_a_prefix_in_pieces_of_any_size() {
         expected.retain(|key, _| key.starts_with(&prefix));
         for piece in [1, 3, usize::MAX] {
             let found = scanned(state, &prefix, piece);
-            assert!(
-                found == expected,
-                "{prefix:?} in pieces of {piece}: {:?} for {:?}",
-                found.keys(),
-                expected.keys()
-            );
+            assert!(found == expected, "{prefix:?} in pieces of {piece}: {:?} for {:?}", found.keys(), expected.keys());
         }
     }
 }
@@ -301,11 +243,7 @@ fn changes_recorded_before_a_snapshot_is_restored_keep_their_keys() {
     let mut machine = RouterStateMachine::new();
     let mut changes = Changes::recording(false);
     let mut tell = |machine: &mut RouterStateMachine, index, source| {
-        let context = ApplyContext {
-            index,
-            term: 1,
-            time_us: index,
-        };
+        let context = ApplyContext { index, term: 1, time_us: index };
         changes.begin(index, index);
         machine.apply_and_tell(&context, commit(source, index), &mut changes);
         changes.end();

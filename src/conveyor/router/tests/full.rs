@@ -11,11 +11,7 @@ fn fill<T: Clone>(map: &mut OrderedMap<Id, T>, count: usize) {
     }
 }
 
-fn fill_offsets<K: Ord + Clone, V: Copy + Default>(
-    map: &mut GrowOnlyMap<K, V>,
-    count: usize,
-    key: impl Fn(u32) -> K,
-) {
+fn fill_offsets<K: Ord + Clone, V: Copy + Default>(map: &mut GrowOnlyMap<K, V>, count: usize, key: impl Fn(u32) -> K) {
     for nth in map.len()..count {
         map.insert(key(nth as u32), V::default());
     }
@@ -33,24 +29,14 @@ fn nearly_fill(state: &mut RouterState, which: &str) -> usize {
         _ => MAX_OFFSETS,
     };
     let (count, progress, id) = (limit - 1, &mut state.checkpoints, Id::from("~"));
-    let source = |partition| SourcePartition {
-        source_id: id.clone(),
-        partition,
-    };
-    let group = |partition| GroupPartition {
-        group_id: id.clone(),
-        source_id: id.clone(),
-        partition,
-    };
+    let source = |partition| SourcePartition { source_id: id.clone(), partition };
+    let group = |partition| GroupPartition { group_id: id.clone(), source_id: id.clone(), partition };
     match which {
         "services" => fill(&mut state.services, count),
         "sidecars" => fill(&mut state.sidecars, count),
         "pipelines" => fill(&mut state.pipelines, count),
         "groups" => fill(&mut state.groups, count),
-        "members" => fill(
-            &mut Arc::make_mut(state.groups.get_mut("mask").expect("there")).members,
-            count,
-        ),
+        "members" => fill(&mut Arc::make_mut(state.groups.get_mut("mask").expect("there")).members, count),
         "source_offsets" => fill_offsets(&mut progress.source_offsets, count, source),
         "watermarks" => fill_offsets(&mut progress.watermarks, count, source),
         "group_offsets" => fill_offsets(&mut progress.group_offsets, count, group),

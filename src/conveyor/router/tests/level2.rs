@@ -25,21 +25,11 @@ impl Checked {
     fn apply_line(&mut self, line: &str) -> Outcome {
         let command = json::parse_line(line).expect(line).expect("one").command;
         let printed = serde_json::to_string(&command).expect("prints");
-        assert_eq!(
-            json::parse_line(&printed)
-                .expect(line)
-                .expect("one")
-                .command,
-            command
-        );
+        assert_eq!(json::parse_line(&printed).expect(line).expect("one").command, command);
         let mut payload = Vec::new();
         RouterStateMachine::encode(&command, &mut payload).expect(line);
         let index = self.state().index() + 1;
-        let at = ApplyContext {
-            index,
-            term: self.term,
-            time_us: index * 1000,
-        };
+        let at = ApplyContext { index, term: self.term, time_us: index * 1000 };
         let mut changes = Changes::recording(true);
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_payload(&at, &payload, &mut changes);
@@ -58,19 +48,14 @@ impl Checked {
         assert_eq!(self.watched, records, "{line}");
         assert!(self.machine.is_consistent(), "{line}");
         let mut restored = RouterStateMachine::new();
-        restored
-            .restore(&mut &*snapshot_of(&self.machine))
-            .expect(line);
+        restored.restore(&mut &*snapshot_of(&self.machine)).expect(line);
         assert_eq!(restored.state(), self.state(), "{line}");
         response.expect(line).outcome
     }
 
     fn changes(&mut self, line: &str) {
         let outcome = self.apply_line(line);
-        assert!(
-            matches!(outcome, Outcome::Applied(_)),
-            "{line}: {outcome:?}"
-        );
+        assert!(matches!(outcome, Outcome::Applied(_)), "{line}: {outcome:?}");
     }
 
     fn rejects(&mut self, line: &str) -> &'static str {
@@ -158,11 +143,7 @@ fn only_the_owners_renewal_that_names_the_revocation_releases_a_partition() {
                 r#"{{"RenewRegistration":{{"service_id":{caller},"told":{{"g":{{"1":{told}}}}}}}}}"#
             ));
             assign(&mut checked, wanted);
-            assert_eq!(
-                checked.state().partition_owner("g", 1).map(|it| &**it),
-                owner,
-                "{caller}"
-            );
+            assert_eq!(checked.state().partition_owner("g", 1).map(|it| &**it), owner, "{caller}");
         }
         assert!(checked.state().level2.revocations.is_empty());
     }
@@ -192,9 +173,7 @@ fn a_renewal_sets_the_health_and_reports_each_change_of_the_groups() {
     let mut renew = |before: &str| {
         checked.changes(before);
         let renewal = r#"{"RenewService":{"service_id":"m1","health":"degraded"}}"#;
-        let Outcome::Applied(CommandOutput::ServiceRenewed {
-            groups, revision, ..
-        }) = checked.apply_line(renewal)
+        let Outcome::Applied(CommandOutput::ServiceRenewed { groups, revision, .. }) = checked.apply_line(renewal)
         else {
             panic!("not renewed");
         };
@@ -205,10 +184,7 @@ fn a_renewal_sets_the_health_and_reports_each_change_of_the_groups() {
     let assigned = renew(SAMPLES.lines().nth(5).expect("the assignment"));
     assert!(joined.0 == 1 && joined < assigned);
     assert_eq!(renew(SAMPLES.lines().nth(6).expect("a commit")), assigned);
-    assert_eq!(
-        renew(r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#),
-        (0, 0)
-    );
+    assert_eq!(renew(r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#), (0, 0));
 }
 
 #[test]
@@ -218,17 +194,9 @@ fn released_commands_keep_the_tables_of_a_placement_in_step() {
         (r#"{"DeregisterSidecar":{"sidecar_id":"a"}}"#, 1, true),
         // Without its target the entry has no table.
         (r#"{"DeregisterSidecar":{"sidecar_id":"b"}}"#, 0, true),
-        (
-            r#"{"RegisterSidecar":{"sidecar_id":"b","endpoint":"b:1"}}"#,
-            0,
-            true,
-        ),
+        (r#"{"RegisterSidecar":{"sidecar_id":"b","endpoint":"b:1"}}"#, 0, true),
         (r#"{"DeletePipeline":{"pipeline_id":"p"}}"#, 0, true),
-        (
-            r#"{"RevokePipeline":{"pipeline_id":"p","sidecar_id":"a"}}"#,
-            1,
-            false,
-        ),
+        (r#"{"RevokePipeline":{"pipeline_id":"p","sidecar_id":"a"}}"#, 1, false),
         (assign, 2, false),
     ] {
         let mut checked = placed();
@@ -287,12 +255,7 @@ fn a_group_with_members_refuses_resets_and_another_stage() {
     let mut checked = Checked::after(BEFORE);
     let join = r#"{"JoinGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#;
     checked.changes(join);
-    for line in SAMPLES
-        .lines()
-        .skip(9)
-        .take(4)
-        .filter(|it| !it.contains("Unused"))
-    {
+    for line in SAMPLES.lines().skip(9).take(4).filter(|it| !it.contains("Unused")) {
         assert_eq!(checked.rejects(line), "GroupInUse");
     }
     let other_stage = r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"t"}}"#;
@@ -305,14 +268,7 @@ fn a_recreated_group_starts_above_its_earlier_generations() {
     let join = r#"{"JoinGroup":{"service_id":"m1","group_id":"g","stage_id":"s"}}"#;
     let leave = r#"{"LeaveGroup":{"service_id":"m1","group_id":"g"}}"#;
     let other_stage = r#"{"EnterGroup":{"service_id":"m1","group_id":"g","stage_id":"t"}}"#;
-    for line in [
-        join,
-        leave,
-        other_stage,
-        leave,
-        r#"{"DeleteUnusedGroups":{"groups":["g"]}}"#,
-        join,
-    ] {
+    for line in [join, leave, other_stage, leave, r#"{"DeleteUnusedGroups":{"groups":["g"]}}"#, join] {
         checked.changes(line);
     }
     assert_eq!(checked.state().groups["g"].generation, 5);
@@ -329,10 +285,7 @@ fn unused_groups_make_room_for_a_new_one() {
     let enter = r#"{"EnterGroup":{"service_id":"m","group_id":"g#","stage_id":"s"}}"#;
     assert!((0..limits::MAX_GROUPS).all(|group| apply(enter, group)));
     assert!(!apply(enter, limits::MAX_GROUPS));
-    assert!(apply(
-        r#"{"LeaveGroup":{"service_id":"m","group_id":"g#"}}"#,
-        7
-    ));
+    assert!(apply(r#"{"LeaveGroup":{"service_id":"m","group_id":"g#"}}"#, 7));
     assert!(apply(enter, limits::MAX_GROUPS));
     assert!(!machine.state().groups.contains_key("g7"));
 }
@@ -364,9 +317,7 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
     ];
     let (mut checked, mut applied) = (Checked::after(BEFORE), [0; 12]);
     for step in 0..1500_u64 {
-        let draw = |salt: u8, below| {
-            xxhash_rust::xxh3::xxh3_64(&[&step.to_le_bytes()[..], &[salt]].concat()) % below
-        };
+        let draw = |salt: u8, below| xxhash_rust::xxh3::xxh3_64(&[&step.to_le_bytes()[..], &[salt]].concat()) % below;
         let nth = draw(0, lines.len() as u64) as usize;
         let line = lines[nth].replace('@', &draw(1, 2).to_string());
         let line = line.replace('#', &draw(2, 3).to_string());

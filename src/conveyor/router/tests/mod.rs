@@ -21,11 +21,7 @@ fn samples() -> Vec<RouterCommand> {
 }
 
 fn apply(machine: &mut RouterStateMachine, command: RouterCommand) -> RouterResponse {
-    let at = ApplyContext {
-        index: machine.state().index() + 1,
-        term: 1,
-        time_us: 1_000_000,
-    };
+    let at = ApplyContext { index: machine.state().index() + 1, term: 1, time_us: 1_000_000 };
     machine.apply(&at, command)
 }
 
@@ -69,18 +65,9 @@ fn digests_are_equal_however_the_commands_are_cut_into_batches() {
         let commands = commands(seed, 512);
         let each = digests(&commands, 1, false);
         for every in [2, 16, 512] {
-            let expected: Vec<_> = each
-                .iter()
-                .skip(every - 1)
-                .step_by(every)
-                .copied()
-                .collect();
+            let expected: Vec<_> = each.iter().skip(every - 1).step_by(every).copied().collect();
             assert_eq!(digests(&commands, every as u64, false), expected, "{every}");
-            assert_eq!(
-                digests(&commands, every as u64, true),
-                expected,
-                "{every}, restored"
-            );
+            assert_eq!(digests(&commands, every as u64, true), expected, "{every}, restored");
         }
     }
 }
@@ -95,15 +82,8 @@ fn a_damaged_snapshot_changes_nothing() {
     }
     let good = snapshot_of(&machine);
     let mut target = RouterStateMachine::new();
-    let context = ApplyContext {
-        index: 1,
-        term: 1,
-        time_us: 5,
-    };
-    target.apply(
-        &context,
-        RouterCommand::register_service("a", "source", "e"),
-    );
+    let context = ApplyContext { index: 1, term: 1, time_us: 5 };
+    target.apply(&context, RouterCommand::register_service("a", "source", "e"));
     let before = target.state().clone();
     for at in 0..good.len() {
         let mut bad = good.clone();
@@ -122,17 +102,8 @@ fn a_damaged_snapshot_changes_nothing() {
 fn keys_of_a_source_share_one_text_after_a_snapshot_too() {
     let mut machine = RouterStateMachine::new();
     let commit = |machine: &mut RouterStateMachine, partition: u32| {
-        let context = ApplyContext {
-            index: u64::from(partition) + 1,
-            term: 1,
-            time_us: 5,
-        };
-        let command = RouterCommand::CommitSourceOffset {
-            source_id: "s".into(),
-            partition,
-            offset: 1,
-            rewind: false,
-        };
+        let context = ApplyContext { index: u64::from(partition) + 1, term: 1, time_us: 5 };
+        let command = RouterCommand::CommitSourceOffset { source_id: "s".into(), partition, offset: 1, rewind: false };
         machine.apply(&context, command);
     };
     commit(&mut machine, 0);
@@ -140,10 +111,7 @@ fn keys_of_a_source_share_one_text_after_a_snapshot_too() {
     machine.restore(&mut &*snapshot).expect("restores");
     commit(&mut machine, 1);
     let offsets = &machine.state().checkpoints.source_offsets;
-    let texts: Vec<_> = offsets
-        .iter()
-        .map(|(key, _)| key.source_id.as_ptr())
-        .collect();
+    let texts: Vec<_> = offsets.iter().map(|(key, _)| key.source_id.as_ptr()).collect();
     assert_eq!(texts.len(), 2);
     assert_eq!(texts[0], texts[1]);
 }
@@ -151,11 +119,7 @@ fn keys_of_a_source_share_one_text_after_a_snapshot_too() {
 #[test]
 fn a_snapshot_with_an_offset_of_an_unknown_group_is_refused() {
     let mut state = RouterState::default();
-    let key = GroupPartition {
-        group_id: "g".into(),
-        source_id: "s".into(),
-        partition: 0,
-    };
+    let key = GroupPartition { group_id: "g".into(), source_id: "s".into(), partition: 0 };
     let offsets = &mut state.checkpoints.group_offsets;
     offsets.insert(key, Offset::default());
     state.derive();
@@ -188,27 +152,16 @@ fn wrong_lengths_cost_no_memory() {
 #[test]
 fn the_size_of_a_state_is_estimated_within_five_percent() {
     let mut machine = RouterStateMachine::new();
-    let mut context = ApplyContext {
-        index: 0,
-        term: 1,
-        time_us: 1_000_000,
-    };
+    let mut context = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     assert_eq!(machine.state().approximate_bytes(), 0);
     let mut apply = |command| {
         context.index += 1;
         let response = machine.apply(&context, command);
-        assert!(
-            matches!(response.outcome, Outcome::Applied(_)),
-            "{response:?}"
-        );
+        assert!(matches!(response.outcome, Outcome::Applied(_)), "{response:?}");
     };
     for nth in 0..2000 {
         let id = format!("sidecar-{nth}");
-        apply(RouterCommand::register_sidecar(
-            id,
-            "10.0.0.1:9000",
-            ["orders", "refunds"],
-        ));
+        apply(RouterCommand::register_sidecar(id, "10.0.0.1:9000", ["orders", "refunds"]));
     }
     for nth in 0..20 {
         apply(RouterCommand::CreatePipeline {
@@ -217,9 +170,6 @@ fn the_size_of_a_state_is_estimated_within_five_percent() {
             config: vec![1; 5_000 * nth],
         });
     }
-    let (estimate, size) = (
-        machine.state().approximate_bytes(),
-        snapshot_of(&machine).len() as u64,
-    );
+    let (estimate, size) = (machine.state().approximate_bytes(), snapshot_of(&machine).len() as u64);
     assert!(estimate.abs_diff(size) < size / 20, "{estimate} for {size}");
 }

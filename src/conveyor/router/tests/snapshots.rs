@@ -28,11 +28,7 @@ impl Contents {
         for (number, records) in &self.sections {
             body.push(*number);
             body.extend((records.len() as u64).to_le_bytes());
-            body.extend(
-                records
-                    .iter()
-                    .flat_map(Message::encode_length_delimited_to_vec),
-            );
+            body.extend(records.iter().flat_map(Message::encode_length_delimited_to_vec));
         }
         body.extend(&self.rest);
         let mut bytes = b"CNVRTST\x02".to_vec();
@@ -62,10 +58,7 @@ fn a_snapshot_may_end_anywhere_in_a_chunk() {
     for body in [CHUNK - 1, CHUNK, CHUNK + 1, 2 * CHUNK] {
         let (machine, mut target) = (with_config(body - others), RouterStateMachine::new());
         let bytes = snapshot_of(&machine);
-        assert!(
-            bytes == Contents::of(&machine).in_chunks_of(CHUNK),
-            "{body}"
-        );
+        assert!(bytes == Contents::of(&machine).in_chunks_of(CHUNK), "{body}");
         target.restore(&mut &*bytes).expect("restores");
         assert!(target.state() == machine.state(), "{body}");
     }
@@ -82,9 +75,7 @@ fn wrong_contents_are_refused_with_their_reason() {
         ("after its last section", |it| it.rest.push(0)),
         ("key order", |it| it.sections[1].1.extend_from_within(..)),
         ("key order", |it| it.sections[6].1.reverse()),
-        ("wrong section", |it| {
-            it.sections[0].1 = std::mem::take(&mut it.sections[1].1)
-        }),
+        ("wrong section", |it| it.sections[0].1 = std::mem::take(&mut it.sections[1].1)),
         ("two owners", |it| {
             if let Some(Record::Group(group)) = &mut it.sections[3].1[0].record {
                 group.members.extend_from_within(..);

@@ -86,11 +86,9 @@ impl fmt::Display for StateKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(ROOTS[self.section()])?;
         match self {
-            Self::Sidecar(id)
-            | Self::Service(id)
-            | Self::Pipeline(id)
-            | Self::Group(id)
-            | Self::Checkpoint(id) => write!(f, "{}", Escaped(id)),
+            Self::Sidecar(id) | Self::Service(id) | Self::Pipeline(id) | Self::Group(id) | Self::Checkpoint(id) => {
+                write!(f, "{}", Escaped(id))
+            }
             Self::Assignment(one, other) | Self::Location(one, other) => {
                 write!(f, "{}/{}", Escaped(one), Escaped(other))
             }
@@ -161,23 +159,11 @@ mod tests {
             ("/sidecars/shop%2Fa-0", StateKey::Sidecar("shop/a-0".into())),
             ("/services/50%25", StateKey::Service("50%".into())),
             ("/pipelines/p", StateKey::Pipeline("p".into())),
-            (
-                "/assignments/a%2Fb/c%252F",
-                StateKey::Assignment("a/b".into(), "c%2F".into()),
-            ),
-            (
-                "/locations/orders/s",
-                StateKey::Location("orders".into(), "s".into()),
-            ),
+            ("/assignments/a%2Fb/c%252F", StateKey::Assignment("a/b".into(), "c%2F".into())),
+            ("/locations/orders/s", StateKey::Location("orders".into(), "s".into())),
             ("/groups/g", StateKey::Group("g".into())),
-            (
-                "/offsets/source/s%2F%2F/7",
-                StateKey::SourceOffset("s//".into(), 7),
-            ),
-            (
-                "/offsets/group/g/s/4294967295",
-                StateKey::GroupOffset("g".into(), "s".into(), u32::MAX),
-            ),
+            ("/offsets/source/s%2F%2F/7", StateKey::SourceOffset("s//".into(), 7)),
+            ("/offsets/group/g/s/4294967295", StateKey::GroupOffset("g".into(), "s".into(), u32::MAX)),
             ("/watermarks/s/0", StateKey::Watermark("s".into(), 0)),
             ("/checkpoints/é:1", StateKey::Checkpoint("é:1".into())),
         ];

@@ -12,12 +12,7 @@ use crate::state_machine::RecordVisitor;
 
 /// Calls `visit` with the records whose keys begin with `prefix` and come behind the key `after`, until it
 /// returns false. The order is the same in each call on the same state.
-pub(crate) fn scan(
-    state: &RouterState,
-    prefix: &str,
-    after: Option<&str>,
-    visit: &mut RecordVisitor<'_>,
-) {
+pub(crate) fn scan(state: &RouterState, prefix: &str, after: Option<&str>, visit: &mut RecordVisitor<'_>) {
     let after = after.and_then(StateKey::parse);
     let first = after.as_ref().map_or(0, StateKey::section);
     for (section, root) in ROOTS.iter().enumerate().skip(first) {
@@ -33,13 +28,7 @@ pub(crate) fn scan(
         let Some(id) = decode_start(id) else {
             continue;
         };
-        let scan = Scan {
-            state,
-            prefix,
-            id,
-            whole,
-            after: after.as_ref().filter(|key| key.section() == section),
-        };
+        let scan = Scan { state, prefix, id, whole, after: after.as_ref().filter(|key| key.section() == section) };
         if !scan.section(section, visit) {
             return;
         }
@@ -87,18 +76,10 @@ impl Scan<'_> {
     }
 
     fn covers(&self, id: &str) -> bool {
-        if self.whole {
-            *id == *self.id
-        } else {
-            id.starts_with(&*self.id)
-        }
+        if self.whole { *id == *self.id } else { id.starts_with(&*self.id) }
     }
 
-    fn records<T: WatchedRecord>(
-        &self,
-        map: &OrderedMap<Id, Arc<T>>,
-        visit: &mut RecordVisitor<'_>,
-    ) -> bool {
+    fn records<T: WatchedRecord>(&self, map: &OrderedMap<Id, Arc<T>>, visit: &mut RecordVisitor<'_>) -> bool {
         let start = match self.after {
             Some(after) => Bound::Excluded(first_id(after)),
             None => Bound::Included(&*self.id),
@@ -125,11 +106,7 @@ impl Scan<'_> {
         })
     }
 
-    fn partitions<V>(
-        &self,
-        map: &GrowOnlyMap<SourcePartition, V>,
-        visit: &mut RecordVisitor<'_>,
-    ) -> bool
+    fn partitions<V>(&self, map: &GrowOnlyMap<SourcePartition, V>, visit: &mut RecordVisitor<'_>) -> bool
     where
         for<'r> (&'r SourcePartition, &'r V): WatchedRecord,
     {
@@ -146,9 +123,7 @@ impl Scan<'_> {
 
     fn group_offsets(&self, visit: &mut RecordVisitor<'_>) -> bool {
         let start = match self.after {
-            Some(StateKey::GroupOffset(group, source, nth)) => {
-                Bound::Excluded(GroupKey(group, source, *nth))
-            }
+            Some(StateKey::GroupOffset(group, source, nth)) => Bound::Excluded(GroupKey(group, source, *nth)),
             _ => Bound::Included(GroupKey(&self.id, "", 0)),
         };
         let offsets = &self.state.checkpoints.group_offsets;

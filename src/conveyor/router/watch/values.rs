@@ -7,8 +7,8 @@ use crate::proto;
 use crate::proto::fields::FieldWriter;
 use crate::proto::watched_value::Value;
 use crate::router::{
-    Assignment, GroupPartition, GroupState, Id, Offset, PipelineState, ServiceCheckpoint,
-    ServiceState, SidecarState, SourcePartition, Watermark,
+    Assignment, GroupPartition, GroupState, Id, Offset, PipelineState, ServiceCheckpoint, ServiceState, SidecarState,
+    SourcePartition, Watermark,
 };
 
 /// A record that can be watched.
@@ -32,9 +32,7 @@ impl WatchedRecord for ServiceState {
     fn write(&self, out: &mut Vec<u8>) {
         FieldWriter(out).message(SERVICE, |record| {
             self.write_fields(record);
-            record.message(11, |lease| {
-                proto::Lease::from(self.lease).encode_raw(lease.0)
-            });
+            record.message(11, |lease| proto::Lease::from(self.lease).encode_raw(lease.0));
         });
     }
 }
@@ -73,10 +71,7 @@ impl WatchedRecord for (&Id, &Assignment) {
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        let record = proto::AssignmentRecord {
-            sidecar_id: self.0.into(),
-            assignment: Some(self.1.into()),
-        };
+        let record = proto::AssignmentRecord { sidecar_id: self.0.into(), assignment: Some(self.1.into()) };
         write(Value::Assignment(record), out);
     }
 }
@@ -88,10 +83,7 @@ impl WatchedRecord for (&Id, &Id) {
     }
 
     fn write(&self, out: &mut Vec<u8>) {
-        let record = proto::LocationRecord {
-            service_name: self.0.into(),
-            sidecar_id: self.1.into(),
-        };
+        let record = proto::LocationRecord { service_name: self.0.into(), sidecar_id: self.1.into() };
         write(Value::Location(record), out);
     }
 }
@@ -130,9 +122,7 @@ impl WatchedRecord for (&SourcePartition, &Offset) {
     fn write(&self, out: &mut Vec<u8>) {
         let (key, value) = self;
         FieldWriter(out).message(SOURCE_OFFSET, |record| {
-            record
-                .text(1, &key.source_id)
-                .number(2, key.partition.into());
+            record.text(1, &key.source_id).number(2, key.partition.into());
             record.number(3, value.offset).number(4, value.revision);
         });
     }
@@ -146,9 +136,7 @@ impl WatchedRecord for (&SourcePartition, &Watermark) {
     fn write(&self, out: &mut Vec<u8>) {
         let (key, value) = self;
         FieldWriter(out).message(WATERMARK, |record| {
-            record
-                .text(1, &key.source_id)
-                .number(2, key.partition.into());
+            record.text(1, &key.source_id).number(2, key.partition.into());
             record.number(3, value.position);
             if let Some(time) = value.event_time {
                 record.message(4, |fields| time.write(fields));
@@ -198,22 +186,10 @@ mod tests {
         for source_id in ids() {
             for (offset, revision) in NUMBERS.into_iter().zip(NUMBERS.into_iter().rev()) {
                 let (partition, value) = (offset as u32, Offset { offset, revision });
-                let key = SourcePartition {
-                    source_id: source_id.as_str().into(),
-                    partition,
-                };
-                let record = proto::OffsetRecord {
-                    source_id: source_id.clone(),
-                    partition,
-                    offset,
-                    revision,
-                };
+                let key = SourcePartition { source_id: source_id.as_str().into(), partition };
+                let record = proto::OffsetRecord { source_id: source_id.clone(), partition, offset, revision };
                 same((&key, &value), Value::SourceOffset(record));
-                let key = GroupPartition {
-                    group_id: "g".into(),
-                    source_id: key.source_id,
-                    partition,
-                };
+                let key = GroupPartition { group_id: "g".into(), source_id: key.source_id, partition };
                 let record = proto::GroupOffsetRecord {
                     group_id: "g".into(),
                     source_id: source_id.clone(),
@@ -243,16 +219,9 @@ mod tests {
                 health: [Health::Healthy, Health::Unknown][nth % 2],
                 registered_at_ms: number,
                 revision: number / 2,
-                lease: Lease {
-                    lease_ms: number as u32,
-                    last_heartbeat_ms: number / 3,
-                    renewed_us: number / 4,
-                },
+                lease: Lease { lease_ms: number as u32, last_heartbeat_ms: number / 3, renewed_us: number / 4 },
             };
-            let record = proto::ServiceRecord {
-                lease: Some(service.lease.into()),
-                ..(&service).into()
-            };
+            let record = proto::ServiceRecord { lease: Some(service.lease.into()), ..(&service).into() };
             same(service, Value::Service(record));
         }
     }
@@ -260,19 +229,10 @@ mod tests {
     #[test]
     fn watermarks_are_written_as_prost_writes_them() {
         let time = |seconds, nanos| Some(EventTime { seconds, nanos });
-        let times = [
-            None,
-            time(0, 0),
-            time(1_700_000_000, 999_999_999),
-            time(i64::MIN, -1),
-        ];
+        let times = [None, time(0, 0), time(1_700_000_000, 999_999_999), time(i64::MIN, -1)];
         for (source_id, event_time) in ids().into_iter().zip(times.into_iter().cycle()) {
             for position in NUMBERS {
-                let value = Watermark {
-                    position,
-                    event_time,
-                    revision: position / 2,
-                };
+                let value = Watermark { position, event_time, revision: position / 2 };
                 let record = proto::WatermarkRecord {
                     source_id: source_id.clone(),
                     partition: 3,
@@ -280,10 +240,7 @@ mod tests {
                     event_time: event_time.map(Into::into),
                     revision: position / 2,
                 };
-                let key = SourcePartition {
-                    source_id: source_id.as_str().into(),
-                    partition: 3,
-                };
+                let key = SourcePartition { source_id: source_id.as_str().into(), partition: 3 };
                 same((&key, &value), Value::Watermark(record));
             }
         }

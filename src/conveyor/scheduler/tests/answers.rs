@@ -30,10 +30,7 @@ fn a_change_is_sent_once_and_checks_are_rare() {
 fn a_new_connection_gets_the_recent_changes_and_then_one_round_of_checks() {
     let mut world = changed();
     world.heartbeat(SOURCE, false);
-    assert_eq!(
-        sizes(&mut world, 14),
-        [&[9][..], &[1; 10], &[0; 3]].concat()
-    );
+    assert_eq!(sizes(&mut world, 14), [&[9][..], &[1; 10], &[0; 3]].concat());
     // The second of these nodes remembers older tables, which are no reason to repeat the newer ones.
     pipelines(&mut world, 11, "archive");
     world.tick();
@@ -48,10 +45,7 @@ fn a_new_connection_gets_the_recent_changes_and_then_one_round_of_checks() {
 fn a_caller_with_a_deadline_gets_a_change_six_times_and_then_checks() {
     let mut world = changed();
     world.sidecars.get_mut(SOURCE).expect("runs").has_deadline = true;
-    assert_eq!(
-        sizes(&mut world, 40),
-        [&[9; 6][..], &[1; 30], &[0; 4]].concat()
-    );
+    assert_eq!(sizes(&mut world, 40), [&[9; 6][..], &[1; 30], &[0; 4]].concat());
 }
 
 #[test]
@@ -88,11 +82,7 @@ fn a_node_undoes_what_another_has_told_between_two_of_its_answers() {
 #[test]
 fn the_source_of_a_silent_target_gets_changes_but_no_checks() {
     let mut world = running();
-    world
-        .sidecars
-        .get_mut("shop/mask-0")
-        .expect("runs")
-        .silent_until = u64::MAX;
+    world.sidecars.get_mut("shop/mask-0").expect("runs").silent_until = u64::MAX;
     world.run(60, |_| {});
     world.sidecars.get_mut(SOURCE).expect("runs").connection += 1;
     pipelines(&mut world, 2, "archive");

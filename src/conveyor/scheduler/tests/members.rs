@@ -63,11 +63,7 @@ impl Run {
             labels.insert(REGISTRATION_LABEL.into(), registration.clone());
         }
         self.world.apply(register);
-        self.pods.push(Pod {
-            id,
-            registration,
-            ..Pod::default()
-        });
+        self.pods.push(Pod { id, registration, ..Pod::default() });
         self.join(self.pods.len() - 1);
     }
 
@@ -84,9 +80,7 @@ impl Run {
     }
 
     fn is_registered(&self, pod: &Pod) -> bool {
-        self.world
-            .state()
-            .has_registration(&pod.id, &pod.registration)
+        self.world.state().has_registration(&pod.id, &pod.registration)
     }
 
     fn heartbeat(&mut self, nth: usize, is_lost: bool) -> Result<(), String> {
@@ -99,9 +93,7 @@ impl Run {
         } else {
             let (service_id, health) = (pod.id.clone(), None);
             told.is_registered(self.world.state(), &pod.id)
-                && self
-                    .world
-                    .apply(RouterCommand::RenewService { service_id, health })
+                && self.world.apply(RouterCommand::RenewService { service_id, health })
         };
         if is_acknowledged != self.is_registered(&self.pods[nth]) {
             return Err(format!("{:?} got the wrong answer", self.pods[nth]));
@@ -143,16 +135,10 @@ impl Run {
             3 => drop(self.pods.remove(nth)),
             4 => {
                 let registration_id = self.pods.remove(nth).registration;
-                self.world.apply(RouterCommand::EndRegistration {
-                    service_id,
-                    registration_id,
-                });
+                self.world.apply(RouterCommand::EndRegistration { service_id, registration_id });
             }
             5 if is_registered => {
-                self.world.apply(RouterCommand::LeaveGroup {
-                    service_id,
-                    group_id,
-                });
+                self.world.apply(RouterCommand::LeaveGroup { service_id, group_id });
                 self.world.schedule(None);
                 self.join(nth);
             }
@@ -161,12 +147,7 @@ impl Run {
             9 if is_registered => {
                 if let Some(&partition) = self.pods[nth].reads.first() {
                     let (source_id, offset) = ("orders".into(), self.world.second);
-                    self.world.apply(RouterCommand::CommitPartitionOffset {
-                        group_id,
-                        source_id,
-                        partition,
-                        offset,
-                    });
+                    self.world.apply(RouterCommand::CommitPartitionOffset { group_id, source_id, partition, offset });
                     self.committed.insert(partition);
                 }
             }
@@ -183,10 +164,7 @@ impl Run {
             for &partition in &pod.reads {
                 let owner = self.world.state().partition_owner(GROUP, partition);
                 if owner.is_none_or(|it| it.as_str() != pod.id) {
-                    return Err(format!(
-                        "{} still reads partition {partition} of {owner:?}",
-                        pod.id
-                    ));
+                    return Err(format!("{} still reads partition {partition} of {owner:?}", pod.id));
                 }
             }
         }
@@ -194,17 +172,8 @@ impl Run {
     }
 
     fn second(&mut self, loses_answers: bool) -> Result<(), String> {
-        let services = self
-            .world
-            .state()
-            .services
-            .keys()
-            .map(String::from)
-            .collect();
-        self.world.apply(RouterCommand::ExpireLeases {
-            sidecars: Vec::new(),
-            services,
-        });
+        let services = self.world.state().services.keys().map(String::from).collect();
+        self.world.apply(RouterCommand::ExpireLeases { sidecars: Vec::new(), services });
         self.world.tick();
         self.check()?;
         for nth in (0..self.pods.len()).rev() {
@@ -225,16 +194,8 @@ impl Run {
         assert_eq!(self.world.commands, commands, "it goes on moving");
         let read: BTreeSet<u32> = self.pods.iter().flat_map(|it| it.reads.clone()).collect();
         let share = read.len() / self.pods.len();
-        assert!(
-            self.pods
-                .iter()
-                .all(|it| (share..=share + 1).contains(&it.reads.len())),
-            "{:?}",
-            self.pods
-        );
-        let wanted: BTreeSet<u32> = (0..self.parallelism)
-            .chain(self.committed.clone())
-            .collect();
+        assert!(self.pods.iter().all(|it| (share..=share + 1).contains(&it.reads.len())), "{:?}", self.pods);
+        let wanted: BTreeSet<u32> = (0..self.parallelism).chain(self.committed.clone()).collect();
         if read == wanted || (!self.world.state().level2.uses_level3 && read.is_superset(&wanted)) {
             Ok(())
         } else {
@@ -260,8 +221,7 @@ fn run(seed: u64, level3_at: u64, losses_at: u64) -> Result<(), String> {
 
 #[test]
 fn a_partition_moves_only_once_its_owner_is_told_gone_or_unregistered() {
-    let seeds =
-        std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
+    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(12, |it| it.parse().expect("a number"));
     for seed in 0..seeds {
         let upgrade = seed % 2 * 80;
         assert_eq!(run(seed, upgrade, upgrade), Ok(()), "seed {seed}");
@@ -273,9 +233,7 @@ fn feature_level_2_keeps_owners_apart_only_while_no_answer_is_lost() {
     for seed in 0..4 {
         assert_eq!(run(seed, u64::MAX, u64::MAX), Ok(()), "seed {seed}");
     }
-    let faults: Vec<_> = (0..12)
-        .filter_map(|seed| run(seed, u64::MAX, 0).err())
-        .collect();
+    let faults: Vec<_> = (0..12).filter_map(|seed| run(seed, u64::MAX, 0).err()).collect();
     println!("{faults:#?}");
     assert!(faults.iter().any(|it| it.contains("still reads")));
 }

@@ -37,11 +37,7 @@ fn daily(world: &World) -> Option<&str> {
 }
 
 fn waits(world: &World) -> Vec<(&str, &str)> {
-    let waits = world
-        .state()
-        .placement(DAILY)
-        .into_iter()
-        .flat_map(|it| &it.waits);
+    let waits = world.state().placement(DAILY).into_iter().flat_map(|it| &it.waits);
     waits.map(|it| (&*it.stage_id, &*it.service)).collect()
 }
 
@@ -54,13 +50,7 @@ fn a_stage_goes_to_an_offered_name_then_a_registered_one_then_a_workload() {
     let mut world = running();
     world.start("shop/beside-0", [generic("transform")]);
     let mut register = RouterCommand::register_service("m", "transform", "10.0.0.7:1");
-    if let RouterCommand::RegisterService {
-        service_name,
-        labels,
-        lease_ms,
-        ..
-    } = &mut register
-    {
+    if let RouterCommand::RegisterService { service_name, labels, lease_ms, .. } = &mut register {
         (*service_name, *lease_ms) = ("mask".into(), 0);
         labels.insert(SIDECAR_LABEL.into(), "shop/beside-0".into());
     }
@@ -68,10 +58,7 @@ fn a_stage_goes_to_an_offered_name_then_a_registered_one_then_a_workload() {
     world.run(40, |world| assert!(daily(world).is_some()));
     assert_eq!(daily(&world), Some("shop/beside-0"));
     let endpoint = "10.0.0.7:1".to_owned();
-    assert_eq!(
-        world.sidecars["shop/beside-0"].tables[DAILY][0].target,
-        StageTarget::Local { endpoint }
-    );
+    assert_eq!(world.sidecars["shop/beside-0"].tables[DAILY][0].target, StageTarget::Local { endpoint });
     world.start("shop/named-0", ["mask"]);
     world.run(40, |world| assert!(daily(world).is_some()));
     assert_eq!(daily(&world), Some("shop/named-0"));
@@ -92,15 +79,8 @@ fn neither_a_type_alone_nor_a_pod_of_another_namespace_gets_a_stage() {
         world.start("shop/orders-0", [generic("source")]);
         world.start("shop/archive-0", [generic("sink")]);
         world.start(pod, [generic(kind)]);
-        assert_eq!(
-            world.state().sidecars_of(DAILY).count(),
-            if is_found { 3 } else { 0 },
-            "{pod}"
-        );
-        assert_eq!(
-            waits(&world),
-            Vec::from_iter((!is_found).then_some(("stage-1", service)))
-        );
+        assert_eq!(world.state().sidecars_of(DAILY).count(), if is_found { 3 } else { 0 }, "{pod}");
+        assert_eq!(waits(&world), Vec::from_iter((!is_found).then_some(("stage-1", service))));
     }
 }
 
@@ -128,10 +108,7 @@ fn a_pipeline_stops_without_a_stage_and_resumes_at_once_when_it_returns() {
     };
     world.apply(report("unhealthy"));
     world.run(60, |_| {});
-    assert_eq!(
-        (version(&world), waits(&world)),
-        (0, vec![("stage-1", "mask")])
-    );
+    assert_eq!((version(&world), waits(&world)), (0, vec![("stage-1", "mask")]));
     assert!(world.sidecars["shop/orders-0"].tables.is_empty());
     world.apply(report("healthy"));
     world.tick();
@@ -143,37 +120,25 @@ fn an_update_that_cannot_be_placed_leaves_the_old_version_running_and_repairs_it
     let mut world = running();
     world.put(&chain(DAILY, &["orders", "mask-v2", "archive"]));
     world.run(20, |world| assert_eq!(daily(world), Some("shop/mask-0")));
-    assert_eq!(
-        (version(&world), waits(&world)),
-        (1, vec![("stage-1", "mask-v2")])
-    );
+    assert_eq!((version(&world), waits(&world)), (1, vec![("stage-1", "mask-v2")]));
     world.sidecars.remove("shop/mask-0");
     world.start("shop/mask-1", [generic("transform")]);
     world.run(45, |_| {});
     assert_eq!((version(&world), daily(&world)), (1, Some("shop/mask-1")));
     world.start("shop/mask-v2-0", [generic("transform")]);
     world.run(40, |world| assert!(daily(world).is_some()));
-    assert_eq!(
-        (version(&world), daily(&world)),
-        (2, Some("shop/mask-v2-0"))
-    );
+    assert_eq!((version(&world), daily(&world)), (2, Some("shop/mask-v2-0")));
 }
 
 #[test]
 fn a_drained_sidecar_gives_its_stage_away_without_a_refused_batch_or_keeps_it() {
     let mut world = running();
     let sidecar_id = "shop/mask-0".to_owned();
-    world.apply(RouterCommand::DrainSidecar {
-        sidecar_id,
-        undo: false,
-    });
+    world.apply(RouterCommand::DrainSidecar { sidecar_id, undo: false });
     world.run(30, |world| assert_eq!(daily(world), Some("shop/mask-0")));
     world.start("shop/mask-1", [generic("transform")]);
     world.run(60, |world| assert!(daily(world).is_some()));
-    assert_eq!(
-        (daily(&world), world.load("shop/mask-0")),
-        (Some("shop/mask-1"), 0)
-    );
+    assert_eq!((daily(&world), world.load("shop/mask-0")), (Some("shop/mask-1"), 0));
 }
 
 #[test]
@@ -194,24 +159,15 @@ fn work_spreads_to_newcomers_gradually_and_stays_in_an_even_fleet() {
     world.start("shop/orders-0", [generic("source")]);
     world.start("shop/archive-0", [generic("sink")]);
     let pipelines: Vec<_> = (0..100).map(|nth| format!("shop/p{nth}")).collect();
-    pipelines
-        .iter()
-        .for_each(|id| world.put(&chain(id, &["orders", "archive"])));
+    pipelines.iter().for_each(|id| world.put(&chain(id, &["orders", "archive"])));
     world.run(25, |_| {});
     (1..4).for_each(|nth| world.start(&format!("shop/archive-{nth}"), [generic("sink")]));
     world.run(5, |_| {});
     assert!((1..=15).contains(&world.moves), "{}", world.moves);
     world.run(115, |world| {
-        assert!(
-            pipelines
-                .iter()
-                .all(|id| world.path("shop/orders-0", id).is_some())
-        );
+        assert!(pipelines.iter().all(|id| world.path("shop/orders-0", id).is_some()));
     });
-    assert_eq!(
-        [0, 1, 2, 3].map(|nth| world.load(&format!("shop/archive-{nth}"))),
-        [25; 4]
-    );
+    assert_eq!([0, 1, 2, 3].map(|nth| world.load(&format!("shop/archive-{nth}"))), [25; 4]);
     let before = (world.commands, world.moves);
     world.elect();
     world.run(30, |_| {});
@@ -224,19 +180,11 @@ fn the_replicas_of_a_source_spread_over_those_behind_it_also_after_some_have_gon
     (1..6).for_each(|nth| world.start(&format!("shop/orders-{nth}"), [generic("source")]));
     (1..3).for_each(|nth| world.start(&format!("shop/mask-{nth}"), [generic("transform")]));
     for (gone, seconds, each) in [(&[][..], 50, 2), (&[1, 2, 4], 1220, 1)] {
-        gone.iter()
-            .for_each(|nth| drop(world.sidecars.remove(&format!("shop/orders-{nth}"))));
+        gone.iter().for_each(|nth| drop(world.sidecars.remove(&format!("shop/orders-{nth}"))));
         world.run(seconds, |_| {});
         let sources = world.sidecars.keys().filter(|id| id.contains("orders"));
-        let masks: Vec<_> = sources
-            .map(|id| world.path(id, DAILY).expect("acknowledged")[1])
-            .collect();
-        let count = |nth| {
-            masks
-                .iter()
-                .filter(|id| **id == format!("shop/mask-{nth}"))
-                .count()
-        };
+        let masks: Vec<_> = sources.map(|id| world.path(id, DAILY).expect("acknowledged")[1]).collect();
+        let count = |nth| masks.iter().filter(|id| **id == format!("shop/mask-{nth}")).count();
         assert_eq!([0, 1, 2].map(count), [each; 3]);
     }
 }
@@ -253,25 +201,13 @@ fn a_sidecar_with_two_sources_gets_the_stages_of_both_or_no_table() {
     }
     world.start("both", ["orders", "refunds"]);
     world.run(25, |_| {});
-    assert_eq!(
-        world.path("refunds", DAILY),
-        Some(vec!["archive", "refunds"])
-    );
-    assert_eq!(
-        world.path("both", DAILY),
-        Some(vec!["both", "mask", "archive", "both"])
-    );
+    assert_eq!(world.path("refunds", DAILY), Some(vec!["archive", "refunds"]));
+    assert_eq!(world.path("both", DAILY), Some(vec!["both", "mask", "archive", "both"]));
     // It stays the only replica of one source, and leaves the other.
     let (sidecar_id, undo) = ("both".to_owned(), false);
     world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
     world.sidecars.remove("refunds");
-    world.run(50, |world| {
-        assert!(
-            world
-                .path("both", DAILY)
-                .is_none_or(|it| it.contains(&"mask"))
-        )
-    });
+    world.run(50, |world| assert!(world.path("both", DAILY).is_none_or(|it| it.contains(&"mask"))));
 }
 
 #[test]
@@ -281,81 +217,45 @@ fn log_and_snapshot_grow_with_sidecars_plus_pipelines() {
         world.register("shop/archive-0", vec![generic("sink")]);
         for nth in 0..sidecars {
             let local_endpoint = format!("127.0.0.1:{nth}");
-            let own = LocalService {
-                local_endpoint,
-                ..generic("source")
-            };
+            let own = LocalService { local_endpoint, ..generic("source") };
             world.register(&format!("shop/orders-{nth}"), vec![own]);
         }
-        (0..pipelines)
-            .for_each(|nth| world.put(&chain(&format!("shop/p{nth}"), &["orders", "archive"])));
+        (0..pipelines).for_each(|nth| world.put(&chain(&format!("shop/p{nth}"), &["orders", "archive"])));
         world.schedule(None);
         assert_eq!(world.load("shop/orders-7"), pipelines);
         [world.bytes, world.snapshot().len()]
     };
     let (small, large) = (sizes(20, 10), sizes(200, 100));
-    assert!(
-        (0..2).all(|nth| large[nth] < 11 * small[nth]),
-        "{small:?}, {large:?}"
-    );
+    assert!((0..2).all(|nth| large[nth] < 11 * small[nth]), "{small:?}, {large:?}");
 }
 
 /// `CONVEYOR_SCHEDULER_PIPELINES=2000` makes 10,000 sidecars, and `--nocapture` shows the time.
 #[test]
 fn one_sidecar_that_comes_or_goes_concerns_only_its_pipelines() {
-    let count = std::env::var("CONVEYOR_SCHEDULER_PIPELINES")
-        .map_or(200, |it| it.parse().expect("a number"));
+    let count = std::env::var("CONVEYOR_SCHEDULER_PIPELINES").map_or(200, |it| it.parse().expect("a number"));
     let mut world = World::new();
     for nth in 0..count {
         let names = ["orders", "mask", "archive"].map(|it| format!("{it}-{}", nth / 10));
-        world.put(&chain(
-            &format!("shop/p{nth}"),
-            &names.each_ref().map(String::as_str),
-        ));
-        for (pod, (name, kind)) in [
-            (0, "source"),
-            (1, "transform"),
-            (1, "transform"),
-            (2, "sink"),
-            (2, "sink"),
-        ]
-        .into_iter()
-        .enumerate()
+        world.put(&chain(&format!("shop/p{nth}"), &names.each_ref().map(String::as_str)));
+        for (pod, (name, kind)) in
+            [(0, "source"), (1, "transform"), (1, "transform"), (2, "sink"), (2, "sink")].into_iter().enumerate()
         {
-            world.register(
-                &format!("shop/{}-{}", names[name], 5 * nth + pod),
-                vec![generic(kind)],
-            );
+            world.register(&format!("shop/{}-{}", names[name], 5 * nth + pod), vec![generic(kind)]);
         }
     }
     let begun = Instant::now();
     world.schedule(None);
-    println!(
-        "{count} pipelines on {} sidecars: placed in {:?}",
-        5 * count,
-        begun.elapsed()
-    );
+    println!("{count} pipelines on {} sidecars: placed in {:?}", 5 * count, begun.elapsed());
     let state = world.state();
-    assert!(
-        state
-            .pipelines
-            .values()
-            .all(|it| running_version(state, it) == 1)
-    );
+    assert!(state.pipelines.values().all(|it| running_version(state, it) == 1));
 
-    let (load, before) = (
-        world.load("shop/mask-0-1"),
-        (world.considered, world.commands),
-    );
+    let (load, before) = (world.load("shop/mask-0-1"), (world.considered, world.commands));
     world.start("shop/mask-0-999999", [generic("transform")]);
     assert_eq!((world.considered, world.commands), before);
     world.apply(RouterCommand::deregister_sidecar("shop/mask-0-1"));
     world.schedule(None);
     assert!(load > 0);
-    assert_eq!(
-        (world.considered, world.commands),
-        (before.0 + load, before.1 + load)
-    );
+    assert_eq!((world.considered, world.commands), (before.0 + load, before.1 + load));
 }
 
 #[test]
@@ -370,10 +270,7 @@ fn tables_of_level_1_are_revoked_before_their_sidecars_get_other_roles() {
             } else {
                 StageAssignment {
                     stage_id: stage.into(),
-                    target: StageTarget::Remote {
-                        sidecar_id: stage.into(),
-                        endpoint: format!("{stage}:1"),
-                    },
+                    target: StageTarget::Remote { sidecar_id: stage.into(), endpoint: format!("{stage}:1") },
                 }
             }
         });

@@ -10,12 +10,7 @@ const ORDERS: &str = "prod/orders";
 
 fn register(world: &mut World, id: &str, sidecar: &str) {
     let mut register = RouterCommand::register_service(id, "sink", "10.0.0.7:1");
-    if let RouterCommand::RegisterService {
-        service_name,
-        labels,
-        ..
-    } = &mut register
-    {
+    if let RouterCommand::RegisterService { service_name, labels, .. } = &mut register {
         *service_name = "archive".into();
         labels.insert(SIDECAR_LABEL.into(), sidecar.into());
         labels.insert(WEIGHT_LABEL.into(), "100".into());
@@ -25,11 +20,7 @@ fn register(world: &mut World, id: &str, sidecar: &str) {
 
 fn kept(world: &World) -> Vec<String> {
     let stages = placed_stages(world.state(), ORDERS);
-    stages
-        .iter()
-        .flat_map(|it| Selector::parse(&it.service).kept)
-        .map(String::from)
-        .collect()
+    stages.iter().flat_map(|it| Selector::parse(&it.service).kept).map(String::from).collect()
 }
 
 fn sink<'a>(world: &'a World, source: &str) -> Option<&'a str> {
@@ -41,11 +32,7 @@ fn upgraded(source: &str) -> World {
     let mut world = World::new();
     world.start(&format!("{source}/k"), ["kafka"]);
     world.start("dev/a", ["archive"]);
-    let kafka = if source == "dev" {
-        "dev/kafka"
-    } else {
-        "kafka"
-    };
+    let kafka = if source == "dev" { "dev/kafka" } else { "kafka" };
     world.put(&chain(ORDERS, &[kafka, "dev/archive"]));
     world.run(25, |_| {});
     let config = chain(ORDERS, &["kafka", "archive"]);
@@ -53,11 +40,7 @@ fn upgraded(source: &str) -> World {
     let placed = &world.state().level2.placements[ORDERS];
     let (mut placement, revision) = (Box::new(placed.placement.clone()), placed.revision);
     (placement.version, placement.stages) = (2, stages(&config));
-    assert!(world.apply(RouterCommand::PlacePipeline {
-        pipeline_id: ORDERS.into(),
-        placement,
-        revision
-    }));
+    assert!(world.apply(RouterCommand::PlacePipeline { pipeline_id: ORDERS.into(), placement, revision }));
     world.elect();
     world
 }
@@ -76,24 +59,13 @@ fn every_rule_crosses_namespaces_only_for_a_stage_that_names_one() {
         for rule in ["offered", "registered", "archive"] {
             let (mut world, pod) = (World::new(), format!("{namespace}/{rule}-0"));
             world.start("prod/k", ["kafka"]);
-            world.start(
-                &pod,
-                [if rule == "offered" {
-                    "archive".into()
-                } else {
-                    generic("sink")
-                }],
-            );
+            world.start(&pod, [if rule == "offered" { "archive".into() } else { generic("sink") }]);
             if rule == "registered" {
                 register(&mut world, "a", &pod);
             }
             world.put(&chain(pipeline, &["kafka", service]));
             world.schedule(None);
-            assert_eq!(
-                world.load(&pod) == 1,
-                is_found,
-                "{pipeline}: {service} at {pod}"
-            );
+            assert_eq!(world.load(&pod) == 1, is_found, "{pipeline}: {service} at {pod}");
         }
     }
 }
@@ -123,9 +95,7 @@ fn a_stage_placed_across_namespaces_stays_there_until_its_own_offers_a_match() {
         world.sidecars.remove("dev/a");
         world.apply(RouterCommand::deregister_sidecar("dev/a"));
         world.run(40, |_| {});
-        world.apply(RouterCommand::DisablePipeline {
-            pipeline_id: ORDERS.into(),
-        });
+        world.apply(RouterCommand::DisablePipeline { pipeline_id: ORDERS.into() });
         world.run(40, |_| {});
         world.elect();
         world.start("dev/b", ["archive"]);
@@ -148,10 +118,7 @@ fn the_upgrade_moves_a_stage_to_its_match_at_home_without_a_refused_batch() {
     let mut world = upgraded("prod");
     world.start("prod/archive-0", [generic("sink")]);
     world.run(40, |world| assert!(sink(world, "prod/k").is_some()));
-    assert_eq!(
-        (sink(&world, "prod/k"), kept(&world)),
-        (Some("prod/archive-0"), vec![])
-    );
+    assert_eq!((sink(&world, "prod/k"), kept(&world)), (Some("prod/archive-0"), vec![]));
 }
 
 #[test]
@@ -164,16 +131,11 @@ fn a_changed_selector_or_a_deleted_pipeline_keeps_nothing() {
         world.elect();
         assert!(kept(&world).is_empty());
     }
-    assert_eq!(
-        world.state().placement(ORDERS).expect("placed").waits.len(),
-        1
-    );
+    assert_eq!(world.state().placement(ORDERS).expect("placed").waits.len(), 1);
 
     let mut world = upgraded("prod");
     world.run(5, |_| {});
-    world.apply(RouterCommand::DeletePipeline {
-        pipeline_id: ORDERS.into(),
-    });
+    world.apply(RouterCommand::DeletePipeline { pipeline_id: ORDERS.into() });
     world.run(40, |_| {});
     assert_eq!(world.state().placement(ORDERS), None);
 }
@@ -198,10 +160,7 @@ fn a_pod_of_another_namespace_with_the_id_of_a_runner_inherits_nothing() {
 #[test]
 fn assignments_of_level_1_keep_their_namespace_too() {
     let mut world = World::new();
-    for (sidecar, service, stage) in [
-        ("prod/k", "kafka", "stage-0"),
-        ("dev/a", "archive", "stage-1"),
-    ] {
+    for (sidecar, service, stage) in [("prod/k", "kafka", "stage-0"), ("dev/a", "archive", "stage-1")] {
         world.register(sidecar, vec![service.into()]);
         world.apply(RouterCommand::assign_pipeline(ORDERS, sidecar, [stage]));
     }
@@ -232,66 +191,27 @@ fn groups_and_checkpoints_keep_their_namespace_after_their_services_are_gone() {
             source_offsets: Default::default(),
         });
         world.schedule(None);
-        assert_eq!(
-            world.state().groups[name].owners.len(),
-            parallelism as usize
-        );
+        assert_eq!(world.state().groups[name].owners.len(), parallelism as usize);
     }
     for gone in ["none", "dev", "prod"] {
         world.apply(RouterCommand::deregister_service(gone));
         world.elect();
-        let found = |namespace| {
-            world
-                .state()
-                .checkpoints_of(ORDERS, [("archive", namespace)])
-                .services
-        };
-        assert_eq!(
-            (found("prod"), found("")),
-            (["prod"].into(), ["dev", "prod"].into())
-        );
+        let found = |namespace| world.state().checkpoints_of(ORDERS, [("archive", namespace)]).services;
+        assert_eq!((found("prod"), found("")), (["prod"].into(), ["dev", "prod"].into()));
     }
 }
 
 #[test]
 fn near_misses_say_what_each_sidecar_lacks() {
     let stage = &stages(&chain(ORDERS, &["kafka", "archive"]))[1];
-    let second = LocalService {
-        service_name: "other".into(),
-        ..generic("sink")
-    };
+    let second = LocalService { service_name: "other".into(), ..generic("sink") };
     for (pod, services, lost_us, expected) in [
-        (
-            "dev/archive-0",
-            vec![generic("sink")],
-            u64::MAX,
-            Some("by naming dev/archive"),
-        ),
-        (
-            "prod/archive-0",
-            vec![generic("source")],
-            u64::MAX,
-            Some("has a source, but no sink"),
-        ),
-        (
-            "prod/archive-0",
-            vec![generic("sink"), second],
-            u64::MAX,
-            Some("2 services that could be meant"),
-        ),
+        ("dev/archive-0", vec![generic("sink")], u64::MAX, Some("by naming dev/archive")),
+        ("prod/archive-0", vec![generic("source")], u64::MAX, Some("has a source, but no sink")),
+        ("prod/archive-0", vec![generic("sink"), second], u64::MAX, Some("2 services that could be meant")),
         ("prod/archive-0", vec![generic("sink")], 0, Some("is lost")),
-        (
-            "prod/archvie-0",
-            vec![generic("sink")],
-            u64::MAX,
-            Some(r#""archvie""#),
-        ),
-        (
-            "prod/archive-eu-0",
-            vec![generic("sink")],
-            u64::MAX,
-            Some(r#""archive-eu""#),
-        ),
+        ("prod/archvie-0", vec![generic("sink")], u64::MAX, Some(r#""archvie""#)),
+        ("prod/archive-eu-0", vec![generic("sink")], u64::MAX, Some(r#""archive-eu""#)),
         ("prod/archive-0", vec![generic("sink")], u64::MAX, None),
         ("prod/mask-0", vec![generic("sink")], u64::MAX, None),
     ] {

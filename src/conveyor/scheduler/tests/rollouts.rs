@@ -42,13 +42,8 @@ fn a_source_at_a_targets_address_waits_only_with_the_pipelines_of_that_target() 
         }
         world.elect();
         start_at(&mut world, "shop/orders-1", "shop/mask-0:1", "source");
-        assert!(
-            world.shown("shop/orders-1").keys().eq(["shop/p0"]),
-            "{fate}"
-        );
-        world.run(35, |world| {
-            assert!(daily(world).is_none_or(|it| it.contains("mask")))
-        });
+        assert!(world.shown("shop/orders-1").keys().eq(["shop/p0"]), "{fate}");
+        world.run(35, |world| assert!(daily(world).is_none_or(|it| it.contains("mask"))));
         assert!(world.path("shop/orders-1", DAILY).is_some(), "{fate}");
     }
 }
@@ -75,16 +70,8 @@ fn a_stage_with_the_same_id_and_another_service_is_another_stage() {
 #[test]
 fn heartbeats_do_not_bring_a_displaced_sidecar_back_but_a_registration_does() {
     let mut world = running();
-    start_at(
-        &mut world,
-        "shop/mask-1",
-        "http://SHOP/mask-0:1/",
-        "transform",
-    );
-    world.apply(RouterCommand::ClaimEndpoint {
-        sidecar_id: "shop/mask-0".into(),
-        if_vacant: true,
-    });
+    start_at(&mut world, "shop/mask-1", "http://SHOP/mask-0:1/", "transform");
+    world.apply(RouterCommand::ClaimEndpoint { sidecar_id: "shop/mask-0".into(), if_vacant: true });
     let loads = |world: &World| ["shop/mask-0", "shop/mask-1"].map(|it| world.load(it));
     world.run(60, |world| assert_eq!(loads(world), [0, 1]));
     assert!(world.sidecars["shop/mask-0"].tables.is_empty());
@@ -133,16 +120,10 @@ fn new_sources_do_not_hold_up_a_drain_and_a_registration_ends_it() {
 #[test]
 fn only_a_lost_sidecar_gives_way() {
     let mut world = running();
-    for (id, lost) in [
-        ("shop/mask-0", None),
-        ("shop/archive-0", Some("shop/mask-0")),
-    ] {
+    for (id, lost) in [("shop/mask-0", None), ("shop/archive-0", Some("shop/mask-0"))] {
         world.sidecars.remove(id);
         world.run(18, |_| {});
-        assert_eq!(
-            longest_lost(world.state(), LOST_US).map(|it| it.as_str()),
-            lost
-        );
+        assert_eq!(longest_lost(world.state(), LOST_US).map(|it| it.as_str()), lost);
     }
 }
 
@@ -154,10 +135,7 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
     world.run(80, |_| {});
     let ids: Vec<_> = world.sidecars.keys().cloned().collect();
     let mend = |world: &mut World| {
-        assert_ne!(
-            world.sidecars["shop/orders-0"].tables,
-            world.shown("shop/orders-0")
-        );
+        assert_ne!(world.sidecars["shop/orders-0"].tables, world.shown("shop/orders-0"));
         for id in &ids {
             (0..151).for_each(|_| assert!(world.heartbeat(id, true) <= 1));
             assert_eq!(world.sidecars[id].tables, world.shown(id), "{id}");
@@ -165,9 +143,7 @@ fn a_round_of_checks_mends_all_tables_after_lost_answers_and_a_restore() {
     };
     let backup = world.snapshot();
     pipelines(&mut world, 140, "lake");
-    world.apply(RouterCommand::DeletePipeline {
-        pipeline_id: DAILY.into(),
-    });
+    world.apply(RouterCommand::DeletePipeline { pipeline_id: DAILY.into() });
     for _ in 0..20 {
         world.tick();
         ids.iter().for_each(|id| _ = world.heartbeat(id, false));
@@ -186,11 +162,7 @@ fn a_sinks_restart_takes_small_batches_and_then_none_until_it_is_settled() {
     pipelines(&mut world, 40, "archive");
     world.schedule(None);
     start_at(&mut world, "shop/archive-0", "new:1", "sink");
-    assert!(
-        (128..=256).contains(&world.largest_batch),
-        "{}",
-        world.largest_batch
-    );
+    assert!((128..=256).contains(&world.largest_batch), "{}", world.largest_batch);
     let considered = world.considered;
     world.run(5, |_| {});
     assert_eq!(world.considered, considered);

@@ -48,17 +48,11 @@ struct Run {
 
 /// The stages that a batch passes in a sidecar with these services, or none if that is no source of the pipeline.
 fn expected<'a>(config: &'a PipelineConfig, services: &[&str]) -> BTreeSet<&'a str> {
-    let sources = config
-        .stages
-        .iter()
-        .filter(|it| it.stage_type() == StageType::Source);
+    let sources = config.stages.iter().filter(|it| it.stage_type() == StageType::Source);
     let sources = sources.filter(|it| services.contains(&service_of(it)));
     let mut stages: BTreeSet<&str> = sources.map(|it| &*it.id).collect();
     for _ in &config.stages {
-        let next = config
-            .edges
-            .iter()
-            .filter(|it| stages.contains(&*it.from_stage));
+        let next = config.edges.iter().filter(|it| stages.contains(&*it.from_stage));
         stages.extend(next.map(|it| &*it.to_stage).collect::<Vec<_>>());
     }
     stages
@@ -82,35 +76,20 @@ impl Run {
     /// A new address, or more often one of the last that became free.
     fn any_address(&mut self) -> String {
         let nth = self.below(3);
-        let is_free = |address: &&String| {
-            self.world
-                .sidecars
-                .values()
-                .all(|it| it.endpoint != **address)
-        };
-        let free = self
-            .addresses
-            .iter()
-            .rev()
-            .filter(is_free)
-            .take(2)
-            .nth(nth)
-            .cloned();
+        let is_free = |address: &&String| self.world.sidecars.values().all(|it| it.endpoint != **address);
+        let free = self.addresses.iter().rev().filter(is_free).take(2).nth(nth).cloned();
         free.unwrap_or_else(|| format!("pod-{}:1", self.pods))
     }
 
     fn stop(&mut self, id: &str) {
-        self.addresses
-            .extend(self.world.sidecars.remove(id).map(|it| it.endpoint));
+        self.addresses.extend(self.world.sidecars.remove(id).map(|it| it.endpoint));
     }
 
     /// Starts a new pod, or with `id` starts one again.
     fn start(&mut self, namespace: &str, id: Option<String>, mut services: Vec<&'static str>) {
         self.pods += 1;
         if self.is_real {
-            services = id
-                .as_ref()
-                .map_or(vec![services[0]], |id| self.offers[id].clone());
+            services = id.as_ref().map_or(vec![services[0]], |id| self.offers[id].clone());
         }
         let id = id.unwrap_or_else(|| format!("{namespace}/{}-{}", services[0], self.pods));
         let local = services.iter().map(|name| match (self.is_real, *name) {
@@ -181,8 +160,7 @@ impl Run {
             }
             (12, Some(sidecar_id)) => {
                 let undo = self.below(2) == 0;
-                self.world
-                    .apply(RouterCommand::DrainSidecar { sidecar_id, undo });
+                self.world.apply(RouterCommand::DrainSidecar { sidecar_id, undo });
             }
             (17..=18, Some(id)) => {
                 self.stop(&id);
@@ -194,16 +172,8 @@ impl Run {
             }
             (20..=21, Some(id)) => self.world.sidecars.get_mut(&id).expect("runs").connection += 1,
             (13..=14, _) => self.put_pipeline(pipeline),
-            (15, _) if self.below(2) == 0 => {
-                _ = self
-                    .world
-                    .apply(RouterCommand::DisablePipeline { pipeline_id })
-            }
-            (15, _) => {
-                _ = self
-                    .world
-                    .apply(RouterCommand::DeletePipeline { pipeline_id })
-            }
+            (15, _) if self.below(2) == 0 => _ = self.world.apply(RouterCommand::DisablePipeline { pipeline_id }),
+            (15, _) => _ = self.world.apply(RouterCommand::DeletePipeline { pipeline_id }),
             _ => {}
         }
         let cut = (self.below(30) == 0).then(|| self.below(3));
@@ -215,27 +185,17 @@ impl Run {
         for (id, sidecar) in sidecars {
             for pipeline in sidecar.tables.keys() {
                 let (passed, is_acknowledged) = self.world.push(id, pipeline);
-                if passed.iter().any(|(_, at)| {
-                    self.world.sidecars[*at].missed >= 2 || self.unchecked.contains(*at)
-                }) {
+                if passed.iter().any(|(_, at)| self.world.sidecars[*at].missed >= 2 || self.unchecked.contains(*at)) {
                     continue;
                 }
-                let is_inside = passed
-                    .iter()
-                    .all(|(_, at)| namespace_of(at) == namespace_of(pipeline));
+                let is_inside = passed.iter().all(|(_, at)| namespace_of(at) == namespace_of(pipeline));
                 assert!(is_inside, "{pipeline} leaves its namespace: {passed:?}");
                 let stages: BTreeSet<&str> = passed.iter().map(|(stage, _)| *stage).collect();
-                assert_eq!(
-                    stages.len(),
-                    passed.len(),
-                    "{pipeline} at {id} passes {passed:?}"
-                );
+                assert_eq!(stages.len(), passed.len(), "{pipeline} at {id} passes {passed:?}");
                 let versions = &self.versions[pipeline.as_str()];
                 let services = &self.offers[id];
                 // A target has a table too, but no source pushes into it.
-                let is_entry = passed
-                    .iter()
-                    .any(|(stage, at)| at == id && *stage == "stage-0");
+                let is_entry = passed.iter().any(|(stage, at)| at == id && *stage == "stage-0");
                 let newest = versions.last().expect("a version");
                 let is_source = versions.iter().all(|it| !expected(it, services).is_empty());
                 if is_acknowledged && (is_entry || is_source) {
@@ -246,13 +206,10 @@ impl Run {
                             all.any(|it| it.id == *stage && self.offers[*at] == [service_of(it)])
                         })
                     };
-                    let is_whole = versions.iter().any(|it| {
-                        expected(it, services) == stages && (!self.is_real || has_services(it))
-                    });
-                    assert!(
-                        is_whole,
-                        "{pipeline} at {id} passes {passed:?}; newest: {newest:?}"
-                    );
+                    let is_whole = versions
+                        .iter()
+                        .any(|it| expected(it, services) == stages && (!self.is_real || has_services(it)));
+                    assert!(is_whole, "{pipeline} at {id} passes {passed:?}; newest: {newest:?}");
                     self.acknowledged += 1;
                 }
             }
@@ -298,10 +255,7 @@ impl Run {
             }
         }
         for sidecar_id in self.world.sidecars.keys().cloned().collect::<Vec<_>>() {
-            self.world.apply(RouterCommand::DrainSidecar {
-                sidecar_id,
-                undo: true,
-            });
+            self.world.apply(RouterCommand::DrainSidecar { sidecar_id, undo: true });
         }
         (0..240).for_each(|_| self.second(true));
         let commands = self.world.commands;
@@ -320,10 +274,7 @@ impl Run {
                 } else if !wanted.is_empty() {
                     let placement = self.world.state().placement(pipeline);
                     assert!(is_acknowledged, "{pipeline} at {id}: {placement:?}");
-                    assert!(
-                        passed.iter().map(|it| it.0).eq(wanted),
-                        "{pipeline} at {id}: {placement:?}"
-                    );
+                    assert!(passed.iter().map(|it| it.0).eq(wanted), "{pipeline} at {id}: {placement:?}");
                 }
             }
         }
@@ -356,8 +307,7 @@ impl Run {
 
 #[test]
 fn a_batch_passes_every_stage_once_or_is_refused() {
-    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS")
-        .map_or(by_tier(2, 12), |it| it.parse().expect("a number"));
+    let seeds = std::env::var("CONVEYOR_SCHEDULER_SEEDS").map_or(by_tier(2, 12), |it| it.parse().expect("a number"));
     let mut acknowledged = 0;
     for seed in 0..seeds {
         println!("seed {seed}");

@@ -74,12 +74,7 @@ fn a_silent_sidecar_keeps_all_of_several_stages() {
 fn a_silent_sidecar_keeps_its_stage_when_the_registration_of_its_service_ends() {
     let mut world = running();
     let mut register = RouterCommand::register_service("m", "transform", "10.0.0.7:1");
-    if let RouterCommand::RegisterService {
-        service_name,
-        labels,
-        ..
-    } = &mut register
-    {
+    if let RouterCommand::RegisterService { service_name, labels, .. } = &mut register {
         *service_name = "sort".into();
         labels.insert(SIDECAR_LABEL.into(), "shop/mask-0".into());
     }
@@ -95,22 +90,11 @@ fn a_silent_sidecar_keeps_its_stage_when_the_registration_of_its_service_ends() 
 
 #[test]
 fn a_lost_sidecar_gets_no_new_work_and_loses_its_own_for_any_other_cause() {
-    for (id, replica, kind) in [
-        ("shop/mask-0", "shop/mask-1", "transform"),
-        ("shop/orders-0", "shop/orders-1", "source"),
-    ] {
-        for cause in [
-            "replica",
-            "address",
-            "address at level 2",
-            "drain",
-            "removal",
-        ] {
-            let mut world = if cause.ends_with('2') {
-                super::running()
-            } else {
-                running()
-            };
+    for (id, replica, kind) in
+        [("shop/mask-0", "shop/mask-1", "transform"), ("shop/orders-0", "shop/orders-1", "source")]
+    {
+        for cause in ["replica", "address", "address at level 2", "drain", "removal"] {
+            let mut world = if cause.ends_with('2') { super::running() } else { running() };
             world.sidecars.remove(id);
             world.run(35, |_| {});
             world.put(&chain("shop/new", &["orders", "mask", "archive"]));
@@ -123,17 +107,10 @@ fn a_lost_sidecar_gets_no_new_work_and_loses_its_own_for_any_other_cause() {
                 _ => start_at(&mut world, "shop/other-0", &format!("{id}:1"), "sink"),
             }
             world.schedule(None);
-            assert!(
-                rests_on(world.state(), DAILY, LOST_US).is_empty(),
-                "{cause}"
-            );
+            assert!(rests_on(world.state(), DAILY, LOST_US).is_empty(), "{cause}");
             world.run(22, |_| {});
             let loads = [id, "shop/archive-0"].map(|it| world.load(it));
-            assert_eq!(
-                loads,
-                [0, 2 * usize::from(cause == "replica")],
-                "{id}: {cause}"
-            );
+            assert_eq!(loads, [0, 2 * usize::from(cause == "replica")], "{id}: {cause}");
         }
     }
 }
@@ -173,10 +150,7 @@ fn a_silent_source_holds_up_no_update() {
     world.start("shop/sort-0", [generic("transform")]);
     world.put(&chain(DAILY, &["orders", "sort", "archive"]));
     world.run(50, flows);
-    assert_eq!(
-        (daily(&world), world.load("shop/mask-1")),
-        (Some("shop/sort-0"), 0)
-    );
+    assert_eq!((daily(&world), world.load("shop/mask-1")), (Some("shop/sort-0"), 0));
 }
 
 #[test]

@@ -12,9 +12,7 @@ use crate::conveyor::description::SIDECAR_LEASE_MS;
 use crate::conveyor::leader::batches;
 use crate::conveyor::scheduler::{Heard, Plan, Scheduler};
 use crate::proto::conveyor_etl::router::{Edge, PipelineConfig, ServiceSelector, Stage, StageType};
-use crate::router::{
-    LocalService, RouterCommand, RouterState, RouterStateMachine, StageAssignment, StageTarget,
-};
+use crate::router::{LocalService, RouterCommand, RouterState, RouterStateMachine, StageAssignment, StageTarget};
 use crate::state_machine::{ApplyContext, Changes, StateMachine};
 use crate::types::Micros;
 
@@ -42,11 +40,7 @@ pub(super) struct Sidecar {
 
 impl Sidecar {
     fn call(&self) -> Call {
-        Call {
-            connection: Some(self.connection),
-            waits: !self.has_deadline,
-            ..Call::default()
-        }
+        Call { connection: Some(self.connection), waits: !self.has_deadline, ..Call::default() }
     }
 }
 
@@ -70,11 +64,7 @@ pub(super) struct World {
 
 /// A service as Conveyor's sidecar reports it.
 pub(super) fn generic(kind: &str) -> LocalService {
-    LocalService {
-        service_name: kind.into(),
-        service_type: kind.into(),
-        local_endpoint: "127.0.0.1:8080".into(),
-    }
+    LocalService { service_name: kind.into(), service_type: kind.into(), local_endpoint: "127.0.0.1:8080".into() }
 }
 
 /// A chain as Conveyor's operator describes it: a source, transforms, and a sink.
@@ -86,10 +76,7 @@ pub(super) fn chain(id: &str, services: &[&str]) -> PipelineConfig {
             _ if nth + 1 == services.len() => StageType::Sink,
             _ => StageType::Transform,
         } as i32,
-        service_selector: Some(ServiceSelector {
-            service_name: (*service).to_owned(),
-            ..ServiceSelector::default()
-        }),
+        service_selector: Some(ServiceSelector { service_name: (*service).to_owned(), ..ServiceSelector::default() }),
         parallelism: 1,
         ..Stage::default()
     });
@@ -102,11 +89,7 @@ pub(super) fn chain(id: &str, services: &[&str]) -> PipelineConfig {
 }
 
 pub(super) fn edge(from: usize, to: usize) -> Edge {
-    Edge {
-        from_stage: format!("stage-{from}"),
-        to_stage: format!("stage-{to}"),
-        condition: None,
-    }
+    Edge { from_stage: format!("stage-{from}"), to_stage: format!("stage-{to}"), condition: None }
 }
 
 impl World {
@@ -133,11 +116,7 @@ impl World {
 
     fn next_entry(&self) -> ApplyContext {
         let index = self.state().index() + 1;
-        ApplyContext {
-            index,
-            term: self.term,
-            time_us: self.second * 1_000_000 + index,
-        }
+        ApplyContext { index, term: self.term, time_us: self.second * 1_000_000 + index }
     }
 
     /// Returns whether the command was accepted.
@@ -146,8 +125,7 @@ impl World {
         changes.begin(at.index, at.time_us);
         let response = self.machine.apply_and_tell(&at, command, &mut changes);
         changes.end();
-        self.keys
-            .extend(changes.iter().map(|it| it.key.into_owned()));
+        self.keys.extend(changes.iter().map(|it| it.key.into_owned()));
         response.into_result().is_ok()
     }
 
@@ -183,17 +161,10 @@ impl World {
         assert!(next.state() == self.state());
         self.term += 1;
         self.apply(RouterCommand::Noop);
-        next.begin_term(&ApplyContext {
-            index: self.state().index(),
-            ..self.next_entry()
-        });
+        next.begin_term(&ApplyContext { index: self.state().index(), ..self.next_entry() });
         self.machine = next;
         self.scheduler = Scheduler::new(self.state(), LOST_US, true);
-        let services = self
-            .state()
-            .services
-            .keys()
-            .map(|id| format!("/services/{id}"));
+        let services = self.state().services.keys().map(|id| format!("/services/{id}"));
         let groups = self.state().groups.keys().map(|id| format!("/groups/{id}"));
         self.keys = services.chain(groups).collect();
     }
@@ -218,17 +189,9 @@ impl World {
     pub(super) fn put(&mut self, config: &PipelineConfig) {
         let id = || config.id.clone();
         self.apply(if self.state().pipelines.contains_key(config.id.as_str()) {
-            RouterCommand::UpdatePipeline {
-                pipeline_id: id(),
-                config: config.encode_to_vec(),
-                expected_version: None,
-            }
+            RouterCommand::UpdatePipeline { pipeline_id: id(), config: config.encode_to_vec(), expected_version: None }
         } else {
-            RouterCommand::CreatePipeline {
-                pipeline_id: id(),
-                name: String::new(),
-                config: config.encode_to_vec(),
-            }
+            RouterCommand::CreatePipeline { pipeline_id: id(), name: String::new(), config: config.encode_to_vec() }
         });
         self.apply(RouterCommand::EnablePipeline { pipeline_id: id() });
     }
@@ -250,20 +213,12 @@ impl World {
         for command in after_registration(self.state(), id, LOST_US) {
             assert!(self.apply(command));
         }
-        let sidecar = Sidecar {
-            endpoint: endpoint.into(),
-            phase: self.state().index() % 10,
-            ..Sidecar::default()
-        };
+        let sidecar = Sidecar { endpoint: endpoint.into(), phase: self.state().index() % 10, ..Sidecar::default() };
         self.sidecars.insert(id.to_owned(), sidecar);
     }
 
     /// Starts a sidecar, which gets its tables with the answer to its registration.
-    pub(super) fn start(
-        &mut self,
-        id: &str,
-        services: impl IntoIterator<Item = impl Into<LocalService>>,
-    ) {
+    pub(super) fn start(&mut self, id: &str, services: impl IntoIterator<Item = impl Into<LocalService>>) {
         self.register(id, services.into_iter().map(Into::into).collect());
         self.schedule(None);
         self.answer_registration(id);
@@ -280,9 +235,7 @@ impl World {
     /// The tables that the cluster shows for a sidecar.
     pub(super) fn shown(&self, id: &str) -> BTreeMap<String, Vec<StageAssignment>> {
         let tables = self.state().assignments(id);
-        tables
-            .map(|it| (String::from(&it.pipeline_id), it.stages.clone()))
-            .collect()
+        tables.map(|it| (String::from(&it.pipeline_id), it.stages.clone())).collect()
     }
 
     /// The sidecars whose heartbeat is due in this second.
@@ -306,15 +259,8 @@ impl World {
             self.scheduler.tick(self.machine.state());
             self.schedule(None);
         }
-        let (state, sidecar) = (
-            self.machine.state(),
-            self.sidecars.get_mut(id).expect("runs"),
-        );
-        let call = Call {
-            previous_expiry_ms,
-            expiry_ms: state.sidecars[id].lease.expires_at_ms(),
-            ..sidecar.call()
-        };
+        let (state, sidecar) = (self.machine.state(), self.sidecars.get_mut(id).expect("runs"));
+        let call = Call { previous_expiry_ms, expiry_ms: state.sidecars[id].lease.expires_at_ms(), ..sidecar.call() };
         let answers = &mut sidecar.answers[sidecar.connection as usize % 3];
         let named = answers.next(state, &state.sidecars[id], call, LOST_US);
         sidecar.connection += u64::from(!is_answered && call.waits);
@@ -336,8 +282,7 @@ impl World {
         self.apply(RouterCommand::Noop);
         let state = self.machine.state();
         for (id, sidecar) in &mut self.sidecars {
-            sidecar.is_stale |=
-                Heard::of(state, &state.sidecars[id.as_str()], LOST_US) == Heard::Lost;
+            sidecar.is_stale |= Heard::of(state, &state.sidecars[id.as_str()], LOST_US) == Heard::Lost;
         }
         for _ in 0..4 {
             self.scheduler.tick(self.machine.state());
@@ -367,23 +312,16 @@ impl World {
                 continue;
             }
             let running = self.sidecars.get_key_value(id);
-            let Some((id, table)) =
-                running.and_then(|(id, it)| Some((id, it.tables.get(pipeline)?)))
-            else {
+            let Some((id, table)) = running.and_then(|(id, it)| Some((id, it.tables.get(pipeline)?))) else {
                 is_acknowledged = false;
                 continue;
             };
             assert!(!table.is_empty(), "{id} would drop the batch");
             for route in table {
                 match &route.target {
-                    StageTarget::Local { .. } => {
-                        passed.push((route.stage_id.as_str(), id.as_str()))
-                    }
+                    StageTarget::Local { .. } => passed.push((route.stage_id.as_str(), id.as_str())),
                     StageTarget::Remote { endpoint, .. } => {
-                        let there = self
-                            .sidecars
-                            .iter()
-                            .find(|(_, it)| it.endpoint == *endpoint);
+                        let there = self.sidecars.iter().find(|(_, it)| it.endpoint == *endpoint);
                         open.push((there.map_or("", |(id, _)| id), hops + 1));
                     }
                 }

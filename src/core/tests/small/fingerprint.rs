@@ -17,14 +17,7 @@ pub(super) type Prints = [u128; RENAMINGS.len()];
 /// New ids of the nodes 1, 2, 3; 0 stays 0.
 type Renaming = [NodeId; NODES + 1];
 
-const RENAMINGS: [Renaming; 6] = [
-    [0, 1, 2, 3],
-    [0, 1, 3, 2],
-    [0, 2, 1, 3],
-    [0, 2, 3, 1],
-    [0, 3, 1, 2],
-    [0, 3, 2, 1],
-];
+const RENAMINGS: [Renaming; 6] = [[0, 1, 2, 3], [0, 1, 3, 2], [0, 2, 1, 3], [0, 2, 3, 1], [0, 3, 1, 2], [0, 3, 2, 1]];
 
 /// Two independent running hashes.
 #[derive(Clone, Copy)]
@@ -143,17 +136,8 @@ fn of_node(node: &Node, name: Renaming) -> u128 {
     let oldest = core.next_write - core.writes.len() as WriteId;
     let rank = |id: Option<WriteId>| id.map_or(0, |id| (id + 1).saturating_sub(oldest));
     let mut print = Print::new(3);
-    print.all(&[
-        name[node.id.node as usize],
-        core.role() as u64,
-        node.unsettled.into(),
-    ]);
-    print.all(&[
-        core.commit(),
-        core.durable(),
-        core.verified,
-        rank(core.term_write),
-    ]);
+    print.all(&[name[node.id.node as usize], core.role() as u64, node.unsettled.into()]);
+    print.all(&[core.commit(), core.durable(), core.verified, rank(core.term_write)]);
     image(&mut print, &node.disk.live, name);
     image(&mut print, &node.disk.durable, name);
     for ((_, write), (_, last)) in node.disk.pending.iter().zip(&core.writes) {
@@ -197,24 +181,15 @@ fn of_peer(print: &mut Print, peer: &Peer) {
     let progress = match peer.progress {
         Progress::Replicate => 0,
         Progress::Probe { outstanding: None } => 1,
-        Progress::Probe {
-            outstanding: Some(_),
-        } => 2,
+        Progress::Probe { outstanding: Some(_) } => 2,
         Progress::Snapshot { .. } => 3,
     };
     print.all(&[peer.match_index, peer.next, progress, peer.data_seq]);
-    print.all(&[
-        peer.data.unwrap_or(0),
-        peer.control.unwrap_or(0),
-        peer.refused.into(),
-    ]);
+    print.all(&[peer.data.unwrap_or(0), peer.control.unwrap_or(0), peer.refused.into()]);
     let (first, last) = peer.window.late().unwrap_or_default();
     print.all(&[first, last, peer.empty_since.map_or(0, |seq| seq + 1)]);
     print.all(&[peer.sent_upto]);
-    let seqs = peer
-        .window
-        .appends()
-        .flat_map(|sent| [sent.seq, sent.bytes as u64]);
+    let seqs = peer.window.appends().flat_map(|sent| [sent.seq, sent.bytes as u64]);
     print.all(&seqs.collect::<Vec<_>>());
 }
 
@@ -245,22 +220,10 @@ pub(super) fn of_letter(envelope: &Envelope) -> Prints {
 fn of_envelope(envelope: &Envelope, name: Renaming) -> u128 {
     let mut print = Print::new(6);
     let message = &envelope.message;
-    print.all(&[
-        name[envelope.from.node as usize],
-        name[envelope.to as usize],
-        message.term(),
-    ]);
+    print.all(&[name[envelope.from.node as usize], name[envelope.to as usize], message.term()]);
     match message {
         Message::Append(m) => {
-            print.all(&[
-                1,
-                m.epoch,
-                m.seq,
-                m.prev.term,
-                m.prev.index,
-                m.commit,
-                m.count.into(),
-            ]);
+            print.all(&[1, m.epoch, m.seq, m.prev.term, m.prev.index, m.commit, m.count.into()]);
             items(&mut print, &envelope.items);
         }
         Message::AppendAck(m) => {

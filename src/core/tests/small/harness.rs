@@ -112,10 +112,7 @@ impl Harness for World {
 
     /// What waits already is not sent again by waiting twice.
     fn defer(&mut self, node: NodeId, new: Deferred) {
-        let (deferred, print) = (
-            &mut self.disk(node).deferred,
-            fingerprint::own(&new.envelope),
-        );
+        let (deferred, print) = (&mut self.disk(node).deferred, fingerprint::own(&new.envelope));
         let same = |it: &Deferred| it.after <= new.after && fingerprint::own(&it.envelope) == print;
         if !deferred.iter().any(same) {
             deferred.push(new);
@@ -133,12 +130,7 @@ impl Harness for World {
         }
     }
 
-    fn notice(
-        &mut self,
-        node: NodeId,
-        output: Output,
-        _: Option<&Envelope>,
-    ) -> Checked<Option<Input>> {
+    fn notice(&mut self, node: NodeId, output: Output, _: Option<&Envelope>) -> Checked<Option<Input>> {
         match output {
             Output::Commit { index } => self.commits(slot(node), index),
             Output::Event(event) => self.event(slot(node), event),

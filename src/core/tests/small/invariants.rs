@@ -12,8 +12,7 @@ use crate::types::{HardState, LogIndex, Term};
 impl World {
     pub(super) fn elected(&mut self, at: usize) {
         let node = Rc::clone(&self.nodes[at]);
-        let checked =
-            (self.history).elected(&node.core, &node.disk, |it| majority_has(&self.nodes, it));
+        let checked = (self.history).elected(&node.core, &node.disk, |it| majority_has(&self.nodes, it));
         checked.unwrap_or_else(|why| self.fail(why));
         let started = self.bounds.start.iter().map(|start| start.term).max();
         match node.core.term() - started.unwrap_or(0) {
@@ -43,8 +42,7 @@ impl World {
                 self.note(Note::CommittedOlderTerm);
             }
         }
-        let checked =
-            (self.history).commits(&node.core, live, to, |it| majority_has(&self.nodes, it));
+        let checked = (self.history).commits(&node.core, live, to, |it| majority_has(&self.nodes, it));
         checked.unwrap_or_else(|why| self.fail(why));
     }
 
@@ -61,8 +59,7 @@ impl World {
         let me = at + 1;
         let checked = LastStep::of(&before.core, &before.disk.live).advance(core, &node.disk);
         checked.unwrap_or_else(|why| self.fail(why));
-        let agree = (1..=live.last())
-            .all(|i| core.term_at(i) == live.item(i).map(|item| item.term))
+        let agree = (1..=live.last()).all(|i| core.term_at(i) == live.item(i).map(|item| item.term))
             && core.hard_state() == live.hard;
         self.check(agree, || format!("node {me}: core and log differ"));
         for other in (0..NODES).filter(|other| *other != at) {
@@ -84,12 +81,7 @@ impl World {
         let matched = node.core.match_of(other.id.node);
         let held = there.hash_at(matched);
         let equal = held.is_some() && held == node.disk.live.hash_at(matched);
-        self.check(equal, || {
-            format!(
-                "durable_promises: the leader of {term} counts {matched} at {}",
-                other.id.node
-            )
-        });
+        self.check(equal, || format!("durable_promises: the leader of {term} counts {matched} at {}", other.id.node));
     }
 
     /// `committed_durable`: a quorum holds durably what is committed, at all times.
@@ -99,20 +91,13 @@ impl World {
         };
         let index = self.history.committed.len() as LogIndex;
         let held = majority_has(&self.nodes, &|image| image.hash_at(index) == Some(hash));
-        self.check(held, || {
-            format!("committed_durable: committed entry {index} left the quorum")
-        });
+        self.check(held, || format!("committed_durable: committed entry {index} left the quorum"));
     }
 }
 
 /// It counts by itself, since the core's rule for quorums is under test too.
 fn majority_has(nodes: &[Rc<Node>], property: Property<'_>) -> bool {
-    nodes
-        .iter()
-        .filter(|node| property(&node.disk.durable))
-        .count()
-        * 2
-        > NODES
+    nodes.iter().filter(|node| property(&node.disk.durable)).count() * 2 > NODES
 }
 
 /// `log_matching`: where index and term are equal, all up to there is equal.

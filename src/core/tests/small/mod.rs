@@ -32,11 +32,7 @@ use search::{Report, explore};
 use world::{Bounds, Note, Start};
 
 /// After the bootstrap: no leader, and entry 1 on every node.
-const FOUNDED: Start = Start {
-    terms: &[1],
-    term: 2,
-    vote: 0,
-};
+const FOUNDED: Start = Start { terms: &[1], term: 2, vote: 0 };
 
 /// The first leader's term is 3. Two may lead, nothing fails, messages come in any order, never or
 /// often.
@@ -56,21 +52,9 @@ const BASE: Bounds = Bounds {
 
 /// Figure 8 of the Raft paper at (c): nodes 1 and 3 led, each with entries that no other node has.
 const APART: [Start; 3] = [
-    Start {
-        terms: &[1, 3, 3],
-        term: 3,
-        vote: 1,
-    },
-    Start {
-        terms: &[1],
-        term: 4,
-        vote: 3,
-    },
-    Start {
-        terms: &[1, 4],
-        term: 4,
-        vote: 3,
-    },
+    Start { terms: &[1, 3, 3], term: 3, vote: 1 },
+    Start { terms: &[1], term: 4, vote: 3 },
+    Start { terms: &[1, 4], term: 4, vote: 3 },
 ];
 
 /// More states than any world has that is explored completely.
@@ -99,9 +83,7 @@ fn all_states(name: &str, bounds: Bounds, notes: &[Note]) {
 
 fn first_states(name: &str, bounds: Bounds, notes: &[Note]) {
     let states = std::env::var("CONVEYOR_SMALL_STATES").ok();
-    let states = states.map_or(by_tier(1_000, 6_000), |text| {
-        text.parse().expect("a number")
-    });
+    let states = states.map_or(by_tier(1_000, 6_000), |text| text.parse().expect("a number"));
     search(name, bounds, states, notes);
 }
 
@@ -128,43 +110,27 @@ fn small_scope_two_terms() {
 
 #[test]
 fn small_scope_three_terms() {
-    let bounds = Bounds {
-        max_term: 5,
-        ..BASE
-    };
+    let bounds = Bounds { max_term: 5, ..BASE };
     let notes = [Note::Elected, Note::ElectedLater, Note::ElectedLast];
     first_states("three terms", bounds, &notes);
 }
 
 #[test]
 fn small_scope_a_client() {
-    let bounds = Bounds {
-        max_term: 3,
-        proposals: 2,
-        append_entries: 1,
-        window: 2,
-        ..BASE
-    };
+    let bounds = Bounds { max_term: 3, proposals: 2, append_entries: 1, window: 2, ..BASE };
     let notes = [Note::Elected, Note::Committed];
     first_states("a client", bounds, &notes);
 }
 
 #[test]
 fn small_scope_a_client_in_two_terms() {
-    let bounds = Bounds {
-        proposals: 1,
-        ..BASE
-    };
+    let bounds = Bounds { proposals: 1, ..BASE };
     first_states("a client in two terms", bounds, &[Note::Elected]);
 }
 
 #[test]
 fn small_scope_power_cuts() {
-    let bounds = Bounds {
-        max_term: 3,
-        crashes: 3,
-        ..BASE
-    };
+    let bounds = Bounds { max_term: 3, crashes: 3, ..BASE };
     let notes = [Note::Elected, Note::Committed, Note::LostWrites];
     all_states_in_ci("power cuts", bounds, &notes);
 }
@@ -177,59 +143,33 @@ fn small_scope_a_power_cut_in_two_terms() {
 
 #[test]
 fn small_scope_leaders_that_give_up() {
-    let bounds = Bounds {
-        step_downs: 1,
-        append_entries: 1,
-        ..BASE
-    };
+    let bounds = Bounds { step_downs: 1, append_entries: 1, ..BASE };
     first_states("leaders that give up", bounds, &[Note::Elected]);
 }
 
 #[test]
 fn small_scope_streams() {
-    let bounds = Bounds {
-        max_term: 3,
-        proposals: 1,
-        resends: 1,
-        reconnects: 1,
-        ..BASE
-    };
+    let bounds = Bounds { max_term: 3, proposals: 1, resends: 1, reconnects: 1, ..BASE };
     first_states("streams", bounds, &[Note::Elected]);
 }
 
 #[test]
 fn small_scope_bursts() {
-    let bounds = Bounds {
-        bursts: true,
-        ..BASE
-    };
-    let notes = [
-        Note::ElectedLater,
-        Note::CommittedOlderTerm,
-        Note::Truncated,
-    ];
+    let bounds = Bounds { bursts: true, ..BASE };
+    let notes = [Note::ElectedLater, Note::CommittedOlderTerm, Note::Truncated];
     all_states_in_ci("bursts", bounds, &notes);
 }
 
 #[test]
 fn small_scope_pre_votes() {
-    let bounds = Bounds {
-        max_term: 3,
-        pre_votes: 2,
-        ..BASE
-    };
+    let bounds = Bounds { max_term: 3, pre_votes: 2, ..BASE };
     let notes = [Note::Elected, Note::Committed];
     all_states_in_ci("pre-votes", bounds, &notes);
 }
 
 #[test]
 fn small_scope_logs_apart() {
-    let bounds = Bounds {
-        start: APART,
-        max_term: 5,
-        append_entries: 1,
-        ..BASE
-    };
+    let bounds = Bounds { start: APART, max_term: 5, append_entries: 1, ..BASE };
     let notes = [Note::Elected, Note::Truncated, Note::CommittedOlderTerm];
     all_states_in_ci("logs apart", bounds, &notes);
 }

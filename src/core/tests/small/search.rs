@@ -84,23 +84,15 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let end = if self.complete() {
-            "complete"
-        } else {
-            "cut off"
-        };
+        let end = if self.complete() { "complete" } else { "cut off" };
         write!(f, "{} states ({end}), {} steps, ", self.states, self.steps)?;
         write!(f, "depth {}, {} terminal, ", self.depth, self.terminal)?;
         writeln!(f, "queue {}, messages {}", self.max_queue, self.max_sent)?;
         let kinds = KINDS.iter().zip(self.kinds).filter(|(_, count)| *count > 0);
-        let kinds: Vec<_> = kinds
-            .map(|(kind, count)| format!("{kind} {count}"))
-            .collect();
+        let kinds: Vec<_> = kinds.map(|(kind, count)| format!("{kind} {count}")).collect();
         writeln!(f, "  steps: {}", kinds.join(", "))?;
         let notes = NOTES.iter().zip(self.notes).filter(|(_, count)| *count > 0);
-        let notes: Vec<_> = notes
-            .map(|(note, count)| format!("{note} {count}"))
-            .collect();
+        let notes: Vec<_> = notes.map(|(note, count)| format!("{note} {count}")).collect();
         write!(f, "  seen: {}", notes.join(", "))
     }
 }
@@ -111,10 +103,7 @@ type Origin = (u32, Step);
 /// Explores until every state was seen, the report `is_enough`, or a state is wrong.
 pub(super) fn explore(bounds: Bounds, is_enough: impl Fn(&Report) -> bool) -> Report {
     let first = World::new(bounds);
-    let mut report = Report {
-        states: 1,
-        ..Report::default()
-    };
+    let mut report = Report { states: 1, ..Report::default() };
     if let Some(broken) = &first.broken {
         report.violation = Some(broken.clone());
         return report;
@@ -156,9 +145,7 @@ pub(super) fn explore(bounds: Bounds, is_enough: impl Fn(&Report) -> bool) -> Re
 /// Nothing is left but to deliver what was delivered.
 fn is_final(world: &World, steps: &[Step]) -> bool {
     let here = world.fingerprint();
-    steps
-        .iter()
-        .all(|step| taken(world, *step).fingerprint() == here)
+    steps.iter().all(|step| taken(world, *step).fingerprint() == here)
 }
 
 fn count(counts: &mut [usize], bits: u32) {

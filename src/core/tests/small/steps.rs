@@ -3,9 +3,7 @@
 use std::fmt;
 use std::rc::Rc;
 
-use super::super::super::{
-    HeartbeatReply, Input, Message, RaftRole, ReplicaState, VoteReason, VoteReply,
-};
+use super::super::super::{HeartbeatReply, Input, Message, RaftRole, ReplicaState, VoteReason, VoteReply};
 use super::world::{LONG, NODES, Note, World, open, replica, slot, third};
 use crate::core::tests::support::cores::{HEARTBEAT, T_MIN};
 use crate::core::tests::support::disk::Envelope;
@@ -176,11 +174,7 @@ impl World {
     }
 
     fn receive(&mut self, at: usize, envelope: &Envelope) {
-        let input = Input::Message {
-            from: envelope.from,
-            message: envelope.message,
-            entries: envelope.summary(),
-        };
+        let input = Input::Message { from: envelope.from, message: envelope.message, entries: envelope.summary() };
         self.feed(at, input, Some(envelope));
     }
 
@@ -230,9 +224,7 @@ impl World {
         self.receive(at, &letter.envelope);
         self.reprint(at);
         let changed = self.prints[at] != before;
-        self.check(!inert || !changed, || {
-            format!("stale_messages: a stale message counts: {letter}")
-        });
+        self.check(!inert || !changed, || format!("stale_messages: a stale message counts: {letter}"));
         // What changed nothing leaves nothing to settle.
         if changed || !self.bounds.bursts {
             self.end_burst(at);
@@ -263,11 +255,7 @@ impl World {
     }
 
     fn old_epoch(&self, at: usize, other: usize) -> u64 {
-        if at == other {
-            0
-        } else {
-            self.epoch(at, other)
-        }
+        if at == other { 0 } else { self.epoch(at, other) }
     }
 
     fn reconnect(&mut self, apart: usize) {
@@ -294,10 +282,7 @@ impl World {
             Step::Hear(at, from) => format!("{} hears of the term of {}", node(at), node(from)),
             Step::Durable(at) => format!("{}: its oldest write is durable", node(at)),
             Step::Crash(at, kept) => {
-                format!(
-                    "{} loses power, {kept} writes survive, and starts",
-                    node(at)
-                )
+                format!("{} loses power, {kept} writes survive, and starts", node(at))
             }
             Step::Reconnect(at) => format!("the streams apart from {} are new", node(at)),
             Step::Propose(at) => format!("a client proposes at {}", node(at)),
@@ -313,11 +298,7 @@ impl fmt::Display for super::world::Letter {
         match &self.envelope.message {
             Message::Append(m) => {
                 let terms: Vec<Term> = self.envelope.items.iter().map(|item| item.term).collect();
-                write!(
-                    f,
-                    "append in {} after {}, terms {terms:?}, ",
-                    m.term, m.prev
-                )?;
+                write!(f, "append in {} after {}, terms {terms:?}, ", m.term, m.prev)?;
                 write!(f, "commit {}, epoch {} number {}", m.commit, m.epoch, m.seq)
             }
             Message::AppendAck(m) => {

@@ -128,10 +128,7 @@ pub(super) const LONG: Micros = 2 * T_MAX;
 /// A core on what this disk holds.
 pub(super) fn open(bounds: &Bounds, id: ReplicaId, live: &Image, now: Micros) -> RaftCore {
     let others = (1..=NODES as NodeId).filter(|node| *node != id.node);
-    let list = BootstrapMembers {
-        others: others.collect(),
-        ..BootstrapMembers::default()
-    };
+    let list = BootstrapMembers { others: others.collect(), ..BootstrapMembers::default() };
     RaftCore::new(id, settings(bounds), live.recovered(), list, now)
 }
 
@@ -195,12 +192,7 @@ impl World {
     pub(super) fn link_up(&mut self, at: usize, other: usize) {
         let epoch = self.epoch(at, other);
         for class in [Class::Control, Class::Data] {
-            let input = Input::PeerUp {
-                peer: replica(other),
-                class,
-                epoch,
-                hello: PeerHello::default(),
-            };
+            let input = Input::PeerUp { peer: replica(other), class, epoch, hello: PeerHello::default() };
             self.feed(at, input, None);
         }
     }

@@ -54,39 +54,24 @@ fn check_reported(before: &RaftCore, core: &RaftCore, out: &[Output]) {
 }
 
 fn check_role(before: &RaftCore, core: &RaftCore, message: Option<&Message>, out: &[Output]) {
-    let verifies = matches!(
-        message,
-        Some(Message::Append(_) | Message::SnapshotOffer(_))
-    );
+    let verifies = matches!(message, Some(Message::Append(_) | Message::SnapshotOffer(_)));
     if core.term() != before.term() && !verifies {
         assert_eq!(core.verified, 0, "verified against an earlier leader");
     }
     assert_eq!(core.is_leader(), core.leader == Some(core.me.node));
     if before.role == RaftRole::Follower && core.role != before.role && before.term() > 1 {
-        assert!(
-            !core.disk_stalls && !core.lacks_reserve,
-            "it could not write"
-        );
+        assert!(!core.disk_stalls && !core.lacks_reserve, "it could not write");
         let urged = matches!(message, Some(Message::TimeoutNow(_)));
         assert!(!urged || core.quarantined.is_none(), "it could not apply");
     }
     if message.is_some_and(|message| message.term() < before.term()) {
         let state = |it: &RaftCore| (it.role, it.leader, it.deadline(), it.in_use());
-        let answers =
-            |it: &Output| matches!(it, Output::Send { .. } | Output::Event(Event::Advice(_)));
-        assert!(
-            state(before) == state(core) && out.iter().all(answers),
-            "stale_messages: {message:?}"
-        );
+        let answers = |it: &Output| matches!(it, Output::Send { .. } | Output::Event(Event::Advice(_)));
+        assert!(state(before) == state(core) && out.iter().all(answers), "stale_messages: {message:?}");
     }
 }
 
-fn check_peers(
-    before: &RaftCore,
-    core: &RaftCore,
-    input: Option<&Input>,
-    message: Option<&Message>,
-) {
+fn check_peers(before: &RaftCore, core: &RaftCore, input: Option<&Input>, message: Option<&Message>) {
     let accepted = match message {
         Some(Message::AppendAck(ack)) => ack.status == AppendStatus::Matched,
         other => matches!(other, Some(Message::SnapshotAck(_))),
@@ -133,10 +118,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: Option<&Input>, outpu
         Output::Event(Event::HandOverFailed { why }) => {
             let invalid = matches!(why, NoTarget | NotLeader | UnderWay);
             let requested = matches!(input, Some(Input::HandOver { .. }));
-            assert!(
-                !invalid || requested || !core.is_leader(),
-                "its own choice: {why}"
-            );
+            assert!(!invalid || requested || !core.is_leader(), "its own choice: {why}");
         }
         Output::Event(Event::SteppedDown { .. }) => {
             let served = |node| core.needs_snapshot(node) || core.snapshot_for(node).is_some();
@@ -148,9 +130,7 @@ fn check_output(before: &RaftCore, core: &RaftCore, input: Option<&Input>, outpu
             assert!(others.eq(core.others.iter()));
             assert!(core.peers.values().all(|peer| peer.lease_until == 0));
             if core.is_leader() {
-                let joint = before
-                    .configuration()
-                    .is_some_and(|c| !c.outgoing.is_empty());
+                let joint = before.configuration().is_some_and(|c| !c.outgoing.is_empty());
                 assert!(before.configured_at() <= core.commit && core.has_committed_in_term());
                 assert!(!core.lacks_reserve && (joint || !before.is_transferring()));
             }

@@ -194,11 +194,8 @@ impl Cores {
         }
         state.life += 1;
         state.frozen_until = 0;
-        let list = BootstrapMembers {
-            single: others.is_empty(),
-            others: others.clone(),
-            ..BootstrapMembers::default()
-        };
+        let list =
+            BootstrapMembers { single: others.is_empty(), others: others.clone(), ..BootstrapMembers::default() };
         let settings = settings(mix(mix(seed, node), state.life));
         let recovered = state.disk.live.recovered();
         state.core = Some(RaftCore::new(state.id, settings, recovered, list, now));
@@ -248,10 +245,7 @@ impl Cores {
                 continue;
             };
             for (node, other) in [(a, b), (b, a)] {
-                let (at, life) = (
-                    self.now + self.rng.between(0, 20 * MS),
-                    self.node(node).life,
-                );
+                let (at, life) = (self.now + self.rng.between(0, 20 * MS), self.node(node).life);
                 self.schedule(at, What::Down(node, life, other, class, epoch));
             }
         }
@@ -336,10 +330,7 @@ impl Cores {
         self.feed(node, Input::Tick, None);
         self.settle(node);
         let deadline = self.core(node).deadline();
-        assert!(
-            deadline > self.now,
-            "node {node}: the timer fires for ever at {deadline}"
-        );
+        assert!(deadline > self.now, "node {node}: the timer fires for ever at {deadline}");
     }
 
     fn occur(&mut self, what: What) {
@@ -352,21 +343,12 @@ impl Cores {
             What::Connect(a, b, class) => self.connect(a, b, class),
             What::Up(node, life, peer, class, epoch, hello) => {
                 if self.net.epoch(node, peer.node, class) == Some(epoch) {
-                    let input = Input::PeerUp {
-                        peer,
-                        class,
-                        epoch,
-                        hello,
-                    };
+                    let input = Input::PeerUp { peer, class, epoch, hello };
                     self.feed_life(node, life, input);
                 }
             }
             What::Down(node, life, peer, class, epoch) => {
-                let input = Input::PeerDown {
-                    node: peer,
-                    class,
-                    epoch,
-                };
+                let input = Input::PeerDown { node: peer, class, epoch };
                 self.feed_life(node, life, input);
             }
             What::Writable(node, life, to, epoch) => {
@@ -403,11 +385,7 @@ impl Cores {
         if !self.is_up(to) || !self.thaws(to, || What::Deliver(envelope.clone())) {
             return;
         }
-        let input = Input::Message {
-            from: envelope.from,
-            message: envelope.message,
-            entries: envelope.summary(),
-        };
+        let input = Input::Message { from: envelope.from, message: envelope.message, entries: envelope.summary() };
         self.feed(to, input, Some(&envelope));
         self.settle_or_burst(to);
     }
@@ -459,11 +437,7 @@ impl Cores {
 }
 
 fn hello(core: &RaftCore) -> (ReplicaId, PeerHello) {
-    let hello = PeerHello {
-        blank: core.is_blank(),
-        genesis: core.genesis(),
-        ..PeerHello::default()
-    };
+    let hello = PeerHello { blank: core.is_blank(), genesis: core.genesis(), ..PeerHello::default() };
     (core.me(), hello)
 }
 

@@ -31,11 +31,7 @@ impl Cores {
     }
 
     /// As [`feed`](Self::feed), for a method beside `step` that changes the core, and neither writes nor sends.
-    pub(crate) fn call(
-        &mut self,
-        node: NodeId,
-        method: impl FnOnce(&mut RaftCore, &mut Vec<Output>),
-    ) {
+    pub(crate) fn call(&mut self, node: NodeId, method: impl FnOnce(&mut RaftCore, &mut Vec<Output>)) {
         let core = self.node_mut(node).core.as_mut().expect("the node is up");
         let before = core.clone();
         let mut out = Vec::new();
@@ -67,8 +63,7 @@ impl Cores {
         let everyone: Vec<_> = self.nodes.iter().map(|one| (one.id, &one.disk)).collect();
         let state = &self.nodes[node as usize - 1];
         let core = state.core.as_ref().expect("it just spoke");
-        self.observer
-            .commits(core, &state.disk.live, index, &everyone)
+        self.observer.commits(core, &state.disk.live, index, &everyone)
     }
 
     fn event(&mut self, node: NodeId, event: Event) {
@@ -185,12 +180,7 @@ impl Harness for Cores {
         }
     }
 
-    fn notice(
-        &mut self,
-        node: NodeId,
-        output: Output,
-        cause: Option<&Envelope>,
-    ) -> Checked<Option<Input>> {
+    fn notice(&mut self, node: NodeId, output: Output, cause: Option<&Envelope>) -> Checked<Option<Input>> {
         let offer = cause.ok_or("only an offer brings a snapshot");
         match output {
             Output::Commit { index } => self.commit(node, index)?,

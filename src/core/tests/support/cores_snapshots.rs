@@ -3,9 +3,7 @@
 use super::cores::{Cores, T_MIN, What, settings};
 use super::disk::{Envelope, Write};
 use super::driver::{Checked, Harness, send_entries};
-use crate::core::{
-    BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer,
-};
+use crate::core::{BootstrapMembers, Input, Message, RaftCore, SnapshotInput, SnapshotMark, SnapshotOffer};
 use crate::types::{LogId, NodeId, WriteId};
 
 fn mark_of(envelope: &Envelope) -> SnapshotMark {
@@ -36,12 +34,7 @@ impl Cores {
         self.check_against_restart(node);
     }
 
-    pub(crate) fn offer_snapshot(
-        &mut self,
-        node: NodeId,
-        to: NodeId,
-        mark: SnapshotMark,
-    ) -> Checked {
+    pub(crate) fn offer_snapshot(&mut self, node: NodeId, to: NodeId, mark: SnapshotMark) -> Checked {
         let (state, last) = (self.node(node), mark.last);
         let live = &state.disk.live;
         assert_eq!(Some(mark), live.stored, "node {node} offers another");

@@ -10,11 +10,7 @@ pub(crate) const NOOP: u64 = 0;
 
 /// The payload of a configuration's entry.
 pub(crate) fn payload_of(configuration: &Configuration) -> u64 {
-    configuration
-        .encode()
-        .into_iter()
-        .map(u64::from)
-        .fold(0, mix)
+    configuration.encode().into_iter().map(u64::from).fold(0, mix)
 }
 
 /// One entry.
@@ -38,11 +34,7 @@ pub(crate) fn mix(hash: u64, value: u64) -> u64 {
 impl Item {
     pub(crate) fn after(previous: u64, term: Term, payload: u64) -> Self {
         let hash = mix(mix(previous, term), payload);
-        Self {
-            term,
-            payload,
-            hash,
-        }
+        Self { term, payload, hash }
     }
 }
 
@@ -109,9 +101,8 @@ impl Image {
                 terms.push(LogId::new(item.term, index));
             }
         }
-        let last = self.items.last().map_or(LogId::default(), |item| {
-            LogId::new(item.term, self.items.len() as LogIndex)
-        });
+        let last =
+            self.items.last().map_or(LogId::default(), |item| LogId::new(item.term, self.items.len() as LogIndex));
         let mut all = self.configurations.iter();
         let in_force = all.rposition(|(index, _)| *index <= self.start.index);
         Recovered {
@@ -152,14 +143,7 @@ pub(crate) struct Envelope {
 
 impl Envelope {
     pub(crate) fn bare(from: ReplicaId, to: NodeId, message: Message) -> Self {
-        Self {
-            from,
-            to,
-            message,
-            first: 0,
-            items: Vec::new(),
-            configurations: Vec::new(),
-        }
+        Self { from, to, message, first: 0, items: Vec::new(), configurations: Vec::new() }
     }
 
     pub(crate) fn summary(&self) -> EntrySummary {
@@ -201,11 +185,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(crate) fn holding(image: Image) -> Self {
-        Self {
-            live: image.clone(),
-            durable: image,
-            ..Self::default()
-        }
+        Self { live: image.clone(), durable: image, ..Self::default() }
     }
 
     pub(crate) fn write(&mut self, id: WriteId, write: Write) {

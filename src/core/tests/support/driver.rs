@@ -5,9 +5,7 @@
 use std::collections::VecDeque;
 
 use super::disk::{Deferred, Disk, Envelope, Image, Item, NOOP, Write, payload_of};
-use crate::core::{
-    AppendEntries, AppendSource, AppendStatus, FoundStatus, Input, Message, Output, Persist,
-};
+use crate::core::{AppendEntries, AppendSource, AppendStatus, FoundStatus, Input, Message, Output, Persist};
 use crate::types::{LogIndex, NodeId, ReplicaId, WriteId};
 
 /// The error names the rule that a core broke.
@@ -28,12 +26,7 @@ pub(crate) trait Harness {
     /// Passes a message to the network.
     fn transmit(&mut self, envelope: Envelope);
     /// Handles an output that neither writes entries nor sends a message. Returns the core's next input, if any.
-    fn notice(
-        &mut self,
-        node: NodeId,
-        output: Output,
-        cause: Option<&Envelope>,
-    ) -> Checked<Option<Input>>;
+    fn notice(&mut self, node: NodeId, output: Output, cause: Option<&Envelope>) -> Checked<Option<Input>>;
 
     /// The message as it is to be sent, or `None` if the transport refuses it.
     fn accept(&mut self, _node: NodeId, _to: NodeId, message: Message) -> Option<Message> {
@@ -46,12 +39,7 @@ pub(crate) trait Harness {
 }
 
 /// Passes one input to a core, and carries out its outputs. `cause` is the message that the input stands for.
-pub(crate) fn drive(
-    harness: &mut impl Harness,
-    node: NodeId,
-    input: Input,
-    cause: Option<&Envelope>,
-) -> Checked {
+pub(crate) fn drive(harness: &mut impl Harness, node: NodeId, input: Input, cause: Option<&Envelope>) -> Checked {
     let (mut next, mut new, mut outputs) = (Some(input), Vec::new(), VecDeque::new());
     loop {
         if let Some(input) = next.take() {
@@ -64,21 +52,11 @@ pub(crate) fn drive(
         match output {
             Output::Persist(it) => persist(harness, node, it, cause)?,
             Output::Send { to, message, after } => send(harness, node, to, message, after)?,
-            Output::Replicate {
-                to,
-                append,
-                last,
-                max_bytes,
-            } => {
-                let (seq, sent) = (
-                    append.seq,
-                    replicate(harness, node, to, append, last, max_bytes)?,
-                );
+            Output::Replicate { to, append, last, max_bytes } => {
+                let (seq, sent) = (append.seq, replicate(harness, node, to, append, last, max_bytes)?);
                 next = Some(Input::Replicated { to, seq, sent });
             }
-            Output::SendFirstEntry { to, message } => {
-                send_entries(harness, node, to, message, 0, 1)?
-            }
+            Output::SendFirstEntry { to, message } => send_entries(harness, node, to, message, 0, 1)?,
             other => next = harness.notice(node, other, cause)?,
         }
     }
@@ -91,29 +69,16 @@ pub(crate) fn send_deferred(harness: &mut impl Harness, node: NodeId, durable: W
     (ready.into_iter()).try_for_each(|it| transmit(harness, it.envelope, it.vouches))
 }
 
-fn persist(
-    harness: &mut impl Harness,
-    node: NodeId,
-    persist: Persist,
-    cause: Option<&Envelope>,
-) -> Checked {
+fn persist(harness: &mut impl Harness, node: NodeId, persist: Persist, cause: Option<&Envelope>) -> Checked {
     let (term, truncate_from) = (persist.term, persist.truncate_from);
-    let mut write = Write {
-        hard: persist.hard_state,
-        genesis: persist.genesis,
-        truncate_from,
-        ..Write::default()
-    };
+    let mut write = Write { hard: persist.hard_state, genesis: persist.genesis, truncate_from, ..Write::default() };
     let live = &harness.disk(node).live;
     let end = truncate_from.map_or(live.last(), |from| from - 1);
     let mut previous = live.hash_at(end).ok_or("a truncation beyond the log")?;
     let (first, new) = match persist.append {
         AppendSource::None => (0, Vec::new()),
         AppendSource::Noop { index } => (index, vec![(term, NOOP)]),
-        AppendSource::Configuration {
-            index,
-            configuration,
-        } => {
+        AppendSource::Configuration { index, configuration } => {
             let payload = payload_of(&configuration);
             write.configurations.push((index, configuration));
             (index, vec![(term, payload)])
@@ -142,13 +107,7 @@ fn persist(
     Ok(())
 }
 
-fn send(
-    harness: &mut impl Harness,
-    node: NodeId,
-    to: NodeId,
-    message: Message,
-    after: Option<WriteId>,
-) -> Checked {
+fn send(harness: &mut impl Harness, node: NodeId, to: NodeId, message: Message, after: Option<WriteId>) -> Checked {
     let Some(message) = harness.accept(node, to, message) else {
         return Ok(());
     };
@@ -160,11 +119,7 @@ fn send(
     let Some(after) = after else {
         return transmit(harness, envelope, vouches);
     };
-    let deferred = Deferred {
-        after,
-        envelope,
-        vouches,
-    };
+    let deferred = Deferred { after, envelope, vouches };
     harness.defer(node, deferred);
     Ok(())
 }
@@ -210,9 +165,7 @@ pub(crate) fn send_entries(
 fn transmit(harness: &mut impl Harness, sent: Envelope, vouches: Option<u64>) -> Checked {
     let (node, message) = (sent.from.node, &sent.message);
     if !is_durable(&harness.disk(node).durable, &sent, vouches) {
-        return Err(format!(
-            "durable_promises: {node} promises what is not durable: {message:?}"
-        ));
+        return Err(format!("durable_promises: {node} promises what is not durable: {message:?}"));
     }
     harness.transmit(sent);
     Ok(())

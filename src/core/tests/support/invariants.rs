@@ -48,14 +48,9 @@ impl History {
             format!("single_vote: {node} leads term {term} without a durable quorum of votes")
         })?;
         for (&(hash, commit_term), index) in self.committed.iter().zip(1..) {
-            require(
-                disk.live.hash_at(index) == Some(hash) || commit_term > term,
-                || {
-                    format!(
-                        "leader_completeness: {node} leads term {term} without committed entry {index}"
-                    )
-                },
-            )?;
+            require(disk.live.hash_at(index) == Some(hash) || commit_term > term, || {
+                format!("leader_completeness: {node} leads term {term} without committed entry {index}")
+            })?;
         }
         Ok(())
     }
@@ -69,9 +64,7 @@ impl History {
         quorum_has: impl Fn(Property<'_>) -> bool,
     ) -> Checked {
         let (node, term) = (core.me().node, core.term());
-        require(to <= log.last(), || {
-            format!("index_order: {node} commits {to} beyond its log")
-        })?;
+        require(to <= log.last(), || format!("index_order: {node} commits {to} beyond its log"))?;
         if core.is_leader() {
             require(log.item(to).is_some_and(|item| item.term == term), || {
                 format!("commit_rule: {node} commits {to}, of an old term, by counting")
@@ -83,9 +76,9 @@ impl History {
         }
         for (item, index) in log.items.iter().zip(1..=to) {
             match self.committed.get(index as usize - 1) {
-                Some(&(hash, _)) => require(hash == item.hash, || {
-                    format!("committed_immutable: {node} commits another entry {index}")
-                })?,
+                Some(&(hash, _)) => {
+                    require(hash == item.hash, || format!("committed_immutable: {node} commits another entry {index}"))?
+                }
                 None => self.committed.push((item.hash, term)),
             }
         }
@@ -96,9 +89,7 @@ impl History {
 /// `monotonic_state` and `single_vote`, whenever something has become durable.
 pub(crate) fn became_durable(node: NodeId, before: HardState, after: HardState) -> Checked {
     let term = before.term;
-    require(after.term >= term, || {
-        format!("monotonic_state: {node} forgot term {term}")
-    })?;
+    require(after.term >= term, || format!("monotonic_state: {node} forgot term {term}"))?;
     let has_voted = after.term == term && before.voted_for.node != 0;
     require(!has_voted || after.voted_for == before.voted_for, || {
         format!("single_vote: {node} changes its vote in term {term}")
@@ -130,35 +121,21 @@ impl LastStep {
     pub(crate) fn advance(&mut self, core: &RaftCore, disk: &Disk) -> Checked {
         let (node, log) = (core.me().node, &disk.live);
         let now = Self::of(core, log);
-        require(now.commit >= self.commit, || {
-            format!("monotonic_state: {node} uncommitted")
-        })?;
-        require(now.term >= self.term, || {
-            format!("monotonic_state: {node} went back to term {}", now.term)
-        })?;
-        require(core.last().index == log.last(), || {
-            format!("{node}: core and log differ")
-        })?;
-        require(now.commit <= log.last(), || {
-            format!("index_order: {node} has committed beyond its log")
-        })?;
+        require(now.commit >= self.commit, || format!("monotonic_state: {node} uncommitted"))?;
+        require(now.term >= self.term, || format!("monotonic_state: {node} went back to term {}", now.term))?;
+        require(core.last().index == log.last(), || format!("{node}: core and log differ"))?;
+        require(now.commit <= log.last(), || format!("index_order: {node} has committed beyond its log"))?;
         let durable = disk.durable.hash_at(core.durable());
-        require(
-            durable.is_some() && durable == log.hash_at(core.durable()),
-            || format!("{node} wrongly believes entry {} durable", core.durable()),
-        )?;
+        require(durable.is_some() && durable == log.hash_at(core.durable()), || {
+            format!("{node} wrongly believes entry {} durable", core.durable())
+        })?;
         if let Some((term, last, hash)) = self.led
             && core.is_leader()
             && (term == now.term || term == self.term)
         {
-            require(log.hash_at(last) == hash, || {
-                format!("leader_append_only: leader {node} changed its log")
-            })?;
+            require(log.hash_at(last) == hash, || format!("leader_append_only: leader {node} changed its log"))?;
         }
-        *self = Self {
-            led: now.led.or(self.led),
-            ..now
-        };
+        *self = Self { led: now.led.or(self.led), ..now };
         Ok(())
     }
 }

@@ -21,15 +21,8 @@ pub(crate) struct Faults {
 }
 
 impl Faults {
-    pub(crate) const NONE: Self = Self {
-        drop: 0,
-        duplicate: 0,
-        reorder: 0,
-        replay: 0,
-        refuse: 0,
-        delay: (500, 2_000),
-        disk: (200, 1_000),
-    };
+    pub(crate) const NONE: Self =
+        Self { drop: 0, duplicate: 0, reorder: 0, replay: 0, refuse: 0, delay: (500, 2_000), disk: (200, 1_000) };
 }
 
 /// Which connections are up and which directions are cut.

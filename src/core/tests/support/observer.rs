@@ -47,11 +47,7 @@ impl Observer {
             return;
         }
         let cell = self.cells.entry((index, item.term)).or_insert(item.hash);
-        assert_eq!(
-            *cell, item.hash,
-            "log_matching: {who} holds another history at {}.{index}",
-            item.term
-        );
+        assert_eq!(*cell, item.hash, "log_matching: {who} holds another history at {}.{index}", item.term);
     }
 
     pub(crate) fn became_durable(&mut self, who: ReplicaId, image: &Image) -> Checked {
@@ -59,20 +55,13 @@ impl Observer {
         became_durable(who.node, std::mem::replace(durable, image.hard), image.hard)
     }
 
-    pub(crate) fn elected(
-        &mut self,
-        core: &RaftCore,
-        disk: &Disk,
-        living: &[(ReplicaId, &Disk)],
-    ) -> Checked {
+    pub(crate) fn elected(&mut self, core: &RaftCore, disk: &Disk, living: &[(ReplicaId, &Disk)]) -> Checked {
         let me = core.me();
         let mut newest = core.configurations().iter().rev().take(2);
         let votes = newest.any(|(_, configuration)| configuration.is_voter(me));
         require(votes, || format!("{me} leads and is no voter"))?;
         let genesis = *self.genesis.get_or_insert(core.genesis());
-        require(genesis == core.genesis(), || {
-            format!("{me} leads another history")
-        })?;
+        require(genesis == core.genesis(), || format!("{me} leads another history"))?;
         (self.history).elected(core, disk, |it| quorum_has(core, living, &self.graves, it))
     }
 
@@ -83,9 +72,7 @@ impl Observer {
         to: LogIndex,
         living: &[(ReplicaId, &Disk)],
     ) -> Checked {
-        (self.history).commits(core, log, to, |it| {
-            quorum_has(core, living, &self.graves, it)
-        })
+        (self.history).commits(core, log, to, |it| quorum_has(core, living, &self.graves, it))
     }
 
     pub(crate) fn observe(&mut self, core: &RaftCore, life: u64, disk: &Disk) -> Checked {

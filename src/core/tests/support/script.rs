@@ -6,9 +6,9 @@ use super::audit;
 use super::cores::{T_MAX, incarnation, settings};
 use super::disk::Image;
 use crate::core::{
-    AppendAck, AppendEntries, AppendStatus, BootstrapMembers, Class, Configuration, EntrySummary,
-    Event, Heartbeat, HeartbeatReply, Input, MemberInfo, Message, Output, PeerHello, Persist,
-    RaftCore, Recovered, ReplicaState, Settings, VoteReason, VoteReply, VoteRequest,
+    AppendAck, AppendEntries, AppendStatus, BootstrapMembers, Class, Configuration, EntrySummary, Event, Heartbeat,
+    HeartbeatReply, Input, MemberInfo, Message, Output, PeerHello, Persist, RaftCore, Recovered, ReplicaState,
+    Settings, VoteReason, VoteReply, VoteRequest,
 };
 use crate::types::{HardState, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, WriteId};
 
@@ -22,10 +22,7 @@ pub(crate) fn replica(node: NodeId) -> ReplicaId {
 
 /// The first `count` nodes as voters.
 pub(crate) fn voters(count: usize) -> Arc<Configuration> {
-    let member = |node| MemberInfo {
-        replica: replica(node),
-        ..MemberInfo::default()
-    };
+    let member = |node| MemberInfo { replica: replica(node), ..MemberInfo::default() };
     Arc::new(Configuration {
         incoming: (1..=count as NodeId).map(member).collect(),
         feature_level: 1,
@@ -36,10 +33,7 @@ pub(crate) fn voters(count: usize) -> Arc<Configuration> {
 /// A log with these terms, the first entry a configuration of `count` voters, in term `term`.
 pub(crate) fn image(count: usize, terms: &[Term], term: Term) -> Image {
     let mut image = Image {
-        hard: HardState {
-            term,
-            voted_for: ReplicaId::default(),
-        },
+        hard: HardState { term, voted_for: ReplicaId::default() },
         genesis: incarnation(1, 1),
         configurations: vec![(1, voters(count))],
         ..Image::default()
@@ -76,13 +70,7 @@ impl Script {
     /// Node `node` with this log, and these first members if the log is blank.
     pub(crate) fn start(node: NodeId, recovered: Recovered, members: BootstrapMembers) -> Self {
         let settings = settings(node);
-        Self::of(RaftCore::new(
-            replica(node),
-            settings,
-            recovered,
-            members,
-            0,
-        ))
+        Self::of(RaftCore::new(replica(node), settings, recovered, members, 0))
     }
 
     fn of(core: RaftCore) -> Self {
@@ -126,10 +114,7 @@ impl Script {
         let mut at = self.out.len();
         audit::step(&mut self.core, self.now, input, &mut self.out);
         while at < self.out.len() {
-            if let Output::Replicate {
-                to, append, last, ..
-            } = &mut self.out[at]
-            {
+            if let Output::Replicate { to, append, last, .. } = &mut self.out[at] {
                 append.count = (*last - append.prev.index.min(*last)) as u32;
                 let (to, seq) = (*to, append.seq);
                 let sent = Some((append.prev.index + u64::from(append.count), 100));
@@ -149,31 +134,13 @@ impl Script {
     }
 
     pub(crate) fn tell_with(&mut self, from: ReplicaId, message: Message, entries: EntrySummary) {
-        self.feed(Input::Message {
-            from,
-            message,
-            entries,
-        });
+        self.feed(Input::Message { from, message, entries });
     }
 
     /// An append from `from` of entries with these terms after `prev`, in epoch 1.
-    pub(crate) fn append(
-        &mut self,
-        from: NodeId,
-        term: Term,
-        prev: LogId,
-        terms: &[Term],
-        commit: LogIndex,
-    ) {
-        let append = AppendEntries {
-            term,
-            epoch: 1,
-            seq: 0,
-            prev,
-            commit,
-            sent_at: self.now,
-            count: terms.len() as u32,
-        };
+    pub(crate) fn append(&mut self, from: NodeId, term: Term, prev: LogId, terms: &[Term], commit: LogIndex) {
+        let append =
+            AppendEntries { term, epoch: 1, seq: 0, prev, commit, sent_at: self.now, count: terms.len() as u32 };
         let entries = summary(prev.index + 1, terms);
         self.tell_with(replica(from), Message::Append(append), entries);
     }
@@ -188,12 +155,7 @@ impl Script {
 
     pub(crate) fn connect(&mut self, peer: NodeId, epoch: u64) {
         for class in [Class::Control, Class::Data] {
-            self.feed(Input::PeerUp {
-                peer: replica(peer),
-                class,
-                epoch,
-                hello: PeerHello::default(),
-            });
+            self.feed(Input::PeerUp { peer: replica(peer), class, epoch, hello: PeerHello::default() });
         }
     }
 
@@ -276,9 +238,7 @@ impl Script {
 
     pub(crate) fn last_vote_reply(&self) -> (VoteReply, Option<WriteId>) {
         match self.sends().last() {
-            Some((_, Message::VoteReply(reply) | Message::PreVoteReply(reply), after)) => {
-                (*reply, *after)
-            }
+            Some((_, Message::VoteReply(reply) | Message::PreVoteReply(reply), after)) => (*reply, *after),
             other => panic!("expected a vote reply, not {other:?}"),
         }
     }
@@ -304,13 +264,7 @@ pub(crate) fn summary(first: LogIndex, terms: &[Term]) -> EntrySummary {
             runs.push(LogId::new(*term, index));
         }
     }
-    EntrySummary {
-        first,
-        count: terms.len() as u32,
-        terms: runs,
-        configurations: Vec::new(),
-        fits: true,
-    }
+    EntrySummary { first, count: terms.len() as u32, terms: runs, configurations: Vec::new(), fits: true }
 }
 
 pub(crate) fn grant(from: NodeId, asked: VoteRequest) -> VoteReply {
@@ -325,22 +279,11 @@ pub(crate) fn grant(from: NodeId, asked: VoteRequest) -> VoteReply {
 }
 
 pub(crate) fn reject(from: NodeId, asked: VoteRequest, term: Term) -> VoteReply {
-    VoteReply {
-        term,
-        granted: false,
-        reason: VoteReason::StaleTerm,
-        ..grant(from, asked)
-    }
+    VoteReply { term, granted: false, reason: VoteReason::StaleTerm, ..grant(from, asked) }
 }
 
 pub(crate) fn request(from: NodeId, term: Term, last: LogId) -> VoteRequest {
-    VoteRequest {
-        term,
-        incarnation: incarnation(from, 1),
-        round: 1,
-        last,
-        transfer: false,
-    }
+    VoteRequest { term, incarnation: incarnation(from, 1), round: 1, last, transfer: false }
 }
 
 /// What a follower answers to this append.
@@ -359,16 +302,7 @@ pub(crate) fn matched(from: NodeId, append: AppendEntries, index: LogIndex) -> A
 }
 
 pub(crate) fn heartbeat(term: Term, commit: LogIndex) -> Heartbeat {
-    Heartbeat {
-        term,
-        epoch: 1,
-        seq: 0,
-        commit,
-        sent_at: 0,
-        read_id: 0,
-        digest_index: 0,
-        digest: 0,
-    }
+    Heartbeat { term, epoch: 1, seq: 0, commit, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 }
 }
 
 pub(crate) fn beat_reply(from: NodeId, term: Term, epoch: u64) -> HeartbeatReply {

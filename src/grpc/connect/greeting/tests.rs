@@ -31,9 +31,7 @@ async fn the_preface_is_sent_ahead_only_to_a_silent_server_and_never_twice() {
             let server = async {
                 let mut received = Vec::new();
                 let silence = Duration::from_millis(silence_ms);
-                timeout(silence, far.read_to_end(&mut received))
-                    .await
-                    .expect_err("still open");
+                timeout(silence, far.read_to_end(&mut received)).await.expect_err("still open");
                 assert_eq!(received, expected);
                 far.write_all(&SETTINGS).await.expect("written");
                 far.read_to_end(&mut received).await.expect("read");
@@ -53,10 +51,7 @@ async fn after_a_failed_write_the_reason_of_the_server_is_still_read() {
         far.shutdown().await.expect("closed");
     };
     let (greeted, ()) = tokio::join!(wait(tokio::io::join(reader, writer)), server);
-    assert_eq!(
-        greeted.err().map(|error| error.kind()),
-        Some(io::ErrorKind::UnexpectedEof)
-    );
+    assert_eq!(greeted.err().map(|error| error.kind()), Some(io::ErrorKind::UnexpectedEof));
 }
 
 /// A client, and a server that revokes it or not.
@@ -67,24 +62,17 @@ fn client_and_server(is_revoked: bool) -> (EdgeIdentity, Arc<ServerConfig>) {
     let server = EdgeIdentity::from_company(ca.issue(&["127.0.0.1"]).certificate(), cas);
     let verifier = server.client_trust().expect("a trust").verifier();
     let client = EdgeIdentity::from_company(leaf.certificate(), ca.bundle());
-    (
-        client.expecting_server(ExpectedServer::DialledHost),
-        server.server(verifier).expect("usable"),
-    )
+    (client.expecting_server(ExpectedServer::DialledHost), server.server(verifier).expect("usable"))
 }
 
 #[tokio::test]
 async fn a_server_that_waits_for_the_preface_is_reached_over_tls() {
     let (client, config) = client_and_server(false);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("a port");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let endpoint = listener.local_addr().expect("an address").to_string();
     let server = tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;
-        let mut stream = tokio_rustls::TlsAcceptor::from(config)
-            .accept(stream)
-            .await?;
+        let mut stream = tokio_rustls::TlsAcceptor::from(config).accept(stream).await?;
         let mut received = [0; 24 + 9];
         stream.read_exact(&mut received[..24]).await?;
         stream.write_all(&SETTINGS).await?;
@@ -123,10 +111,7 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
         let mut unread = [0; 4096];
         for _ in 0..1000 {
             let length = stream.peek(&mut unread).expect("open");
-            if unread[..length]
-                .windows(5)
-                .any(|head| head == PREFACE_RECORD)
-            {
+            if unread[..length].windows(5).any(|head| head == PREFACE_RECORD) {
                 tls.write_tls(&mut stream).expect("written");
                 return;
             }
@@ -134,9 +119,7 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
         }
         panic!("no preface has come");
     });
-    let refused = connect(&endpoint, Some(&client))
-        .await
-        .expect_err("revoked");
+    let refused = connect(&endpoint, Some(&client)).await.expect_err("revoked");
     assert!(
         matches!(&refused, ConnectError::Certificate { why, .. } if why.contains("CertificateRevoked")),
         "{refused}"

@@ -28,12 +28,7 @@ impl Compression {
     }
 
     /// Decompresses `message` into `out`, and returns its length. It stops one byte beyond `limit`.
-    pub(super) fn expand(
-        self,
-        message: &[u8],
-        limit: usize,
-        out: &mut impl Write,
-    ) -> io::Result<usize> {
+    pub(super) fn expand(self, message: &[u8], limit: usize, out: &mut impl Write) -> io::Result<usize> {
         let most = limit.saturating_add(1) as u64;
         let len = match self {
             Self::Gzip => io::copy(&mut GzDecoder::new(message).take(most), out),

@@ -46,10 +46,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            ..Self::default()
-        }
+        Self { limit, ..Self::default() }
     }
 
     pub(super) fn total(&self) -> usize {
@@ -69,12 +66,7 @@ impl Ledger {
     /// Adds a body, which has no size until it advances. `displaced` is notified if it has to give way.
     pub(super) fn begin(&mut self, displaced: Arc<Notify>) -> Tick {
         self.now += 1;
-        let body = Unfinished {
-            size: 0,
-            arrived: 0,
-            last_progress: self.now,
-            displaced,
-        };
+        let body = Unfinished { size: 0, arrived: 0, last_progress: self.now, displaced };
         self.unfinished.insert(self.now, body);
         self.now
     }
@@ -129,15 +121,9 @@ impl Ledger {
         let (&next, _) = overtaken.or_else(|| others().next())?;
         let may_overdraw = |own: &Unfinished| {
             let arrived: usize = self.unfinished.values().map(|body| body.arrived).sum();
-            arrived
-                <= self
-                    .limit
-                    .saturating_sub(self.complete + self.streamed)
-                    .max(own.size)
-                    + own.size
+            arrived <= self.limit.saturating_sub(self.complete + self.streamed).max(own.size) + own.size
         };
-        let stays =
-            overtaken.is_none() && next < to && self.unfinished.get(&to).is_some_and(may_overdraw);
+        let stays = overtaken.is_none() && next < to && self.unfinished.get(&to).is_some_and(may_overdraw);
         (!stays).then_some(next)
     }
 }

@@ -40,12 +40,7 @@ pub(crate) struct ByteBudget {
 }
 
 impl ByteBudget {
-    pub(crate) fn new(
-        limit: usize,
-        max_message: usize,
-        counts_streams: bool,
-        in_use: &InUse,
-    ) -> Arc<Self> {
+    pub(crate) fn new(limit: usize, max_message: usize, counts_streams: bool, in_use: &InUse) -> Arc<Self> {
         let budget = Arc::new(Self {
             limit,
             max_message,
@@ -55,9 +50,7 @@ impl ByteBudget {
             for_streams: Arc::new(Semaphore::new(Self::part_of_streams(limit))),
             waiting_streams: Arc::default(),
         });
-        in_use.declare_budget("bytes of large requests", &budget, |budget| {
-            lock(&budget.ledger).total()
-        });
+        in_use.declare_budget("bytes of large requests", &budget, |budget| lock(&budget.ledger).total());
         budget
     }
 

@@ -78,11 +78,7 @@ impl Account {
             Stage::Refused => Err(NoRoom),
             _ => Ok(()),
         };
-        *stage = if kept.is_ok() {
-            Stage::Released
-        } else {
-            Stage::Refused
-        };
+        *stage = if kept.is_ok() { Stage::Released } else { Stage::Refused };
         kept
     }
 }
@@ -92,11 +88,7 @@ pub(crate) struct Claim(Arc<Account>);
 
 impl Claim {
     /// The counter has to see the whole body.
-    pub(crate) fn new(
-        budget: &Arc<ByteBudget>,
-        kind: RequestKind,
-        headers: &HeaderMap,
-    ) -> (Self, BodyCounter) {
+    pub(crate) fn new(budget: &Arc<ByteBudget>, kind: RequestKind, headers: &HeaderMap) -> (Self, BodyCounter) {
         let account = Arc::new(Account {
             budget: Arc::clone(budget),
             stage: Mutex::new(Stage::Small),
@@ -162,11 +154,7 @@ impl BodyCounter {
             return Ok(data);
         };
         if !self.must_hold() {
-            return Ok(if held.is_empty() {
-                data
-            } else {
-                [&held[..], &data].concat().into()
-            });
+            return Ok(if held.is_empty() { data } else { [&held[..], &data].concat().into() });
         }
         // One byte shows the service that a body which ends here was cut off.
         let passed = data.split_to(is_first.into());
@@ -223,9 +211,7 @@ impl BodyCounter {
             }
             return Ok(());
         }
-        let size = compression
-            .map_or(0, |compression| self.expanded_len(compression))
-            .max(len);
+        let size = compression.map_or(0, |compression| self.expanded_len(compression)).max(len);
         if size > STEP {
             self.account.advance(size, size)?;
         }

@@ -51,12 +51,7 @@ impl Drop for Room {
 impl StreamAccount {
     /// There is none at a node without large commands, whose streams have only their own limits.
     pub(crate) fn new(budget: &Arc<ByteBudget>) -> Option<Arc<Self>> {
-        budget.counts_streams.then(|| {
-            Arc::new(Self {
-                budget: Arc::clone(budget),
-                messages: Arc::default(),
-            })
-        })
+        budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Arc::default() }))
     }
 
     async fn room(&self, size: usize) -> Room {
@@ -112,14 +107,9 @@ impl StreamAccount {
             account: self,
             compression: Compression::of(request.headers()),
             limit,
-            body: Unread {
-                body: std::mem::take(request.body_mut()),
-                frame: Bytes::new(),
-            },
+            body: Unread { body: std::mem::take(request.body_mut()), frame: Bytes::new() },
         };
-        try_unfold(reader, |mut reader| async move {
-            Ok(reader.next().await?.map(|message| (message, reader)))
-        })
+        try_unfold(reader, |mut reader| async move { Ok(reader.next().await?.map(|message| (message, reader))) })
     }
 }
 
@@ -200,16 +190,13 @@ impl Reader {
         let mut room = None;
         if len > MAX_COMMAND {
             // Asking for more room after decompression could deadlock.
-            let size =
-                compression.map_or(len, |_| self.limit.min(self.account.budget.limit).max(len));
+            let size = compression.map_or(len, |_| self.limit.min(self.account.budget.limit).max(len));
             room = Some(self.account.room(size).await);
         }
         let mut bytes = Vec::with_capacity(len);
         while room.is_some() && bytes.len() < len {
             let goal = len.min(bytes.len() + STEP);
-            let step = self
-                .account
-                .unless_stalled(self.body.fill(&mut bytes, goal));
+            let step = self.account.unless_stalled(self.body.fill(&mut bytes, goal));
             step.await.ok_or_else(refusal)??;
         }
         self.body.fill(&mut bytes, len).await?;
@@ -221,9 +208,7 @@ impl Reader {
                 room = Some(self.account.room(size).await);
             }
             let compressed = std::mem::replace(&mut bytes, Vec::with_capacity(size));
-            compression
-                .expand(&compressed, size, &mut bytes)
-                .map_err(malformed)?;
+            compression.expand(&compressed, size, &mut bytes).map_err(malformed)?;
         }
         Ok(Some(match room.map(Arc::new) {
             Some(room) => StreamMessage {
@@ -275,11 +260,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stalled_caller_ends_only_if_it_holds_room_for_which_a_stream_waits() {
         let [holder, idle, other] = streams();
-        let ends = async |stream: &StreamAccount| {
-            timeout(3 * STALL, stream.unless_stalled(pending::<()>()))
-                .await
-                .is_ok()
-        };
+        let ends =
+            async |stream: &StreamAccount| timeout(3 * STALL, stream.unless_stalled(pending::<()>())).await.is_ok();
         let room = holder.room(1000).await;
         assert!(!ends(&holder).await);
         let mut waiting = pin!(other.room(1));

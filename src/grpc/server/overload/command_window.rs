@@ -98,9 +98,7 @@ mod tests {
         assert_eq!(first.room_at(LEAST_WINDOW, now), 0);
         assert_eq!(window.join().room_at(0, now), LEAST_WINDOW / 3);
         let mut crowd: Vec<_> = (0..3000).map(|_| window.join()).collect();
-        crowd
-            .iter_mut()
-            .for_each(|sender| _ = sender.room_at(1, now));
+        crowd.iter_mut().for_each(|sender| _ = sender.room_at(1, now));
         assert_eq!(window.join().room_at(0, now), 1);
         crowd.truncate(1000);
         drop(first);
@@ -141,9 +139,6 @@ mod tests {
             fast.room_at(0, now);
         }
         assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now), MAX_STREAM_ITEMS);
-        assert_eq!(
-            fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * BACKLOG_TIME),
-            0
-        );
+        assert_eq!(fast.room_at(8 * MAX_STREAM_ITEMS, now + 3 * BACKLOG_TIME), 0);
     }
 }

@@ -115,17 +115,10 @@ impl Meter {
 
     /// Wraps the whole future of a task that is about to be spawned.
     pub(crate) fn measure<F: Future>(self: &Arc<Self>, task: F) -> Measured<F> {
-        let relay = Arc::new(Relay {
-            meter: Arc::clone(self),
-            task: OnceLock::new(),
-            woken_at: AtomicU64::new(NOT_WOKEN),
-        });
+        let relay =
+            Arc::new(Relay { meter: Arc::clone(self), task: OnceLock::new(), woken_at: AtomicU64::new(NOT_WOKEN) });
         relay.wake_by_ref();
-        Measured {
-            future: Box::pin(task),
-            waker: Arc::clone(&relay).into(),
-            relay,
-        }
+        Measured { future: Box::pin(task), waker: Arc::clone(&relay).into(), relay }
     }
 }
 
@@ -162,9 +155,7 @@ impl Wake for Relay {
 
     fn wake_by_ref(self: &Arc<Self>) {
         let now = self.meter.read().0;
-        let first = self
-            .woken_at
-            .compare_exchange(NOT_WOKEN, now, AcqRel, Relaxed);
+        let first = self.woken_at.compare_exchange(NOT_WOKEN, now, AcqRel, Relaxed);
         if first.is_ok() {
             self.meter.runnable.fetch_add(1, Relaxed);
         }

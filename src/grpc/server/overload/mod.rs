@@ -272,11 +272,7 @@ impl Flow {
     }
 
     /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload there is no limit.
-    pub(super) fn poll_turn(
-        &mut self,
-        context: &mut Context<'_>,
-        backlog: usize,
-    ) -> Poll<Option<usize>> {
+    pub(super) fn poll_turn(&mut self, context: &mut Context<'_>, backlog: usize) -> Poll<Option<usize>> {
         let wanted = CALL_WORK * backlog.min(CALLS_PER_TURN) as u64;
         let backlog = backlog.min(self.overload.share());
         loop {
@@ -284,11 +280,7 @@ impl Flow {
                 if Pin::new(turn).poll(context).is_ready() {
                     self.turn = None;
                     self.begun = 0;
-                    self.weight = if self.is_weighted {
-                        lock(&self.overload.waiters).turns.weight(backlog)
-                    } else {
-                        1
-                    };
+                    self.weight = if self.is_weighted { lock(&self.overload.waiters).turns.weight(backlog) } else { 1 };
                     // A flow has only one turn in a batch, so its weight also makes that turn longer. Quiet clients
                     // wait for it, so it holds at most the usual work of a batch.
                     let turns = (self.weight as usize).min(LEAST_BATCH / 2);
@@ -452,19 +444,13 @@ mod tests {
     #[tokio::test]
     async fn a_gateway_gets_many_turns_but_at_most_half_of_the_work() {
         let [others, gateway] = begun_beside_a_backlog(true).await;
-        assert!(
-            (others / 3..others).contains(&gateway),
-            "{gateway} beside {others}"
-        );
+        assert!((others / 3..others).contains(&gateway), "{gateway} beside {others}");
     }
 
     #[tokio::test]
     async fn an_import_gets_an_equal_part() {
         let [others, import] = begun_beside_a_backlog(false).await;
-        assert!(
-            (others / 50..others / 30).contains(&import),
-            "{import} beside {others}"
-        );
+        assert!((others / 50..others / 30).contains(&import), "{import} beside {others}");
     }
 
     /// The calls that 40 flows with a small backlog begin, and those of one with a large backlog.
@@ -497,9 +483,7 @@ mod tests {
         let overload = Overload::for_tests();
         overload.make_late();
         let _runnable: Vec<_> = (0..100).map(|_| overload.meter.measure(async {})).collect();
-        let mut flows: Vec<_> = (0..50)
-            .map(|_| Flow::new(&overload, Class::Urgent))
-            .collect();
+        let mut flows: Vec<_> = (0..50).map(|_| Flow::new(&overload, Class::Urgent)).collect();
         let mut context = Context::from_waker(Waker::noop());
         let mut count_turns = || {
             let polled = flows.iter_mut().map(|flow| flow.poll_turn(&mut context, 1));

@@ -101,12 +101,7 @@ impl Lowered {
 
 impl<'a> StreamLimit<'a> {
     pub(crate) fn new(overload: &'a Overload, announced: Announced) -> Self {
-        Self {
-            overload,
-            announced,
-            told: overload.usual_limit,
-            lowered: None,
-        }
+        Self { overload, announced, told: overload.usual_limit, lowered: None }
     }
 
     /// Has `send_settings` queue a frame if the client needs another limit, and returns whether it did. It may fail while
@@ -159,11 +154,7 @@ mod tests {
         let mut waiting = share;
         let mut limit = StreamLimit::new(&overload, Announced::default());
         let mut wanted = |in_progress, responding| {
-            let calls = OpenCalls {
-                waiting: std::mem::take(&mut waiting),
-                in_progress,
-                responding,
-            };
+            let calls = OpenCalls { waiting: std::mem::take(&mut waiting), in_progress, responding };
             limit.wanted(calls, &mut Context::from_waker(std::task::Waker::noop()))
         };
         assert_eq!(wanted(0, 0), share);
@@ -180,10 +171,7 @@ mod tests {
         let frame = b"\0\0\x0c\x04\0\0\0\0\0\0\x04\0\x10\0\0\0\x08\0\0\0\x01";
         let announced = Announced(Arc::new(8.into()));
         for end in 0..=frame.len() {
-            assert_eq!(
-                announced.rewrite(&Frames::default(), &frame[..end]),
-                &frame[..end]
-            );
+            assert_eq!(announced.rewrite(&Frames::default(), &frame[..end]), &frame[..end]);
         }
     }
 

@@ -189,9 +189,8 @@ mod tests {
 
         fn next(&mut self) -> Option<usize> {
             self.turns.pop()?.turn.send(()).expect("it waits");
-            let has_turn = |waiting: &mut Option<oneshot::Receiver<()>>| {
-                waiting.take_if(|turn| turn.try_recv().is_ok()).is_some()
-            };
+            let has_turn =
+                |waiting: &mut Option<oneshot::Receiver<()>>| waiting.take_if(|turn| turn.try_recv().is_ok()).is_some();
             self.waiting.iter_mut().position(has_turn)
         }
 

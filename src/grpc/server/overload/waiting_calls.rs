@@ -63,22 +63,14 @@ pub(crate) struct WaitingCalls<'a> {
 
 impl<'a> WaitingCalls<'a> {
     /// `routed` counts and answers the calls that never begin.
-    pub(crate) fn new(
-        overload: &Arc<Overload>,
-        routed: &'a RoutedCalls,
-        are_all_urgent: bool,
-    ) -> Self {
+    pub(crate) fn new(overload: &Arc<Overload>, routed: &'a RoutedCalls, are_all_urgent: bool) -> Self {
         let lane = |class| Lane {
             calls: VecDeque::new(),
             counted: overload.waiting_calls.part(0),
             flow: Flow::new(overload, class),
             routed,
         };
-        Self {
-            urgent: lane(Class::Urgent),
-            others: lane(Class::Fair),
-            are_all_urgent,
-        }
+        Self { urgent: lane(Class::Urgent), others: lane(Class::Fair), are_all_urgent }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -209,15 +201,11 @@ mod tests {
         let (near, far) = tokio::io::duplex(1 << 20);
         let (mut client, connection) = h2::client::handshake(near).await.expect("HTTP/2");
         tokio::spawn(connection);
-        let request = Request::post("http://localhost/a/b")
-            .body(())
-            .expect("valid");
+        let request = Request::post("http://localhost/a/b").body(()).expect("valid");
         let mut sent = client.send_request(request, false).expect("sent");
         sent.1.send_data(vec![0; len].into(), false).expect("sent");
         let mut server = h2::server::Builder::new();
-        server
-            .initial_window_size(1 << 20)
-            .initial_connection_window_size(1 << 20);
+        server.initial_window_size(1 << 20).initial_connection_window_size(1 << 20);
         let mut server = server.handshake(far).await.expect("HTTP/2");
         let (mut request, respond) = server.accept().await.expect("a call").expect("valid");
         tokio::spawn(async move { (server.accept().await, sent) });
@@ -235,13 +223,9 @@ mod tests {
         let budget = ByteBudget::new(1000 * STEP, 1, false, &Default::default());
         let kinds = Hosted::default().request_kinds();
         let routed = RoutedCalls::new(Default::default(), metrics, &overload, budget, kinds);
-        for (len, others, left) in [
-            (STEP, 2000, 1),
-            (2 * STEP, 499, 1),
-            (2 * STEP, 500, 0),
-            (10 * STEP, 99, 1),
-            (10 * STEP, 100, 0),
-        ] {
+        for (len, others, left) in
+            [(STEP, 2000, 1), (2 * STEP, 499, 1), (2 * STEP, 500, 0), (10 * STEP, 99, 1), (10 * STEP, 100, 0)]
+        {
             let _others = overload.waiting_calls.part(others);
             let mut waiting = WaitingCalls::new(&overload, &routed, false);
             assert!(waiting.admit(call(len).await).is_none());

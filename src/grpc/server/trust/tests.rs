@@ -47,24 +47,18 @@ impl Site {
 
     /// An edge that presents `leaf`, during a move and after it.
     fn edges(&self, leaf: &Leaf) -> [EdgeIdentity; 2] {
-        let both = self
-            .own(&self.own.nodes[0].edge)
-            .with_company_trust(self.clients.bundle());
+        let both = self.own(&self.own.nodes[0].edge).with_company_trust(self.clients.bundle());
         [
-            both.expect("apart")
-                .with_company_certificate(leaf.certificate()),
+            both.expect("apart").with_company_certificate(leaf.certificate()),
             EdgeIdentity::from_company(leaf.certificate(), self.clients.bundle()),
         ]
     }
 
     /// The same for a client.
     fn clients(&self, leaf: &Leaf, expected: &ExpectedServer) -> [EdgeIdentity; 2] {
-        let both = self
-            .own(&self.own.operator)
-            .with_company_trust(self.servers.bundle());
+        let both = self.own(&self.own.operator).with_company_trust(self.servers.bundle());
         let clients = [
-            both.expect("apart")
-                .with_company_certificate(leaf.certificate()),
+            both.expect("apart").with_company_certificate(leaf.certificate()),
             EdgeIdentity::from_company(leaf.certificate(), self.servers.bundle()),
         ];
         clients.map(|client| client.expecting_server(expected.clone()))
@@ -73,26 +67,14 @@ impl Site {
     fn trust(&self, edge: &EdgeIdentity) -> Trust {
         let roles = [(BILLING, Role::Writer), ("ops.test", Role::Operator)];
         let roles = roles.map(|(text, role)| (name(text), role)).into();
-        Trust::new(
-            self.own.ca.cluster(),
-            1,
-            edge,
-            roles,
-            Box::new(|| None),
-            Arc::default(),
-        )
-        .expect("usable")
+        Trust::new(self.own.ca.cluster(), 1, edge, roles, Box::new(|| None), Arc::default()).expect("usable")
     }
 
     /// What the holder of `leaf` is to an edge during a move, and after it.
     async fn callers(&self, leaf: &Leaf) -> [String; 2] {
         let [client, _] = self.clients(leaf, &ExpectedServer::DialledHost);
         let mut callers = [const { String::new() }; 2];
-        for (edge, caller) in self
-            .edges(&self.servers.issue(&[HOST]))
-            .iter()
-            .zip(&mut callers)
-        {
+        for (edge, caller) in self.edges(&self.servers.issue(&[HOST])).iter().zip(&mut callers) {
             *caller = match connect(&client, HOST, &self.trust(edge)).await {
                 Ok((Authentication::Client { name, role }, _)) => format!("{role} {name}"),
                 Ok((Authentication::Refused { why }, _)) => format!("no role: {why}"),
@@ -107,18 +89,11 @@ impl Site {
     async fn accepts(&self, expected: &ExpectedServer, host: &str, leaf: &Leaf) -> [bool; 2] {
         let trust = self.trust(&self.edges(leaf)[0]);
         let [during, after] = self.clients(&self.clients.issue(&[BILLING]), expected);
-        [
-            connect(&during, host, &trust).await.is_ok(),
-            connect(&after, host, &trust).await.is_ok(),
-        ]
+        [connect(&during, host, &trust).await.is_ok(), connect(&after, host, &trust).await.is_ok()]
     }
 }
 
-async fn connect(
-    client: &EdgeIdentity,
-    host: &str,
-    trust: &Trust,
-) -> Result<(Authentication, Registration), String> {
+async fn connect(client: &EdgeIdentity, host: &str, trust: &Trust) -> Result<(Authentication, Registration), String> {
     let tls = client.client().map_err(explain)?.renewed();
     let config = tls.fallback.unwrap_or(tls.config);
     let host = ServerName::try_from(host.to_owned()).expect("a host");
@@ -139,29 +114,17 @@ async fn only_an_exact_name_of_the_table_gives_a_role() {
         (&["OPS.test", "ops.test"], "operator ops.test".to_owned()),
         (&["a.ops.test"], unlisted("a.ops.test")),
         (&["*.ops.test"], unlisted("*.ops.test")),
-        (
-            &["spiffe://example.org/Billing"],
-            unlisted("spiffe://example.org/Billing"),
-        ),
+        (&["spiffe://example.org/Billing"], unlisted("spiffe://example.org/Billing")),
     ] {
-        assert_eq!(
-            site.callers(&site.clients.issue(names)).await,
-            [&*expected; 2]
-        );
+        assert_eq!(site.callers(&site.clients.issue(names)).await, [&*expected; 2]);
     }
 }
 
 #[tokio::test]
 async fn two_listed_names_give_no_role() {
     let site = Site::new();
-    for caller in site
-        .callers(&site.clients.issue(&[BILLING, "ops.test"]))
-        .await
-    {
-        assert!(
-            caller.starts_with("no role: the certificate has two names"),
-            "{caller}"
-        );
+    for caller in site.callers(&site.clients.issue(&[BILLING, "ops.test"])).await {
+        assert!(caller.starts_with("no role: the certificate has two names"), "{caller}");
     }
 }
 
@@ -191,28 +154,18 @@ async fn a_listed_name_gives_no_role_under_another_ca() {
 async fn an_unfit_certificate_is_refused_with_its_cause() {
     let site = Site::new();
     let request = || site.clients.leaf(&[BILLING]);
-    for (leaf, cause) in [
-        (request().expired().issue(), "expired"),
-        (
-            request().only_for(ServerAuth).issue(),
-            "client authentication",
-        ),
-    ] {
+    for (leaf, cause) in
+        [(request().expired().issue(), "expired"), (request().only_for(ServerAuth).issue(), "client authentication")]
+    {
         for caller in site.callers(&leaf).await {
-            assert!(
-                caller.starts_with("no connection") && caller.contains(cause),
-                "{caller}"
-            );
+            assert!(caller.starts_with("no connection") && caller.contains(cause), "{caller}");
         }
     }
     let trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
     for (leaf, cause) in [
         (request().expired().issue(), "expired"),
         (request().valid(1 << 32, 1 << 33).issue(), "not valid yet"),
-        (
-            request().only_for(ClientAuth).issue(),
-            "server authentication",
-        ),
+        (request().only_for(ClientAuth).issue(), "server authentication"),
     ] {
         let error = trust.reload(&site.edges(&leaf)[1]).expect_err(cause);
         assert!(error.to_string().contains(cause), "{error}");
@@ -236,10 +189,7 @@ async fn a_new_name_of_peers_is_checked_against_the_table() {
     let site = Site::new();
     let mut trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
     trust.peers = Box::new(|| BILLING.parse().ok());
-    let [client, _] = site.clients(
-        &site.clients.issue(&[BILLING]),
-        &ExpectedServer::DialledHost,
-    );
+    let [client, _] = site.clients(&site.clients.issue(&[BILLING]), &ExpectedServer::DialledHost);
     let refused = connect(&client, HOST, &trust).await.err();
     assert!(refused.is_some_and(|why| why.contains("fits the name of peers")));
 }
@@ -266,9 +216,7 @@ async fn a_client_verifies_the_dialled_host() {
         ("a.shop.test", &["*.shop.test"], false),
         ("10.0.0.1", &["10.0.0.2", HOST], false),
     ] {
-        let accepts = site
-            .accepts(&expected, host, &site.servers.issue(names))
-            .await;
+        let accepts = site.accepts(&expected, host, &site.servers.issue(names)).await;
         assert_eq!(accepts, [is_accepted; 2], "{names:?}");
     }
 }
@@ -294,17 +242,10 @@ async fn a_client_verifies_the_stated_name_and_never_falls_back_to_the_host() {
 async fn under_our_own_ca_a_moving_client_accepts_only_an_edge_of_its_cluster() {
     let (site, expected) = (Site::new(), ExpectedServer::DialledHost);
     let (edge, client) = (site.uri("edge/1"), site.uri("client/reader/a"));
-    for (names, accepts) in [
-        (&[HOST, &edge][..], [true, false]),
-        (&[HOST, &client], [false; 2]),
-        (&[HOST], [false; 2]),
-    ] {
+    for (names, accepts) in [(&[HOST, &edge][..], [true, false]), (&[HOST, &client], [false; 2]), (&[HOST], [false; 2])]
+    {
         let leaf = site.own_ca().issue(names);
-        assert_eq!(
-            site.accepts(&expected, HOST, &leaf).await,
-            accepts,
-            "{names:?}"
-        );
+        assert_eq!(site.accepts(&expected, HOST, &leaf).await, accepts, "{names:?}");
     }
 }
 
@@ -367,23 +308,17 @@ async fn a_client_keeps_its_certificate_until_the_new_one_is_valid_but_takes_new
     let identity = |name, from, revoked: &[u64]| {
         let leaf = site.clients.leaf(&[name]).valid(from, 1 << 33).issue();
         let cas = site.servers.bundle_with(&site.servers.list(revoked));
-        EdgeIdentity::from_company(leaf.certificate(), cas)
-            .expecting_server(ExpectedServer::DialledHost)
+        EdgeIdentity::from_company(leaf.certificate(), cas).expecting_server(ExpectedServer::DialledHost)
     };
     let files = Arc::new(Mutex::new(identity(BILLING, 0, &[])));
     let read = Arc::clone(&files);
-    let client =
-        EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone())).expect("loaded");
-    for (now, revoked, expected) in [
-        (999, &[][..], BILLING),
-        (999, &[server.serial], "Revoked"),
-        (1000, &[], "ops.test"),
-    ] {
+    let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone())).expect("loaded");
+    for (now, revoked, expected) in
+        [(999, &[][..], BILLING), (999, &[server.serial], "Revoked"), (1000, &[], "ops.test")]
+    {
         *lock(&files) = identity("ops.test", 1000, revoked);
         WRONG_CLOCK.set(Some(Duration::from_secs(now)));
-        let caller = connect(&client, HOST, &trust)
-            .await
-            .map(|(caller, _)| caller);
+        let caller = connect(&client, HOST, &trust).await.map(|(caller, _)| caller);
         WRONG_CLOCK.set(None);
         assert!(format!("{caller:?}").contains(expected), "{caller:?}");
     }
@@ -400,10 +335,9 @@ fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun(
         Ok(identity.expecting_server(ExpectedServer::DialledHost))
     };
     let old = site.clients.leaf(&[BILLING]).valid(0, 1 << 33).issue();
-    for new in [
-        site.clients.leaf(&[BILLING]).valid(1000, 2000).issue(),
-        late_issuer.leaf(&[BILLING]).valid(0, 2000).issue(),
-    ] {
+    for new in
+        [site.clients.leaf(&[BILLING]).valid(1000, 2000).issue(), late_issuer.leaf(&[BILLING]).valid(0, 2000).issue()]
+    {
         // Each dial has its time, whether the files can be read, and whether it may fall back.
         for dials in [
             &[(999, true, true), (1000, true, false)][..],
@@ -414,11 +348,7 @@ fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun(
             let read = Arc::clone(&files);
             let client = EdgeIdentity::reloading(move || lock(&read).clone()).expect("loaded");
             for &(now, is_readable, falls_back) in dials {
-                *lock(&files) = if is_readable {
-                    identity(&new)
-                } else {
-                    Err("half replaced")
-                };
+                *lock(&files) = if is_readable { identity(&new) } else { Err("half replaced") };
                 WRONG_CLOCK.set(Some(Duration::from_secs(now)));
                 let tls = client.client().expect("usable").renewed();
                 WRONG_CLOCK.set(None);

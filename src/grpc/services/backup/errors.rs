@@ -49,16 +49,13 @@ impl ErrorBuilder {
 /// An unexpected failure.
 pub(super) fn internal(error: &dyn std::error::Error) -> Status {
     tracing::error!(%error, "backup failed");
-    ErrorBuilder::new(Code::Internal, "Internal")
-        .status(format!("{error}; see the log of the node"))
+    ErrorBuilder::new(Code::Internal, "Internal").status(format!("{error}; see the log of the node"))
 }
 
 pub(super) fn explain(error: &BackupError) -> Status {
     let text = error.to_string();
     match error {
-        BackupError::NotFound(id) => ErrorBuilder::new(Code::NotFound, "NotFound")
-            .of(id)
-            .status(text),
+        BackupError::NotFound(id) => ErrorBuilder::new(Code::NotFound, "NotFound").of(id).status(text),
         BackupError::Exists(id) => {
             let failed = ErrorBuilder::new(Code::AlreadyExists, "Exists").of(id);
             failed.status(text)
@@ -66,9 +63,7 @@ pub(super) fn explain(error: &BackupError) -> Status {
         BackupError::Damaged { id, .. } => damaged(id, text),
         BackupError::TooLarge { id, .. } => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, "TooLarge").of(id);
-            failed.status(format!(
-                "{text}; see max_bytes and max_ratio under [backup] of the node"
-            ))
+            failed.status(format!("{text}; see max_bytes and max_ratio under [backup] of the node"))
         }
         BackupError::Full { .. } => full(text),
         BackupError::NotGoneOn { why, .. } => invalid("offset", why.as_str()),
@@ -78,9 +73,7 @@ pub(super) fn explain(error: &BackupError) -> Status {
         }
         BackupError::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, "NoMemory").for_now();
-            failed.status(format!(
-                "{source}; give the node more memory, or use another node"
-            ))
+            failed.status(format!("{source}; give the node more memory, or use another node"))
         }
         BackupError::Io { source, .. } => {
             // Paths are for the log of the node, not for the caller.
@@ -91,16 +84,16 @@ pub(super) fn explain(error: &BackupError) -> Status {
 }
 
 pub(super) fn damaged(id: &BackupId, text: impl Into<String>) -> Status {
-    ErrorBuilder::new(Code::DataLoss, "Damaged")
-        .of(id)
-        .status(text)
+    ErrorBuilder::new(Code::DataLoss, "Damaged").of(id).status(text)
 }
 
 /// The state machine gave no state to back up, although that of another node may.
 pub(super) fn state_failed(code: Code, why: &str) -> Status {
     tracing::error!(error = why, "backup failed");
     let failed = ErrorBuilder::new(code, "Internal").for_now();
-    failed.status(format!("the state of this node cannot be exported ({why}); correct that, or make the backup at another node"))
+    failed.status(format!(
+        "the state of this node cannot be exported ({why}); correct that, or make the backup at another node"
+    ))
 }
 
 pub(super) fn no_state() -> Status {

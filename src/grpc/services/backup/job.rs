@@ -16,8 +16,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, Status> {
     let span = tracing::Span::current();
     let done = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
-    done.map_err(|panic| internal(&panic))?
-        .map_err(|error| explain(&error))
+    done.map_err(|panic| internal(&panic))?.map_err(|error| explain(&error))
 }
 
 /// A job with its permit and the deadline of its caller.
@@ -66,16 +65,11 @@ impl JobCall {
 
 fn too_late() -> Status {
     let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Late").for_now();
-    failed.status(
-        "the deadline passed before the backup was done, and nothing is left of it; use a longer timeout",
-    )
+    failed.status("the deadline passed before the backup was done, and nothing is left of it; use a longer timeout")
 }
 
 /// The client neither read nor sent anything for this time.
 pub(super) fn silent(idle_timeout: Duration, what: &str) -> Status {
     let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
-    failed.status(format!(
-        "{what} for {} s; resume at the last offset",
-        idle_timeout.as_secs_f32()
-    ))
+    failed.status(format!("{what} for {} s; resume at the last offset", idle_timeout.as_secs_f32()))
 }

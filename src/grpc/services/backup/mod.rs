@@ -26,8 +26,8 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::backup::{
-    Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression,
-    FORMAT_VERSION, Job, Listed, Waiting,
+    Automatic, BackupError, BackupId, BackupInfo, BackupLimits, BackupStore, Compression, FORMAT_VERSION, Job, Listed,
+    Waiting,
 };
 use crate::core::Versions;
 use crate::error::ReadError;
@@ -36,10 +36,9 @@ use crate::node::untyped::replica::AnyReplica;
 use crate::node::{DEFAULT_DEADLINE, FrozenState, RaftNode, ReadConsistency, ReadOptions};
 use crate::proto::backup_server::Backup;
 use crate::proto::{
-    CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse,
-    GetStateMetadataRequest, GetUploadRequest, GetUploadResponse, ListSnapshotsRequest,
-    ListSnapshotsResponse, RestoreSnapshotRequest, RestoreSnapshotResponse, SnapshotChunk,
-    SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
+    CreateSnapshotRequest, DamagedSnapshot, DeleteSnapshotRequest, DeleteSnapshotResponse, GetStateMetadataRequest,
+    GetUploadRequest, GetUploadResponse, ListSnapshotsRequest, ListSnapshotsResponse, RestoreSnapshotRequest,
+    RestoreSnapshotResponse, SnapshotChunk, SnapshotMetadata, StateMetadata, StreamSnapshotRequest,
 };
 use crate::released::DefaultStateMachine;
 use crate::types::ReplicaId;
@@ -136,26 +135,15 @@ impl<S> Clone for BackupServiceImpl<S> {
 
 impl<S> std::fmt::Debug for BackupServiceImpl<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("BackupServiceImpl")
-            .field("store", &self.store)
-            .finish_non_exhaustive()
+        f.debug_struct("BackupServiceImpl").field("store", &self.store).finish_non_exhaustive()
     }
 }
 
 impl<S: 'static> BackupServiceImpl<S> {
-    pub(crate) fn of_machine(
-        node: RaftNode<S>,
-        options: BackupOptions,
-        roles: Roles,
-        empty: Arc<MakeReplica>,
-    ) -> Self {
+    pub(crate) fn of_machine(node: RaftNode<S>, options: BackupOptions, roles: Roles, empty: Arc<MakeReplica>) -> Self {
         let store = Arc::new(BackupStore::unprepared(options.dir, options.limits));
         let in_use = node.budgets_in_use();
-        in_use.declare_budget(
-            "uploads that come in",
-            &store,
-            BackupStore::uploads_under_way,
-        );
+        in_use.declare_budget("uploads that come in", &store, BackupStore::uploads_under_way);
         Self {
             preparation: Preparation::start(&store),
             store,
@@ -201,11 +189,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     /// # Errors
     /// If a quorum does not confirm the state within 5 s, the node has stopped, the name is taken, or disk space or
     /// memory is short.
-    pub async fn create(
-        &self,
-        id: Option<BackupId>,
-        compression: Compression,
-    ) -> Result<Listed, Status> {
+    pub async fn create(&self, id: Option<BackupId>, compression: Compression) -> Result<Listed, Status> {
         self.create_until(id, compression, None).await
     }
 
@@ -225,8 +209,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             Some(id) => id,
             None => default_name(cut.id.index, cut.time_us)?,
         };
-        self.write(id, cut, compression, call, Trigger::Call, Arc::default())
-            .await
+        self.write(id, cut, compression, call, Trigger::Call, Arc::default()).await
     }
 
     /// Waits until this node has applied everything that was acknowledged before.
@@ -241,9 +224,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         };
         match self.node.reach(options).await {
             Ok(()) => Ok(()),
-            Err(ReadError::Deadline) => Err(errors::unconfirmed(
-                "it reaches no quorum, or is far behind",
-            )),
+            Err(ReadError::Deadline) => Err(errors::unconfirmed("it reaches no quorum, or is far behind")),
             Err(error @ ReadError::Failed(_)) => Err(errors::unconfirmed(&error.to_string())),
             Err(error) => Err(unread(&error, &self.node)),
         }
@@ -285,11 +266,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let check = move |scratch: &mut AnyReplica, written: &mut dyn io::Read| {
             let counts = read_back(scratch, written, digest).map_err(|why| {
                 // A store without room for the check says nothing about the backup.
-                let kind = if names_full_disk(&why) {
-                    io::ErrorKind::StorageFull
-                } else {
-                    io::ErrorKind::InvalidData
-                };
+                let kind = if names_full_disk(&why) { io::ErrorKind::StorageFull } else { io::ErrorKind::InvalidData };
                 io::Error::new(kind, why)
             })?;
             Ok(BackupInfo {
@@ -332,20 +309,12 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     fn disk(&self) -> Disk {
-        Disk {
-            store: self.store.clone(),
-            cluster: self.node.status().cluster,
-            log: self.node.footprint(),
-        }
+        Disk { store: self.store.clone(), cluster: self.node.status().cluster, log: self.node.footprint() }
     }
 
     /// A job for a call, if there is a permit.
     fn reserve_job(&self, until: Option<Instant>) -> Result<JobCall, Status> {
-        Ok(JobCall {
-            permit: acquire(&self.jobs, "the number of backups at a time")?,
-            job: self.job.another(),
-            until,
-        })
+        Ok(JobCall { permit: acquire(&self.jobs, "the number of backups at a time")?, job: self.job.another(), until })
     }
 
     /// Makes the backup that a client asks for.
@@ -360,9 +329,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         };
         let compression = match request.compression.as_str() {
             "" => Compression::Zstd,
-            text => text
-                .parse()
-                .map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
+            text => text.parse().map_err(|_| invalid("compression", "must be none, gzip or zstd"))?,
         };
         self.create_until(id, compression, until).await
     }
@@ -389,15 +356,9 @@ impl Counts {
 }
 
 /// Restores a written backup and compares its digest.
-fn read_back(
-    scratch: &mut AnyReplica,
-    written: &mut dyn io::Read,
-    digest: u128,
-) -> Result<Counts, String> {
+fn read_back(scratch: &mut AnyReplica, written: &mut dyn io::Read, digest: u128) -> Result<Counts, String> {
     let machine = &mut scratch.state().machine;
-    machine
-        .restore(written)
-        .map_err(|error| error.to_string())?;
+    machine.restore(written).map_err(|error| error.to_string())?;
     if machine.digest() == digest {
         Ok(Counts::of(|section| machine.count_section(section)))
     } else {
@@ -466,21 +427,12 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let origin = self.roles.require_operator(&request, "CreateSnapshot")?;
         let mut audit = audit(&origin, "CreateSnapshot", &request.get_ref().snapshot_id);
         let made = self.create_requested(request.get_ref(), deadline::asked(&request));
-        let made = made
-            .await
-            .inspect(|made| audit.set_object(made.id.as_str()));
+        let made = made.await.inspect(|made| audit.set_object(made.id.as_str()));
         let made = audit.end(made)?;
         // Earlier releases confirm no backup, which a client can tell by the absence of this header.
-        let confirmed = if made.id.is_unconfirmed() {
-            "false"
-        } else {
-            "true"
-        };
+        let confirmed = if made.id.is_unconfirmed() { "false" } else { "true" };
         let mut response = Response::new(metadata(made));
-        response.metadata_mut().insert(
-            "conveyor-raft-confirmed",
-            MetadataValue::from_static(confirmed),
-        );
+        response.metadata_mut().insert("conveyor-raft-confirmed", MetadataValue::from_static(confirmed));
         Ok(response)
     }
 
@@ -491,10 +443,10 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         self.roles.require_operator(&request, "ListSnapshots")?;
         let store = self.store().await?;
         let list = blocking(move || store.list()).await?;
-        let damaged = list.damaged.into_iter().map(|damaged| DamagedSnapshot {
-            snapshot_id: damaged.id.to_string(),
-            why: damaged.why,
-        });
+        let damaged = list
+            .damaged
+            .into_iter()
+            .map(|damaged| DamagedSnapshot { snapshot_id: damaged.id.to_string(), why: damaged.why });
         Ok(Response::new(ListSnapshotsResponse {
             snapshots: list.whole.into_iter().map(metadata).collect(),
             damaged: damaged.collect(),
@@ -541,10 +493,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         Ok(Response::new(metadata(audit.end(received)?)))
     }
 
-    async fn get_upload(
-        &self,
-        request: Request<GetUploadRequest>,
-    ) -> Result<Response<GetUploadResponse>, Status> {
+    async fn get_upload(&self, request: Request<GetUploadRequest>) -> Result<Response<GetUploadResponse>, Status> {
         self.roles.require_operator(&request, "GetUpload")?;
         let id = parse_id(&request.into_inner().snapshot_id)?;
         let store = self.store.clone();

@@ -53,10 +53,6 @@ impl Preparation {
     pub(super) async fn finished(&self) -> Result<(), Status> {
         let mut running = self.running.clone();
         let ended = timeout_at(self.give_up, running.changed()).await;
-        ended.map(drop).map_err(|_| {
-            errors::directory(&io::Error::other(
-                "it has not answered since the node started",
-            ))
-        })
+        ended.map(drop).map_err(|_| errors::directory(&io::Error::other("it has not answered since the node started")))
     }
 }

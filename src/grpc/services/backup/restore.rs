@@ -7,9 +7,7 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::{Code, Status};
 
-use crate::backup::{
-    BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory,
-};
+use crate::backup::{BackupId, BackupInfo, Job, Listed, RestoreError, Verified, Waiting, restored_directory};
 use crate::config::limits::MAX_COMMAND;
 use crate::core::Versions;
 use crate::node::apply::replica_state::ReplicaState;
@@ -29,11 +27,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     ) -> Result<RestoreSnapshotResponse, Status> {
         let call = self.reserve_job(until)?;
         let id = parse_id(&request.snapshot_id)?;
-        let target = if request.validate_only {
-            None
-        } else {
-            Some(self.target(&request.target_cluster_id)?)
-        };
+        let target = if request.validate_only { None } else { Some(self.target(&request.target_cluster_id)?) };
         let disk = self.disk();
         let mut replica = self.scratch().await?;
         let restore = move |job: &Job| {
@@ -70,9 +64,10 @@ impl<S: 'static> BackupServiceImpl<S> {
                  directory and certificates of a new cluster, or offline with `conveyor-raft backup restore`",
             ));
         }
-        let waiting = self.waiting.clone().ok_or_else(|| {
-            refused("this program restores offline only; use `conveyor-raft backup restore`")
-        })?;
+        let waiting = self
+            .waiting
+            .clone()
+            .ok_or_else(|| refused("this program restores offline only; use `conveyor-raft backup restore`"))?;
         let only = self.founding.clone().try_acquire_owned();
         let only = only.ok().filter(|_| self.restored.borrow().is_none());
         Ok(Target {
@@ -95,21 +90,13 @@ impl<S: 'static> BackupServiceImpl<S> {
 }
 
 /// The response, with the record counts of the restored state.
-fn response_with_counts(
-    id: &BackupId,
-    verified: &Verified<()>,
-    machine: &dyn DynMachine,
-) -> RestoreSnapshotResponse {
+fn response_with_counts(id: &BackupId, verified: &Verified<()>, machine: &dyn DynMachine) -> RestoreSnapshotResponse {
     let counts = Counts::of(|section| machine.count_section(section));
     RestoreSnapshotResponse {
         snapshot: Some(metadata(Listed {
             id: id.clone(),
             size: verified.size,
-            info: BackupInfo {
-                sidecars: counts.sidecars,
-                groups: counts.groups,
-                ..verified.info.clone()
-            },
+            info: BackupInfo { sidecars: counts.sidecars, groups: counts.groups, ..verified.info.clone() },
             compression: verified.compression,
         })),
         service_count: counts.services,
@@ -168,19 +155,12 @@ fn restoring(text: &str) -> Status {
 
 fn founding_failure(error: &RestoreError) -> Status {
     match error {
-        RestoreError::Found(RecoverError::SameCluster(_) | RecoverError::Member(_)) => {
-            refused(error.to_string())
+        RestoreError::Found(RecoverError::SameCluster(_) | RecoverError::Member(_)) => refused(error.to_string()),
+        RestoreError::Found(RecoverError::Exists(_)) => {
+            restoring("the result of an earlier restore is already beside the data directory; restart the node")
         }
-        RestoreError::Found(RecoverError::Exists(_)) => restoring(
-            "the result of an earlier restore is already beside the data directory; restart the node",
-        ),
-        RestoreError::Found(RecoverError::Io { source, .. })
-            if source.kind() == io::ErrorKind::StorageFull =>
-        {
-            full(
-                "the disk of the data directory is full; free some space, then try again"
-                    .to_owned(),
-            )
+        RestoreError::Found(RecoverError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+            full("the disk of the data directory is full; free some space, then try again".to_owned())
         }
         _ => {
             tracing::error!(%error, "restore failed");

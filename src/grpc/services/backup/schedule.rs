@@ -76,8 +76,7 @@ impl Retries {
             self.attempts = CopyAttempts::starting_at(self.first_pause);
             return None;
         };
-        let is_too_large =
-            detail::<BackupFailed>(failure).is_some_and(|failed| failed.reason == "TooLarge");
+        let is_too_large = detail::<BackupFailed>(failure).is_some_and(|failed| failed.reason == "TooLarge");
         let free = self.free.filter(|_| !is_too_large);
         Some(Duration::from_micros(self.attempts.fail(self.now(), free)))
     }
@@ -166,25 +165,17 @@ impl<S: 'static> BackupServiceImpl<S> {
         if let Some(newest) = due.newest {
             self.set_timestamp(LAST_SUCCESS, newest);
         }
-        let is_old = |newest| {
-            now.duration_since(newest)
-                .is_ok_and(|age| age >= automatic.every)
-        };
+        let is_old = |newest| now.duration_since(newest).is_ok_and(|age| age >= automatic.every);
         match (due.newest, due.next) {
             (None, Some(_)) => mark_due(),
             // The state of a node that is cut off only seems unchanged.
-            (Some(newest), None) if is_old(newest) && self.confirm(None).await.is_err() => {
-                mark_due()
-            }
+            (Some(newest), None) if is_old(newest) && self.confirm(None).await.is_err() => mark_due(),
             (_, next) => {
                 *since = None;
                 self.set_timestamp(DUE, next.unwrap_or(SystemTime::UNIX_EPOCH));
             }
         }
-        match due
-            .next
-            .map(|next| next.duration_since(now).unwrap_or_default())
-        {
+        match due.next.map(|next| next.duration_since(now).unwrap_or_default()) {
             Some(wait) if wait.is_zero() && !retries.is_due() => Ok(None),
             Some(wait) if wait.is_zero() => {
                 let attempt = Arc::clone(&retries.attempt);
@@ -199,11 +190,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     }
 
     /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it made the former.
-    async fn make_due_backup(
-        &self,
-        automatic: Automatic,
-        attempt: Arc<Attempt>,
-    ) -> Result<bool, Status> {
+    async fn make_due_backup(&self, automatic: Automatic, attempt: Arc<Attempt>) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
         let (cluster, index) = (status.cluster, status.applied_index);
@@ -215,19 +202,11 @@ impl<S: 'static> BackupServiceImpl<S> {
         }
         let (call, cut) = (self.reserve_job(None)?, self.freeze().await?);
         // Commands may have been applied since `status`, so only the frozen state can give the name.
-        let mut id =
-            Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;
+        let mut id = Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;
         if !confirmed {
             id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
         }
-        let written = self.write(
-            id.clone(),
-            cut,
-            Compression::Zstd,
-            call,
-            Trigger::Schedule,
-            attempt,
-        );
+        let written = self.write(id.clone(), cut, Compression::Zstd, call, Trigger::Schedule, attempt);
         match written.await {
             // Another member that shares the directory is making the same one.
             Err(status) if status.code() == Code::AlreadyExists && !self.store.is_damaged(&id) => {
@@ -240,12 +219,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             self.set_timestamp(DUE, SystemTime::UNIX_EPOCH);
         }
         let store = self.store.clone();
-        let prune = move || {
-            Ok([
-                automatic.prune_in(&store, cluster)?,
-                Automatic::prune_unconfirmed(&store, cluster)?,
-            ])
-        };
+        let prune = move || Ok([automatic.prune_in(&store, cluster)?, Automatic::prune_unconfirmed(&store, cluster)?]);
         for snapshot in blocking(prune).await?.concat() {
             tracing::info!(%snapshot, "an old backup was removed");
         }

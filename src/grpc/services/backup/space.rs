@@ -103,13 +103,7 @@ impl Disk {
     }
 
     /// Adds the needed and the free bytes to the failure of a backup's `job`, if it lacked space.
-    pub(super) fn explain(
-        &self,
-        failure: Status,
-        job: &Job,
-        trigger: Trigger,
-        lacks_space: bool,
-    ) -> Status {
+    pub(super) fn explain(&self, failure: Status, job: &Job, trigger: Trigger, lacks_space: bool) -> Status {
         let needed = self.expected_bytes().max(job.written());
         if lacks_space {
             return self.too_full(needed, job, trigger);
@@ -122,35 +116,25 @@ impl Disk {
             return failure;
         }
         let guess = self.too_full(needed, job, trigger);
-        full(format!(
-            "{}. The check failed with: {}",
-            guess.message(),
-            failure.message()
-        ))
+        full(format!("{}. The check failed with: {}", guess.message(), failure.message()))
     }
 
     /// The status of a backup of `needed` bytes that does not fit, or whose `job` was stopped at a reserve.
     pub(super) fn too_full(&self, needed: u64, job: &Job, trigger: Trigger) -> Status {
         let room = self.room().unwrap_or_default();
         let needed = needed.max(BLOCK);
-        let was_stopped =
-            (job.go_on()).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        let was_stopped = (job.go_on()).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         let needs = match trigger {
             _ if !was_stopped => format!("needs about {needed} bytes"),
             Trigger::Schedule => {
                 format!("needs about {needed} bytes and the log {}", self.reserve())
             }
-            Trigger::Call => format!(
-                "was stopped, since it must leave up to {} bytes to the running node",
-                reserve(room)
-            ),
+            Trigger::Call => {
+                format!("was stopped, since it must leave up to {} bytes to the running node", reserve(room))
+            }
         };
         let dir = self.store.dir().to_owned();
-        let mut text = format!(
-            "{}. The backup {needs}, and {} are free",
-            BackupError::Full { dir },
-            room.free
-        );
+        let mut text = format!("{}. The backup {needs}, and {} are free", BackupError::Full { dir }, room.free);
         let mut others = self.backups();
         others.retain(|backup| backup.info.cluster != self.cluster);
         if !others.is_empty() {
@@ -223,10 +207,7 @@ impl Disk {
 
     fn usable_room(&self) -> Option<DiskRoom> {
         let free = crate::os::usable_bytes(&fs::File::open(self.store.dir()).ok()?)?;
-        Some(DiskRoom {
-            free,
-            ..self.room()?
-        })
+        Some(DiskRoom { free, ..self.room()? })
     }
 
     fn room(&self) -> Option<DiskRoom> {

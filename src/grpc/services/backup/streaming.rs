@@ -34,11 +34,7 @@ pub struct Sending {
 
 impl Sending {
     fn new(chunks: mpsc::Receiver<Result<SnapshotChunk, Status>>, idle_timeout: Duration) -> Self {
-        Self {
-            chunks,
-            idle_timeout,
-            ended: false,
-        }
+        Self { chunks, idle_timeout, ended: false }
     }
 }
 
@@ -52,8 +48,7 @@ impl Stream for Sending {
         let next = ready!(self.chunks.poll_recv(cx));
         self.ended = !matches!(&next, Some(Ok(chunk)) if !chunk.is_last);
         // The sender only gives up after the timeout.
-        let next =
-            next.unwrap_or_else(|| Err(silent(self.idle_timeout, "the client read nothing")));
+        let next = next.unwrap_or_else(|| Err(silent(self.idle_timeout, "the client read nothing")));
         Poll::Ready(Some(next))
     }
 }
@@ -75,24 +70,15 @@ async fn send_file(
             pace.step(data.len())?;
             Ok::<_, io::Error>((reader, data))
         });
-        let read = read
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)));
+        let read = read.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         // A file that was truncated meanwhile would be an endless stream of empty chunks.
         let read = read.and_then(|(reader, data)| {
-            if data.is_empty() && at < size {
-                Err(io::ErrorKind::UnexpectedEof.into())
-            } else {
-                Ok((reader, data))
-            }
+            if data.is_empty() && at < size { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok((reader, data)) }
         });
         let (next, data) = match read {
             Ok(read) => read,
             Err(error) => {
-                let lost = damaged(
-                    &id,
-                    format!("snapshot {id} cannot be read further: {error}"),
-                );
+                let lost = damaged(&id, format!("snapshot {id} cannot be read further: {error}"));
                 let _ = out.send_timeout(Err(lost), idle_timeout).await;
                 return;
             }
@@ -119,10 +105,7 @@ async fn send_file(
 
 impl<S: 'static> BackupServiceImpl<S> {
     /// Checks a backup's file, and starts the task that sends it.
-    pub(super) async fn begin_download(
-        &self,
-        request: &StreamSnapshotRequest,
-    ) -> Result<Sending, Status> {
+    pub(super) async fn begin_download(&self, request: &StreamSnapshotRequest) -> Result<Sending, Status> {
         let id = parse_id(&request.snapshot_id)?;
         let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
         let (store, name) = (self.store().await?, id.clone());
@@ -157,10 +140,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         audit.set_object(id.as_str());
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
         let sha256 = sha256.map_err(|_| invalid("sha256", "the first chunk needs all 32 bytes"))?;
-        let expected = Sum {
-            len: first.total_size,
-            sha256,
-        };
+        let expected = Sum { len: first.total_size, sha256 };
         let (from, mut replica) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
         let (disk, job) = (self.disk(), self.job.another());
@@ -169,9 +149,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let job = disk.sparing_the_reserve(&job, from);
             let mut arriving = Arriving::new(&id, from, chunks);
             let machine = &mut replica.state().machine;
-            let taken =
-                disk.store
-                    .receive_into(&id, (from, &mut arriving), expected, &job, machine);
+            let taken = disk.store.receive_into(&id, (from, &mut arriving), expected, &job, machine);
             // A temporary store takes room, which a report of a full disk must not count.
             drop(replica);
             // The permit is held until the check has ended, also if the caller is gone.
@@ -179,9 +157,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             Ok(match (arriving.wrong, taken) {
                 (Some(wrong), _) => Err(wrong),
                 (None, Ok((listed, _))) => Ok(listed),
-                (None, Err(BackupError::Full { .. })) => {
-                    Err(disk.too_full(expected.len, &job, Trigger::Call))
-                }
+                (None, Err(BackupError::Full { .. })) => Err(disk.too_full(expected.len, &job, Trigger::Call)),
                 (None, Err(error)) => Err(no_backup(&error)),
             })
         }));
@@ -219,10 +195,9 @@ impl<S: 'static> BackupServiceImpl<S> {
 /// The status of a failed upload, which leaves no backup behind.
 pub(super) fn no_backup(error: &BackupError) -> Status {
     match error {
-        BackupError::Damaged { id, why } => damaged(
-            id,
-            format!("the upload {id} is not a valid backup: {why}; nothing of it is kept"),
-        ),
+        BackupError::Damaged { id, why } => {
+            damaged(id, format!("the upload {id} is not a valid backup: {why}; nothing of it is kept"))
+        }
         error => super::explain(error),
     }
 }
@@ -252,23 +227,12 @@ struct Arriving {
 
 impl Arriving {
     fn new(id: &BackupId, at: u64, chunks: mpsc::Receiver<SnapshotChunk>) -> Self {
-        Self {
-            id: id.clone(),
-            chunks,
-            at,
-            ended: false,
-            data: Vec::new(),
-            given: 0,
-            wrong: None,
-        }
+        Self { id: id.clone(), chunks, at, ended: false, data: Vec::new(), given: 0, wrong: None }
     }
 
     fn check(&self, chunk: &SnapshotChunk) -> Result<(), Status> {
         if chunk.snapshot_id != self.id.as_str() && !chunk.snapshot_id.is_empty() {
-            return Err(invalid(
-                "snapshot_id",
-                "differs from that of the first chunk",
-            ));
+            return Err(invalid("snapshot_id", "differs from that of the first chunk"));
         }
         if chunk.offset != self.at {
             let why = format!("is {}, expected {}", chunk.offset, self.at);

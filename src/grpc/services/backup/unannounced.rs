@@ -47,10 +47,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             while let Some(piece) = receive.blocking_recv() {
                 len += piece.len() as u64;
                 if len > most {
-                    return Err(invalid(
-                        "data",
-                        format!("is larger than {most} bytes in all"),
-                    ));
+                    return Err(invalid("data", format!("is larger than {most} bytes in all")));
                 }
                 hash.update(&piece);
                 job.note_written(piece.len());
@@ -72,8 +69,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 return Ok(known);
             }
             let sum = Sum { len, sha256 };
-            let taken =
-                store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
+            let taken = store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
             drop(file);
             match taken {
                 Ok((listed, _)) => Ok(listed),
@@ -85,9 +81,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let late = |_: Elapsed| {
             let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
             let seconds = idle_timeout.as_secs_f32();
-            failed.status(format!(
-                "no chunk came for {seconds} s; upload the file again"
-            ))
+            failed.status(format!("no chunk came for {seconds} s; upload the file again"))
         };
         let fed = async move {
             while let Some(piece) = timeout(idle_timeout, pieces.next()).await.map_err(late)? {

@@ -59,9 +59,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     pub(super) fn is_retry_period_over(&self) -> bool {
-        self.retry
-            .as_ref()
-            .is_some_and(|retry| retry.lasted >= RETRY_PERIOD)
+        self.retry.as_ref().is_some_and(|retry| retry.lasted >= RETRY_PERIOD)
     }
 
     /// Notes a temporary error of `job`.
@@ -89,18 +87,13 @@ impl<S: StateMachine> Applier<S> {
 
     /// Stops the state machine if the time is over, or the log has come to skip an entry after `applied` and up to
     /// `last`. The [`ApplyJob::Skip`] would come too late, since it waits behind the job that is being repeated.
-    pub(super) fn give_up_if_due(
-        &self,
-        applied: LogIndex,
-        last: LogIndex,
-    ) -> Result<(), ApplyError> {
+    pub(super) fn give_up_if_due(&self, applied: LogIndex, last: LogIndex) -> Result<(), ApplyError> {
         let Some(retry) = &self.retry else {
             return Ok(());
         };
         let newest = self.shared.published().configuration.clone();
         let skipped = newest.iter().flat_map(|newest| &newest.skipped).copied();
-        let is_news =
-            |index: &LogIndex| (applied + 1..=last).contains(index) && !self.skips.contains(index);
+        let is_news = |index: &LogIndex| (applied + 1..=last).contains(index) && !self.skips.contains(index);
         let overdue = self.is_retry_period_over().then_some(applied + 1);
         match skipped.filter(is_news).min().or(overdue) {
             Some(index) => Err(self.stop_at(index, EntryError::GaveUp(retry.why.clone()))),
@@ -112,22 +105,13 @@ impl<S: StateMachine> Applier<S> {
     fn back_off(&mut self, took: Duration, next: &ApplyJob) {
         let retry = self.retry.get_or_insert_default();
         // However long the first attempt took, a second one has to find the entry that fails.
-        let took = if retry.lasted.is_zero() {
-            Duration::ZERO
-        } else {
-            took
-        };
+        let took = if retry.lasted.is_zero() { Duration::ZERO } else { took };
         let pause = retry.lasted.clamp(MIN_PAUSE, MAX_PAUSE).max(took);
         retry.lasted += took;
         let end = retry.lasted + pause;
         let shared = &self.shared;
-        let may_miss_skip = || {
-            matches!(next, ApplyJob::Entries { .. }) && !shared.published().standing.log_is_current
-        };
-        while retry.lasted < RETRY_PERIOD
-            && !shared.is_halted()
-            && (retry.lasted < end || may_miss_skip())
-        {
+        let may_miss_skip = || matches!(next, ApplyJob::Entries { .. }) && !shared.published().standing.log_is_current;
+        while retry.lasted < RETRY_PERIOD && !shared.is_halted() && (retry.lasted < end || may_miss_skip()) {
             if retry.lasted >= GRACE_PERIOD {
                 show_failure(shared, &retry.why);
             }

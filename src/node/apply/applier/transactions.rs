@@ -28,12 +28,9 @@ impl<S: StateMachine> Applier<S> {
         self.give_up_if_due(applied, last)?;
         let is_retry = self.retry.is_some();
         let entries = runs.iter().flat_map(|run| entries_in(run));
-        let entries = entries.skip_while(|entry| {
-            is_retry && entry.as_ref().is_ok_and(|entry| entry.id.index <= applied)
-        });
-        let entries = (applied..)
-            .zip(entries)
-            .map(|(at, entry)| following(at, entry));
+        let entries =
+            entries.skip_while(|entry| is_retry && entry.as_ref().is_ok_and(|entry| entry.id.index <= applied));
+        let entries = (applied..).zip(entries).map(|(at, entry)| following(at, entry));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         let shared = Arc::clone(&self.shared);
         let digests = &shared.digests;
@@ -41,8 +38,7 @@ impl<S: StateMachine> Applier<S> {
         // A retry begins with one entry and doubles that. So it finds the entry that does not fit, even if only the
         // commit fails, and all nodes give up at the same one.
         let mut max_entries = if is_retry { 1 } else { usize::MAX };
-        while let Some(batch) = (rest.split_inclusive(|entry| digests.wants(entry.id.index))).next()
-        {
+        while let Some(batch) = (rest.split_inclusive(|entry| digests.wants(entry.id.index))).next() {
             let before = current.at.index;
             let took_long = match self.transact(current, &batch[..batch.len().min(max_entries)]) {
                 Ok(took_long) => took_long,
@@ -73,20 +69,13 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies entries in one transaction, until its time is over. Returns whether it is.
-    fn transact(
-        &mut self,
-        current: &mut CurrentState<S>,
-        entries: &[EntryRef<'_>],
-    ) -> Result<bool, ApplyError> {
+    fn transact(&mut self, current: &mut CurrentState<S>, entries: &[EntryRef<'_>]) -> Result<bool, ApplyError> {
         let slice = Slice::begin(self.overhead);
         let work = Cell::new(Work::default());
         let is_over = || self.policy.is_some() && slice.ends_with(work.get());
         let enough = || {
             let entries = work.get().entries + 1;
-            work.set(Work {
-                entries,
-                ..slice.work()
-            });
+            work.set(Work { entries, ..slice.work() });
             is_over() || self.shared.is_halted()
         };
         let earlier_outcomes = self.outcomes.len();

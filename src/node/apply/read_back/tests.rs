@@ -12,9 +12,7 @@ struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        String::deserialize(from)
-            .inspect(|it| assert!(!it.is_empty()))
-            .map(Self)
+        String::deserialize(from).inspect(|it| assert!(!it.is_empty())).map(Self)
     }
 }
 
@@ -26,10 +24,7 @@ impl SerdeStateMachine for Text {
 }
 
 fn memory<const FREE: u64, const HEAP: u64>() -> Option<Memory> {
-    Some(Memory {
-        free: FREE,
-        heap: HEAP,
-    })
+    Some(Memory { free: FREE, heap: HEAP })
 }
 
 fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Option<Finding>> {
@@ -41,15 +36,11 @@ fn check(read_back: &mut ReadBack, len: usize, pace: &mut Pace) -> io::Result<Op
 
 #[test]
 fn a_lack_of_memory_skips_the_check_with_advice() {
-    let found =
-        |memory, len| check(&mut ReadBack::new(memory), len, &mut |_| Ok(())).expect("used");
+    let found = |memory, len| check(&mut ReadBack::new(memory), len, &mut |_| Ok(())).expect("used");
     assert_eq!(found(memory::<1000, 9000>, 100), None);
     assert_eq!(found(memory::<1000, 9000>, 1000), Some(Finding::NoMemory));
     assert_eq!(found(memory::<1000, 500>, 1000), None);
-    assert_eq!(
-        found(memory::<1000, 500>, 2 * STRIDE),
-        Some(Finding::NoMemory)
-    );
+    assert_eq!(found(memory::<1000, 500>, 2 * STRIDE), Some(Finding::NoMemory));
     assert_eq!(found(|| None, 2 * STRIDE), None);
 }
 
@@ -64,17 +55,14 @@ fn after_an_unreadable_snapshot_none_passes_unread() {
 fn after_an_unreadable_snapshot_none_passes_half_read() {
     // The memory seems to suffice before each reading, and is found short after the first stride.
     let mut read_back = ReadBack::new(memory::<1000, 500>);
-    let used = [0, 2 * STRIDE, 1, 2 * STRIDE]
-        .map(|len| check(&mut read_back, len, &mut |_| Ok(())).is_ok());
+    let used = [0, 2 * STRIDE, 1, 2 * STRIDE].map(|len| check(&mut read_back, len, &mut |_| Ok(())).is_ok());
     assert_eq!(used, [false, false, true, true]);
 }
 
 #[test]
 fn a_shutdown_ends_the_check_and_does_not_blame_the_type() {
     let mut read_back = ReadBack::new(|| None);
-    let ended = check(&mut read_back, 2 * STRIDE, &mut |_| {
-        Err(io::Error::other("stops"))
-    });
+    let ended = check(&mut read_back, 2 * STRIDE, &mut |_| Err(io::Error::other("stops")));
     assert_eq!(ended.expect_err("ended").to_string(), "stops");
     assert!(read_back.unreadable.is_none());
 }

@@ -41,11 +41,7 @@ pub(crate) enum SessionsError {
 impl Sessions {
     /// The length of [`encode`](Self::encode); 0 without sessions.
     pub(crate) fn encoded_len(&self) -> u64 {
-        if self.open.is_empty() {
-            0
-        } else {
-            HEAD + self.bytes
-        }
+        if self.open.is_empty() { 0 } else { HEAD + self.bytes }
     }
 
     /// Encodes the table for a snapshot.
@@ -101,11 +97,7 @@ impl Sessions {
     pub(crate) fn changes_since(&self, before: &Self) -> impl Iterator<Item = RecordChange> {
         before.open.diff(&self.open).map(|change| match change {
             DiffItem::Remove(session, _) => (*session, None),
-            DiffItem::Add(session, open)
-            | DiffItem::Update {
-                new: (session, open),
-                ..
-            } => {
+            DiffItem::Add(session, open) | DiffItem::Update { new: (session, open), .. } => {
                 let mut record = Vec::new();
                 open.client.encode(*session, &mut record);
                 (*session, Some(record))
@@ -147,10 +139,6 @@ impl Client {
         let used_us = rest.try_get_u64_le().ok()?;
         let floor = rest.try_get_u64_le().ok()?;
         let count = rest.try_get_u32_le().ok()?;
-        Some(Self {
-            used_us,
-            floor,
-            responses: Responses::decode(rest, count)?,
-        })
+        Some(Self { used_us, floor, responses: Responses::decode(rest, count)? })
     }
 }

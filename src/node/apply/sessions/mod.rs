@@ -110,10 +110,7 @@ struct Client {
 
 impl Sessions {
     pub(crate) fn new(limits: SessionLimits) -> Self {
-        Self {
-            limits,
-            ..Self::default()
-        }
+        Self { limits, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -158,11 +155,7 @@ impl Sessions {
         if self.open.len() >= self.limits.most {
             return false;
         }
-        let client = Client {
-            used_us: self.active(time_us),
-            floor: 1,
-            ..Client::default()
-        };
+        let client = Client { used_us: self.active(time_us), floor: 1, ..Client::default() };
         self.insert_session(index, client);
         true
     }
@@ -214,12 +207,7 @@ impl Sessions {
 
     /// Changes a session; `None` if it does not exist.
     #[inline]
-    fn change<T>(
-        &mut self,
-        session: LogIndex,
-        is_compared: bool,
-        change: impl FnOnce(&mut Client) -> T,
-    ) -> Option<T> {
+    fn change<T>(&mut self, session: LogIndex, is_compared: bool, change: impl FnOnce(&mut Client) -> T) -> Option<T> {
         let client = if is_compared && !self.unhashed.contains_key(&session) {
             if let Some(last) = self.current.take().filter(|last| *last != session)
                 && let Some(open) = self.open.get_mut(&last)
@@ -234,9 +222,7 @@ impl Sessions {
         } else {
             match self.unhashed.entry(session) {
                 Entry::Occupied(client) => client.into_mut(),
-                Entry::Vacant(vacant) => {
-                    vacant.insert(Client::clone(&self.open.get(&session)?.client))
-                }
+                Entry::Vacant(vacant) => vacant.insert(Client::clone(&self.open.get(&session)?.client)),
             }
         };
         self.bytes -= client.encoded_len();
@@ -280,11 +266,7 @@ impl Sessions {
 
     /// Adds a session.
     fn insert_session(&mut self, session: LogIndex, client: Client) {
-        let open = Open {
-            hash: client.hash(session),
-            noted_us: client.used_us,
-            client: Arc::new(client),
-        };
+        let open = Open { hash: client.hash(session), noted_us: client.used_us, client: Arc::new(client) };
         self.quiet.insert((open.noted_us, session));
         self.records = self.records.wrapping_add(open.hash);
         self.bytes += open.client.encoded_len();
@@ -301,9 +283,7 @@ impl Client {
         match self.responses.get(at.seq) {
             Some((_, answer)) => Verdict::Repeat(answer.map(Bytes::copy_from_slice)),
             None if at.seq < floor => Verdict::Refuse(SessionRefusal::Stale { floor }),
-            None if at.seq - floor >= window => {
-                Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window })
-            }
+            None if at.seq - floor >= window => Verdict::Refuse(SessionRefusal::TooFarAhead { floor, window }),
             None => Verdict::Apply,
         }
     }

@@ -29,11 +29,7 @@ impl Responses {
         for _ in 0..count {
             highest = take(rest)?.0;
         }
-        Some(Self {
-            stored: all[..all.len() - rest.len()].into(),
-            count: count as usize,
-            highest,
-        })
+        Some(Self { stored: all[..all.len() - rest.len()].into(), count: count as usize, highest })
     }
 
     pub(super) fn stored(&self) -> &[u8] {

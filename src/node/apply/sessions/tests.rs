@@ -2,19 +2,10 @@ use std::collections::btree_map::{BTreeMap, Entry};
 
 use super::*;
 
-const LIMITS: SessionLimits = SessionLimits {
-    most: 3,
-    window: 4,
-    answer_bytes: 10,
-    idle_us: 100,
-};
+const LIMITS: SessionLimits = SessionLimits { most: 3, window: 4, answer_bytes: 10, idle_us: 100 };
 
 fn at(session: LogIndex, seq: u64, floor: u64) -> InSession {
-    InSession {
-        session,
-        seq,
-        floor,
-    }
+    InSession { session, seq, floor }
 }
 
 /// Sends a command that is answered with `answer` if it is applied.
@@ -101,10 +92,7 @@ fn the_responses_of_a_session_are_limited() {
     assert_eq!(send(&mut table, 3, at(1, 3, 1), "12"), Verdict::Apply);
     assert_eq!(send(&mut table, 3, at(1, 3, 1), ""), repeat("12"));
     // With the floor above it there is room again.
-    assert_eq!(
-        send(&mut table, 4, at(1, 8, 5), "1234567890"),
-        Verdict::Apply
-    );
+    assert_eq!(send(&mut table, 4, at(1, 8, 5), "1234567890"), Verdict::Apply);
     assert_eq!(send(&mut table, 4, at(1, 8, 5), ""), repeat("1234567890"));
     assert_eq!(send(&mut table, 5, at(1, u64::MAX, 5), "x"), ahead(5));
     assert_eq!(send(&mut table, 5, at(1, 9, u64::MAX), ""), {
@@ -305,11 +293,7 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
             assert_eq!(responses.get(seq), expected, "{step}");
             if let Some((_, response)) = expected {
                 stored.extend(seq.to_le_bytes());
-                stored.extend(
-                    response
-                        .map_or(u32::MAX, |it| it.len() as u32)
-                        .to_le_bytes(),
-                );
+                stored.extend(response.map_or(u32::MAX, |it| it.len() as u32).to_le_bytes());
                 stored.extend(response.unwrap_or_default());
             }
         }

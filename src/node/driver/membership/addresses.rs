@@ -10,9 +10,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use crate::core::{Change, MemberInfo};
-use crate::network::{
-    Forward, ForwardOutcome, LocalFacts, PeerAddress, RaftNetwork, can_be_dialled,
-};
+use crate::network::{Forward, ForwardOutcome, LocalFacts, PeerAddress, RaftNetwork, can_be_dialled};
 use crate::node::driver::{Driver, Now};
 use crate::node::events::NodeEvent;
 use crate::node::inbox::Request;
@@ -46,31 +44,20 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 let mut known = addresses.iter();
                 known.any(|it| it.node == listed.node && it.address != listed.address)
             };
-            moved = self
-                .membership
-                .listed
-                .iter()
-                .filter(differs)
-                .cloned()
-                .collect();
+            moved = self.membership.listed.iter().filter(differs).cloned().collect();
             addresses
         });
         if let Some(transport) = &self.shared.transport {
             transport.set_future_voters(&self.future_voters());
         }
-        self.network
-            .set_peers(addresses.as_deref().unwrap_or(&self.membership.listed));
+        self.network.set_peers(addresses.as_deref().unwrap_or(&self.membership.listed));
         self.network.set_other_addresses(&moved);
     }
 
     /// The learners that await promotion, or the listed nodes while they may be about to found the cluster.
     fn future_voters(&self) -> Vec<NodeId> {
         match self.core.configuration() {
-            Some(current) => current
-                .promotions
-                .iter()
-                .map(|it| it.learner.node)
-                .collect(),
+            Some(current) => current.promotions.iter().map(|it| it.learner.node).collect(),
             None => self.membership.listed.iter().map(|it| it.node).collect(),
         }
     }
@@ -152,9 +139,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.membership.auto_join.next_look = now.mono + QUERY_TIMEOUT;
         let (to, shared) = (new.replica.node, Arc::clone(&self.shared));
         let change = move |answer| {
-            if let Ok(ForwardOutcome::Applied {
-                index, response, ..
-            }) = answer
+            if let Ok(ForwardOutcome::Applied { index, response, .. }) = answer
                 && response == new.peer_address
             {
                 tracing::info!(node = shared.me.node, who = %new.replica, address = new.peer_address, "a member has moved");

@@ -29,10 +29,7 @@ pub(in crate::node::driver) struct AutoJoin {
 
 impl AutoJoin {
     pub(in crate::node::driver) fn new(wanted: bool) -> Self {
-        Self {
-            wanted,
-            ..Self::default()
-        }
+        Self { wanted, ..Self::default() }
     }
 }
 
@@ -58,11 +55,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.membership.auto_join.next_look = now.mono + LOOK_INTERVAL;
         let ends = self.stopping || self.failure.is_some();
-        if ends
-            || self.membership.is_changing()
-            || self.core.lacks_reserve()
-            || !self.core.may_change()
-        {
+        if ends || self.membership.is_changing() || self.core.lacks_reserve() || !self.core.may_change() {
             return;
         }
         self.follow_moved_member(now);
@@ -78,10 +71,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let current = self.core.configuration()?.clone();
         let waiting = self.network.blank_nodes();
         let still = |who: &ReplicaId| waiting.iter().any(|(other, _)| other == who);
-        self.membership
-            .auto_join
-            .left_out
-            .retain(|who, _| still(who));
+        self.membership.auto_join.left_out.retain(|who, _| still(who));
         let mut first = None;
         for (who, facts) in &waiting {
             match fate(&current, &waiting, *who, facts) {
@@ -102,10 +92,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     fn add_learner(&mut self, now: Now, new: MemberInfo) {
         let before = self.core.configured_at();
         let (who, address) = (new.replica, new.peer_address.clone());
-        let change = Input::Change {
-            expected: Some(before),
-            changes: vec![Change::AddLearner(new)],
-        };
+        let change = Input::Change { expected: Some(before), changes: vec![Change::AddLearner(new)] };
         self.step(now, change, Cause::Other);
         if self.core.configured_at() > before {
             self.shared.emit(NodeEvent::AddedByItself { who, address });
@@ -116,12 +103,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 }
 
-fn fate(
-    current: &Configuration,
-    waiting: &[(ReplicaId, LocalFacts)],
-    who: ReplicaId,
-    facts: &LocalFacts,
-) -> Fate {
+fn fate(current: &Configuration, waiting: &[(ReplicaId, LocalFacts)], who: ReplicaId, facts: &LocalFacts) -> Fate {
     if current.member(who.node).is_some() {
         // Another incarnation of a member: only an operator may replace a member.
         return Fate::Nothing;
@@ -138,13 +120,8 @@ fn fate(
     if !can_be_dialled(&facts.peer_address) {
         return Fate::LeftOut("it advertises no address that others can dial: set its `advertise`");
     }
-    if current
-        .members()
-        .any(|one| one.peer_address == facts.peer_address)
-    {
-        return Fate::LeftOut(
-            "it advertises the address of another member: correct its `advertise`",
-        );
+    if current.members().any(|one| one.peer_address == facts.peer_address) {
+        return Fate::LeftOut("it advertises the address of another member: correct its `advertise`");
     }
     let offered = Versions::unpack(facts.knows_level);
     if current.versions().has_large_commands() && !offered.has_large_commands() {
@@ -167,12 +144,7 @@ mod tests {
     }
 
     fn facts(address: &str) -> LocalFacts {
-        LocalFacts {
-            blank: true,
-            knows_level: FEATURES.1,
-            peer_address: address.to_owned(),
-            ..LocalFacts::default()
-        }
+        LocalFacts { blank: true, knows_level: FEATURES.1, peer_address: address.to_owned(), ..LocalFacts::default() }
     }
 
     /// Node 1 votes, node 2 learns, node 3 was removed.
@@ -216,10 +188,7 @@ mod tests {
 
     #[test]
     fn of_two_incarnations_neither_joins() {
-        let both = [
-            (life(4, 1), facts("host-4:1")),
-            (life(4, 2), facts("host-4:1")),
-        ];
+        let both = [(life(4, 1), facts("host-4:1")), (life(4, 2), facts("host-4:1"))];
         for (who, said) in &both {
             assert_eq!(fate(&current(), &both, *who, said), Fate::Nothing);
         }
@@ -241,10 +210,7 @@ mod tests {
             "host-2:1",
         ] {
             let fate = alone(life(4, 1), facts(wrong));
-            assert!(
-                matches!(fate, Fate::LeftOut(why) if why.contains("`advertise`")),
-                "{wrong}"
-            );
+            assert!(matches!(fate, Fate::LeftOut(why) if why.contains("`advertise`")), "{wrong}");
         }
     }
 

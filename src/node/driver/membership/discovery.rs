@@ -32,11 +32,7 @@ pub(in crate::node::driver) struct Discovery {
 
 impl Discovery {
     pub(in crate::node::driver) fn new(configured: usize) -> Self {
-        Self {
-            configured,
-            members: Vec::new(),
-            next_query: None,
-        }
+        Self { configured, members: Vec::new(), next_query: None }
     }
 
     /// A connection to a node with a configuration is up.
@@ -98,9 +94,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Dials the peers of a member too.
     pub(in crate::node::driver) fn discovered(&mut self, peers: Vec<PeerAddress>) {
         if self.core.is_blank() {
-            let others = peers
-                .into_iter()
-                .filter(|it| it.node != self.shared.me.node);
+            let others = peers.into_iter().filter(|it| it.node != self.shared.me.node);
             (self.membership.discovery).add(others, &mut self.membership.listed);
             self.dial();
         }

@@ -112,11 +112,7 @@ impl Admission {
 
     /// Notes whether commands are held back until the applier is beyond `applied`.
     pub(super) fn set_hold(&mut self, holds: bool, applied: LogIndex) {
-        if holds {
-            self.hold.get_or_insert_default().applied = applied
-        } else {
-            self.hold = None
-        }
+        if holds { self.hold.get_or_insert_default().applied = applied } else { self.hold = None }
     }
 
     /// The applied index that has to rise before more commands are appended.
@@ -125,31 +121,18 @@ impl Admission {
     }
 
     /// Lets the queued commands that would be applied too late pass others, or refuses them.
-    pub(super) fn check_late(
-        &mut self,
-        now: Micros,
-        unapplied: u64,
-        queued: &mut VecDeque<PendingProposal>,
-    ) {
+    pub(super) fn check_late(&mut self, now: Micros, unapplied: u64, queued: &mut VecDeque<PendingProposal>) {
         let Some(hold) = self.hold.as_mut().filter(|hold| hold.next_check <= now) else {
             return;
         };
         hold.next_check = now + CHECK_INTERVAL;
-        let forecast = Forecast {
-            now,
-            unapplied,
-            cost: hold.costs[0].min(hold.costs[1]),
-        };
+        let forecast = Forecast { now, unapplied, cost: hold.costs[0].min(hold.costs[1]) };
         hold.passing.check(forecast, queued);
     }
 }
 
 /// The commands of this size that the edge of each node can have in flight before the leader's budgets refuse any.
-pub(in crate::node::driver) fn share_of_budgets(
-    budgets: &Budgets,
-    entry_bytes: u64,
-    nodes: usize,
-) -> u64 {
+pub(in crate::node::driver) fn share_of_budgets(budgets: &Budgets, entry_bytes: u64, nodes: usize) -> u64 {
     // The leader may shed commands from half of its uncommitted bytes on, and a window grows from this room with its answers.
     let by_bytes = budgets.uncommitted_bytes as u64 / 8 / entry_bytes.max(1);
     // Even a single edge leaves half, since new senders may overdraw its window.
@@ -171,15 +154,10 @@ mod tests {
 
     #[test]
     fn slow_syncs_make_room_only_if_they_last_and_commands_are_cheap() {
-        for (cost, unapplied, rooms) in [
-            (5.0, 500, [2048, 34_816, 64_000]),
-            (5.0, 100, [0; 3]),
-            (500.0, 500, [2000; 3]),
-        ] {
-            let mut admission = Admission {
-                cost: Some(cost),
-                ..Admission::default()
-            };
+        for (cost, unapplied, rooms) in
+            [(5.0, 500, [2048, 34_816, 64_000]), (5.0, 100, [0; 3]), (500.0, 500, [2000; 3])]
+        {
+            let mut admission = Admission { cost: Some(cost), ..Admission::default() };
             let syncs = [Duration::from_millis(500); 3];
             assert_eq!(syncs.map(|took| admission.per_sync(took, unapplied)), rooms);
         }

@@ -46,8 +46,7 @@ impl Decoder {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                (job.verdict)
-                    .get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
+                (job.verdict).get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
                 inbox.request_turn();
             }
         })?;
@@ -72,11 +71,7 @@ pub(super) struct Decoding {
 
 impl Decoding {
     pub(super) fn new() -> Self {
-        Self {
-            decoder: None,
-            waiting: VecDeque::new(),
-            bytes: 0,
-        }
+        Self { decoder: None, waiting: VecDeque::new(), bytes: 0 }
     }
 
     pub(super) fn held(&self) -> usize {
@@ -112,11 +107,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Queues the proposals that are decoded by now, and leaves those of this node's new ones that may go on at once.
-    pub(in crate::node::driver) fn decode_proposals(
-        &mut self,
-        now: Now,
-        proposals: &mut Vec<PendingProposal>,
-    ) {
+    pub(in crate::node::driver) fn decode_proposals(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
         while let Some((decoded, verdict)) = self.proposals.decoding.pop_decoded() {
             if let Some(proposal) = self.accept(decoded.proposal, decoded.from, verdict) {
                 self.proposals.queue(proposal);
@@ -148,8 +139,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     ) -> Option<PendingProposal> {
         let (decoding, len) = (&mut self.proposals.decoding, proposal.payload.len());
         let decoder = decoding.decoder.as_ref().filter(|_| {
-            proposal.kind == EntryKind::Command
-                && (len > SMALL || self.shared.clock.now() > now.mono + EARLY)
+            proposal.kind == EntryKind::Command && (len > SMALL || self.shared.clock.now() > now.mono + EARLY)
         });
         let (machine, large) = (self.shared.machine, self.shared.large_commands);
         let check_here = || check(machine, large, proposal.kind, &proposal.payload);
@@ -158,36 +148,22 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return self.accept(proposal, from, verdict);
         }
         let budgets = &self.shared.budgets;
-        if decoding.waiting.len() >= budgets.queued
-            || decoding.bytes + len > budgets.uncommitted_bytes
-        {
+        if decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes {
             proposal.answer(Err(Budget::QUEUE.used_up()));
             return None;
         }
-        let job = Arc::new(Job {
-            payload: proposal.payload.clone(),
-            verdict: OnceLock::new(),
-        });
+        let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
         if decoder.is_none_or(|it| it.0.send(Arc::downgrade(&job)).is_err()) {
             job.verdict.get_or_init(check_here);
         }
         self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);
         decoding.bytes += len;
-        decoding.waiting.push_back(Waiting {
-            proposal,
-            from,
-            job,
-        });
+        decoding.waiting.push_back(Waiting { proposal, from, job });
         None
     }
 
     /// Refuses a proposal that is invalid or needs a later version, and returns any other.
-    fn accept(
-        &self,
-        proposal: PendingProposal,
-        from: Option<ReplicaId>,
-        verdict: Verdict,
-    ) -> Option<PendingProposal> {
+    fn accept(&self, proposal: PendingProposal, from: Option<ReplicaId>, verdict: Verdict) -> Option<PendingProposal> {
         if let (Some(from), Err(CommandError { field, why })) = (from, &verdict) {
             tracing::warn!(%from, field, why, "a forwarded proposal is refused");
         }
@@ -215,10 +191,7 @@ fn fit_for_log(proposal: PendingProposal, max_entry_bytes: usize) -> Option<Pend
 /// Nothing may enter the log that this release cannot apply, since it would stop every replica. A node of
 /// a newer release may have made it.
 fn check(machine: &MachineInfo, may_be_large: bool, kind: EntryKind, payload: &Bytes) -> Verdict {
-    let wrong = |field: &str, why: String| CommandError {
-        field: field.to_owned(),
-        why,
-    };
+    let wrong = |field: &str, why: String| CommandError { field: field.to_owned(), why };
     match kind {
         EntryKind::Command => {
             let (_, command) = envelope::open(payload)?;
@@ -233,9 +206,8 @@ fn check(machine: &MachineInfo, may_be_large: bool, kind: EntryKind, payload: &B
             Ok(_) => Ok(1),
             Err(why) => Err(wrong("entry", why.to_string())),
         },
-        EntryKind::Noop | EntryKind::Configuration => Err(wrong(
-            "entry",
-            "of a kind that is never proposed".to_owned(),
-        )),
+        EntryKind::Noop | EntryKind::Configuration => {
+            Err(wrong("entry", "of a kind that is never proposed".to_owned()))
+        }
     }
 }

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use super::ordering_labels::Labels;
 use crate::error::ProposeError;
-use crate::network::{
-    Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, TAKES_OWN_RESPONSE, Unsent,
-};
+use crate::network::{Forward, ForwardOutcome, ForwardReply, InLine, RaftNetwork, TAKES_OWN_RESPONSE, Unsent};
 use crate::node::context::NodeContext;
 use crate::node::driver::{Cause, Driver, Now};
 use crate::node::health::room_answer;
@@ -21,9 +19,7 @@ use crate::node::proposal::proposer::{Label, Proposer};
 use crate::node::proposal::trace::Trace;
 use crate::types::{Micros, NodeId, ReplicaId};
 use crate::wal::Medium;
-use crate::wire::query::{
-    ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY,
-};
+use crate::wire::query::{ADDRESS_QUERY, CHANGE_QUERY, EXPORT_QUERY, FINALIZE_QUERY, FINGERPRINT_QUERY, ROOM_QUERY};
 
 /// What the answers to one batch of forwarded proposals share.
 struct ReturnPath {
@@ -34,15 +30,8 @@ struct ReturnPath {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.
-    pub(super) fn forward_or_reject(
-        &mut self,
-        now: Now,
-        proposals: impl Iterator<Item = PendingProposal>,
-    ) {
-        let path = Arc::new(ReturnPath {
-            inbox: Arc::clone(&self.shared.inbox),
-            refusal: self.refusal(),
-        });
+    pub(super) fn forward_or_reject(&mut self, now: Now, proposals: impl Iterator<Item = PendingProposal>) {
+        let path = Arc::new(ReturnPath { inbox: Arc::clone(&self.shared.inbox), refusal: self.refusal() });
         let leader = match &path.refusal {
             ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.shared.me.node),
             _ => None,
@@ -55,15 +44,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
                 Some(leader) => {
                     let labels = &mut self.proposals.labels;
-                    add_forward(
-                        &self.shared,
-                        labels,
-                        now,
-                        leader,
-                        Box::new(proposal),
-                        &path,
-                        &mut batch,
-                    )
+                    add_forward(&self.shared, labels, now, leader, Box::new(proposal), &path, &mut batch)
                 }
                 None => proposal.answer(Err(path.refusal.clone())),
             }
@@ -79,9 +60,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             peer.answer(Ok(outcome));
         }
         for answer in &queues.leader_answers {
-            self.proposals
-                .labels
-                .answered(answer.sent, &answer.proposal);
+            self.proposals.labels.answered(answer.sent, &answer.proposal);
         }
         if !queues.leader_answers.is_empty()
             && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
@@ -91,8 +70,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         // The entries may arrive in a later turn than the answer.
         if self.proposals.leader_applied.index > self.core.commit() {
-            self.core
-                .learn_commit(self.proposals.leader_applied, &mut self.scratch);
+            self.core.learn_commit(self.proposals.leader_applied, &mut self.scratch);
             self.outputs.extend(self.scratch.drain(..));
             self.execute_all(now, &mut Cause::Other);
         }
@@ -109,12 +87,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Queues a proposal that another node forwarded, within the same limits as this node's own.
-    pub(in crate::node::driver) fn receive_forwarded(
-        &mut self,
-        now: Now,
-        from: ReplicaId,
-        forward: Forward,
-    ) {
+    pub(in crate::node::driver) fn receive_forwarded(&mut self, now: Now, from: ReplicaId, forward: Forward) {
         if forward.is_question() && forward.payload.starts_with(CHANGE_QUERY) {
             return self.receive_change(now, from, forward);
         }
@@ -123,27 +96,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => room_answer(&facts!(self, now), self.health.disk.stalls()),
                 EXPORT_QUERY => self.snapshots.export_refusal(),
-                query
-                    if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() =>
-                {
+                query if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() => {
                     self.health.fingerprints.answer(query)
                 }
-                query if query.starts_with(FINALIZE_QUERY) => {
-                    self.receive_finalize(now, from, query)
-                }
+                query if query.starts_with(FINALIZE_QUERY) => self.receive_finalize(now, from, query),
                 query => self.shared.answer_query(query),
             };
             return forward.reply.answer(Ok(answer));
         }
-        let Forward {
-            term,
-            kind,
-            payload,
-            patience: timeout,
-            reply,
-            line,
-            ..
-        } = forward;
+        let Forward { term, kind, payload, patience: timeout, reply, line, .. } = forward;
         let label = line.and_then(|at| Label::of(at.number));
         let position = match line.filter(|at| !Label::is_single(at.number)) {
             Some(at) => match self.proposals.peer_streams.enter(from.node, at) {
@@ -188,10 +149,7 @@ fn add_forward(
             Some(line) => Some(line),
             None => return proposal.answer(Err(ProposeError::Overtaking)),
         },
-        None => label.map(|label| InLine {
-            number: label.single(new_number()),
-            place: 0,
-        }),
+        None => label.map(|label| InLine { number: label.single(new_number()), place: 0 }),
     };
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
     let budgets = &shared.budgets;
@@ -216,14 +174,8 @@ fn add_forward(
         patience: Duration::from_micros(left),
         reply: ForwardReply::new(move |answer| {
             let unsent = |Unsent| path.refusal.clone().into();
-            let answer = LeaderAnswer {
-                ticket,
-                sent: now.mono,
-                proposal,
-                outcome: answer.unwrap_or_else(unsent),
-            };
-            path.inbox
-                .enqueue(|queues| queues.leader_answers.push(answer));
+            let answer = LeaderAnswer { ticket, sent: now.mono, proposal, outcome: answer.unwrap_or_else(unsent) };
+            path.inbox.enqueue(|queues| queues.leader_answers.push(answer));
         }),
     };
     batch.push(forward);

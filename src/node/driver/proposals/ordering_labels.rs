@@ -77,10 +77,7 @@ impl Labels {
         self.latest_deadline = self.latest_deadline.max(proposal.deadline);
         match self.periods.back_mut() {
             Some(period) if now < period.start + PERIOD => period.open += 1,
-            _ => self.periods.push_back(Period {
-                start: now,
-                open: 1,
-            }),
+            _ => self.periods.push_back(Period { start: now, open: 1 }),
         }
     }
 

@@ -118,12 +118,7 @@ impl Passing {
             if forecast.wait(in_time.len()) <= limit || command.is_internal() {
                 in_time.push(command);
             } else {
-                late.push(Late {
-                    command,
-                    position: in_time.len(),
-                    limit,
-                    new_position: None,
-                });
+                late.push(Late { command, position: in_time.len(), limit, new_position: None });
             }
         }
         if !late.is_empty() {
@@ -151,17 +146,10 @@ impl Passing {
     }
 
     /// Gives each late command the first position that the rules allow, if it is in time there.
-    fn find_positions(
-        &mut self,
-        forecast: Forecast,
-        in_time: &[PendingProposal],
-        late: &mut [Late],
-    ) {
+    fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], late: &mut [Late]) {
         let reserve = forecast.entries(RESERVED_WORK).max(1);
         self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
-        self.margin_tokens = self
-            .margin_tokens
-            .min(reserve.saturating_mul(MARGIN_DIVISOR));
+        self.margin_tokens = self.margin_tokens.min(reserve.saturating_mul(MARGIN_DIVISOR));
         let spare = spare_entries(forecast, in_time);
         let mut urgent = UrgentCommands::default();
         let mut groups = Groups::default();

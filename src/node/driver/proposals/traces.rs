@@ -30,12 +30,7 @@ impl Traces {
     }
 
     /// The entries from `first` on are in the log, by this write.
-    pub(in crate::node::driver) fn appended(
-        &mut self,
-        pending: &PendingProposals,
-        first: LogIndex,
-        write: WriteId,
-    ) {
+    pub(in crate::node::driver) fn appended(&mut self, pending: &PendingProposals, first: LogIndex, write: WriteId) {
         if first <= self.last {
             let syncing = &mut self.syncing;
             pending.trace(first, self.last, |trace| {
@@ -61,11 +56,7 @@ impl Traces {
     }
 
     /// Everything up to `index` is committed.
-    pub(in crate::node::driver) fn committed(
-        &mut self,
-        pending: &PendingProposals,
-        index: LogIndex,
-    ) {
+    pub(in crate::node::driver) fn committed(&mut self, pending: &PendingProposals, index: LogIndex) {
         let before = std::mem::replace(&mut self.committed, index);
         if before < self.last {
             pending.trace(before + 1, index, Trace::committed);

@@ -115,12 +115,7 @@ struct Call {
 }
 
 async fn pursue(node: AnyNode, goal: Goal, deadline: Duration) -> Result<(), MembersError> {
-    let mut call = Call {
-        node,
-        goal,
-        seen: None,
-        obstacle: MembersError::Unconfirmed,
-    };
+    let mut call = Call { node, goal, seen: None, obstacle: MembersError::Unconfirmed };
     let rounds = async {
         while !call.round().await? {
             sleep(ROUND_PAUSE).await;
@@ -185,10 +180,7 @@ impl Call {
     }
 
     /// The members, if this node knows that entry `confirmed` is committed and that they are not changing.
-    fn settled_members(
-        &self,
-        confirmed: LogIndex,
-    ) -> Result<Option<(LogIndex, Arc<Configuration>)>, MembersError> {
+    fn settled_members(&self, confirmed: LogIndex) -> Result<Option<(LogIndex, Arc<Configuration>)>, MembersError> {
         let status = self.node.shared().published();
         if status.stopping {
             return Err(MembersError::Stopped);
@@ -280,22 +272,12 @@ impl Call {
     }
 
     /// Changes the members of entry `index`. Returns whether that has reached the goal.
-    async fn change(
-        &mut self,
-        index: LogIndex,
-        changes: Vec<Change>,
-    ) -> Result<bool, MembersError> {
+    async fn change(&mut self, index: LogIndex, changes: Vec<Change>) -> Result<bool, MembersError> {
         // The answer to the last step has to do, since this node may be no member afterwards.
-        let is_last = changes.iter().all(|change| {
-            matches!(
-                change,
-                Change::AddLearner(_) | Change::Demote(_) | Change::Remove(_)
-            )
-        });
-        let options = ChangeOptions {
-            expected: Some(index),
-            deadline: None,
-        };
+        let is_last = changes
+            .iter()
+            .all(|change| matches!(change, Change::AddLearner(_) | Change::Demote(_) | Change::Remove(_)));
+        let options = ChangeOptions { expected: Some(index), deadline: None };
         self.obstacle = MembersError::Unknown;
         let (mut status, term) = (self.node.watch_status(), self.node.current_term());
         let outcome = tokio::select! {
@@ -306,17 +288,12 @@ impl Call {
         };
         match outcome {
             Ok(_) => Ok(is_last),
-            Err(why @ (ChangeError::Invalid(_) | ChangeError::NoRoom)) => {
-                Err(MembersError::Refused(why))
-            }
+            Err(why @ (ChangeError::Invalid(_) | ChangeError::NoRoom)) => Err(MembersError::Refused(why)),
             Err(ChangeError::Stopped) => Err(MembersError::Stopped),
             // An earlier attempt may be what keeps the leader busy, or what has changed the members.
-            Err(
-                ChangeError::NotLeader
-                | ChangeError::Busy
-                | ChangeError::Changed { .. }
-                | ChangeError::Unknown,
-            ) => Ok(false),
+            Err(ChangeError::NotLeader | ChangeError::Busy | ChangeError::Changed { .. } | ChangeError::Unknown) => {
+                Ok(false)
+            }
         }
     }
 

@@ -48,19 +48,11 @@ type Outcome<T> = Result<T, MembersError>;
 
 impl Incarnations {
     pub(super) fn new(members: &Configuration) -> Self {
-        Self {
-            first: members.members().map(|member| member.replica).collect(),
-            chosen: BTreeMap::new(),
-        }
+        Self { first: members.members().map(|member| member.replica).collect(), chosen: BTreeMap::new() }
     }
 
     /// The next step from committed `members` that are not joint, or what stands in its way.
-    pub(super) fn step(
-        &mut self,
-        goal: &Goal,
-        members: &Configuration,
-        waiting: &[Waiting],
-    ) -> Outcome<Step> {
+    pub(super) fn step(&mut self, goal: &Goal, members: &Configuration, waiting: &[Waiting]) -> Outcome<Step> {
         match *goal {
             Goal::Voters(ref ids) => self.set_voters(ids, members, waiting),
             Goal::Added(node) => {
@@ -72,12 +64,7 @@ impl Incarnations {
         }
     }
 
-    fn set_voters(
-        &mut self,
-        ids: &BTreeSet<NodeId>,
-        members: &Configuration,
-        waiting: &[Waiting],
-    ) -> Outcome<Step> {
+    fn set_voters(&mut self, ids: &BTreeSet<NodeId>, members: &Configuration, waiting: &[Waiting]) -> Outcome<Step> {
         for promotion in &members.promotions {
             let (node, replaced) = (promotion.learner.node, promotion.replaces.node);
             if replaced != 0 {
@@ -116,12 +103,7 @@ impl Incarnations {
         Ok(Step::Demote(others))
     }
 
-    fn replace(
-        &mut self,
-        node: NodeId,
-        members: &Configuration,
-        waiting: &[Waiting],
-    ) -> Outcome<Step> {
+    fn replace(&mut self, node: NodeId, members: &Configuration, waiting: &[Waiting]) -> Outcome<Step> {
         self.check_not_removed(node, members)?;
         let mut voters = members.incoming.iter();
         let Some(old) = voters.find(|voter| voter.replica.node == node) else {
@@ -151,9 +133,7 @@ impl Incarnations {
         let has_predecessor = members.tombstones.iter().any(|gone| gone.node == node);
         let absent = MembersError::NotWaiting(node);
         match (self.chosen.get(&node).copied(), successor) {
-            (Some(new), _) if new == voter => {
-                Ok(Step::DoneIfAnswers(voter, MembersError::Silent(node)))
-            }
+            (Some(new), _) if new == voter => Ok(Step::DoneIfAnswers(voter, MembersError::Silent(node))),
             (Some(new), _) if Some(new) != successor => Err(absent),
             (_, Some(successor)) => {
                 self.keep_to(successor)?;
@@ -178,12 +158,7 @@ impl Incarnations {
     }
 
     /// The node that has to be added under this ID, unless it is a member.
-    fn missing(
-        &mut self,
-        node: NodeId,
-        members: &Configuration,
-        waiting: &[Waiting],
-    ) -> Outcome<Option<MemberInfo>> {
+    fn missing(&mut self, node: NodeId, members: &Configuration, waiting: &[Waiting]) -> Outcome<Option<MemberInfo>> {
         self.check_not_removed(node, members)?;
         let Some(member) = members.member(node) else {
             let new = self.waiting(node, waiting)?;
@@ -229,11 +204,7 @@ impl Incarnations {
 
 fn changes(changes: impl IntoIterator<Item = Change>) -> Step {
     let changes = Vec::from_iter(changes);
-    if changes.is_empty() {
-        Step::Done
-    } else {
-        Step::Change(changes)
-    }
+    if changes.is_empty() { Step::Done } else { Step::Change(changes) }
 }
 
 fn find(members: &[MemberInfo], node: NodeId) -> Option<ReplicaId> {
@@ -264,10 +235,8 @@ mod tests {
 
     /// The voters 1 to 3, after these changes.
     fn three(changes: &[Change]) -> Configuration {
-        let founded = Configuration {
-            incoming: [1, 2, 3].map(|node| life(node, 1)).into(),
-            ..Configuration::default()
-        };
+        let founded =
+            Configuration { incoming: [1, 2, 3].map(|node| life(node, 1)).into(), ..Configuration::default() };
         founded.after(changes).expect("valid changes")
     }
 
@@ -282,10 +251,7 @@ mod tests {
     fn call(goal: Goal) -> impl FnMut(Configuration, &[MemberInfo]) -> Outcome<Step> {
         let mut seen = None;
         move |members, waiting| {
-            let waiting = waiting.iter().map(|info| Waiting {
-                info: info.clone(),
-                is_contested: false,
-            });
+            let waiting = waiting.iter().map(|info| Waiting { info: info.clone(), is_contested: false });
             let seen = seen.get_or_insert_with(|| Incarnations::new(&members));
             seen.step(&goal, &members, &Vec::from_iter(waiting))
         }
@@ -329,10 +295,7 @@ mod tests {
 
         let mut next = call(Goal::Added(4));
         let added = AddLearner(life(4, 1));
-        assert_eq!(
-            next(three(&[]), &[life(4, 1)]),
-            Ok(changes([added.clone()]))
-        );
+        assert_eq!(next(three(&[]), &[life(4, 1)]), Ok(changes([added.clone()])));
         assert_eq!(next(three(&[added, Remove(4)]), &[]), Err(Changed(4)));
 
         let mut next = call(Goal::Replaced(3));
@@ -352,10 +315,7 @@ mod tests {
 
     #[test]
     fn a_replacement_keeps_the_priority() {
-        let preferred = |member| MemberInfo {
-            priority: 7,
-            ..member
-        };
+        let preferred = |member| MemberInfo { priority: 7, ..member };
         let members = three(&[Change::Update(preferred(life(3, 1)))]);
         let step = call(Goal::Replaced(3))(members, &[life(3, 2)]);
         assert_eq!(step, Ok(changes([replace(3, preferred(life(3, 2)))])));

@@ -53,10 +53,7 @@ impl Campaigns {
             self.answers.clear();
         } else if self.failures > FREE_FAILURES {
             let is_new = !std::mem::replace(&mut self.is_failing, true);
-            let line = Line::Fails {
-                campaigns: self.failures,
-                answers: self.last_answers.clone(),
-            };
+            let line = Line::Fails { campaigns: self.failures, answers: self.last_answers.clone() };
             self.subject.fault(look, line, is_new);
         }
     }
@@ -85,10 +82,7 @@ mod tests {
             assert_eq!(campaign(&mut campaigns, Look::at(0), is_pre_vote), None);
         }
         let answers = Answers::from([(2, Some(VoteReason::LogBehind)), (3, None)]);
-        let fails = Line::Fails {
-            campaigns: 3,
-            answers,
-        };
+        let fails = Line::Fails { campaigns: 3, answers };
         assert_eq!(campaign(&mut campaigns, Look::at(0), true), Some(fails));
     }
 

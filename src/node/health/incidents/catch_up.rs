@@ -37,8 +37,7 @@ impl CatchUp {
             let is_new = self.since.is_none();
             self.since.get_or_insert(look.now);
             self.goal = commit;
-            self.subject
-                .fault(look, Line::NeedsSnapshot { peer }, is_new);
+            self.subject.fault(look, Line::NeedsSnapshot { peer }, is_new);
         } else if let Some(since) = self.since.take_if(|_| match_index >= self.goal) {
             let took = look.now - since;
             self.subject.change(look, Line::CaughtUp { peer, took });
@@ -58,16 +57,10 @@ mod tests {
             let record = catch_up.subject.take_due(ms * 1000)?;
             Some(record.line)
         };
-        assert_eq!(
-            observe(0, true, 0, 100),
-            Some(Line::NeedsSnapshot { peer: 2 })
-        );
+        assert_eq!(observe(0, true, 0, 100), Some(Line::NeedsSnapshot { peer: 2 }));
         assert_eq!(observe(100, true, 0, 200), None);
         assert_eq!(observe(200, false, 150, 300), None);
-        let caught_up = Line::CaughtUp {
-            peer: 2,
-            took: 300_000,
-        };
+        let caught_up = Line::CaughtUp { peer: 2, took: 300_000 };
         assert_eq!(observe(300, false, 250, 400), Some(caught_up));
         assert_eq!(observe(400, false, 500, 500), None);
     }

@@ -27,12 +27,7 @@ impl Changes {
     }
 
     /// Returns what a committed configuration changes, unless it was noted before.
-    pub(super) fn note(
-        &mut self,
-        me: ReplicaId,
-        index: LogIndex,
-        new: &Arc<Configuration>,
-    ) -> Vec<Committed> {
+    pub(super) fn note(&mut self, me: ReplicaId, index: LogIndex, new: &Arc<Configuration>) -> Vec<Committed> {
         if index <= self.index {
             return Vec::new();
         }
@@ -46,9 +41,7 @@ impl Changes {
 }
 
 fn differences(old: &Configuration, new: &Configuration) -> Vec<Committed> {
-    let added = new
-        .members()
-        .filter(|member| has_vote(old, member.replica).is_none());
+    let added = new.members().filter(|member| has_vote(old, member.replica).is_none());
     let members = old.members().chain(added).filter_map(|member| {
         let who = member.replica;
         let was = match (has_vote(old, who), has_vote(new, who)) {
@@ -65,16 +58,10 @@ fn differences(old: &Configuration, new: &Configuration) -> Vec<Committed> {
     let from = Versions::unpack(old.feature_level);
     let to = Versions::unpack(new.feature_level);
     if to.level > from.level {
-        changes.push(Committed::Level {
-            from: from.level,
-            to: to.level,
-        });
+        changes.push(Committed::Level { from: from.level, to: to.level });
     }
     if to.machine > from.machine {
-        changes.push(Committed::Version {
-            from: from.machine,
-            to: to.machine,
-        });
+        changes.push(Committed::Version { from: from.machine, to: to.machine });
     }
     changes
 }
@@ -82,11 +69,7 @@ fn differences(old: &Configuration, new: &Configuration) -> Vec<Committed> {
 /// Whether a member has a vote, or `None` for a stranger. A joint configuration counts with its old voters, so that a
 /// change is logged when it is complete.
 fn has_vote(configuration: &Configuration, who: ReplicaId) -> Option<bool> {
-    let voters = if configuration.outgoing.is_empty() {
-        &configuration.incoming
-    } else {
-        &configuration.outgoing
-    };
+    let voters = if configuration.outgoing.is_empty() { &configuration.incoming } else { &configuration.outgoing };
     let is_member = configuration.members().any(|member| member.replica == who);
     is_member.then(|| voters.iter().any(|voter| voter.replica == who))
 }
@@ -101,15 +84,8 @@ mod tests {
         ReplicaId::new(node, Incarnation([1; 16]))
     }
 
-    fn configuration(
-        incoming: &[NodeId],
-        outgoing: &[NodeId],
-        learners: &[NodeId],
-    ) -> Configuration {
-        let member = |node: &NodeId| MemberInfo {
-            replica: replica(*node),
-            ..MemberInfo::default()
-        };
+    fn configuration(incoming: &[NodeId], outgoing: &[NodeId], learners: &[NodeId]) -> Configuration {
+        let member = |node: &NodeId| MemberInfo { replica: replica(*node), ..MemberInfo::default() };
         Configuration {
             incoming: incoming.iter().map(member).collect(),
             outgoing: outgoing.iter().map(member).collect(),
@@ -134,15 +110,9 @@ mod tests {
             let new = changes.note(replica(3), index, &configuration);
             noted.extend(new.into_iter().map(|change| (index, change)));
         }
-        let member = |node, was| Committed::Member {
-            who: replica(node),
-            was,
-        };
-        let expected = [
-            (5, member(2, "promoted to a voter")),
-            (5, member(1, "demoted to a learner")),
-            (6, member(1, "removed")),
-        ];
+        let member = |node, was| Committed::Member { who: replica(node), was };
+        let expected =
+            [(5, member(2, "promoted to a voter")), (5, member(1, "demoted to a learner")), (6, member(1, "removed"))];
         assert_eq!(noted, expected);
     }
 
@@ -152,13 +122,7 @@ mod tests {
             feature_level: Versions { level, machine }.pack(),
             ..configuration(&[1], &[], &[])
         };
-        assert_eq!(
-            differences(&with(3, 1), &with(4, 1)),
-            [Committed::Level { from: 3, to: 4 }]
-        );
-        assert_eq!(
-            differences(&with(3, 1), &with(3, 2)),
-            [Committed::Version { from: 1, to: 2 }]
-        );
+        assert_eq!(differences(&with(3, 1), &with(4, 1)), [Committed::Level { from: 3, to: 4 }]);
+        assert_eq!(differences(&with(3, 1), &with(3, 2)), [Committed::Version { from: 1, to: 2 }]);
     }
 }

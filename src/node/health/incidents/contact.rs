@@ -39,13 +39,7 @@ impl Contact {
     }
 
     /// Observes a peer whose round trip needs `allowance` beyond the timeout. Returns whether it answers.
-    pub(super) fn observe(
-        &mut self,
-        look: Look,
-        peer: NodeId,
-        answered_at: Option<Micros>,
-        allowance: Micros,
-    ) -> bool {
+    pub(super) fn observe(&mut self, look: Look, peer: NodeId, answered_at: Option<Micros>, allowance: Micros) -> bool {
         let limit = look.longest_timeout + allowance;
         let before = *self.heard_at.get_or_insert(look.now);
         let heard_at = before.max(answered_at.unwrap_or(0));
@@ -64,9 +58,8 @@ impl Contact {
         if !look.is_excused {
             let silent = look.now - heard_at;
             // When a link returns, the campaigns that have queued up arrive together, just before the answers.
-            let is_one_way = self
-                .campaigns
-                .is_some_and(|(first, last)| last > first + limit && look.now <= last + 2 * limit);
+            let is_one_way =
+                self.campaigns.is_some_and(|(first, last)| last > first + limit && look.now <= last + 2 * limit);
             let (fault, line) = if is_one_way {
                 (Fault::OneWay, Line::OneWay { peer, silent })
             } else {
@@ -92,10 +85,7 @@ mod tests {
     }
 
     fn silent_for(ms: u64) -> Option<Line> {
-        Some(Line::Silent {
-            peer: PEER,
-            silent: ms * 1000,
-        })
+        Some(Line::Silent { peer: PEER, silent: ms * 1000 })
     }
 
     fn silent_since_the_start() -> Contact {
@@ -116,14 +106,8 @@ mod tests {
             }
             contact.begin_term(5_000_000);
             assert_eq!(observe(&mut contact, Look::at(5000), None), None);
-            let heard = Line::Heard {
-                peer: PEER,
-                silent: (!other_has_led).then_some(5_010_000),
-            };
-            assert_eq!(
-                observe(&mut contact, Look::at(5100), Some(5010)),
-                Some(heard)
-            );
+            let heard = Line::Heard { peer: PEER, silent: (!other_has_led).then_some(5_010_000) };
+            assert_eq!(observe(&mut contact, Look::at(5100), Some(5010)), Some(heard));
         }
     }
 
@@ -134,15 +118,9 @@ mod tests {
         contact.note_campaign(500_100);
         assert_eq!(observe(&mut contact, Look::at(850), None), None);
         contact.note_campaign(900_000);
-        let one_way = Line::OneWay {
-            peer: PEER,
-            silent: 900_000,
-        };
+        let one_way = Line::OneWay { peer: PEER, silent: 900_000 };
         assert_eq!(observe(&mut contact, Look::at(900), None), Some(one_way));
-        assert_eq!(
-            observe(&mut contact, Look::at(1600), None),
-            silent_for(1600)
-        );
+        assert_eq!(observe(&mut contact, Look::at(1600), None), silent_for(1600));
     }
 
     #[test]

@@ -28,8 +28,7 @@ impl Leader {
             let leaderless = self.end_loss(look.now);
             let is_new = self.followed.replace((leader, look.term)) != Some((leader, look.term));
             if is_new || leaderless.is_some() {
-                self.subject
-                    .change(look, Line::Follows { leader, leaderless });
+                self.subject.change(look, Line::Follows { leader, leaderless });
             }
             return true;
         }
@@ -55,22 +54,14 @@ mod tests {
     use super::*;
 
     /// Returns the line that is due after an observation.
-    fn observe(
-        state: &mut Leader,
-        look: Look,
-        leader: Option<NodeId>,
-        heard_ms: u64,
-    ) -> Option<Line> {
+    fn observe(state: &mut Leader, look: Look, leader: Option<NodeId>, heard_ms: u64) -> Option<Line> {
         state.observe(look, leader, heard_ms * 1000);
         state.subject.take_due(look.now).map(|record| record.line)
     }
 
     fn following_node_1() -> Leader {
         let mut state = Leader::default();
-        assert_eq!(
-            observe(&mut state, Look::at(0), Some(1), 0),
-            follows(1, None)
-        );
+        assert_eq!(observe(&mut state, Look::at(0), Some(1), 0), follows(1, None));
         state
     }
 
@@ -82,36 +73,24 @@ mod tests {
     fn a_leader_that_hands_over_is_not_lost() {
         let mut state = following_node_1();
         assert_eq!(observe(&mut state, Look::at(100), None, 60), None);
-        assert_eq!(
-            observe(&mut state, Look::at(110), Some(2), 110),
-            follows(2, None)
-        );
+        assert_eq!(observe(&mut state, Look::at(110), Some(2), 110), follows(2, None));
     }
 
     #[test]
     fn a_node_that_cannot_campaign_loses_its_leader_too() {
         let mut state = following_node_1();
         assert_eq!(observe(&mut state, Look::at(300), Some(1), 0), None);
-        let lost = Line::Lost {
-            leader: 1,
-            silent: 400_000,
-        };
+        let lost = Line::Lost { leader: 1, silent: 400_000 };
         assert_eq!(observe(&mut state, Look::at(400), Some(1), 0), Some(lost));
         assert_eq!(observe(&mut state, Look::at(500), Some(1), 0), None);
-        assert_eq!(
-            observe(&mut state, Look::at(600), Some(1), 590),
-            follows(1, Some(600_000))
-        );
+        assert_eq!(observe(&mut state, Look::at(600), Some(1), 590), follows(1, Some(600_000)));
     }
 
     #[test]
     fn a_pause_only_delays_the_line_about_a_leader_that_is_really_lost() {
         let mut state = following_node_1();
         assert_eq!(observe(&mut state, Look::excused_at(1000), None, 0), None);
-        let lost = Line::Lost {
-            leader: 1,
-            silent: 3_000_000,
-        };
+        let lost = Line::Lost { leader: 1, silent: 3_000_000 };
         assert_eq!(observe(&mut state, Look::at(3000), None, 0), Some(lost));
     }
 }

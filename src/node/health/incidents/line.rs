@@ -13,44 +13,16 @@ pub(super) type Answers = BTreeMap<NodeId, Option<VoteReason>>;
 /// A state of this node or of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Line {
-    Paused {
-        time: Micros,
-    },
-    Lost {
-        leader: NodeId,
-        silent: Micros,
-    },
-    Follows {
-        leader: NodeId,
-        leaderless: Option<Micros>,
-    },
-    Won {
-        votes: Vec<NodeId>,
-        leaderless: Option<Micros>,
-    },
-    Fails {
-        campaigns: u32,
-        answers: Answers,
-    },
-    Silent {
-        peer: NodeId,
-        silent: Micros,
-    },
-    OneWay {
-        peer: NodeId,
-        silent: Micros,
-    },
-    Heard {
-        peer: NodeId,
-        silent: Option<Micros>,
-    },
-    NeedsSnapshot {
-        peer: NodeId,
-    },
-    CaughtUp {
-        peer: NodeId,
-        took: Micros,
-    },
+    Paused { time: Micros },
+    Lost { leader: NodeId, silent: Micros },
+    Follows { leader: NodeId, leaderless: Option<Micros> },
+    Won { votes: Vec<NodeId>, leaderless: Option<Micros> },
+    Fails { campaigns: u32, answers: Answers },
+    Silent { peer: NodeId, silent: Micros },
+    OneWay { peer: NodeId, silent: Micros },
+    Heard { peer: NodeId, silent: Option<Micros> },
+    NeedsSnapshot { peer: NodeId },
+    CaughtUp { peer: NodeId, took: Micros },
 }
 
 /// A line that is due.
@@ -83,68 +55,46 @@ impl Record {
             };
         }
         match self.line {
-            Line::Paused { time } => log!(
-                "this process was paused or lacked processor time",
-                paused_ms = ms(time)
-            ),
-            Line::Lost { leader, silent } => log!(
-                "this node has lost its leader",
-                leader = leader,
-                silent_ms = ms(silent)
-            ),
-            Line::Follows { leader, leaderless } => log!(
-                "this node follows a leader",
-                leader = leader,
-                leaderless_ms = leaderless.map(ms)
-            ),
-            Line::Won {
-                ref votes,
-                leaderless,
-            } => log!(
+            Line::Paused { time } => log!("this process was paused or lacked processor time", paused_ms = ms(time)),
+            Line::Lost { leader, silent } => {
+                log!("this node has lost its leader", leader = leader, silent_ms = ms(silent))
+            }
+            Line::Follows { leader, leaderless } => {
+                log!("this node follows a leader", leader = leader, leaderless_ms = leaderless.map(ms))
+            }
+            Line::Won { ref votes, leaderless } => log!(
                 "this node has won an election",
                 leader = node,
                 votes = list(votes.iter().map(NodeId::to_string)),
                 leaderless_ms = leaderless.map(ms)
             ),
-            Line::Fails {
-                campaigns,
-                ref answers,
-            } => log!(
+            Line::Fails { campaigns, ref answers } => log!(
                 "this node keeps failing to be elected",
                 campaigns = campaigns,
                 granted = voters_with(answers, Some(VoteReason::Granted)),
                 refused = list(answers.iter().filter_map(refusal)),
                 unanswered = voters_with(answers, None)
             ),
-            Line::Silent { peer, silent } => log!(
-                "this leader does not hear a peer",
-                peer = peer,
-                leader = node,
-                silent_ms = ms(silent)
-            ),
+            Line::Silent { peer, silent } => {
+                log!("this leader does not hear a peer", peer = peer, leader = node, silent_ms = ms(silent))
+            }
             Line::OneWay { peer, silent } => log!(
                 "the link to a peer works one way: its campaigns arrive, but it does not hear this leader",
                 peer = peer,
                 leader = node,
                 silent_ms = ms(silent)
             ),
-            Line::Heard { peer, silent } => log!(
-                "this leader hears a peer again",
-                peer = peer,
-                leader = node,
-                silent_ms = silent.map(ms)
-            ),
+            Line::Heard { peer, silent } => {
+                log!("this leader hears a peer again", peer = peer, leader = node, silent_ms = silent.map(ms))
+            }
             Line::NeedsSnapshot { peer } => log!(
                 "a follower needs a snapshot, since the log no longer has its next entry",
                 peer = peer,
                 leader = node
             ),
-            Line::CaughtUp { peer, took } => log!(
-                "a follower has caught up after a snapshot",
-                peer = peer,
-                leader = node,
-                took_ms = ms(took)
-            ),
+            Line::CaughtUp { peer, took } => {
+                log!("a follower has caught up after a snapshot", peer = peer, leader = node, took_ms = ms(took))
+            }
         }
     }
 }

@@ -64,9 +64,7 @@ impl Incidents {
         let excuse = longest_election(core).min(2 * paused.at_least);
         self.excused_until = self.excused_until.max(now + excuse);
         if paused.at_most >= core.shortest_election_timeout() {
-            let line = Line::Paused {
-                time: paused.at_most,
-            };
+            let line = Line::Paused { time: paused.at_most };
             self.pauses.change(self.look_at(core, now), line);
             self.log_due(core.me().node, now);
         }
@@ -121,8 +119,7 @@ impl Incidents {
         self.next_look = now + LOOK_INTERVAL;
         let node = core.me().node;
         let look = self.look_at(core, now);
-        let (seen_term, seen_leader) =
-            std::mem::replace(&mut self.seen, (core.term(), core.leader()));
+        let (seen_term, seen_leader) = std::mem::replace(&mut self.seen, (core.term(), core.leader()));
         let has_led = seen_leader == Some(node);
         if core.is_leader() {
             if !has_led || seen_term != look.term {
@@ -181,17 +178,11 @@ impl Incidents {
     }
 
     fn log_due(&mut self, node: NodeId, now: Micros) {
-        let own = [
-            &mut self.pauses,
-            &mut self.leader.subject,
-            &mut self.campaigns.subject,
-        ];
-        let followers = self.followers.values_mut().flat_map(|follower| {
-            [
-                &mut follower.contact.subject,
-                &mut follower.catch_up.subject,
-            ]
-        });
+        let own = [&mut self.pauses, &mut self.leader.subject, &mut self.campaigns.subject];
+        let followers = self
+            .followers
+            .values_mut()
+            .flat_map(|follower| [&mut follower.contact.subject, &mut follower.catch_up.subject]);
         for subject in own.into_iter().chain(followers) {
             if let Some(record) = subject.take_due(now) {
                 record.log(node);
@@ -206,8 +197,7 @@ impl Incidents {
             for change in self.changes.note(core.me(), *index, configuration) {
                 change.log(core.me().node, core.leader(), core.term(), *index);
                 // A member with the same id may be added later, and has its own history.
-                self.followers
-                    .retain(|node, _| core.tracked().any(|peer| peer.node == *node));
+                self.followers.retain(|node, _| core.tracked().any(|peer| peer.node == *node));
             }
         }
     }

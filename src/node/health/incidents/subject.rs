@@ -78,13 +78,7 @@ impl Subject {
         self.logged_at = now;
         let changes = std::mem::take(&mut self.changes);
         let (look, line) = self.newest.clone()?;
-        Some(Record {
-            line,
-            term: look.term,
-            changes,
-            repeats: self.repeats,
-            age: now.saturating_sub(look.now),
-        })
+        Some(Record { line, term: look.term, changes, repeats: self.repeats, age: now.saturating_sub(look.now) })
     }
 
     fn forget_if_calm(&mut self, now: Micros) {
@@ -98,21 +92,12 @@ impl Subject {
 impl Look {
     /// A look in term 1 with the default timeouts, at a time in milliseconds.
     pub(super) fn at(ms: u64) -> Self {
-        Self {
-            now: ms * 1000,
-            term: 1,
-            shortest_timeout: 150_000,
-            longest_timeout: 300_000,
-            is_excused: false,
-        }
+        Self { now: ms * 1000, term: 1, shortest_timeout: 150_000, longest_timeout: 300_000, is_excused: false }
     }
 
     /// The same just after a pause.
     pub(super) fn excused_at(ms: u64) -> Self {
-        Self {
-            is_excused: true,
-            ..Self::at(ms)
-        }
+        Self { is_excused: true, ..Self::at(ms) }
     }
 }
 

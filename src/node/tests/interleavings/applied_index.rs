@@ -5,12 +5,7 @@ use std::sync::Arc;
 use crate::concurrency::modelled as sync;
 use sync::{AtomicU64, Ordering, block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    clippy::module_inception,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, clippy::module_inception, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../apply/applied_index.rs"]
 mod applied_index;
 

@@ -12,12 +12,7 @@ use crate::types::EntryKind;
 use pending::PendingProposal;
 use sync::{block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    clippy::module_inception,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, clippy::module_inception, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../inbox.rs"]
 mod inbox;
 

@@ -5,27 +5,17 @@ use std::sync::Arc;
 use crate::concurrency::modelled as sync;
 use sync::{AtomicBool, Ordering, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    clippy::module_inception,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, clippy::module_inception, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../proposal/ordering.rs"]
 mod ordering;
 
 use ordering::StreamPosition;
 
 /// The first command is on its way to node 2 when this node becomes the leader.
-fn second_is_appended(
-    outcome: impl Fn(&StreamPosition, &AtomicBool) + Send + Sync + Copy + 'static,
-) {
+fn second_is_appended(outcome: impl Fn(&StreamPosition, &AtomicBool) + Send + Sync + Copy + 'static) {
     check(move || {
         let stream = Arc::default();
-        let (first, second) = (
-            StreamPosition::next_of(&stream),
-            StreamPosition::next_of(&stream),
-        );
+        let (first, second) = (StreamPosition::next_of(&stream), StreamPosition::next_of(&stream));
         assert!(first.forward_to(2, None).is_some());
         let appended = Arc::new(AtomicBool::new(false));
         let theirs = Arc::clone(&appended);

@@ -13,12 +13,7 @@ use crate::node::untyped::response::AnyResponse;
 use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use sync::{check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    clippy::module_inception,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, clippy::module_inception, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../proposal/pending.rs"]
 mod pending;
 
@@ -58,11 +53,7 @@ fn an_entry_applied_at_its_deadline_has_one_answer() {
         let applier = thread::spawn(move || apply(&theirs, 1));
         let mut second = append(&pending, 2, 20);
         pending.expire(10);
-        assert_eq!(
-            pending.next_deadline(),
-            20,
-            "the driver wakes for the second"
-        );
+        assert_eq!(pending.next_deadline(), 20, "the driver wakes for the second");
         pending.expire(20);
         applier.join().expect("no panic");
         let answer = first.try_recv().expect("answered");
@@ -75,8 +66,7 @@ fn an_entry_applied_at_its_deadline_has_one_answer() {
 fn losing_leadership_takes_no_answer_from_committed_entries() {
     check(|| {
         let pending = Arc::new(PendingProposals::default());
-        let [mut committed, gone, mut lost] =
-            [1, 2, 3].map(|index| append(&pending, index, Micros::MAX));
+        let [mut committed, gone, mut lost] = [1, 2, 3].map(|index| append(&pending, index, Micros::MAX));
         let theirs = Arc::clone(&pending);
         let applier = thread::spawn(move || apply(&theirs, 2));
         let caller = thread::spawn(move || drop(gone));

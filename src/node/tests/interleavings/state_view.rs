@@ -14,26 +14,13 @@ use replica_state::ReplicaState;
 use store_views::{Opened, Reader};
 use sync::{block_on, check, thread};
 
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../apply/applied_index.rs"]
 mod applied_index;
-#[allow(
-    clippy::duplicate_mod,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../apply/memory_views.rs"]
 mod memory_views;
-#[allow(
-    clippy::duplicate_mod,
-    clippy::module_inception,
-    dead_code,
-    reason = "the node's own, with loom's primitives"
-)]
+#[allow(clippy::duplicate_mod, clippy::module_inception, dead_code, reason = "the node's own, with loom's primitives")]
 #[path = "../../apply/state_view.rs"]
 mod state_view;
 
@@ -86,10 +73,7 @@ impl State {
 
 fn state() -> Arc<State> {
     let state = ReplicaState::new(InMemory::default());
-    let (view, request) = (
-        StateView::new(state, Default::default()),
-        sync::Mutex::new(()),
-    );
+    let (view, request) = (StateView::new(state, Default::default()), sync::Mutex::new(()));
     Arc::new(State { view, request })
 }
 
@@ -112,19 +96,12 @@ fn apply(state: &State, entries: std::ops::RangeInclusive<LogIndex>) {
             withdraw(state, || ());
         }
         let (term, time_us) = (1, index);
-        let context = ApplyContext {
-            index,
-            term,
-            time_us,
-        };
+        let context = ApplyContext { index, term, time_us };
         current.state.machine.apply(&context, ());
         current.at = LogId::new(term, index);
     }
     let _ = state.reached.raise(current.at.index, current.at.index);
-    state
-        .memory_views()
-        .expect("in memory")
-        .retire(state.index());
+    state.memory_views().expect("in memory").retire(state.index());
     drop(current);
     assert_eq!(state.release(), None);
 }
@@ -172,8 +149,7 @@ fn while_the_applier_waits_only_readers_on_shared_threads_get_the_view() {
         let _current = state.current();
         let views = state.memory_views().expect("it is in memory");
         let (reply, answer) = mpsc::channel();
-        let request =
-            |if_closed| views.request(0, if_closed, || None, || Reader::Thread(reply.clone()));
+        let request = |if_closed| views.request(0, if_closed, || None, || Reader::Thread(reply.clone()));
         let _held = request(IfClosed::Wait).expect("at once");
         let taken = withdraw(&state, || {
             assert!(request(IfClosed::Take).is_some() && request(IfClosed::Wait).is_none());
@@ -188,10 +164,7 @@ fn while_the_applier_waits_only_readers_on_shared_threads_get_the_view() {
 fn a_reader_gets_the_rebuilt_state_and_never_half_a_change() {
     check(|| {
         let state = state();
-        state
-            .memory_views()
-            .expect("in memory")
-            .set_has_applier(true);
+        state.memory_views().expect("in memory").set_has_applier(true);
         apply(&state, 1..=1);
         let theirs = Arc::clone(&state);
         let reader = thread::spawn(move || block_on(theirs.applied_async()).expect("rebuilt"));

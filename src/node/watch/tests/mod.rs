@@ -55,12 +55,7 @@ impl Alone {
         let behind = Arc::<AtomicU64>::default();
         shared.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
         let shared = Arc::new(shared);
-        Self {
-            applier: Applier::new(Arc::clone(&shared)),
-            shared,
-            last: 0,
-            behind,
-        }
+        Self { applier: Applier::new(Arc::clone(&shared)), shared, last: 0, behind }
     }
 
     /// Applies and shows these together.
@@ -73,9 +68,7 @@ impl Alone {
             runs.push(frame(id, EntryKind::Command, self.last * 1000, &payload));
         }
         let (runs, last): (Vec<Bytes>, _) = (runs, self.last);
-        self.applier
-            .run(ApplyJob::Entries { runs, last })
-            .expect("applies");
+        self.applier.run(ApplyJob::Entries { runs, last }).expect("applies");
         self.last
     }
 
@@ -84,12 +77,7 @@ impl Alone {
         let mut bytes = Vec::new();
         let frozen = other.shared.applied::<Router>();
         let current = other.shared.typed_view::<Router>().current();
-        current
-            .state
-            .machine
-            .freeze()
-            .write(&mut bytes)
-            .expect("written");
+        current.state.machine.freeze().write(&mut bytes).expect("written");
         self.last = frozen.id.index + ahead;
         let last = LogId::new(1, self.last);
         let restoring = Restoring {
@@ -101,9 +89,7 @@ impl Alone {
             }),
             done: Box::new(|_| {}),
         };
-        self.applier
-            .run(ApplyJob::Restore(restoring))
-            .expect("restores");
+        self.applier.run(ApplyJob::Restore(restoring)).expect("restores");
         self.applier.run(ApplyJob::Show).expect("shows");
         self.last
     }
@@ -112,27 +98,15 @@ impl Alone {
         self.try_watch(prefixes, from).expect("a watch")
     }
 
-    fn try_watch(
-        &self,
-        prefixes: &[&str],
-        from: WatchFrom,
-    ) -> Result<StateWatch<Router>, WatchError> {
-        let options = WatchOptions {
-            prefixes: prefixes.iter().map(ToString::to_string).collect(),
-            from,
-            renewals: false,
-        };
+    fn try_watch(&self, prefixes: &[&str], from: WatchFrom) -> Result<StateWatch<Router>, WatchError> {
+        let options =
+            WatchOptions { prefixes: prefixes.iter().map(ToString::to_string).collect(), from, renewals: false };
         StateWatch::new(Arc::clone(&self.shared), &options)
     }
 }
 
 fn offset(source: &str, offset: u64) -> RouterCommand {
-    RouterCommand::CommitSourceOffset {
-        source_id: source.into(),
-        partition: 0,
-        offset,
-        rewind: false,
-    }
+    RouterCommand::CommitSourceOffset { source_id: source.into(), partition: 0, offset, rewind: false }
 }
 
 fn sidecar(id: &str) -> RouterCommand {
@@ -187,30 +161,18 @@ fn the_state_comes_before_its_changes() {
     assert_eq!(watch.resume_from(), None);
     // What comes between is told once: the state is that of the beginning.
     alone.apply([offset("s", 2), offset("t", 1)]);
-    assert_eq!(
-        words(&mut watch),
-        [
-            "2 has /offsets/source/s/0 /sidecars/a",
-            "3: +/offsets/source/s/0"
-        ]
-    );
+    assert_eq!(words(&mut watch), ["2 has /offsets/source/s/0 /sidecars/a", "3: +/offsets/source/s/0"]);
     assert_eq!(watch.resume_from(), Some(4));
     alone.apply([sidecar("b")]);
     alone.apply([offset("t", 2)]);
-    alone.apply([RouterCommand::DeregisterSidecar {
-        sidecar_id: "a".into(),
-    }]);
+    alone.apply([RouterCommand::DeregisterSidecar { sidecar_id: "a".into() }]);
     assert_eq!(words(&mut watch), ["5: +/sidecars/b", "7: -/sidecars/a"]);
 }
 
 #[test]
 fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
-    let watermark = |position| RouterCommand::AdvanceWatermark {
-        source_id: "s".into(),
-        partition: 0,
-        position,
-        event_time: None,
-    };
+    let watermark =
+        |position| RouterCommand::AdvanceWatermark { source_id: "s".into(), partition: 0, position, event_time: None };
     let (of_offset, of_watermark) = ("1: +/offsets/source/s/0", "2: +/watermarks/s/0");
     for (prefix, expected) in [
         ("/sidecars/", &["3: +/sidecars/a"][..]),
@@ -271,56 +233,32 @@ fn all_that_an_entry_changed_comes_together_and_each_entry_by_itself() {
     alone.apply([sidecar("a"), offset("s", 1), sidecar("b")]);
     assert_eq!(
         words(&mut watch),
-        [
-            "1: +/sidecars/a +/locations/orders/a",
-            "2: +/offsets/source/s/0",
-            "3: +/sidecars/b +/locations/orders/b"
-        ]
+        ["1: +/sidecars/a +/locations/orders/a", "2: +/offsets/source/s/0", "3: +/sidecars/b +/locations/orders/b"]
     );
     // A watcher that resumes is told the same.
     let mut again = alone.watch(&[], WatchFrom::After(1));
-    assert_eq!(
-        words(&mut again),
-        [
-            "2: +/offsets/source/s/0",
-            "3: +/sidecars/b +/locations/orders/b",
-            "up to 3"
-        ]
-    );
+    assert_eq!(words(&mut again), ["2: +/offsets/source/s/0", "3: +/sidecars/b +/locations/orders/b", "up to 3"]);
 }
 
 #[test]
 fn renewals_are_delivered_on_request() {
     let mut alone = Alone::new();
     alone.apply([sidecar("a")]);
-    let beat = || RouterCommand::UpdateSidecarHeartbeat {
-        sidecar_id: "a".into(),
-        timestamp: 7,
-        health: Default::default(),
-    };
+    let beat =
+        || RouterCommand::UpdateSidecarHeartbeat { sidecar_id: "a".into(), timestamp: 7, health: Default::default() };
     let mut deaf = alone.watch(&[], WatchFrom::After(1));
     alone.apply([beat()]);
-    let options = WatchOptions {
-        renewals: true,
-        from: WatchFrom::After(1),
-        ..WatchOptions::default()
-    };
+    let options = WatchOptions { renewals: true, from: WatchFrom::After(1), ..WatchOptions::default() };
     let mut hears = StateWatch::new(Arc::clone(&alone.shared), &options).expect("a watch");
     alone.apply([beat(), offset("s", 1)]);
     assert_eq!(words(&mut deaf), ["4: +/offsets/source/s/0", "up to 4"]);
     // The renewal before the first request was not recorded.
-    assert_eq!(
-        words(&mut hears),
-        ["3: +/sidecars/a", "4: +/offsets/source/s/0", "up to 4"]
-    );
+    assert_eq!(words(&mut hears), ["3: +/sidecars/a", "4: +/offsets/source/s/0", "up to 4"]);
     alone.apply([beat()]);
     let Ok(Some(WatchEvent::Changes(entry))) = hears.try_next() else {
         panic!("a renewal");
     };
-    assert_eq!(
-        entry.changes().next().map(|change| change.cause),
-        Some(Cause::Renewal)
-    );
+    assert_eq!(entry.changes().next().map(|change| change.cause), Some(Cause::Renewal));
     drop(hears);
     alone.apply([beat()]);
     let mut late = alone.watch(&[], WatchFrom::After(5));
@@ -341,10 +279,7 @@ fn the_history_is_limited_and_older_requests_are_refused() {
     let mut watch = alone.watch(&[], WatchFrom::After(oldest));
     let told = words(&mut watch);
     assert_eq!(told.len() as u64, 1000 - oldest + 1);
-    assert!(
-        told[0].starts_with(&format!("{}: ", oldest + 1)),
-        "{told:?}"
-    );
+    assert!(told[0].starts_with(&format!("{}: ", oldest + 1)), "{told:?}");
     // A watcher whose position is dropped while it searches the history.
     let mut slow = alone.watch(&[], WatchFrom::After(oldest));
     assert!(matches!(slow.try_next(), Ok(Some(WatchEvent::Changes(_)))));
@@ -352,10 +287,7 @@ fn the_history_is_limited_and_older_requests_are_refused() {
         alone.apply([offset("s", n)]);
     }
     let resume_from = Some(oldest + 1);
-    assert_eq!(
-        words(&mut slow),
-        [format!("{:?}", WatchEnded::Behind { resume_from })]
-    );
+    assert_eq!(words(&mut slow), [format!("{:?}", WatchEnded::Behind { resume_from })]);
     assert_eq!(alone.shared.feed.watchers(), 2);
     drop((slow, watch));
     assert_eq!(alone.shared.feed.watchers(), 0);
@@ -376,10 +308,7 @@ fn a_slow_watcher_ends_with_the_index_to_resume_from() {
     let told = words(&mut slow);
     assert_eq!(told, ["Behind { resume_from: Some(1) }"]);
     // One that has not read the state gets it, since the history has the changes behind it.
-    assert_eq!(
-        words(&mut reads),
-        ["0 has ", "Behind { resume_from: Some(0) }"]
-    );
+    assert_eq!(words(&mut reads), ["0 has ", "Behind { resume_from: Some(0) }"]);
     assert_eq!(words(&mut other), ["0 has "], "it is not behind");
     assert_eq!(alone.behind.load(Ordering::Relaxed), 2);
     // It resumes without a loss.
@@ -402,18 +331,12 @@ fn after_a_snapshot_a_watcher_gets_one_reset_and_the_state() {
     assert_eq!(words(&mut watch), ["1 has /sidecars/a"]);
     let at = alone.restore(&other, 10);
     alone.apply([sidecar("c")]);
-    assert_eq!(
-        words(&mut watch),
-        ["reset 13", "14 has /sidecars/a /sidecars/b /sidecars/c"]
-    );
+    assert_eq!(words(&mut watch), ["reset 13", "14 has /sidecars/a /sidecars/b /sidecars/c"]);
     assert_eq!(words(&mut reads), words_of_reset());
     alone.apply([sidecar("d")]);
     assert_eq!(words(&mut watch), ["15: +/sidecars/d"]);
     // Changes up to the snapshot are not there; a watcher that was told them elsewhere needs none.
-    assert!(matches!(
-        alone.try_watch(&[], WatchFrom::After(at - 1)),
-        Err(WatchError::Compacted { oldest: 13 })
-    ));
+    assert!(matches!(alone.try_watch(&[], WatchFrom::After(at - 1)), Err(WatchError::Compacted { oldest: 13 })));
     assert_eq!(words(&mut ahead), ["up to 100"]);
 }
 
@@ -426,10 +349,7 @@ fn a_slow_watcher_ahead_of_a_snapshot_is_reset_if_later_changes_were_dropped() {
     alone.restore(&Alone::new(), 5);
     alone.apply([sidecar("a")]);
     alone.apply([sidecar("b")]);
-    assert_eq!(
-        words(&mut ahead),
-        ["reset 7", "7 has /sidecars/a /sidecars/b"]
-    );
+    assert_eq!(words(&mut ahead), ["reset 7", "7 has /sidecars/a /sidecars/b"]);
 }
 
 fn words_of_reset() -> [&'static str; 2] {
@@ -490,10 +410,7 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
     let begun = tokio::time::Instant::now();
     alone.apply([offset("s", 1)]);
     let mark = watch.next().await.expect("a mark");
-    assert_eq!(
-        (word(&mark).as_str(), begun.elapsed()),
-        ("up to 1", Duration::from_secs(5))
-    );
+    assert_eq!((word(&mark).as_str(), begun.elapsed()), ("up to 1", Duration::from_secs(5)));
 
     let watcher = tokio::spawn(async move {
         let told = watch.next().await.expect("a change");
@@ -524,17 +441,11 @@ fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     assert!(matches!(watch.next_if_ready(), Ok(None)));
     let begun = std::time::Instant::now();
     assert!(matches!(watch.try_next(), Ok(None)));
-    assert!(
-        begun.elapsed() >= Duration::from_millis(50),
-        "the first call waits"
-    );
+    assert!(begun.elapsed() >= Duration::from_millis(50), "the first call waits");
     for _ in 0..400 {
         assert!(matches!(watch.try_next(), Ok(None)));
     }
-    assert!(
-        begun.elapsed() < Duration::from_secs(10),
-        "no later one does"
-    );
+    assert!(begun.elapsed() < Duration::from_secs(10), "no later one does");
     assert_eq!(watch.resume_from(), None);
     drop(applying);
     shared.typed_view::<Router>().release();
@@ -584,16 +495,10 @@ impl Checked {
             }
             Err(ended) => {
                 let resume_from = (!self.reads).then_some(self.known);
-                assert_eq!(
-                    (dropped, *ended),
-                    (true, WatchEnded::Behind { resume_from })
-                );
+                assert_eq!((dropped, *ended), (true, WatchEnded::Behind { resume_from }));
             }
         }
-        assert_eq!(
-            self.watch.resume_from(),
-            (!self.reads).then_some(self.known)
-        );
+        assert_eq!(self.watch.resume_from(), (!self.reads).then_some(self.known));
         event.is_ok()
     }
 }
@@ -602,8 +507,7 @@ impl Checked {
 fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
     for seed in 0..24 {
         let mut random = crate::sim::Random::named(seed, "watchers", 0);
-        let (history, behind) =
-            [(1 << 20, 1 << 20), (2000, 1 << 20), (1 << 20, 200)][seed as usize % 3];
+        let (history, behind) = [(1 << 20, 1 << 20), (2000, 1 << 20), (1 << 20, 200)][seed as usize % 3];
         let (mut alone, mut leader) = (Alone::with_limits(history, behind), Alone::new());
         let (mut log, mut all, mut snapshot) = (Vec::new(), Vec::<Checked>::new(), 0);
         for _ in 0..250 {
@@ -616,27 +520,15 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
                     commands.push(offset(source, log.len() as u64));
                 }
                 leader.apply(commands.clone());
-                if random.chance(100) {
-                    snapshot = alone.restore(&leader, 0)
-                } else {
-                    _ = alone.apply(commands)
-                }
+                if random.chance(100) { snapshot = alone.restore(&leader, 0) } else { _ = alone.apply(commands) }
             } else if nth >= all.len() {
                 let prefixes = ["/", "/offsets/source/a", "/offsets/source/c/"];
                 let (prefix, reads) = (random.pick(&prefixes).expect("one"), random.chance(300));
                 let after = random.within(&(start..alone.last + 9));
-                let (from, known) = if reads {
-                    (WatchFrom::State, alone.last)
-                } else {
-                    (WatchFrom::After(after), after)
-                };
+                let (from, known) =
+                    if reads { (WatchFrom::State, alone.last) } else { (WatchFrom::After(after), after) };
                 let watch = alone.watch(&[prefix], from);
-                all.push(Checked {
-                    watch,
-                    prefix,
-                    known,
-                    reads,
-                });
+                all.push(Checked { watch, prefix, known, reads });
             } else if random.chance(100) || !all[nth].step(&log, snapshot, seed % 3 > 0) {
                 all.remove(nth);
             }
@@ -675,10 +567,7 @@ fn changes_that_were_taken_from_the_history_do_not_leave_a_watcher_behind() {
     for n in 1..=3 {
         alone.apply([offset("s", n)]);
     }
-    assert_eq!(
-        words(&mut watch)[2..],
-        ["3: +/offsets/source/s/0", "up to 3"]
-    );
+    assert_eq!(words(&mut watch)[2..], ["3: +/offsets/source/s/0", "up to 3"]);
 }
 
 /// What another thread finds: the applied index, its log time, the state's index unless it would have to wait for it,
@@ -698,9 +587,7 @@ impl Wake for Witness {
             panic!("a new watcher has nothing to take");
         };
         shared.feed.leave(&cursor);
-        let state = match pin!(shared.applied_async::<Router>())
-            .poll(&mut Context::from_waker(Waker::noop()))
-        {
+        let state = match pin!(shared.applied_async::<Router>()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(state) => Some(state.expect("a view").id.index),
             Poll::Pending => None,
         };
@@ -741,11 +628,7 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
         for (who, task) in &mut tasks {
             let (found, finds) = mpsc::channel();
             let waker = Waker::from(Arc::new(Witness(Arc::clone(&shared), found)));
-            assert!(
-                task.as_mut()
-                    .poll(&mut Context::from_waker(&waker))
-                    .is_pending()
-            );
+            assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             woken.push((*who, finds));
         }
         if restores {
@@ -758,15 +641,8 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             assert_eq!((applied, time_us), (last, last * 1000), "{who}");
             assert!(state.is_none_or(|state| state == last), "{who}: {state:?}");
             // The feed comes last, so that a watch that starts in between misses nothing.
-            assert_eq!(
-                in_feed == last,
-                !matches!(who, "reader" | "status"),
-                "{who}"
-            );
-            assert!(
-                state.is_some() || !who.ends_with("proposer"),
-                "{who} has to wait"
-            );
+            assert_eq!(in_feed == last, !matches!(who, "reader" | "status"), "{who}");
+            assert!(state.is_some() || !who.ends_with("proposer"), "{who} has to wait");
         }
     }
 }

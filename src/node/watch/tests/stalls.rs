@@ -10,19 +10,12 @@ async fn a_stalled_watch_ends_once_it_is_behind_or_holds_an_outdated_state() {
     let all = node.watch(&[], WatchFrom::State);
     let [unread, mut read] = [(); 2].map(|()| node.watch(&["/sidecars/"], WatchFrom::State));
     while read.try_next().expect("open").is_some() {}
-    for (offsets, expected) in [
-        (1..2, [false; 3]),
-        (2..100, [true, false, false]),
-        (100..5000, [true, true, false]),
-    ] {
+    for (offsets, expected) in [(1..2, [false; 3]), (2..100, [true, false, false]), (100..5000, [true, true, false])] {
         for number in offsets {
             node.apply([offset("orders", number)]);
         }
         for (watch, ends) in [&all, &unread, &read].into_iter().zip(expected) {
-            let ended = tokio::time::timeout(
-                std::time::Duration::from_secs(60),
-                watch.until_stalled(|_| false),
-            );
+            let ended = tokio::time::timeout(std::time::Duration::from_secs(60), watch.until_stalled(|_| false));
             assert_eq!(ended.await.is_ok(), ends, "{watch:?}");
         }
     }

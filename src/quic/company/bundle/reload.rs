@@ -20,22 +20,14 @@ impl CaBundle {
         chain: &[CertificateDer<'static>],
         now: UnixTime,
     ) -> Option<Self> {
-        let intermediates = chain
-            .get(1..)
-            .filter(|issuers| self.has_root_of(chain, now) && !self.names_any(issuers));
-        let issuers: Vec<_> = intermediates
-            .into_iter()
-            .flatten()
-            .chain(self.cas())
-            .collect();
+        let intermediates = chain.get(1..).filter(|issuers| self.has_root_of(chain, now) && !self.names_any(issuers));
+        let issuers: Vec<_> = intermediates.into_iter().flatten().chain(self.cas()).collect();
         let mut crls = self.0.crls.clone();
         for (list, parsed) in crls.iter_mut().zip(&self.0.parsed_crls) {
             let mut old_lists = old.0.crls.iter().zip(&old.0.parsed_crls);
             if let Some((kept, _)) = old_lists.find(|(_, old)| old.issuer() == parsed.issuer())
                 && kept != list
-                && issuers
-                    .iter()
-                    .any(|issuer| has_signed(issuer, kept) && !has_signed(issuer, list))
+                && issuers.iter().any(|issuer| has_signed(issuer, kept) && !has_signed(issuer, list))
             {
                 list.clone_from(kept);
             }
@@ -59,11 +51,7 @@ impl CaBundle {
     }
 
     /// `cas` are some of this bundle's, and `crls` are lists of loaded bundles, each of another issuer.
-    fn with_parts(
-        &self,
-        cas: Vec<CertificateDer<'static>>,
-        crls: Vec<CertificateRevocationListDer<'static>>,
-    ) -> Self {
+    fn with_parts(&self, cas: Vec<CertificateDer<'static>>, crls: Vec<CertificateRevocationListDer<'static>>) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(cas.iter().cloned());
         let removed = self.cas().iter().filter(|ca| !cas.contains(ca));
@@ -81,8 +69,7 @@ impl CaBundle {
 
     /// Whether both bundles have the same CAs, in any order.
     pub(crate) fn has_same_cas(&self, other: &Self) -> bool {
-        self.cas().iter().all(|ca| has_ca(other.cas(), ca))
-            && other.cas().iter().all(|ca| has_ca(self.cas(), ca))
+        self.cas().iter().all(|ca| has_ca(other.cas(), ca)) && other.cas().iter().all(|ca| has_ca(self.cas(), ca))
     }
 
     /// Whether the signatures of a node's chain lead to one of these CAs.
@@ -97,8 +84,7 @@ impl CaBundle {
 
     /// Whether the lists name one of these certificates.
     pub(crate) fn names_any(&self, all: &[CertificateDer<'_>]) -> bool {
-        all.iter()
-            .any(|certificate| is_listed(certificate, &self.0.parsed_crls))
+        all.iter().any(|certificate| is_listed(certificate, &self.0.parsed_crls))
     }
 
     pub(crate) fn crls(&self) -> &[CertificateRevocationListDer<'static>] {
@@ -110,27 +96,17 @@ impl CaBundle {
 pub(crate) fn has_ca(cas: &[CertificateDer<'_>], ca: &CertificateDer<'_>) -> bool {
     webpki::anchor_from_trusted_cert(ca).is_ok_and(|ca| {
         let mut others = cas.iter().flat_map(webpki::anchor_from_trusted_cert);
-        others.any(|other| {
-            other.subject == ca.subject
-                && other.subject_public_key_info == ca.subject_public_key_info
-        })
+        others.any(|other| other.subject == ca.subject && other.subject_public_key_info == ca.subject_public_key_info)
     })
 }
 
 /// webpki checks a list only as part of a chain, and does not say which one has failed.
 fn has_signed(issuer: &CertificateDer<'_>, list: &CertificateRevocationListDer<'_>) -> bool {
-    let (Ok(issuer), Ok((_, list))) = (
-        EndEntityCert::try_from(issuer),
-        x509_parser::parse_x509_crl(list),
-    ) else {
+    let (Ok(issuer), Ok((_, list))) = (EndEntityCert::try_from(issuer), x509_parser::parse_x509_crl(list)) else {
         return false;
     };
     let (signed, signature) = (list.tbs_cert_list.as_ref(), &list.signature_value.data);
     let mut algorithms = ring_provider().signature_verification_algorithms.all.iter();
     list.issuer().as_raw().ends_with(issuer.subject())
-        && algorithms.any(|algorithm| {
-            issuer
-                .verify_signature(*algorithm, signed, signature)
-                .is_ok()
-        })
+        && algorithms.any(|algorithm| issuer.verify_signature(*algorithm, signed, signature).is_ok())
 }

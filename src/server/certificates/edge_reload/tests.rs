@@ -69,55 +69,18 @@ struct Files {
     peers: Peers,
 }
 
-const CLIENTS: [Client; 5] = [
-    Client::Alice,
-    Client::Bob,
-    Client::OfNextKey,
-    Client::OfRetired,
-    Client::OfAdded,
-];
-const CAS: [Cas; 4] = [
-    Cas::Root,
-    Cas::RootAndRetired,
-    Cas::RootAndAdded,
-    Cas::Added,
-];
-const LISTS: [List; 4] = [
-    List::Empty,
-    List::NamesAlice,
-    List::NamesBobAndFirst,
-    List::OfNextKeyNamesBob,
-];
-const START: Files = Files {
-    cert: Cert::First,
-    cas: Cas::RootAndRetired,
-    list: List::NamesAlice,
-    peers: Peers::Accept,
-};
+const CLIENTS: [Client; 5] = [Client::Alice, Client::Bob, Client::OfNextKey, Client::OfRetired, Client::OfAdded];
+const CAS: [Cas; 4] = [Cas::Root, Cas::RootAndRetired, Cas::RootAndAdded, Cas::Added];
+const LISTS: [List; 4] = [List::Empty, List::NamesAlice, List::NamesBobAndFirst, List::OfNextKeyNamesBob];
+const START: Files =
+    Files { cert: Cert::First, cas: Cas::RootAndRetired, list: List::NamesAlice, peers: Peers::Accept };
 
 fn all_files() -> Vec<Files> {
     let mut all = Vec::new();
-    for cert in [
-        Cert::First,
-        Cert::Renewed,
-        Cert::OfNextKey,
-        Cert::Expired,
-        Cert::Early,
-        Cert::Unreadable,
-    ] {
-        for peers in [
-            Peers::Accept,
-            Peers::RefuseTheSame,
-            Peers::RefuseTheSameAndRevokeFirst,
-            Peers::RefuseAnother,
-        ] {
+    for cert in [Cert::First, Cert::Renewed, Cert::OfNextKey, Cert::Expired, Cert::Early, Cert::Unreadable] {
+        for peers in [Peers::Accept, Peers::RefuseTheSame, Peers::RefuseTheSameAndRevokeFirst, Peers::RefuseAnother] {
             for cas in CAS {
-                all.extend(LISTS.map(|list| Files {
-                    cert,
-                    cas,
-                    list,
-                    peers,
-                }));
+                all.extend(LISTS.map(|list| Files { cert, cas, list, peers }));
             }
         }
     }
@@ -209,24 +172,17 @@ impl Site {
 
     fn decide(&self, old: &EdgeIdentity, files: Files) -> Result<Decision, Failure> {
         let certificate = self.certificates.get(files.cert as usize).cloned();
-        let refusal = |certificate, list| PeersRefusal {
-            certificate,
-            cas: Some(self.bundle(Cas::Root, list)),
-        };
+        let refusal = |certificate, list| PeersRefusal { certificate, cas: Some(self.bundle(Cas::Root, list)) };
         let refusal = match files.peers {
             Peers::Accept => None,
             Peers::RefuseTheSame => Some(refusal(certificate.clone(), List::Empty)),
-            Peers::RefuseTheSameAndRevokeFirst => {
-                Some(refusal(certificate.clone(), List::NamesBobAndFirst))
-            }
+            Peers::RefuseTheSameAndRevokeFirst => Some(refusal(certificate.clone(), List::NamesBobAndFirst)),
             Peers::RefuseAnother => Some(refusal(Some(self.of_peers.clone()), List::Empty)),
         };
         let offer = Offer {
             own: None,
             cas: Some(self.bundle(files.cas, files.list)),
-            certificate: certificate
-                .map(Some)
-                .ok_or_else(|| Failure::new("unreadable")),
+            certificate: certificate.map(Some).ok_or_else(|| Failure::new("unreadable")),
         };
         decide(old, offer, refusal.as_ref(), NOW)
     }
@@ -263,14 +219,7 @@ impl Edge {
         let identity = EdgeIdentity::from_company(certificate, site.bundle(START.cas, START.list));
         let admitted = site.admitted(&identity);
         assert_eq!(admitted, [Client::Bob, Client::OfRetired].into());
-        Self {
-            identity,
-            cert: START.cert,
-            has_only_added: false,
-            list: START.list,
-            seen: vec![START.list],
-            admitted,
-        }
+        Self { identity, cert: START.cert, has_only_added: false, list: START.list, seen: vec![START.list], admitted }
     }
 
     /// Reloads, and checks the outcome against the rules of the manual.
@@ -286,38 +235,28 @@ impl Edge {
         self.seen.push(files.list);
         let is_whole = is_usable && self.expect_usable(files, may_stay);
         if !is_usable {
-            self.admitted
-                .retain(|client| files.cas.covers(*client) && !files.list.names(*client));
+            self.admitted.retain(|client| files.cas.covers(*client) && !files.list.names(*client));
             // The root is new to such an edge, so it is not taken.
             self.has_only_added &= files.cas.covers(Client::OfAdded);
         }
         self.identity = decision.identity;
         assert_eq!(decision.kept.is_none(), is_whole, "{context}");
-        assert!(
-            presents(&self.identity, &site.certificates[self.cert as usize]),
-            "{context}"
-        );
+        assert!(presents(&self.identity, &site.certificates[self.cert as usize]), "{context}");
         assert_eq!(site.admitted(&self.identity), self.admitted, "{context}");
     }
 
     /// Returns whether the files are taken whole.
     fn expect_usable(&mut self, files: Files, may_stay: bool) -> bool {
-        let is_refused = matches!(
-            files.peers,
-            Peers::RefuseTheSame | Peers::RefuseTheSameAndRevokeFirst
-        );
+        let is_refused = matches!(files.peers, Peers::RefuseTheSame | Peers::RefuseTheSameAndRevokeFirst);
         let is_revoked = self.cert == Cert::First
-            && (files.peers == Peers::RefuseTheSameAndRevokeFirst
-                || self.seen.contains(&List::NamesBobAndFirst));
+            && (files.peers == Peers::RefuseTheSameAndRevokeFirst || self.seen.contains(&List::NamesBobAndFirst));
         let keeps_cert = is_refused && may_stay && !is_revoked && files.cert != self.cert;
         if !keeps_cert {
             self.cert = files.cert;
         }
         let fits_chain = |list: List| list.is_of_next_key() == (self.cert == Cert::OfNextKey);
-        let keeps_list = files.peers != Peers::Accept
-            && files.cas != Cas::Added
-            && fits_chain(self.list)
-            && !fits_chain(files.list);
+        let keeps_list =
+            files.peers != Peers::Accept && files.cas != Cas::Added && fits_chain(self.list) && !fits_chain(files.list);
         if !keeps_list {
             self.list = files.list;
         }
@@ -327,9 +266,7 @@ impl Edge {
         }
         self.has_only_added = files.cas == Cas::Added;
         self.admitted = clients(|client| {
-            files.cas.covers(client)
-                && self.list.lets_in(client)
-                && !self.seen.iter().any(|list| list.names(client))
+            files.cas.covers(client) && self.list.lets_in(client) && !self.seen.iter().any(|list| list.names(client))
         });
         is_whole
     }
@@ -358,45 +295,17 @@ fn sequences_of_reloads_keep_to_the_rules() {
 }
 
 /// Offers a certificate that is unusable, since it is only for clients.
-fn offer_unusable(
-    old: &EdgeIdentity,
-    own: Option<EdgeIdentity>,
-    cas: Option<CaBundle>,
-) -> Result<Decision, Failure> {
-    let leaf = TestCa::new("any")
-        .leaf(&["a.test"])
-        .only_for(ClientAuth)
-        .issue();
+fn offer_unusable(old: &EdgeIdentity, own: Option<EdgeIdentity>, cas: Option<CaBundle>) -> Result<Decision, Failure> {
+    let leaf = TestCa::new("any").leaf(&["a.test"]).only_for(ClientAuth).issue();
     let certificate = Ok(Some(leaf.certificate()));
-    decide(
-        old,
-        Offer {
-            own,
-            cas,
-            certificate,
-        },
-        None,
-        NOW,
-    )
+    decide(old, Offer { own, cas, certificate }, None, NOW)
 }
 
 /// Offers a certificate of `issuer` that the peers refuse.
-fn offer_refused(
-    old: &EdgeIdentity,
-    issuer: &TestCa,
-    cas: CaBundle,
-    of_peers: CaBundle,
-) -> Decision {
+fn offer_refused(old: &EdgeIdentity, issuer: &TestCa, cas: CaBundle, of_peers: CaBundle) -> Decision {
     let certificate = Some(issue(issuer).certificate());
-    let refusal = PeersRefusal {
-        cas: Some(of_peers),
-        certificate: certificate.clone(),
-    };
-    let offer = Offer {
-        own: None,
-        cas: Some(cas),
-        certificate: Ok(certificate),
-    };
+    let refusal = PeersRefusal { cas: Some(of_peers), certificate: certificate.clone() };
+    let offer = Offer { own: None, cas: Some(cas), certificate: Ok(certificate) };
     decide(old, offer, Some(&refusal), NOW).expect("usable")
 }
 
@@ -408,8 +317,7 @@ fn admits(identity: &EdgeIdentity, client: &Leaf) -> bool {
 fn cas_are_compared_by_subject_and_key() {
     let [root, other, same_name] = ["root", "other", "other"].map(TestCa::new);
     let clients = [&other, &same_name].map(issue);
-    let cas =
-        |texts: [&str; 2]| CaBundle::from_pem(texts.concat().as_bytes(), None).expect("a bundle");
+    let cas = |texts: [&str; 2]| CaBundle::from_pem(texts.concat().as_bytes(), None).expect("a bundle");
     let issued_again = other.cross_sign(&other, "other");
     // The edge's own root is not among the CAs in the second case, so they must count as unchanged.
     for (signer, later, expected) in [
@@ -417,15 +325,9 @@ fn cas_are_compared_by_subject_and_key() {
         (&TestCa::new("servers"), &issued_again, [true, false]),
         (&root, &same_name.pem, [false, false]),
     ] {
-        let old =
-            EdgeIdentity::from_company(issue(signer).certificate(), cas([&root.pem, &other.pem]));
+        let old = EdgeIdentity::from_company(issue(signer).certificate(), cas([&root.pem, &other.pem]));
         let new = offer_unusable(&old, None, Some(cas([later, &root.pem]))).expect("partly taken");
-        assert_eq!(
-            clients
-                .each_ref()
-                .map(|client| admits(&new.identity, client)),
-            expected
-        );
+        assert_eq!(clients.each_ref().map(|client| admits(&new.identity, client)), expected);
     }
 }
 
@@ -441,24 +343,14 @@ fn during_a_move_the_clusters_own_cas_and_lists_keep_to_the_same_rules() {
     };
     for cas in [None, Some(company.bundle())] {
         let first = own(&[&kept, &removed], &[clients[0].serial]);
-        let mut edge =
-            edge_identity(first, cas.clone(), Some(issue(&company).certificate())).expect("usable");
-        for later in [
-            own(&[&kept, &added], &[clients[1].serial]),
-            own(&[&kept, &removed], &[]),
-        ] {
-            edge = offer_unusable(&edge, later, cas.clone())
-                .expect("partly taken")
-                .identity;
+        let mut edge = edge_identity(first, cas.clone(), Some(issue(&company).certificate())).expect("usable");
+        for later in [own(&[&kept, &added], &[clients[1].serial]), own(&[&kept, &removed], &[])] {
+            edge = offer_unusable(&edge, later, cas.clone()).expect("partly taken").identity;
             let admitted = clients.each_ref().map(|client| admits(&edge, client));
             assert_eq!(admitted, [false, false, true, false, false]);
         }
         match offer_unusable(&edge, own(&[&added], &[]), cas.clone()) {
-            Ok(decision) => assert!(
-                clients
-                    .iter()
-                    .all(|client| !admits(&decision.identity, client))
-            ),
+            Ok(decision) => assert!(clients.iter().all(|client| !admits(&decision.identity, client))),
             Err(why) => assert!(cas.is_none(), "{why}"),
         }
     }
@@ -474,17 +366,10 @@ fn the_old_certificate_is_preferred_only_while_its_whole_chain_lasts() {
         (NOW_S + 1, 2 * NOW_S, false),
     ] {
         let with_short_issuer = issue(&TestCa::valid(Some(&root), "issuer", from, until));
-        for leaf in [
-            with_short_issuer,
-            root.leaf(&["a.test"]).valid(from, until).issue(),
-        ] {
+        for leaf in [with_short_issuer, root.leaf(&["a.test"]).valid(from, until).issue()] {
             let old = EdgeIdentity::from_company(leaf.certificate(), root.bundle());
             let new = offer_refused(&old, &root, root.bundle(), root.bundle());
-            assert_eq!(
-                presents(&new.identity, &leaf.certificate()),
-                is_kept,
-                "{from} to {until}"
-            );
+            assert_eq!(presents(&new.identity, &leaf.certificate()), is_kept, "{from} to {until}");
         }
     }
 }
@@ -498,10 +383,7 @@ fn the_old_certificate_is_not_preferred_once_the_peers_revoke_its_issuer() {
         for revoked in [&[][..], &[issuer.serial]] {
             let of_peers = bundle(&[&root, &issuer], &(root.list(revoked) + &issuer.list(&[])));
             let new = offer_refused(&old, &root, root.bundle(), of_peers);
-            assert_eq!(
-                presents(&new.identity, &leaf.certificate()),
-                revoked.is_empty()
-            );
+            assert_eq!(presents(&new.identity, &leaf.certificate()), revoked.is_empty());
         }
     }
 }
@@ -517,9 +399,7 @@ fn a_revoked_intermediate_stays_out_until_a_reload_is_taken_whole() {
     assert!(clients.iter().all(|client| admits(&edge, client)));
     let revoked = [issuer.serial];
     let revoking = bundle(&[&root, &issuer], &lists(&revoked));
-    let edge = offer_unusable(&edge, None, Some(revoking))
-        .expect("partly taken")
-        .identity;
+    let edge = offer_unusable(&edge, None, Some(revoking)).expect("partly taken").identity;
     assert!(clients.iter().all(|client| !admits(&edge, client)));
     let edge = offer_refused(&edge, &root, cas.clone(), cas).identity;
     assert!(clients.iter().all(|client| !admits(&edge, client)));

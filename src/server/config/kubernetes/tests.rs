@@ -16,16 +16,12 @@ fn pod(name: &'static str) -> Variables {
 
 /// What these variables make, and nothing else: no file, no flag.
 fn from(variables: &Variables) -> Result<(Config, Origins), String> {
-    let env = variables
-        .iter()
-        .map(|(name, value)| (name.into(), value.into()));
+    let env = variables.iter().map(|(name, value)| (name.into(), value.into()));
     load(None, env, vec![], &[]).map_err(|failure| failure.to_string())
 }
 
 fn origin<'a>(origins: &'a Origins, section: &str, key: &str) -> &'a str {
-    origins
-        .get(&(section.to_owned(), key.to_owned()))
-        .map_or("default", String::as_str)
+    origins.get(&(section.to_owned(), key.to_owned())).map_or("default", String::as_str)
 }
 
 #[test]
@@ -46,10 +42,7 @@ fn five_variables_are_all_that_a_pod_needs() {
     assert_eq!(config.peers.advertise, Some(format!("{own}:50052")));
     assert_eq!(config.edge.advertise, Some(format!("{own}:50051")));
     assert!(!config.peers.join && !config.peers.single);
-    assert_eq!(
-        config.node.data_dir.to_str(),
-        Some("/var/lib/conveyor-raft/data")
-    );
+    assert_eq!(config.node.data_dir.to_str(), Some("/var/lib/conveyor-raft/data"));
     assert_eq!(config.peers.key, Some("/run/certs/peer.key".into()));
     assert_eq!(config.metrics.listen.as_deref(), Some("0.0.0.0:9090"));
     assert_eq!(origin(&origins, "node", "id"), "POD_NAME");
@@ -63,11 +56,7 @@ fn a_pod_beyond_the_founders_waits_to_be_added() {
     let (config, origins) = from(&pod("conveyor-raft-3")).expect("settings");
     assert_eq!(config.node.id, NodeId::Number(4));
     assert!(config.peers.join);
-    assert_eq!(
-        config.peers.list.len(),
-        3,
-        "it announces itself to the founders"
-    );
+    assert_eq!(config.peers.list.len(), 3, "it announces itself to the founders");
     assert!(origin(&origins, "peers", "join").contains("beyond REPLICAS"));
     let (later, _) = from(&pod("conveyor-raft-5")).expect("settings");
     let listed: Vec<_> = later.peers.list.iter().map(|peer| peer.id).collect();
@@ -93,16 +82,10 @@ fn what_is_set_otherwise_stays() {
     let own = "conveyor-raft-0.peers.shop.svc:7000".to_owned();
     assert_eq!(config.peers.list[0].addr, own, "all listen at one port");
     assert_eq!(config.peers.advertise, Some(own));
-    assert_eq!(
-        config.edge.advertise.as_deref(),
-        Some("https://outside:443")
-    );
+    assert_eq!(config.edge.advertise.as_deref(), Some("https://outside:443"));
     assert_eq!(config.peers.key, Some("/elsewhere/key".into()));
     assert_eq!(config.node.data_dir.to_str(), Some("/data"));
-    assert_eq!(
-        origin(&origins, "node", "data_dir"),
-        "CONVEYOR_RAFT__NODE__DATA_DIR"
-    );
+    assert_eq!(origin(&origins, "node", "data_dir"), "CONVEYOR_RAFT__NODE__DATA_DIR");
     // The pod's variables are only used by default if neither node nor peers are set.
     let mut named = pod("conveyor-raft-0");
     named.push(("CONVEYOR_RAFT__NODE__ID", "7"));
@@ -127,10 +110,7 @@ fn each_variable_that_is_missing_or_makes_no_sense_is_named() {
     for (name, _) in pod("") {
         for value in [None, Some("")] {
             let why = changed(name, value);
-            assert!(
-                why.contains(&format!("needs the variable {name};")),
-                "{why}"
-            );
+            assert!(why.contains(&format!("needs the variable {name};")), "{why}");
         }
     }
     for (name, wrong) in [

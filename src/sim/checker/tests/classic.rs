@@ -84,12 +84,7 @@ fn concurrent_writes_take_effect_in_either_order() {
 fn a_lost_update() {
     bad(&[write(1, 0, 1), swap(2, 1, 2, 6), swap(3, 1, 3, 5)]);
     good(&[write(1, 0, 1), swap(2, 1, 2, 6), swap(3, 2, 3, 5)]);
-    bad(&[
-        write(1, 0, 1),
-        swap(2, 1, 2, 3),
-        swap(3, 2, 4, 5),
-        read(2, 6, 7),
-    ]);
+    bad(&[write(1, 0, 1), swap(2, 1, 2, 3), swap(3, 2, 4, 5), read(2, 6, 7)]);
 }
 
 #[test]
@@ -124,13 +119,7 @@ fn an_unknown_write_seen_then_unseen() {
 #[test]
 fn an_unknown_write_takes_effect_once_and_not_before_its_invocation() {
     let lost = unknown(Action::Write(1), 0);
-    bad(&[
-        lost,
-        read(1, 1, 2),
-        write(2, 3, 4),
-        read(2, 5, 6),
-        read(1, 7, 8),
-    ]);
+    bad(&[lost, read(1, 1, 2), write(2, 3, 4), read(2, 5, 6), read(1, 7, 8)]);
     bad(&[read(1, 0, 1), unknown(Action::Write(1), 2)]);
 }
 
@@ -148,27 +137,18 @@ fn unknown_operations_may_need_each_other() {
 #[test]
 fn a_refused_write_is_never_seen() {
     let end = End::Refused;
-    let refused = Call {
-        end,
-        ..unknown(Action::Write(1), 0)
-    };
+    let refused = Call { end, ..unknown(Action::Write(1), 0) };
     good(&[refused, read(0, 1, 2)]);
     bad(&[refused, read(1, 1, 2)]);
 }
 
 #[test]
 fn an_answer_that_tells_nothing_still_ends_the_operation() {
-    let action = Action::CompareAndSet {
-        expected: 0,
-        new: 1,
-    };
+    let action = Action::CompareAndSet { expected: 0, new: 1 };
     let done = answered(action, Answer::Done, 0, 1);
     good(&[done, read(1, 2, 3)]);
     bad(&[done, read(0, 2, 3)]);
-    let action = Action::CompareAndSet {
-        expected: 1,
-        new: 2,
-    };
+    let action = Action::CompareAndSet { expected: 1, new: 2 };
     let done = answered(action, Answer::Done, 1, 2);
     good(&[unknown(Action::Write(1), 0), done, read(2, 3, 4)]);
 }
@@ -185,10 +165,7 @@ fn keys_are_checked_one_by_one() {
     let mut wrong = history.clone();
     wrong.answer(second, Answer::Value(5));
     let why = check(&wrong, &reads, Some).expect_err("a wrong read");
-    assert!(
-        why.starts_with("linearizability: key 2 is not linearizable"),
-        "{why}"
-    );
+    assert!(why.starts_with("linearizability: key 2 is not linearizable"), "{why}");
 }
 
 #[test]
@@ -201,13 +178,7 @@ fn a_search_that_needs_more_steps_says_so() {
 
 #[test]
 fn a_violation_shows_the_smallest_prefix() {
-    let all = [
-        write(1, 0, 1),
-        write(2, 2, 3),
-        read(1, 4, 7),
-        write(3, 6, 9),
-        read(3, 12, 13),
-    ];
+    let all = [write(1, 0, 1), write(2, 2, 3), read(1, 4, 7), write(3, 6, 9), read(3, 12, 13)];
     let Verdict::Violation(stuck) = searched(&all) else {
         panic!("no violation");
     };
@@ -225,12 +196,7 @@ fn a_violation_shows_the_smallest_prefix() {
 fn a_local_read_returns_what_the_log_gives() {
     let all = [write(1, 0, 1), write(2, 2, 3)];
     let history = history(&all);
-    let read = |position, key, value| LocalRead {
-        node: 3,
-        position,
-        key,
-        value,
-    };
+    let read = |position, key, value| LocalRead { node: 3, position, key, value };
     for (position, key, value, right) in [
         (0, 7, 0, true),
         (0, 7, 1, false),
@@ -243,11 +209,7 @@ fn a_local_read_returns_what_the_log_gives() {
         (2, 8, 2, false),
     ] {
         let checked = replay(&history, &[read(position, key, value)], &[0, 1]);
-        assert_eq!(
-            checked.is_ok(),
-            right,
-            "{position} {key} {value}: {checked:?}"
-        );
+        assert_eq!(checked.is_ok(), right, "{position} {key} {value}: {checked:?}");
     }
 }
 
@@ -255,16 +217,10 @@ fn a_local_read_returns_what_the_log_gives() {
 fn local_reads_never_go_back_or_behind_an_answer() {
     let mut reads = LocalReads::default();
     assert_eq!(reads.check_progress(1, 1, 10, 4), Ok(()));
-    assert!(
-        reads.check_progress(1, 1, 9, 4).is_err(),
-        "back in one life"
-    );
+    assert!(reads.check_progress(1, 1, 9, 4).is_err(), "back in one life");
     assert_eq!(reads.check_progress(1, 2, 3, 1), Ok(()), "another life");
     assert_eq!(reads.check_progress(2, 1, 3, 1), Ok(()), "another node");
     reads.answered(1, 1, 6);
-    assert!(
-        reads.check_progress(1, 1, 11, 5).is_err(),
-        "without what it answered"
-    );
+    assert!(reads.check_progress(1, 1, 11, 5).is_err(), "without what it answered");
     assert_eq!(reads.check_progress(1, 1, 12, 6), Ok(()));
 }

@@ -64,10 +64,7 @@ fn action(id: u64, random: &mut Random) -> Action {
         0 => Action::Read,
         1 => Action::Write(id),
         2 => Action::Swap(id),
-        _ => Action::CompareAndSet {
-            expected: id.saturating_sub(KEYS * (1 + random.below(8))),
-            new: id,
-        },
+        _ => Action::CompareAndSet { expected: id.saturating_sub(KEYS * (1 + random.below(8))), new: id },
     }
 }
 
@@ -157,9 +154,7 @@ fn stale_values_are_found_wherever_they_are_told() {
                 let is_write = matches!(write.action, Action::Write(_) | Action::Swap(_));
                 is_write && write.key == one.key && write.answered_at().is_some_and(|at| at < end)
             });
-            writes
-                .map(|(_, write)| write)
-                .max_by_key(|write| write.invoked)
+            writes.map(|(_, write)| write).max_by_key(|write| write.invoked)
         };
         let Some(second) = before(one.invoked) else {
             continue;
@@ -206,9 +201,7 @@ fn a_log_out_of_time_or_without_an_answered_command_is_found() {
         lost.positions.remove(&one.id);
         let why = lost.replayed().expect_err("an answered command is missing");
         assert!(why.contains("not in the log"), "{why}");
-        let later = answered
-            .iter()
-            .find(|later| Some(later.invoked) > one.answered_at());
+        let later = answered.iter().find(|later| Some(later.invoked) > one.answered_at());
         let Some(later) = later else { continue };
         let mut exchanged = good(103);
         let (first, second) = (long.positions[&one.id], long.positions[&later.id]);

@@ -93,11 +93,7 @@ fn drawn(random: &mut Random) -> Vec<Call> {
                 Answer::Set(_) => Answer::Set(random.chance(500)),
                 Answer::Done => Answer::Done,
             };
-            *answer = if honest || random.chance(300) {
-                right
-            } else {
-                wrong
-            };
+            *answer = if honest || random.chance(300) { right } else { wrong };
         }
         value = next;
     }
@@ -111,10 +107,7 @@ fn one(times: &[u64], random: &mut Random) -> (u64, Call) {
         0..2 => Action::Read,
         2..4 => Action::Write(random.below(3)),
         4 => Action::Swap(random.below(3)),
-        _ => Action::CompareAndSet {
-            expected: random.below(3),
-            new: random.below(3),
-        },
+        _ => Action::CompareAndSet { expected: random.below(3), new: random.below(3) },
     };
     let end = match random.below(10) {
         0..3 => End::Unknown,
@@ -154,20 +147,13 @@ fn the_search_agrees_with_trying_every_order() {
         }
         verdicts[usize::from(explanation.is_none())] += 1;
     }
-    assert!(
-        verdicts.iter().all(|count| *count > by_tier(600, 3_000)),
-        "{verdicts:?}"
-    );
+    assert!(verdicts.iter().all(|count| *count > by_tier(600, 3_000)), "{verdicts:?}");
 }
 
 /// With the last answer of the prefix nothing explains it, without that answer something does.
 fn is_smallest(all: &[Call], stuck: &Counterexample) {
     let answered = |one: &&super::super::history::Operation| one.answered_at().is_some();
-    let last = stuck
-        .0
-        .iter()
-        .filter(answered)
-        .max_by_key(|one| one.answered_at());
+    let last = stuck.0.iter().filter(answered).max_by_key(|one| one.answered_at());
     let last = last.expect("an answer").id as usize;
     let End::Answered(_, end) = all[last].end else {
         panic!("{last} was not answered in {all:?}");
@@ -205,15 +191,8 @@ fn a_replay_agrees_with_the_reference() {
         let refused = |id: &usize| matches!(all[*id].end, End::Refused);
         let right = in_time(&all, &order) && replays(&all, &order) && !order.iter().any(refused);
         let checked = replay(&history(&all), &[], &order);
-        assert_eq!(
-            checked.is_ok(),
-            right,
-            "{nth}: {checked:?} {order:?} {all:?}"
-        );
+        assert_eq!(checked.is_ok(), right, "{nth}: {checked:?} {order:?} {all:?}");
         verdicts[usize::from(right)] += 1;
     }
-    assert!(
-        verdicts.iter().all(|count| *count > by_tier(600, 3_000)),
-        "{verdicts:?}"
-    );
+    assert!(verdicts.iter().all(|count| *count > by_tier(600, 3_000)), "{verdicts:?}");
 }

@@ -21,20 +21,14 @@ use crate::node::untyped::response::AnyResponse;
 use crate::sim::clients::{Clients, Route};
 use crate::sim::invariants::Invariants;
 use crate::sim::world::World;
-use crate::sim::{
-    Plan, RegisterCommand, RegisterWorkload, Registers, SimOptions, Workload, simulate,
-};
+use crate::sim::{Plan, RegisterCommand, RegisterWorkload, Registers, SimOptions, Workload, simulate};
 use crate::state_machine::{ApplyContext, CommandError, Frozen, RestoreError, StateMachine};
 use crate::types::random::Random;
 use crate::types::test_tier::by_tier;
 use crate::types::{ClusterId, Incarnation, Micros, ReplicaId};
 
 fn options(seed: u64, chaos_us: Micros) -> SimOptions {
-    SimOptions {
-        chaos_us,
-        truth_every: by_tier(97, 7),
-        ..SimOptions::new(seed)
-    }
+    SimOptions { chaos_us, truth_every: by_tier(97, 7), ..SimOptions::new(seed) }
 }
 
 #[test]
@@ -80,10 +74,7 @@ fn histories_of_runs_cover_every_kind_of_operation() {
         }
         reads.all().iter().for_each(|_| seen("local read"));
         let nodes: std::collections::BTreeSet<_> = reads.all().iter().map(|one| one.node).collect();
-        nodes
-            .iter()
-            .skip(1)
-            .for_each(|_| seen("local read at another node"));
+        nodes.iter().skip(1).for_each(|_| seen("local read at another node"));
         for operations in history.by_key().values() {
             assert_eq!(search(operations, STEPS), Verdict::Linearizable);
         }
@@ -101,10 +92,7 @@ fn histories_of_runs_cover_every_kind_of_operation() {
         "local read",
         "local read at another node",
     ] {
-        assert!(
-            kinds.get(kind).is_some_and(|count| *count > 1),
-            "{kind}: {kinds:?}"
-        );
+        assert!(kinds.get(kind).is_some_and(|count| *count > 1), "{kind}: {kinds:?}");
     }
 }
 
@@ -199,12 +187,7 @@ impl Workload for BrokenWorkload {
     type Machine = Broken;
 
     fn machine(&self) -> Broken {
-        Broken {
-            flaw: self.0,
-            registers: Registers::default(),
-            copy: Registers::default(),
-            pending: None,
-        }
+        Broken { flaw: self.0, registers: Registers::default(), copy: Registers::default(), pending: None }
     }
 
     fn command(&self, id: u64, random: &mut Random) -> RegisterCommand {
@@ -233,19 +216,14 @@ const CALM: Micros = 1_200_000;
 
 /// A run without faults; whether the search and the replay reject its history.
 fn rejected(flaw: Flaw) -> (bool, bool) {
-    let options = SimOptions {
-        truth_every: 1_000,
-        ..options(4_036, CALM)
-    };
+    let options = SimOptions { truth_every: 1_000, ..options(4_036, CALM) };
     let mut plan = Plan::draw(&options);
     plan.rates.heal();
     // Often enough that operations overlap.
     plan.rates.proposals = 10..5_000;
     plan.strikes.clear();
     let mut world = World::new(BrokenWorkload(flaw), plan);
-    world
-        .run(by_tier(1_500_000, 3_000_000), |_| false)
-        .expect("nothing else sees it");
+    world.run(by_tier(1_500_000, 3_000_000), |_| false).expect("nothing else sees it");
     let (history, reads) = world.clients.seen();
     let wrong = |all: &Vec<_>| matches!(search(all, STEPS), Verdict::Violation(_));
     let searched = history.by_key().values().any(wrong);
@@ -258,12 +236,7 @@ fn rejected(flaw: Flaw) -> (bool, bool) {
 
 #[test]
 fn a_state_machine_with_the_same_bug_everywhere_fails_both_checks() {
-    for flaw in [
-        Flaw::StaleReads,
-        Flaw::StaleCompare,
-        Flaw::LostWrite,
-        Flaw::WrittenTwice,
-    ] {
+    for flaw in [Flaw::StaleReads, Flaw::StaleCompare, Flaw::LostWrite, Flaw::WrittenTwice] {
         assert_eq!(rejected(flaw), (true, true), "{flaw:?}");
     }
 }
@@ -313,9 +286,7 @@ impl Rig {
 
     fn propose(&mut self) -> PendingProposal {
         let (workload, invariants) = (&RegisterWorkload, &mut self.invariants);
-        let proposed = self
-            .clients
-            .propose(workload, invariants, &self.shared, 1, 5, self.route);
+        let proposed = self.clients.propose(workload, invariants, &self.shared, 1, 5, self.route);
         proposed.expect("a valid command");
         let mut queues = Queues::default();
         self.shared.inbox.take(&mut queues);
@@ -323,8 +294,7 @@ impl Rig {
     }
 
     fn poll(&mut self) -> Result<(), String> {
-        self.clients
-            .poll(&RegisterWorkload, &mut self.invariants, 1, 6)
+        self.clients.poll(&RegisterWorkload, &mut self.invariants, 1, 6)
     }
 
     /// The command becomes the entry `at` of the committed log.
@@ -359,10 +329,7 @@ fn a_follower_is_held_to_each_certainty() {
         (Route::Forward, false, refused(), None),
         (Route::Forward, true, unknown(), None),
     ] {
-        let mut rig = Rig {
-            route,
-            ..Rig::new()
-        };
+        let mut rig = Rig { route, ..Rig::new() };
         let proposal = rig.propose();
         if is_committed {
             rig.commit(1, &proposal);

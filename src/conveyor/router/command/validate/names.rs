@@ -16,28 +16,14 @@ impl RouterCommand {
     /// Names the first such field, and the character.
     pub fn validate_names(&self) -> Result<(), CommandError> {
         match self {
-            Self::RegisterService {
-                service_id,
-                service_type,
-                endpoint,
-                service_name,
-                group_id,
-                ..
-            } => {
+            Self::RegisterService { service_id, service_type, endpoint, service_name, group_id, .. } => {
                 id("service_id", service_id)?;
                 id("service_type", service_type)?;
                 id("service_name", service_name)?;
                 ids("group_id", group_id)?;
                 address("endpoint", endpoint)
             }
-            Self::RegisterSidecar {
-                sidecar_id,
-                endpoint,
-                services,
-                pod_name,
-                namespace,
-                ..
-            } => {
+            Self::RegisterSidecar { sidecar_id, endpoint, services, pod_name, namespace, .. } => {
                 id("sidecar_id", sidecar_id)?;
                 id("pod_name", pod_name)?;
                 id("namespace", namespace)?;
@@ -49,26 +35,14 @@ impl RouterCommand {
                 address("endpoint", endpoint)
             }
             Self::CreatePipeline { pipeline_id, .. } => id("pipeline_id", pipeline_id),
-            Self::AssignPipeline {
-                pipeline_id,
-                stages,
-                ..
-            } => {
+            Self::AssignPipeline { pipeline_id, stages, .. } => {
                 id("pipeline_id", pipeline_id)?;
                 stages.iter().try_for_each(stage)
             }
-            Self::JoinGroup {
-                group_id, stage_id, ..
+            Self::JoinGroup { group_id, stage_id, .. } | Self::EnterGroup { group_id, stage_id, .. } => {
+                id("group_id", group_id).and(id("stage_id", stage_id))
             }
-            | Self::EnterGroup {
-                group_id, stage_id, ..
-            } => id("group_id", group_id).and(id("stage_id", stage_id)),
-            Self::SaveServiceCheckpoint {
-                service_id,
-                checkpoint_id,
-                source_offsets,
-                ..
-            } => {
+            Self::SaveServiceCheckpoint { service_id, checkpoint_id, source_offsets, .. } => {
                 id("service_id", service_id)?;
                 id("checkpoint_id", checkpoint_id)?;
                 ids("source_offsets", source_offsets.keys())
@@ -76,9 +50,7 @@ impl RouterCommand {
             Self::CommitGroupOffsets { offsets, .. } | Self::ResetGroupOffsets { offsets, .. } => {
                 ids("offsets", offsets.keys())
             }
-            Self::ReportSource { source_id, .. } | Self::ResetWatermark { source_id, .. } => {
-                id("source_id", source_id)
-            }
+            Self::ReportSource { source_id, .. } | Self::ResetWatermark { source_id, .. } => id("source_id", source_id),
             _ => self.frequent().map_or(Ok(()), |it| it.validate_names()),
         }
     }
@@ -103,39 +75,25 @@ impl crate::router::RouterState {
     pub(crate) fn has_record_of(&self, command: &RouterCommand) -> bool {
         use RouterCommand as C;
         match command {
-            C::RegisterService {
-                service_id,
-                endpoint,
-                ..
-            } => {
+            C::RegisterService { service_id, endpoint, .. } => {
                 let known = self.services.get(service_id.as_str());
                 known.is_some_and(|known| *known.endpoint == **endpoint)
             }
-            C::RegisterSidecar {
-                sidecar_id,
-                endpoint,
-                ..
-            } => {
+            C::RegisterSidecar { sidecar_id, endpoint, .. } => {
                 let known = self.sidecars.get(sidecar_id.as_str());
                 known.is_some_and(|known| *known.endpoint == **endpoint)
             }
             C::JoinGroup { group_id, .. } | C::EnterGroup { group_id, .. } => {
                 self.groups.contains_key(group_id.as_str())
             }
-            C::SaveServiceCheckpoint { service_id, .. } => self
-                .checkpoints
-                .service_checkpoints
-                .contains_key(service_id.as_str()),
-            C::CommitGroupOffsets {
-                group_id, offsets, ..
+            C::SaveServiceCheckpoint { service_id, .. } => {
+                self.checkpoints.service_checkpoints.contains_key(service_id.as_str())
             }
-            | C::ResetGroupOffsets { group_id, offsets } => {
+            C::CommitGroupOffsets { group_id, offsets, .. } | C::ResetGroupOffsets { group_id, offsets } => {
                 let mut odd = offsets.keys().filter(|source| id("", source).is_err());
                 odd.all(|source| self.has_source(source, Some(group_id)))
             }
-            C::ReportSource { source_id, .. } | C::ResetWatermark { source_id, .. } => {
-                self.has_source(source_id, None)
-            }
+            C::ReportSource { source_id, .. } | C::ResetWatermark { source_id, .. } => self.has_source(source_id, None),
             _ => command.frequent().is_some_and(|it| self.has_source_of(it)),
         }
     }
@@ -147,16 +105,9 @@ impl crate::router::RouterState {
             C::CommitSourceOffset { source_id, .. } | C::AdvanceWatermark { source_id, .. } => {
                 self.has_source(source_id, None)
             }
-            C::CommitGroupOffset {
-                group_id,
-                source_id,
-                ..
+            C::CommitGroupOffset { group_id, source_id, .. } | C::CommitPartitionOffset { group_id, source_id, .. } => {
+                self.has_source(source_id, Some(group_id))
             }
-            | C::CommitPartitionOffset {
-                group_id,
-                source_id,
-                ..
-            } => self.has_source(source_id, Some(group_id)),
         }
     }
 
@@ -171,18 +122,12 @@ fn stage(stage: &StageAssignment) -> Check {
     id("stage_id", &stage.stage_id)?;
     match &stage.target {
         StageTarget::Local { endpoint } => address("endpoint", endpoint),
-        StageTarget::Remote {
-            sidecar_id,
-            endpoint,
-        } => id("sidecar_id", sidecar_id).and(address("endpoint", endpoint)),
+        StageTarget::Remote { sidecar_id, endpoint } => id("sidecar_id", sidecar_id).and(address("endpoint", endpoint)),
     }
 }
 
 fn refused(field: &str, why: impl Into<String>) -> Check {
-    Err(CommandError {
-        field: field.into(),
-        why: why.into(),
-    })
+    Err(CommandError { field: field.into(), why: why.into() })
 }
 
 fn ids<'a>(field: &str, all: impl IntoIterator<Item = &'a String>) -> Check {
@@ -202,10 +147,7 @@ fn id(field: &str, id: &str) -> Check {
     for (nth, character) in (1_usize..).zip(id.chars()) {
         if let Some(name) = unseen(character) {
             let code = u32::from(character);
-            return refused(
-                field,
-                format!("character {nth} is {name} (U+{code:04X}): remove it"),
-            );
+            return refused(field, format!("character {nth} is {name} (U+{code:04X}): remove it"));
         }
     }
     Ok(())

@@ -28,39 +28,22 @@ const LENGTH: u32 = 3;
 
 #[test]
 fn digests_are_equal_exactly_if_states_are() {
-    let commands = COMMANDS.map(|line| {
-        json::parse_line(line)
-            .expect("parses")
-            .expect("one")
-            .command
-    });
+    let commands = COMMANDS.map(|line| json::parse_line(line).expect("parses").expect("one").command);
     let (mut by_state, mut by_digest) = (BTreeMap::new(), BTreeMap::new());
     let histories = commands.len().pow(LENGTH);
     for history in 0..histories {
         let (mut machine, mut model) = (RouterStateMachine::new(), Model::default());
         let mut rest = history;
         for index in 1..=u64::from(LENGTH) {
-            let at = ApplyContext {
-                index,
-                term: 1,
-                time_us: 1_000_000,
-            };
+            let at = ApplyContext { index, term: 1, time_us: 1_000_000 };
             let command = &commands[rest % commands.len()];
             rest /= commands.len();
             machine.apply(&at, command.clone());
             model.apply(&at, command);
         }
         let (state, digest) = (format!("{model:?}"), machine.digest());
-        assert_eq!(
-            *by_state.entry(state.clone()).or_insert(digest),
-            digest,
-            "two for {state}"
-        );
-        assert_eq!(
-            *by_digest.entry(digest).or_insert(state.clone()),
-            state,
-            "one for both"
-        );
+        assert_eq!(*by_state.entry(state.clone()).or_insert(digest), digest, "two for {state}");
+        assert_eq!(*by_digest.entry(digest).or_insert(state.clone()), state, "one for both");
     }
     // Some histories lead to the same state.
     assert!(by_state.len() < histories * 9 / 10, "{}", by_state.len());

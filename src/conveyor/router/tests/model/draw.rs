@@ -41,23 +41,13 @@ impl Draw {
         let ids = 2 + seed as usize / 4 % (IDS.len() - 1);
         let first = IDS[..ids].iter().flat_map(|id| match theme {
             1 => vec![
-                RouterCommand::JoinGroup {
-                    service_id: (*id).into(),
-                    group_id: "a".into(),
-                    stage_id: "a".into(),
-                },
+                RouterCommand::JoinGroup { service_id: (*id).into(), group_id: "a".into(), stage_id: "a".into() },
                 RouterCommand::register_service(*id, "sink", ""),
             ],
             2 => vec![RouterCommand::register_sidecar(*id, "", ["a"])],
             _ => Vec::new(),
         });
-        Self {
-            random: Random::new(seed),
-            ids,
-            theme,
-            first: first.collect(),
-            last: RouterCommand::Noop,
-        }
+        Self { random: Random::new(seed), ids, theme, first: first.collect(), last: RouterCommand::Noop }
     }
 
     /// True once in this many `times`.
@@ -100,31 +90,18 @@ impl Draw {
 
     fn word(&mut self) -> String {
         if self.rarely(50) {
-            self.of(&[
-                "".into(),
-                "Sink".into(),
-                "É".into(),
-                "x".repeat(MAX_TYPE + 1),
-            ])
+            self.of(&["".into(), "Sink".into(), "É".into(), "x".repeat(MAX_TYPE + 1)])
         } else {
             self.of(&["source", "sink", "é"]).into()
         }
     }
 
     fn health(&mut self) -> String {
-        if self.rarely(50) {
-            self.of(&["", "Healthy"]).into()
-        } else {
-            self.of(&HEALTH).into()
-        }
+        if self.rarely(50) { self.of(&["", "Healthy"]).into() } else { self.of(&HEALTH).into() }
     }
 
     fn event_time(&mut self) -> Option<EventTime> {
-        let nanos = if self.rarely(50) {
-            self.of(&[-1, 1_000_000_000])
-        } else {
-            self.of(&[0, 999_999_999])
-        };
+        let nanos = if self.rarely(50) { self.of(&[-1, 1_000_000_000]) } else { self.of(&[0, 999_999_999]) };
         let seconds = self.of(&[i64::MIN, -1, 0, 1, 2, i64::MAX]);
         (!self.rarely(3)).then_some(EventTime { seconds, nanos })
     }
@@ -135,15 +112,11 @@ impl Draw {
     }
 
     fn offsets(&mut self) -> BTreeMap<u32, u64> {
-        self.some(3, |it| (it.partition(), it.number()))
-            .into_iter()
-            .collect()
+        self.some(3, |it| (it.partition(), it.number())).into_iter().collect()
     }
 
     fn by_source(&mut self) -> BTreeMap<String, BTreeMap<u32, u64>> {
-        self.some(2, |it| (it.id(), it.offsets()))
-            .into_iter()
-            .collect()
+        self.some(2, |it| (it.id(), it.offsets())).into_iter().collect()
     }
 
     fn stage(&mut self) -> StageAssignment {
@@ -153,10 +126,7 @@ impl Draw {
             target: if self.rarely(2) {
                 StageTarget::Local { endpoint }
             } else {
-                StageTarget::Remote {
-                    sidecar_id: self.id(),
-                    endpoint,
-                }
+                StageTarget::Remote { sidecar_id: self.id(), endpoint }
             },
         }
     }
@@ -164,27 +134,15 @@ impl Draw {
     fn sidecar(&mut self) -> RouterCommand {
         let offered = |it: &mut Self| LocalService {
             service_name: it.id(),
-            service_type: if it.rarely(3) {
-                String::new()
-            } else {
-                it.word()
-            },
+            service_type: if it.rarely(3) { String::new() } else { it.word() },
             local_endpoint: it.endpoint(),
         };
         RouterCommand::RegisterSidecar {
             sidecar_id: self.id(),
             endpoint: self.endpoint(),
             services: self.some(2, offered),
-            pod_name: if self.rarely(8) {
-                self.id()
-            } else {
-                String::new()
-            },
-            namespace: if self.rarely(8) {
-                self.id()
-            } else {
-                String::new()
-            },
+            pod_name: if self.rarely(8) { self.id() } else { String::new() },
+            namespace: if self.rarely(8) { self.id() } else { String::new() },
             lease_ms: self.lease_ms(),
         }
     }
@@ -194,11 +152,7 @@ impl Draw {
             service_id: self.id(),
             service_type: self.word(),
             endpoint: self.endpoint(),
-            service_name: if self.rarely(2) {
-                self.id()
-            } else {
-                String::new()
-            },
+            service_name: if self.rarely(2) { self.id() } else { String::new() },
             labels: (self.some(2, |it| (it.id(), it.endpoint())).into_iter()).collect(),
             group_id: self.rarely(3).then(|| self.id()),
             sidecar_id: (self.theme != 1 && self.rarely(2)).then(|| self.id()),
@@ -208,40 +162,17 @@ impl Draw {
 
     fn pipeline(&mut self, model: &Model) -> RouterCommand {
         let pipeline_id = self.id();
-        let version = model
-            .records
-            .pipelines
-            .get(&pipeline_id)
-            .map_or(1, |it| it.version);
+        let version = model.records.pipelines.get(&pipeline_id).map_or(1, |it| it.version);
         let config = self.of(&[vec![], vec![0], vec![0xff, 0]]);
         match self.random.below(8) {
             0 | 1 => {
-                let name = if self.rarely(4) {
-                    self.id()
-                } else {
-                    String::new()
-                };
-                RouterCommand::CreatePipeline {
-                    pipeline_id,
-                    name,
-                    config,
-                }
+                let name = if self.rarely(4) { self.id() } else { String::new() };
+                RouterCommand::CreatePipeline { pipeline_id, name, config }
             }
             2 | 3 => {
-                let expected = self.of(&[
-                    version,
-                    version,
-                    version.wrapping_sub(1),
-                    version + 1,
-                    0,
-                    u64::MAX,
-                ]);
+                let expected = self.of(&[version, version, version.wrapping_sub(1), version + 1, 0, u64::MAX]);
                 let expected_version = (!self.rarely(3)).then_some(expected);
-                RouterCommand::UpdatePipeline {
-                    pipeline_id,
-                    config,
-                    expected_version,
-                }
+                RouterCommand::UpdatePipeline { pipeline_id, config, expected_version }
             }
             4 | 5 => RouterCommand::EnablePipeline { pipeline_id },
             6 => RouterCommand::DisablePipeline { pipeline_id },
@@ -252,16 +183,9 @@ impl Draw {
     fn assignment(&mut self) -> RouterCommand {
         let (pipeline_id, sidecar_id) = (self.id(), self.id());
         if self.rarely(4) {
-            RouterCommand::RevokePipeline {
-                pipeline_id,
-                sidecar_id,
-            }
+            RouterCommand::RevokePipeline { pipeline_id, sidecar_id }
         } else {
-            RouterCommand::AssignPipeline {
-                pipeline_id,
-                sidecar_id,
-                stages: self.some(2, Self::stage),
-            }
+            RouterCommand::AssignPipeline { pipeline_id, sidecar_id, stages: self.some(2, Self::stage) }
         }
     }
 
@@ -289,13 +213,7 @@ impl Draw {
             _ => {
                 let mark = |it: &mut Self| {
                     let (position, event_time) = (it.number(), it.event_time());
-                    (
-                        it.partition(),
-                        SourceWatermark {
-                            position,
-                            event_time,
-                        },
-                    )
+                    (it.partition(), SourceWatermark { position, event_time })
                 };
                 RouterCommand::ReportSource {
                     source_id,
@@ -307,36 +225,16 @@ impl Draw {
     }
 
     fn group(&mut self, model: &Model) -> RouterCommand {
-        let group_id = if self.rarely(4) {
-            self.id()
-        } else {
-            "a".into()
-        };
+        let group_id = if self.rarely(4) { self.id() } else { "a".into() };
         let service_id = self.id();
-        let group = model
-            .records
-            .groups
-            .get(&group_id)
-            .cloned()
-            .unwrap_or_default();
+        let group = model.records.groups.get(&group_id).cloned().unwrap_or_default();
         let current = group.generation;
         match self.random.below(12) {
             0..3 => {
-                let stage_id = if self.rarely(8) {
-                    self.id()
-                } else {
-                    "a".into()
-                };
-                RouterCommand::JoinGroup {
-                    service_id,
-                    group_id,
-                    stage_id,
-                }
+                let stage_id = if self.rarely(8) { self.id() } else { "a".into() };
+                RouterCommand::JoinGroup { service_id, group_id, stage_id }
             }
-            3 => RouterCommand::LeaveGroup {
-                service_id,
-                group_id,
-            },
+            3 => RouterCommand::LeaveGroup { service_id, group_id },
             4..7 => {
                 // Mostly, each member gets a range of its own.
                 let mut from = 0;
@@ -353,13 +251,8 @@ impl Draw {
                     assignments.insert(service_id, vec![self.partition()]);
                 }
                 let next = current + 1;
-                let generation =
-                    self.of(&[next, next, next, next, next, next, current, 0, u64::MAX]);
-                RouterCommand::AssignPartitions {
-                    group_id,
-                    assignments,
-                    generation,
-                }
+                let generation = self.of(&[next, next, next, next, next, next, current, 0, u64::MAX]);
+                RouterCommand::AssignPartitions { group_id, assignments, generation }
             }
             _ => self.commit(group_id, &group),
         }
@@ -369,15 +262,7 @@ impl Draw {
     fn commit(&mut self, group_id: String, group: &crate::proto::GroupRecord) -> RouterCommand {
         let (current, assigned) = (group.generation, group.assigned_generation);
         let stale = assigned.saturating_sub(1);
-        let generation = self.of(&[
-            current,
-            current,
-            current,
-            assigned,
-            assigned,
-            stale,
-            current + 1,
-        ]);
+        let generation = self.of(&[current, current, current, assigned, assigned, stale, current + 1]);
         let (mut service, mut own) = (self.id(), PARTITIONS.to_vec());
         if !group.members.is_empty() && !self.rarely(6) {
             let member = self.of(&group.members);
@@ -416,20 +301,14 @@ impl Draw {
             0 | 1 => RouterCommand::RenewLease { service_id: id },
             2 => {
                 let health = self.health();
-                RouterCommand::UpdateServiceHealth {
-                    service_id: id,
-                    health,
-                }
+                RouterCommand::UpdateServiceHealth { service_id: id, health }
             }
             3 | 4 => RouterCommand::UpdateSidecarHeartbeat {
                 sidecar_id: id,
                 timestamp: self.number(),
                 health: (self.some(2, |it| (it.id(), it.health())).into_iter()).collect(),
             },
-            5 => RouterCommand::ExpireLeases {
-                sidecars: self.some(3, Self::id),
-                services: self.some(3, Self::id),
-            },
+            5 => RouterCommand::ExpireLeases { sidecars: self.some(3, Self::id), services: self.some(3, Self::id) },
             6 => RouterCommand::DeregisterService { service_id: id },
             _ => RouterCommand::DeregisterSidecar { sidecar_id: id },
         }
@@ -441,11 +320,7 @@ impl Draw {
         }
         // Otherwise repeats the previous command.
         if !self.rarely(8) {
-            let theme = if self.rarely(4) {
-                self.random.below(4)
-            } else {
-                self.theme
-            };
+            let theme = if self.rarely(4) { self.random.below(4) } else { self.theme };
             self.last = match (theme, self.random.below(6)) {
                 (0, 0..2) => self.sidecar(),
                 (0, 2..4) | (1, 0) => self.service(),

@@ -14,13 +14,7 @@ fn variants(value: &Value, change: &dyn Fn(&Value) -> Option<Value>) -> Vec<(Str
         leaf => return Vec::from_iter(change(leaf).map(|new| (String::new(), new))),
     };
     for (key, old) in inner {
-        let is_map = [
-            "labels",
-            "health",
-            "assignments",
-            "offsets",
-            "source_offsets",
-        ];
+        let is_map = ["labels", "health", "assignments", "offsets", "source_offsets"];
         let first = old.as_object().and_then(|map| map.keys().next());
         let first = first.filter(|it| is_map.contains(&&*key) && it.parse::<u32>().is_err());
         let renamed = first.and_then(|name| {
@@ -112,9 +106,7 @@ fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
         let errors = variants.filter_map(|(_, it)| json::unchecked(it).validate_names().err());
         let mut fields: Vec<_> = errors.map(|error| error.field).collect();
         fields.sort();
-        refused.extend(
-            (!fields.is_empty()).then(|| format!("{} {}", sample.name(), fields.join(" "))),
-        );
+        refused.extend((!fields.is_empty()).then(|| format!("{} {}", sample.name(), fields.join(" "))));
     }
     let expected = [
         "RegisterSidecar endpoint local_endpoint namespace pod_name service_name service_type sidecar_id",
@@ -136,9 +128,7 @@ fn look_alikes_are_refused_in_all_names_of_new_records_and_in_no_others() {
 #[test]
 fn a_look_alike_may_be_used_once_it_has_a_record_of_any_kind() {
     let odd = |sample: &RouterCommand| {
-        let line = printed(sample)
-            .to_string()
-            .replace("\"orders\"", "\"orders \"");
+        let line = printed(sample).to_string().replace("\"orders\"", "\"orders \"");
         json::unchecked(serde_json::from_str(&line).expect("JSON"))
     };
     let samples = samples();

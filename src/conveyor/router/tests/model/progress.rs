@@ -6,22 +6,13 @@ use super::*;
 use crate::proto;
 
 /// Raises an offset; `Err` holds the higher current one.
-fn raise(
-    there: &mut Offset,
-    is_new: bool,
-    offset: u64,
-    index: u64,
-    rewind: bool,
-) -> Result<bool, u64> {
+fn raise(there: &mut Offset, is_new: bool, offset: u64, index: u64, rewind: bool) -> Result<bool, u64> {
     if !is_new && offset < there.offset && !rewind {
         return Err(there.offset);
     }
     let changed = is_new || offset != there.offset;
     if changed {
-        *there = Offset {
-            offset,
-            revision: index,
-        };
+        *there = Offset { offset, revision: index };
     }
     Ok(changed)
 }
@@ -31,26 +22,13 @@ impl Model {
     pub(super) fn source(&mut self, command: &RouterCommand) -> Applied {
         use RouterCommand as C;
         match command {
-            C::CommitSourceOffset {
-                source_id,
-                partition,
-                offset,
-                rewind,
-            } => {
+            C::CommitSourceOffset { source_id, partition, offset, rewind } => {
                 let changed = self.source_offset(source_id, *partition, *offset, *rewind);
                 let changed = changed.map_err(|current| Rejection::Behind { current })?;
                 outcome(changed, CommandOutput::Offset { current: *offset })
             }
-            C::AdvanceWatermark {
-                source_id,
-                partition,
-                position,
-                event_time,
-            } => {
-                let mark = SourceWatermark {
-                    position: *position,
-                    event_time: *event_time,
-                };
+            C::AdvanceWatermark { source_id, partition, position, event_time } => {
+                let mark = SourceWatermark { position: *position, event_time: *event_time };
                 let changed = self.watermark(source_id, *partition, mark);
                 let changed = changed.map_err(|current| Rejection::Behind { current })?;
                 let own = self.own_watermark(source_id, *partition).expect("just set");
@@ -58,11 +36,7 @@ impl Model {
                 outcome(changed, CommandOutput::Watermark { own, global })
             }
             C::SaveServiceCheckpoint { .. } => self.save_checkpoint(command),
-            C::ReportSource {
-                source_id,
-                offsets,
-                watermarks,
-            } => self.report(source_id, offsets, watermarks),
+            C::ReportSource { source_id, offsets, watermarks } => self.report(source_id, offsets, watermarks),
             _ => unreachable!(),
         }
     }
@@ -77,46 +51,26 @@ impl Model {
         let offsets = &mut self.records.source_offsets;
         let key = (source.to_owned(), partition);
         let is_new = !offsets.contains_key(&key);
-        raise(
-            offsets.entry(key).or_default(),
-            is_new,
-            offset,
-            self.index,
-            rewind,
-        )
+        raise(offsets.entry(key).or_default(), is_new, offset, self.index, rewind)
     }
 
-    pub(super) fn watermark(
-        &mut self,
-        source: &str,
-        partition: u32,
-        new: SourceWatermark,
-    ) -> Result<bool, u64> {
+    pub(super) fn watermark(&mut self, source: &str, partition: u32, new: SourceWatermark) -> Result<bool, u64> {
         let key = (source.to_owned(), partition);
         let before = self.records.watermarks.get(&key).copied();
         if let Some(before) = before.filter(|before| new.position < before.position) {
             return Err(before.position);
         }
-        let event_time = new
-            .event_time
-            .max(before.and_then(|before| before.event_time));
+        let event_time = new.event_time.max(before.and_then(|before| before.event_time));
         let same = |it: Watermark| it.position == new.position && it.event_time == event_time;
         if before.is_some_and(same) {
             return Ok(false);
         }
-        let now = Watermark {
-            position: new.position,
-            event_time,
-            revision: self.index,
-        };
+        let now = Watermark { position: new.position, event_time, revision: self.index };
         self.records.watermarks.insert(key, now);
         Ok(true)
     }
 
-    pub(super) fn watermarks<'a>(
-        &'a self,
-        source: &'a str,
-    ) -> impl Iterator<Item = GlobalWatermark> + 'a {
+    pub(super) fn watermarks<'a>(&'a self, source: &'a str) -> impl Iterator<Item = GlobalWatermark> + 'a {
         let marks = self.records.watermarks.iter();
         let marks = marks.filter(move |((id, _), _)| id == source);
         marks.map(|((_, partition), mark)| GlobalWatermark {
@@ -127,13 +81,11 @@ impl Model {
     }
 
     pub(super) fn own_watermark(&self, source: &str, partition: u32) -> Option<GlobalWatermark> {
-        self.watermarks(source)
-            .find(|mark| mark.partition == partition)
+        self.watermarks(source).find(|mark| mark.partition == partition)
     }
 
     pub(super) fn global_watermark(&self, source: &str) -> Option<GlobalWatermark> {
-        self.watermarks(source)
-            .min_by_key(|mark| (mark.event_time, mark.partition))
+        self.watermarks(source).min_by_key(|mark| (mark.event_time, mark.partition))
     }
 
     pub(super) fn report(
@@ -143,12 +95,7 @@ impl Model {
         watermarks: &BTreeMap<u32, SourceWatermark>,
     ) -> Applied {
         let (mut changed, mut behind) = (false, Vec::new());
-        let late = |partition, watermark, current| Behind {
-            source_id: source.into(),
-            partition,
-            watermark,
-            current,
-        };
+        let late = |partition, watermark, current| Behind { source_id: source.into(), partition, watermark, current };
         for (&partition, &offset) in offsets {
             match self.source_offset(source, partition, offset, false) {
                 Ok(more) => changed |= more,
@@ -166,13 +113,7 @@ impl Model {
     }
 
     pub(super) fn save_checkpoint(&mut self, command: &RouterCommand) -> Applied {
-        let RouterCommand::SaveServiceCheckpoint {
-            service_id,
-            checkpoint_id,
-            data,
-            source_offsets,
-        } = command
-        else {
+        let RouterCommand::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } = command else {
             unreachable!()
         };
         let mut now = proto::CheckpointRecord {
@@ -186,19 +127,12 @@ impl Model {
         let mut changed = true;
         if let Some(before) = self.records.checkpoints.get(service_id) {
             let (created_at_ms, revision) = (before.created_at_ms, before.revision);
-            let same = proto::CheckpointRecord {
-                created_at_ms,
-                revision,
-                ..now.clone()
-            };
+            let same = proto::CheckpointRecord { created_at_ms, revision, ..now.clone() };
             if same == *before {
                 (now, changed) = (same, false);
             }
         }
-        let answer = CommandOutput::CheckpointSaved {
-            created_at_ms: now.created_at_ms,
-            revision: now.revision,
-        };
+        let answer = CommandOutput::CheckpointSaved { created_at_ms: now.created_at_ms, revision: now.revision };
         self.records.checkpoints.insert(service_id.clone(), now);
         outcome(changed, answer)
     }
@@ -209,32 +143,20 @@ impl Model {
     pub(super) fn group(&mut self, command: &RouterCommand) -> Applied {
         use RouterCommand as C;
         match command {
-            C::JoinGroup {
-                service_id,
-                group_id,
-                stage_id,
-            } => self.join(service_id, group_id, stage_id),
-            C::LeaveGroup {
-                service_id,
-                group_id,
-            } => {
+            C::JoinGroup { service_id, group_id, stage_id } => self.join(service_id, group_id, stage_id),
+            C::LeaveGroup { service_id, group_id } => {
                 let changed = self.leave(group_id, service_id);
                 let group = self.records.groups.get(group_id);
                 let generation = group.map_or(0, |group| group.generation);
                 outcome(changed, CommandOutput::Generation { generation })
             }
-            C::AssignPartitions {
-                group_id,
-                assignments,
-                generation,
-            } => self.assign_partitions(group_id, assignments, *generation),
+            C::AssignPartitions { group_id, assignments, generation } => {
+                self.assign_partitions(group_id, assignments, *generation)
+            }
             C::CommitGroupOffset { .. } => self.commit_group_offset(command),
-            C::CommitGroupOffsets {
-                group_id,
-                service_id,
-                generation,
-                offsets,
-            } => self.commit_group_offsets(group_id, (service_id, *generation), offsets),
+            C::CommitGroupOffsets { group_id, service_id, generation, offsets } => {
+                self.commit_group_offsets(group_id, (service_id, *generation), offsets)
+            }
             _ => unreachable!(),
         }
     }
@@ -243,11 +165,8 @@ impl Model {
         if !self.records.services.contains_key(service) {
             return Err(missing("service", service));
         }
-        let new = proto::GroupRecord {
-            group_id: group.into(),
-            stage_id: stage.into(),
-            ..proto::GroupRecord::default()
-        };
+        let new =
+            proto::GroupRecord { group_id: group.into(), stage_id: stage.into(), ..proto::GroupRecord::default() };
         let group = self.records.groups.entry(group.into()).or_insert(new);
         if group.stage_id != stage {
             let current = (&*group.stage_id).into();
@@ -256,13 +175,8 @@ impl Model {
         let joined = !group.members.iter().any(|it| it.service_id == service);
         if joined {
             let (service_id, partitions) = (service.to_owned(), Vec::new());
-            group.members.push(proto::GroupMember {
-                service_id,
-                partitions,
-            });
-            group
-                .members
-                .sort_by(|one, other| one.service_id.cmp(&other.service_id));
+            group.members.push(proto::GroupMember { service_id, partitions });
+            group.members.sort_by(|one, other| one.service_id.cmp(&other.service_id));
             group.generation += 1;
             group.revision = self.index;
         }
@@ -296,22 +210,14 @@ impl Model {
         generation: u64,
     ) -> Applied {
         let index = self.index;
-        let group = self
-            .records
-            .groups
-            .get_mut(group)
-            .ok_or_else(|| missing("group", group))?;
+        let group = self.records.groups.get_mut(group).ok_or_else(|| missing("group", group))?;
         let mut members = group.members.clone();
         for member in &mut members {
-            member.partitions = assignments
-                .get(&member.service_id)
-                .cloned()
-                .unwrap_or_default();
+            member.partitions = assignments.get(&member.service_id).cloned().unwrap_or_default();
             member.partitions.sort_unstable();
         }
         let current = group.generation;
-        if generation == current && group.assigned_generation == current && members == group.members
-        {
+        if generation == current && group.assigned_generation == current && members == group.members {
             return outcome(false, CommandOutput::Generation { generation });
         }
         if generation != current + 1 {
@@ -363,42 +269,20 @@ impl Model {
         }
     }
 
-    pub(super) fn group_offset(
-        &mut self,
-        key: (&str, &str, u32),
-        offset: u64,
-        rewind: bool,
-    ) -> Result<bool, u64> {
+    pub(super) fn group_offset(&mut self, key: (&str, &str, u32), offset: u64, rewind: bool) -> Result<bool, u64> {
         let offsets = &mut self.records.group_offsets;
         let key = (key.0.to_owned(), key.1.to_owned(), key.2);
         let is_new = !offsets.contains_key(&key);
-        raise(
-            offsets.entry(key).or_default(),
-            is_new,
-            offset,
-            self.index,
-            rewind,
-        )
+        raise(offsets.entry(key).or_default(), is_new, offset, self.index, rewind)
     }
 
     pub(super) fn commit_group_offset(&mut self, command: &RouterCommand) -> Applied {
-        let RouterCommand::CommitGroupOffset {
-            group_id,
-            source_id,
-            partition,
-            offset,
-            service_id,
-            generation,
-            rewind,
-        } = command
+        let RouterCommand::CommitGroupOffset { group_id, source_id, partition, offset, service_id, generation, rewind } =
+            command
         else {
             unreachable!()
         };
-        let group = self
-            .records
-            .groups
-            .get(group_id)
-            .ok_or_else(|| missing("group", group_id))?;
+        let group = self.records.groups.get(group_id).ok_or_else(|| missing("group", group_id))?;
         match (service_id, generation) {
             (Some(service), Some(generation)) => {
                 self.fence(group_id, (service, *generation), Some(*partition))?;
@@ -432,12 +316,9 @@ impl Model {
             for (&partition, &offset) in offsets {
                 match self.group_offset((group, source, partition), offset, false) {
                     Ok(more) => changed |= more,
-                    Err(current) => behind.push(Behind {
-                        source_id: (&**source).into(),
-                        partition,
-                        watermark: false,
-                        current,
-                    }),
+                    Err(current) => {
+                        behind.push(Behind { source_id: (&**source).into(), partition, watermark: false, current })
+                    }
                 }
             }
         }

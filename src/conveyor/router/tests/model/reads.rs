@@ -31,11 +31,7 @@ fn totals(model: &Model, state: &RouterState) -> Check {
     same("the index", state.index(), model.index)?;
     same("the term", state.term(), model.term)?;
     same("the time", state.time_ms(), model.time_ms())?;
-    same(
-        "active time",
-        state.active_us(),
-        model.time_us - model.leaderless_us,
-    )?;
+    same("active time", state.active_us(), model.time_us - model.leaderless_us)?;
     same("refusals", state.rejections(), model.refusals.len() as u64)?;
     let locations = model.records.locations();
     let offered = state.service_locations.iter().map(|(name, sidecars)| {
@@ -62,65 +58,29 @@ fn totals(model: &Model, state: &RouterState) -> Check {
     let summary = state.summary();
     same("counts", summary.counts, counts.into())?;
     same("the summary's digest", summary.digest, state.digest())?;
-    let at = (
-        summary.index,
-        summary.term,
-        summary.time_ms,
-        summary.rejections,
-    );
-    same(
-        "the summary",
-        at,
-        (
-            state.index(),
-            state.term(),
-            state.time_ms(),
-            state.rejections(),
-        ),
-    )
+    let at = (summary.index, summary.term, summary.time_ms, summary.rejections);
+    same("the summary", at, (state.index(), state.term(), state.time_ms(), state.rejections()))
 }
 
 fn lists(model: &Model, state: &RouterState, after: Option<&str>) -> Check {
     let records = &model.records;
     let groups = records.groups.keys().filter(|id| behind(id, after));
     let found = state.list_groups(after).map(|it| it.group_id.as_str());
-    same(
-        "groups",
-        found.collect::<Vec<_>>(),
-        groups.map(String::as_str).collect(),
-    )?;
+    same("groups", found.collect::<Vec<_>>(), groups.map(String::as_str).collect())?;
     for enabled_only in [false, true] {
-        let filter = PipelineFilter {
-            enabled_only,
-            after: after.map(Into::into),
-        };
-        let found = state
-            .list_pipelines(&filter)
-            .map(|it| it.pipeline_id.as_str());
+        let filter = PipelineFilter { enabled_only, after: after.map(Into::into) };
+        let found = state.list_pipelines(&filter).map(|it| it.pipeline_id.as_str());
         let all = records.pipelines.iter().filter(|(id, _)| behind(id, after));
         let all = all.filter(|(_, it)| it.enabled || !enabled_only);
-        same(
-            "pipelines",
-            found.collect::<Vec<_>>(),
-            all.map(|(id, _)| id.as_str()).collect(),
-        )?;
+        same("pipelines", found.collect::<Vec<_>>(), all.map(|(id, _)| id.as_str()).collect())?;
     }
     for namespace in [None, Some(""), Some("b")] {
         let [namespace, after] = [namespace, after].map(|it| it.map(ToOwned::to_owned));
-        let all = records
-            .sidecars
-            .iter()
-            .filter(|(id, _)| behind(id, after.as_deref()));
-        let all = all.filter(|(_, it)| {
-            namespace
-                .as_ref()
-                .is_none_or(|wanted| *wanted == it.namespace)
-        });
+        let all = records.sidecars.iter().filter(|(id, _)| behind(id, after.as_deref()));
+        let all = all.filter(|(_, it)| namespace.as_ref().is_none_or(|wanted| *wanted == it.namespace));
         let all = all.map(|(id, _)| id.as_str()).collect();
         let filter = SidecarFilter { namespace, after };
-        let found = state
-            .list_sidecars(&filter)
-            .map(|it| it.sidecar_id.as_str());
+        let found = state.list_sidecars(&filter).map(|it| it.sidecar_id.as_str());
         same("sidecars", found.collect::<Vec<_>>(), all)?;
     }
     Ok(())
@@ -134,34 +94,12 @@ fn filters(id: &str) -> [ServiceFilter; 7] {
     let two = || BTreeMap::from([(id.to_owned(), String::new()), ("a".into(), "one:1".into())]);
     [
         none(),
-        ServiceFilter {
-            name: given(),
-            ..none()
-        },
-        ServiceFilter {
-            group_id: given(),
-            ..none()
-        },
-        ServiceFilter {
-            labels: labels(),
-            ..none()
-        },
-        ServiceFilter {
-            service_type: Some("sink".into()),
-            healthy_only: true,
-            ..none()
-        },
-        ServiceFilter {
-            name: given(),
-            group_id: given(),
-            labels: two(),
-            ..none()
-        },
-        ServiceFilter {
-            service_type: Some("é".into()),
-            labels: two(),
-            ..none()
-        },
+        ServiceFilter { name: given(), ..none() },
+        ServiceFilter { group_id: given(), ..none() },
+        ServiceFilter { labels: labels(), ..none() },
+        ServiceFilter { service_type: Some("sink".into()), healthy_only: true, ..none() },
+        ServiceFilter { name: given(), group_id: given(), labels: two(), ..none() },
+        ServiceFilter { service_type: Some("é".into()), labels: two(), ..none() },
     ]
 }
 
@@ -171,114 +109,52 @@ fn services(model: &Model, state: &RouterState, id: &str) -> Check {
             filter.after = Some(id.to_owned());
         }
         let takes = |it: &&proto::ServiceRecord| {
-            let is = |wanted: &Option<String>, has: Option<&String>| {
-                wanted.is_none() || wanted.as_ref() == has
-            };
+            let is = |wanted: &Option<String>, has: Option<&String>| wanted.is_none() || wanted.as_ref() == has;
             behind(&it.service_id, filter.after.as_deref())
                 && is(&filter.name, Some(&it.service_name))
                 && is(&filter.service_type, Some(&it.service_type))
                 && is(&filter.group_id, it.group_id.as_ref())
                 && (!filter.healthy_only || it.health == "healthy")
-                && filter
-                    .labels
-                    .iter()
-                    .all(|(key, value)| it.labels.get(key) == Some(value))
+                && filter.labels.iter().all(|(key, value)| it.labels.get(key) == Some(value))
         };
         let all = model.records.services.values().filter(takes);
         let all = all.map(|it| it.service_id.as_str()).collect();
-        let found = state
-            .list_services(&filter)
-            .map(|it| it.service_id.as_str());
-        same(
-            &format!("services by {filter:?}"),
-            found.collect::<Vec<_>>(),
-            all,
-        )?;
+        let found = state.list_services(&filter).map(|it| it.service_id.as_str());
+        same(&format!("services by {filter:?}"), found.collect::<Vec<_>>(), all)?;
     }
     if let Some(record) = state.services.get(id) {
         let service = &model.records.services[id];
-        let sidecar = service
-            .sidecar_id
-            .as_ref()
-            .map(|id| &model.records.sidecars[id]);
+        let sidecar = service.sidecar_id.as_ref().map(|id| &model.records.sidecars[id]);
         let lease = sidecar.map_or(service.lease, |sidecar| sidecar.lease);
         let found = state.lease_of(record).expires_at_ms();
-        same(
-            "the end of a service",
-            found,
-            lease.as_ref().and_then(expires_at_ms),
-        )?;
+        same("the end of a service", found, lease.as_ref().and_then(expires_at_ms))?;
     }
     Ok(())
 }
 
 fn source(model: &Model, state: &RouterState, id: &str) -> Check {
-    let offsets = model
-        .records
-        .source_offsets
-        .iter()
-        .filter(|((source, _), _)| source == id);
-    let offsets: Vec<_> = offsets
-        .map(|((_, partition), offset)| (*partition, *offset))
-        .collect();
+    let offsets = model.records.source_offsets.iter().filter(|((source, _), _)| source == id);
+    let offsets: Vec<_> = offsets.map(|((_, partition), offset)| (*partition, *offset)).collect();
     let marks: Vec<GlobalWatermark> = model.watermarks(id).collect();
-    same(
-        "a source's offsets",
-        state.source_offsets(id, None).collect(),
-        offsets.clone(),
-    )?;
-    same(
-        "a source's watermarks",
-        state.watermarks(id, None).collect(),
-        marks.clone(),
-    )?;
-    same(
-        "the source's watermark",
-        state.global_watermark(id),
-        model.global_watermark(id),
-    )?;
+    same("a source's offsets", state.source_offsets(id, None).collect(), offsets.clone())?;
+    same("a source's watermarks", state.watermarks(id, None).collect(), marks.clone())?;
+    same("the source's watermark", state.global_watermark(id), model.global_watermark(id))?;
     for wanted in PARTITIONS {
         let own = offsets.iter().find(|(partition, _)| *partition == wanted);
-        same(
-            "an offset",
-            state.source_offset(id, wanted),
-            own.map(|(_, offset)| *offset),
-        )?;
+        same("an offset", state.source_offset(id, wanted), own.map(|(_, offset)| *offset))?;
         let one = state.source_offsets(id, Some(wanted));
-        same(
-            "offsets of a partition",
-            one.collect(),
-            Vec::from_iter(own.copied()),
-        )?;
-        same(
-            "a watermark",
-            state.watermark(id, wanted),
-            model.own_watermark(id, wanted),
-        )?;
-        let range = if model.index.is_multiple_of(2) {
-            wanted..=u32::MAX
-        } else {
-            1..=wanted
-        };
-        let inside = offsets
-            .iter()
-            .filter(|(partition, _)| range.contains(partition));
+        same("offsets of a partition", one.collect(), Vec::from_iter(own.copied()))?;
+        same("a watermark", state.watermark(id, wanted), model.own_watermark(id, wanted))?;
+        let range = if model.index.is_multiple_of(2) { wanted..=u32::MAX } else { 1..=wanted };
+        let inside = offsets.iter().filter(|(partition, _)| range.contains(partition));
         let found = state.source_offsets_in(id, range.clone());
         let found = found.map(|(key, offset)| (key.partition, *offset));
-        same(
-            "offsets in a range",
-            found.collect(),
-            Vec::from_iter(inside.copied()),
-        )?;
+        same("offsets in a range", found.collect(), Vec::from_iter(inside.copied()))?;
         let inside = marks.iter().filter(|mark| range.contains(&mark.partition));
         let found = state.watermarks_in(id, range.clone());
         let found = found.map(|(key, mark)| (key.partition, mark.position));
         let inside = inside.map(|mark| (mark.partition, mark.position));
-        same(
-            "watermarks in a range",
-            found.collect(),
-            Vec::from_iter(inside),
-        )?;
+        same("watermarks in a range", found.collect(), Vec::from_iter(inside))?;
     }
     Ok(())
 }
@@ -290,40 +166,19 @@ fn group(model: &Model, state: &RouterState, id: &str) -> Check {
     let found = state.groups_of(id).map(|group| group.group_id.as_str());
     same("groups of a service", found.collect(), joined)?;
     for partition in PARTITIONS {
-        same(
-            "an owner",
-            state.partition_owner(id, partition).cloned(),
-            model.owner(id, partition),
-        )?;
+        same("an owner", state.partition_owner(id, partition).cloned(), model.owner(id, partition))?;
     }
-    let all = model
-        .records
-        .group_offsets
-        .iter()
-        .filter(|((group, ..), _)| group == id);
-    let all: Vec<_> = all
-        .map(|((_, source, partition), it)| (source.as_str(), *partition, *it))
-        .collect();
+    let all = model.records.group_offsets.iter().filter(|((group, ..), _)| group == id);
+    let all: Vec<_> = all.map(|((_, source, partition), it)| (source.as_str(), *partition, *it)).collect();
     for (source, partition, offset) in &all {
-        same(
-            "a group's offset",
-            state.group_offset(id, source, *partition),
-            Some(*offset),
-        )?;
+        same("a group's offset", state.group_offset(id, source, *partition), Some(*offset))?;
     }
     let sources = [None, Some("a"), Some("b%")];
-    let places = [
-        None,
-        Some(("", 0)),
-        Some(("a", 1)),
-        Some(("b%", u32::MAX)),
-        Some(("é", 0)),
-    ];
+    let places = [None, Some(("", 0)), Some(("a", 1)), Some(("b%", u32::MAX)), Some(("é", 0))];
     let after = places[model.index as usize % places.len()];
     for wanted in sources {
         let inside = all.iter().filter(|(source, partition, _)| {
-            wanted.is_none_or(|it| it == *source)
-                && after.is_none_or(|it| (*source, *partition) > it)
+            wanted.is_none_or(|it| it == *source) && after.is_none_or(|it| (*source, *partition) > it)
         });
         let found = state.group_offsets_after(id, wanted, after);
         let found = found.map(|(key, offset)| (key.source_id.as_str(), key.partition, *offset));
@@ -337,16 +192,9 @@ fn assignments(model: &Model, state: &RouterState, id: &str, after: Option<&str>
     let records = &model.records;
     let sidecars: Vec<String> = state.sidecars_of(id).map(Id::to_string).collect();
     same("sidecars of a pipeline", sidecars, model.sidecars_of(id))?;
-    let own = records
-        .assignments
-        .keys()
-        .filter(|(sidecar, _)| sidecar == id);
-    let own = own
-        .map(|(_, pipeline)| pipeline.as_str())
-        .filter(|it| behind(it, after));
-    let found = state
-        .assignments_after(id, after)
-        .map(|it| it.pipeline_id.as_str());
+    let own = records.assignments.keys().filter(|(sidecar, _)| sidecar == id);
+    let own = own.map(|(_, pipeline)| pipeline.as_str()).filter(|it| behind(it, after));
+    let found = state.assignments_after(id, after).map(|it| it.pipeline_id.as_str());
     same("assignments", found.collect::<Vec<_>>(), own.collect())
 }
 
@@ -364,85 +212,44 @@ fn is_behind_stage(
     }
     let (sidecars, record) = (&model.records.sidecars, model.records.services.get(service));
     let bound = record.and_then(|it| sidecars.get(it.sidecar_id.as_ref()?));
-    let namespace = bound
-        .map(|it| it.namespace.as_str())
-        .filter(|it| !it.is_empty());
+    let namespace = bound.map(|it| it.namespace.as_str()).filter(|it| !it.is_empty());
     let namespace = namespace.unwrap_or(prefix(service));
-    let is_local = matches!(
-        StageAssignment::from(stage.clone()).target,
-        StageTarget::Local { .. }
-    );
+    let is_local = matches!(StageAssignment::from(stage.clone()).target, StageTarget::Local { .. });
     let is_inside = prefix(pipeline).is_empty()
         || ["", prefix(pipeline), prefix(&stage.stage_id)].contains(&namespace)
         || (is_local && sidecars[sidecar].namespace == namespace);
-    is_inside
-        && (stage.stage_id == service || record.is_some_and(|it| it.service_name == stage.stage_id))
+    is_inside && (stage.stage_id == service || record.is_some_and(|it| it.service_name == stage.stage_id))
 }
 
 /// Where a pipeline resumes.
 fn pipeline(model: &Model, state: &RouterState, id: &str) -> Check {
     let records = &model.records;
-    let run = records
-        .assignments
-        .iter()
-        .filter(|((_, pipeline), _)| pipeline == id);
-    let routes =
-        run.flat_map(|((sidecar, _), it)| it.stages.iter().map(move |stage| (sidecar, stage)));
+    let run = records.assignments.iter().filter(|((_, pipeline), _)| pipeline == id);
+    let routes = run.flat_map(|((sidecar, _), it)| it.stages.iter().map(move |stage| (sidecar, stage)));
     let stages: BTreeSet<&str> = routes.clone().map(|(_, it)| it.stage_id.as_str()).collect();
     // A checkpoint outlives its service.
     let ids = records.services.keys().chain(records.checkpoints.keys());
     let ids: BTreeSet<&str> = ids.map(String::as_str).collect();
     let mut services = ids.clone();
-    services.retain(|service| {
-        routes
-            .clone()
-            .any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage))
-    });
-    let checkpoints = records
-        .checkpoints
-        .iter()
-        .filter(|(id, _)| services.contains(id.as_str()));
-    let named = checkpoints
-        .clone()
-        .flat_map(|(_, it)| it.source_offsets.keys().map(String::as_str));
-    let sources: BTreeSet<&str> = stages
-        .difference(&ids)
-        .chain(&services)
-        .copied()
-        .chain(named)
-        .collect();
-    let offsets = records
-        .source_offsets
-        .keys()
-        .filter(|(id, _)| sources.contains(id.as_str()));
-    let marks = records
-        .watermarks
-        .keys()
-        .filter(|(id, _)| sources.contains(id.as_str()));
+    services
+        .retain(|service| routes.clone().any(|(sidecar, stage)| is_behind_stage(model, service, id, sidecar, stage)));
+    let checkpoints = records.checkpoints.iter().filter(|(id, _)| services.contains(id.as_str()));
+    let named = checkpoints.clone().flat_map(|(_, it)| it.source_offsets.keys().map(String::as_str));
+    let sources: BTreeSet<&str> = stages.difference(&ids).chain(&services).copied().chain(named).collect();
+    let offsets = records.source_offsets.keys().filter(|(id, _)| sources.contains(id.as_str()));
+    let marks = records.watermarks.keys().filter(|(id, _)| sources.contains(id.as_str()));
 
     let found = state.pipeline_checkpoints(id);
     same("stages of a pipeline", &found.stages, &stages)?;
     same("services of a pipeline", &found.services, &services)?;
     same("sources of a pipeline", &found.sources, &sources)?;
     let owners = found.checkpoints.iter().map(|it| it.service_id.as_str());
-    same(
-        "checkpoints of a pipeline",
-        owners.collect::<Vec<_>>(),
-        checkpoints.map(|(id, _)| id.as_str()).collect(),
-    )?;
+    same("checkpoints of a pipeline", owners.collect::<Vec<_>>(), checkpoints.map(|(id, _)| id.as_str()).collect())?;
     let plain = |key: &crate::router::SourcePartition| (key.source_id.to_string(), key.partition);
     let keys = found.offsets().map(|(key, _)| plain(key));
-    same(
-        "offsets of a pipeline",
-        keys.collect::<Vec<_>>(),
-        offsets.cloned().collect(),
-    )?;
+    same("offsets of a pipeline", keys.collect::<Vec<_>>(), offsets.cloned().collect())?;
     let keys = found.watermarks().map(|(key, _)| plain(key));
-    same(
-        "watermarks of a pipeline",
-        keys.collect::<Vec<_>>(),
-        marks.cloned().collect(),
-    )
+    same("watermarks of a pipeline", keys.collect::<Vec<_>>(), marks.cloned().collect())
 }
 
 fn locations(model: &Model, state: &RouterState, name: &str) -> Check {
@@ -452,58 +259,23 @@ fn locations(model: &Model, state: &RouterState, name: &str) -> Check {
         for service in sidecar.services.iter().filter(|it| it.service_name == name) {
             let (kind, health) = (service.service_type.clone(), service.health.clone());
             let key = LocationKey::Sidecar(id.as_str().into());
-            all.push((
-                key,
-                Some(id.clone()),
-                kind,
-                sidecar.endpoint.clone(),
-                health,
-            ));
+            all.push((key, Some(id.clone()), kind, sidecar.endpoint.clone(), health));
         }
     }
-    for (id, it) in model
-        .records
-        .services
-        .iter()
-        .filter(|(_, it)| it.service_name == name)
-    {
+    for (id, it) in model.records.services.iter().filter(|(_, it)| it.service_name == name) {
         let (kind, health) = (it.service_type.clone(), it.health.clone());
         let key = LocationKey::Service(id.as_str().into());
-        all.push((
-            key,
-            it.sidecar_id.clone(),
-            kind,
-            it.endpoint.clone(),
-            health,
-        ));
+        all.push((key, it.sidecar_id.clone(), kind, it.endpoint.clone(), health));
     }
     same("how many places", state.locate(name).len(), all.len())?;
     let last = || Id::from(IDS[model.index as usize / IDS.len() % IDS.len()]);
-    for after in [
-        None,
-        Some(LocationKey::Sidecar(last())),
-        Some(LocationKey::Service(last())),
-    ] {
-        let found = state
-            .locations_after(name, after.as_ref())
-            .map(|(key, it)| {
-                let sidecar = it.sidecar_id.as_ref().map(Id::to_string);
-                (
-                    key,
-                    sidecar,
-                    it.service_type.to_string(),
-                    it.endpoint.to_string(),
-                    it.health.to_string(),
-                )
-            });
-        let rest = all
-            .iter()
-            .filter(|(key, ..)| after.as_ref().is_none_or(|after| key > after));
-        same(
-            "places of a name",
-            found.collect::<Vec<_>>(),
-            rest.cloned().collect(),
-        )?;
+    for after in [None, Some(LocationKey::Sidecar(last())), Some(LocationKey::Service(last()))] {
+        let found = state.locations_after(name, after.as_ref()).map(|(key, it)| {
+            let sidecar = it.sidecar_id.as_ref().map(Id::to_string);
+            (key, sidecar, it.service_type.to_string(), it.endpoint.to_string(), it.health.to_string())
+        });
+        let rest = all.iter().filter(|(key, ..)| after.as_ref().is_none_or(|after| key > after));
+        same("places of a name", found.collect::<Vec<_>>(), rest.cloned().collect())?;
     }
     Ok(())
 }

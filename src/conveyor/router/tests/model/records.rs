@@ -30,25 +30,15 @@ pub(super) fn stage(stage: &StageAssignment) -> proto::StageAssignment {
     use proto::stage_target::{Local, Remote, Target};
     let target = match stage.target.clone() {
         StageTarget::Local { endpoint } => Target::Local(Local { endpoint }),
-        StageTarget::Remote {
-            sidecar_id,
-            endpoint,
-        } => Target::Remote(Remote {
-            sidecar_id,
-            endpoint,
-        }),
+        StageTarget::Remote { sidecar_id, endpoint } => Target::Remote(Remote { sidecar_id, endpoint }),
     };
     proto::StageAssignment {
         stage_id: stage.stage_id.clone(),
-        target: Some(proto::StageTarget {
-            target: Some(target),
-        }),
+        target: Some(proto::StageTarget { target: Some(target) }),
     }
 }
 
-pub(super) fn by_source(
-    offsets: &BTreeMap<String, BTreeMap<u32, u64>>,
-) -> BTreeMap<String, proto::PartitionOffsets> {
+pub(super) fn by_source(offsets: &BTreeMap<String, BTreeMap<u32, u64>>) -> BTreeMap<String, proto::PartitionOffsets> {
     let each = offsets.iter().map(|(source, offsets)| {
         let offsets = offsets.clone();
         (source.clone(), proto::PartitionOffsets { offsets })
@@ -81,8 +71,7 @@ impl Records {
                 ((sidecar.to_string(), id.to_string()), record)
             })
         });
-        let source =
-            |key: &crate::router::SourcePartition| (key.source_id.to_string(), key.partition);
+        let source = |key: &crate::router::SourcePartition| (key.source_id.to_string(), key.partition);
         Self {
             assignments: assignments.collect(),
             sidecars: plain(&state.sidecars, sidecar),
@@ -90,12 +79,8 @@ impl Records {
             pipelines: plain(&state.pipelines, pipeline),
             groups: plain(&state.groups, group),
             checkpoints: plain(&checkpoints.service_checkpoints, checkpoint),
-            source_offsets: (checkpoints.source_offsets.iter())
-                .map(|(key, offset)| (source(key), *offset))
-                .collect(),
-            watermarks: (checkpoints.watermarks.iter())
-                .map(|(key, watermark)| (source(key), *watermark))
-                .collect(),
+            source_offsets: (checkpoints.source_offsets.iter()).map(|(key, offset)| (source(key), *offset)).collect(),
+            watermarks: (checkpoints.watermarks.iter()).map(|(key, watermark)| (source(key), *watermark)).collect(),
             group_offsets: (checkpoints.group_offsets.iter())
                 .map(|(key, offset)| {
                     let (group, source) = (key.group_id.to_string(), key.source_id.to_string());
@@ -125,10 +110,7 @@ impl Records {
             mirror.insert(key.to_string(), WatchedValue { value });
         };
         for (id, sidecar) in &self.sidecars {
-            let record = proto::SidecarRecord {
-                assignments_revision: 0,
-                ..sidecar.clone()
-            };
+            let record = proto::SidecarRecord { assignments_revision: 0, ..sidecar.clone() };
             put(StateKey::Sidecar(id.into()), Value::Sidecar(record));
         }
         for (id, record) in &self.services {
@@ -139,19 +121,13 @@ impl Records {
             put(StateKey::Pipeline(id.into()), value);
         }
         for ((sidecar, pipeline), record) in &self.assignments {
-            let record = proto::AssignmentRecord {
-                sidecar_id: sidecar.clone(),
-                assignment: Some(record.clone()),
-            };
+            let record = proto::AssignmentRecord { sidecar_id: sidecar.clone(), assignment: Some(record.clone()) };
             let key = StateKey::Assignment(sidecar.into(), pipeline.into());
             put(key, Value::Assignment(record));
         }
         for (name, sidecars) in self.locations() {
             for sidecar in sidecars {
-                let record = proto::LocationRecord {
-                    service_name: name.into(),
-                    sidecar_id: sidecar.into(),
-                };
+                let record = proto::LocationRecord { service_name: name.into(), sidecar_id: sidecar.into() };
                 let key = StateKey::Location(name.into(), sidecar.into());
                 put(key, Value::Location(record));
             }
@@ -190,10 +166,7 @@ impl Records {
             put(key, Value::GroupOffset(record));
         }
         for ((source, partition), at) in &self.watermarks {
-            let event_time = at.event_time.map(|time| proto::EventTime {
-                seconds: time.seconds,
-                nanos: time.nanos,
-            });
+            let event_time = at.event_time.map(|time| proto::EventTime { seconds: time.seconds, nanos: time.nanos });
             let record = proto::WatermarkRecord {
                 source_id: source.clone(),
                 partition: *partition,
@@ -207,13 +180,9 @@ impl Records {
     }
 }
 
-fn plain<T, P>(
-    map: &crate::router::OrderedMap<Id, Arc<T>>,
-    record: fn(&str, &T) -> P,
-) -> BTreeMap<String, P> {
+fn plain<T, P>(map: &crate::router::OrderedMap<Id, Arc<T>>, record: fn(&str, &T) -> P) -> BTreeMap<String, P> {
     let each = map.iter();
-    each.map(|(id, value)| (id.to_string(), record(id, value)))
-        .collect()
+    each.map(|(id, value)| (id.to_string(), record(id, value))).collect()
 }
 
 fn sidecar(id: &str, record: &SidecarState) -> proto::SidecarRecord {
@@ -276,14 +245,7 @@ fn group(id: &str, record: &GroupState) -> proto::GroupRecord {
     let members = record.members.iter();
     let pairs = members.flat_map(|(id, parts)| parts.iter().map(move |part| (*part, id)));
     let owners: BTreeMap<u32, &Id> = pairs.collect();
-    assert!(
-        record
-            .owners
-            .iter()
-            .map(|(part, id)| (*part, id))
-            .eq(owners),
-        "owners: {record:?}"
-    );
+    assert!(record.owners.iter().map(|(part, id)| (*part, id)).eq(owners), "owners: {record:?}");
     let member = |(id, partitions): (&Id, &Arc<[u32]>)| proto::GroupMember {
         service_id: id.to_string(),
         partitions: partitions.to_vec(),

@@ -22,11 +22,7 @@ pub(super) type Applied = Result<Outcome, Rejection>;
 
 /// `Applied` if anything changed, else `Unchanged`.
 pub(super) fn outcome(changed: bool, answer: CommandOutput) -> Applied {
-    Ok(if changed {
-        Outcome::Applied(answer)
-    } else {
-        Outcome::Unchanged(answer)
-    })
+    Ok(if changed { Outcome::Applied(answer) } else { Outcome::Unchanged(answer) })
 }
 
 pub(super) fn missing(kind: &'static str, id: &str) -> Rejection {
@@ -76,18 +72,11 @@ impl Model {
                 outcome
             }
             Err(rejection) => {
-                self.refusals
-                    .push((self.index, rejection.reason(), rejection.current()));
+                self.refusals.push((self.index, rejection.reason(), rejection.current()));
                 Outcome::Rejected(rejection)
             }
         };
-        RouterResponse {
-            index: self.index,
-            term: self.term,
-            time_ms: self.time_ms(),
-            duplicate: false,
-            outcome,
-        }
+        RouterResponse { index: self.index, term: self.term, time_ms: self.time_ms(), duplicate: false, outcome }
     }
 
     /// A lease that begins now.
@@ -108,41 +97,25 @@ impl Model {
     /// The command of [`StateMachine::due`]: the longest expired first.
     pub(super) fn due(&self, time_us: u64) -> Option<RouterCommand> {
         let ended = |lease: Option<proto::Lease>, id: &str| {
-            let end = lease
-                .filter(|it| self.is_over(Some(it), time_us))
-                .map(|it| end_us(&it));
+            let end = lease.filter(|it| self.is_over(Some(it), time_us)).map(|it| end_us(&it));
             end.map(|end| (end, id.to_owned()))
         };
-        let free = self
-            .records
-            .services
-            .iter()
-            .filter(|(_, it)| it.sidecar_id.is_none());
+        let free = self.records.services.iter().filter(|(_, it)| it.sidecar_id.is_none());
         let services: BTreeSet<_> = free.filter_map(|(id, it)| ended(it.lease, id)).collect();
         let sidecars = self.records.sidecars.iter();
-        let sidecars: BTreeSet<_> = sidecars
-            .filter_map(|(id, it)| ended(it.lease, id))
-            .collect();
+        let sidecars: BTreeSet<_> = sidecars.filter_map(|(id, it)| ended(it.lease, id)).collect();
         let any = !sidecars.is_empty() || !services.is_empty();
         let ids = |ended: BTreeSet<(u64, String)>| ended.into_iter().map(|(_, id)| id).collect();
-        any.then(|| RouterCommand::ExpireLeases {
-            sidecars: ids(sidecars),
-            services: ids(services),
-        })
+        any.then(|| RouterCommand::ExpireLeases { sidecars: ids(sidecars), services: ids(services) })
     }
 
     /// Microseconds until the last moment of the lease that expires next.
     pub(super) fn until_next_deadline(&self) -> u64 {
         let sidecars = self.records.sidecars.values().map(|it| it.lease);
         let services = self.records.services.values().map(|it| it.lease);
-        let leases = sidecars
-            .chain(services)
-            .flatten()
-            .filter(|lease| lease.lease_ms > 0);
+        let leases = sidecars.chain(services).flatten().filter(|lease| lease.lease_ms > 0);
         let ends = leases.map(|it| end_us(&it) + self.leaderless_us);
-        ends.filter_map(|end| end.checked_sub(self.time_us))
-            .min()
-            .unwrap_or(0)
+        ends.filter_map(|end| end.checked_sub(self.time_us)).min().unwrap_or(0)
     }
 
     fn run(&mut self, command: &RouterCommand) -> Applied {
@@ -190,9 +163,7 @@ impl Model {
                 outcome(there, CommandOutput::ServiceDeregistered { groups })
             }
             C::RenewLease { service_id } => self.renew(service_id),
-            C::UpdateServiceHealth { service_id, health } => {
-                self.service_health(service_id, health)
-            }
+            C::UpdateServiceHealth { service_id, health } => self.service_health(service_id, health),
             _ => unreachable!(),
         }
     }
@@ -211,10 +182,7 @@ impl Model {
         else {
             unreachable!()
         };
-        if let Some(id) = sidecar_id
-            .as_ref()
-            .filter(|id| !self.records.sidecars.contains_key(*id))
-        {
+        if let Some(id) = sidecar_id.as_ref().filter(|id| !self.records.sidecars.contains_key(*id)) {
             return Err(missing("sidecar", id));
         }
         let before = self.records.services.get(service_id);
@@ -232,17 +200,10 @@ impl Model {
             lease: self.lease(*lease_ms),
         };
         // A reset of its health changes the record, but the outcome is `Unchanged`.
-        let same_lease =
-            |it: &proto::ServiceRecord| it.lease.map(|lease| lease.lease_ms) == Some(*lease_ms);
+        let same_lease = |it: &proto::ServiceRecord| it.lease.map(|lease| lease.lease_ms) == Some(*lease_ms);
         let same_but_health = before.is_some_and(|it| {
             let (health, lease) = (it.health.clone(), it.lease);
-            same_lease(it)
-                && *it
-                    == proto::ServiceRecord {
-                        health,
-                        lease,
-                        ..now.clone()
-                    }
+            same_lease(it) && *it == proto::ServiceRecord { health, lease, ..now.clone() }
         });
         if !same_but_health || before.is_some_and(|it| it.health != "healthy") {
             now.revision = self.index;
@@ -262,42 +223,23 @@ impl Model {
             return Vec::new();
         }
         let groups: Vec<String> = self.records.groups.keys().cloned().collect();
-        groups
-            .into_iter()
-            .filter(|group| self.leave(group, id))
-            .collect()
+        groups.into_iter().filter(|group| self.leave(group, id)).collect()
     }
 
     pub(super) fn renew(&mut self, id: &str) -> Applied {
         let lease = |lease_ms| self.lease(lease_ms);
-        let service = self
-            .records
-            .services
-            .get(id)
-            .ok_or_else(|| missing("service", id))?;
+        let service = self.records.services.get(id).ok_or_else(|| missing("service", id))?;
         let own = lease(service.lease.map_or(0, |lease| lease.lease_ms));
-        let sidecar = service
-            .sidecar_id
-            .as_ref()
-            .map(|id| &self.records.sidecars[id]);
-        let counts = sidecar
-            .map_or(own, |sidecar| sidecar.lease)
-            .expect("all have one");
+        let sidecar = service.sidecar_id.as_ref().map(|id| &self.records.sidecars[id]);
+        let counts = sidecar.map_or(own, |sidecar| sidecar.lease).expect("all have one");
         self.records.services.get_mut(id).expect("there").lease = own;
-        let answer = CommandOutput::LeaseRenewed {
-            lease_ms: counts.lease_ms,
-            expires_at_ms: expires_at_ms(&counts),
-        };
+        let answer = CommandOutput::LeaseRenewed { lease_ms: counts.lease_ms, expires_at_ms: expires_at_ms(&counts) };
         outcome(true, answer)
     }
 
     pub(super) fn service_health(&mut self, id: &str, health: &str) -> Applied {
         let index = self.index;
-        let service = self
-            .records
-            .services
-            .get_mut(id)
-            .ok_or_else(|| missing("service", id))?;
+        let service = self.records.services.get_mut(id).ok_or_else(|| missing("service", id))?;
         let previous = service.health.parse().expect("a health");
         let changed = service.health != health;
         if changed {
@@ -313,20 +255,12 @@ impl Model {
         let (index, now_ms) = (self.index, self.time_ms());
         let pipelines = &mut self.records.pipelines;
         match command {
-            RouterCommand::CreatePipeline {
-                pipeline_id,
-                name,
-                config,
-            } => self.create_pipeline(pipeline_id, name, config),
+            RouterCommand::CreatePipeline { pipeline_id, name, config } => {
+                self.create_pipeline(pipeline_id, name, config)
+            }
             RouterCommand::DeletePipeline { pipeline_id } => self.delete_pipeline(pipeline_id),
-            RouterCommand::UpdatePipeline {
-                pipeline_id: id,
-                config,
-                expected_version,
-            } => {
-                let there = pipelines
-                    .get_mut(id)
-                    .ok_or_else(|| missing("pipeline", id))?;
+            RouterCommand::UpdatePipeline { pipeline_id: id, config, expected_version } => {
+                let there = pipelines.get_mut(id).ok_or_else(|| missing("pipeline", id))?;
                 let current = there.version;
                 // The expected version does not matter if the config is the same.
                 let same = there.config == *config;
@@ -338,30 +272,17 @@ impl Model {
                     there.version += 1;
                     (there.updated_at_ms, there.revision) = (now_ms, index);
                 }
-                outcome(
-                    !same,
-                    CommandOutput::Pipeline {
-                        version: there.version,
-                    },
-                )
+                outcome(!same, CommandOutput::Pipeline { version: there.version })
             }
-            RouterCommand::EnablePipeline { pipeline_id: id }
-            | RouterCommand::DisablePipeline { pipeline_id: id } => {
-                let there = pipelines
-                    .get_mut(id)
-                    .ok_or_else(|| missing("pipeline", id))?;
+            RouterCommand::EnablePipeline { pipeline_id: id } | RouterCommand::DisablePipeline { pipeline_id: id } => {
+                let there = pipelines.get_mut(id).ok_or_else(|| missing("pipeline", id))?;
                 let enabled = matches!(command, RouterCommand::EnablePipeline { .. });
                 let changed = there.enabled != enabled;
                 if changed {
                     there.enabled = enabled;
                     (there.updated_at_ms, there.revision) = (now_ms, index);
                 }
-                outcome(
-                    changed,
-                    CommandOutput::Pipeline {
-                        version: there.version,
-                    },
-                )
+                outcome(changed, CommandOutput::Pipeline { version: there.version })
             }
             _ => unreachable!(),
         }
@@ -399,10 +320,7 @@ impl Model {
             self.unassign(sidecar, id);
         }
         let sidecars = ids(&sidecars);
-        outcome(
-            there || !sidecars.is_empty(),
-            CommandOutput::PipelineDeleted { sidecars },
-        )
+        outcome(there || !sidecars.is_empty(), CommandOutput::PipelineDeleted { sidecars })
     }
 
     pub(super) fn sidecars_of(&self, pipeline: &str) -> Vec<String> {

@@ -17,13 +17,7 @@ use crate::state_machine::Cause;
 pub(super) type Check = Result<(), String>;
 
 pub(super) fn same<T: PartialEq + Debug>(what: &str, found: T, expected: T) -> Check {
-    if found == expected {
-        Ok(())
-    } else {
-        Err(format!(
-            "{what}:\n   found {found:?}\nexpected {expected:?}"
-        ))
-    }
+    if found == expected { Ok(()) } else { Err(format!("{what}:\n   found {found:?}\nexpected {expected:?}")) }
 }
 
 /// The first record that differs.
@@ -32,8 +26,7 @@ fn same_mirror(what: &str, found: &Mirror, expected: &Mirror) -> Check {
         return Ok(());
     }
     let keys: BTreeSet<_> = found.keys().chain(expected.keys()).collect();
-    keys.into_iter()
-        .try_for_each(|key| same(&format!("{what}, {key}"), found.get(key), expected.get(key)))
+    keys.into_iter().try_for_each(|key| same(&format!("{what}, {key}"), found.get(key), expected.get(key)))
 }
 
 struct Run {
@@ -75,11 +68,7 @@ pub(super) fn check_after(before: &[RouterCommand], steps: &[Step]) -> Check {
 
 impl Run {
     fn new() -> Self {
-        let at = ApplyContext {
-            index: 0,
-            term: 1,
-            time_us: 1_000_000,
-        };
+        let at = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
         Self {
             at,
             model: Model::default(),
@@ -114,14 +103,9 @@ impl Run {
             }
             Step::Restore => {
                 let mut bytes = Vec::new();
-                self.two
-                    .freeze()
-                    .write(&mut bytes)
-                    .map_err(|error| error.to_string())?;
+                self.two.freeze().write(&mut bytes).map_err(|error| error.to_string())?;
                 std::mem::swap(&mut self.two, &mut self.spare);
-                self.two
-                    .restore(&mut &*bytes)
-                    .map_err(|error| error.to_string())?;
+                self.two.restore(&mut &*bytes).map_err(|error| error.to_string())?;
             }
         }
         self.compare()
@@ -134,22 +118,13 @@ impl Run {
         let payload = encoded(command, &expected)?;
 
         let mut told = [Changes::recording(true), Changes::recording(false)];
-        told.iter_mut()
-            .for_each(|changes| changes.begin(self.at.index, self.at.time_us));
-        let response = self
-            .one
-            .apply_and_tell(&self.at, command.clone(), &mut told[0]);
-        same(
-            "the answer",
-            without_reasons(response.clone()),
-            without_reasons(expected),
-        )?;
+        told.iter_mut().for_each(|changes| changes.begin(self.at.index, self.at.time_us));
+        let response = self.one.apply_and_tell(&self.at, command.clone(), &mut told[0]);
+        same("the answer", without_reasons(response.clone()), without_reasons(expected))?;
         let again = match payload {
             Some(bytes) => self.two.apply_payload(&self.at, &bytes, &mut told[1]),
             // Invalid here, but a newer release may propose it.
-            None => Ok(self
-                .two
-                .apply_and_tell(&self.at, command.clone(), &mut told[1])),
+            None => Ok(self.two.apply_and_tell(&self.at, command.clone(), &mut told[1])),
         };
         same("the answer to bytes", again, Ok(response.clone()))?;
         remembered(&response)?;
@@ -162,9 +137,7 @@ impl Run {
         let before = std::mem::replace(&mut self.watched, self.model.records.watched());
         let now = &self.watched;
         let keys: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
-        let changed = keys
-            .into_iter()
-            .filter(|key| before.get(*key) != now.get(*key));
+        let changed = keys.into_iter().filter(|key| before.get(*key) != now.get(*key));
         let changed = changed.map(|key| {
             let (before, now) = (before.get(key), now.get(key));
             (key.as_str(), (cause(command, before, now), now))
@@ -174,21 +147,13 @@ impl Run {
             let mut found = BTreeMap::new();
             for change in changes.iter() {
                 let at = (change.index, change.time_us);
-                same(
-                    "where a change stands",
-                    at,
-                    (self.at.index, self.at.time_us),
-                )?;
+                same("where a change stands", at, (self.at.index, self.at.time_us))?;
                 let value = change.value.as_deref().map(WatchedValue::decode);
                 let value = value.transpose().map_err(|error| error.to_string())?;
                 // A renewal at the same log time is reported although the record stays equal.
                 let again = change.cause == Cause::Renewal && renews(command);
                 if again && !expected.contains_key(&*change.key) {
-                    same(
-                        "a record that was renewed",
-                        value.as_ref(),
-                        now.get(&*change.key),
-                    )?;
+                    same("a record that was renewed", value.as_ref(), now.get(&*change.key))?;
                     continue;
                 }
                 let twice = found.insert(change.key.to_string(), (change.cause, value));
@@ -197,9 +162,7 @@ impl Run {
             if !renewals {
                 expected.retain(|_, (cause, _)| *cause != Cause::Renewal);
             }
-            let found = found
-                .iter()
-                .map(|(key, (cause, it))| (key.as_str(), (*cause, it.as_ref())));
+            let found = found.iter().map(|(key, (cause, it))| (key.as_str(), (*cause, it.as_ref())));
             same("what watchers are told", &found.collect(), &expected)?;
         }
         Ok(())
@@ -214,11 +177,7 @@ impl Run {
         }
         reads::check(&self.model, state)?;
         same("the digest", self.one.digest(), self.one.recompute_digest())?;
-        same(
-            "the digest of the other",
-            self.two.digest(),
-            self.one.digest(),
-        )?;
+        same("the digest of the other", self.two.digest(), self.one.digest())?;
         same("the other's state", self.two.state(), state)?;
         if self.at.index.is_multiple_of(8) {
             let consistent = [&self.one, &self.two].map(RouterStateMachine::is_consistent);
@@ -228,16 +187,8 @@ impl Run {
         // Now, at the last moment of the next lease, and one microsecond after it.
         let last = self.at.time_us + self.model.until_next_deadline();
         for time_us in [self.at.time_us, last, last + 1] {
-            same(
-                "what will be due",
-                self.one.due(time_us),
-                self.model.due(time_us),
-            )?;
-            same(
-                "what will be due to the other",
-                self.two.due(time_us),
-                self.model.due(time_us),
-            )?;
+            same("what will be due", self.one.due(time_us), self.model.due(time_us))?;
+            same("what will be due to the other", self.two.due(time_us), self.model.due(time_us))?;
         }
         Ok(())
     }
@@ -259,38 +210,21 @@ fn encoded(command: &RouterCommand, expected: &RouterResponse) -> Result<Option<
     same("the command from its bytes", decoded.as_ref(), Ok(command))?;
     let line = serde_json::to_string(command).map_err(|error| error.to_string())?;
     let parsed = json::parse_line(&line).map_err(|error| format!("{line}: {error:?}"))?;
-    same(
-        "the command from its line",
-        parsed.as_ref().map(|line| &line.command),
-        Some(command),
-    )?;
+    same("the command from its line", parsed.as_ref().map(|line| &line.command), Some(command))?;
     Ok(Some(payload))
 }
 
 /// Checks the encodings of a response.
 fn remembered(response: &RouterResponse) -> Check {
-    let bytes =
-        RouterStateMachine::encode_response(response).ok_or("an answer that is not kept")?;
-    let again = RouterResponse {
-        duplicate: true,
-        ..response.clone()
-    };
-    same(
-        "the answer as it is kept",
-        RouterStateMachine::decode_response(&bytes),
-        Some(again),
-    )?;
+    let bytes = RouterStateMachine::encode_response(response).ok_or("an answer that is not kept")?;
+    let again = RouterResponse { duplicate: true, ..response.clone() };
+    same("the answer as it is kept", RouterStateMachine::decode_response(&bytes), Some(again))?;
     if let Some(bytes) = RouterStateMachine::compact_response(response) {
         let read = RouterStateMachine::response_from_peer(&bytes);
         same("the compact answer", read.as_ref(), Some(response))?;
     }
-    let bytes =
-        RouterStateMachine::response_to_peer(response).ok_or("an answer that is not sent")?;
-    same(
-        "the answer to a peer",
-        RouterStateMachine::response_from_peer(&bytes).as_ref(),
-        Some(response),
-    )
+    let bytes = RouterStateMachine::response_to_peer(response).ok_or("an answer that is not sent")?;
+    same("the answer to a peer", RouterStateMachine::response_from_peer(&bytes).as_ref(), Some(response))
 }
 
 fn without_reasons(mut response: RouterResponse) -> RouterResponse {
@@ -313,23 +247,12 @@ fn without_lease(value: &WatchedValue) -> WatchedValue {
 
 fn renews(command: &RouterCommand) -> bool {
     use RouterCommand as C;
-    let registers = matches!(
-        command,
-        C::RegisterService { .. } | C::RegisterSidecar { .. }
-    );
-    registers
-        || matches!(
-            command,
-            C::RenewLease { .. } | C::UpdateSidecarHeartbeat { .. }
-        )
+    let registers = matches!(command, C::RegisterService { .. } | C::RegisterSidecar { .. });
+    registers || matches!(command, C::RenewLease { .. } | C::UpdateSidecarHeartbeat { .. })
 }
 
 /// The cause of a change: `Command` for the records that a command names, else `Cascade`.
-fn cause(
-    command: &RouterCommand,
-    before: Option<&WatchedValue>,
-    now: Option<&WatchedValue>,
-) -> Cause {
+fn cause(command: &RouterCommand, before: Option<&WatchedValue>, now: Option<&WatchedValue>) -> Cause {
     use RouterCommand as C;
     if before.map(without_lease) == now.map(without_lease) {
         return Cause::Renewal;
@@ -341,10 +264,7 @@ fn cause(
             matches!(command, C::AssignPipeline { .. } | C::RevokePipeline { .. })
         }
         Some(Value::Group(_)) => {
-            matches!(
-                command,
-                C::JoinGroup { .. } | C::LeaveGroup { .. } | C::AssignPartitions { .. }
-            )
+            matches!(command, C::JoinGroup { .. } | C::LeaveGroup { .. } | C::AssignPartitions { .. })
         }
         Some(Value::Service(it)) => {
             let goes_along = expires && it.sidecar_id.is_some();
@@ -362,11 +282,7 @@ fn cause(
 /// The sequence of a seed.
 fn drawn(seed: u64, length: usize, met: &mut BTreeMap<String, u32>) -> Vec<Step> {
     let (mut draw, mut model) = (Draw::new(seed), Model::default());
-    let mut at = ApplyContext {
-        index: 0,
-        term: 1,
-        time_us: 1_000_000,
-    };
+    let mut at = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     let mut steps = Vec::new();
     for _ in 0..length {
         let step = draw.step(&model);
@@ -374,14 +290,11 @@ fn drawn(seed: u64, length: usize, met: &mut BTreeMap<String, u32>) -> Vec<Step>
         match &step {
             Step::Apply(wait, command) => {
                 at.time_us += wait;
-                *met.entry(word(command, &model.apply(&at, command)))
-                    .or_default() += 1;
+                *met.entry(word(command, &model.apply(&at, command))).or_default() += 1;
             }
             Step::Due(wait) => {
                 at.time_us += wait;
-                model
-                    .due(at.time_us)
-                    .map(|command| model.apply(&at, &command));
+                model.due(at.time_us).map(|command| model.apply(&at, &command));
             }
             Step::Lead(wait) => {
                 (at.term, at.time_us) = (at.term + 1, at.time_us + wait);
@@ -397,11 +310,7 @@ fn drawn(seed: u64, length: usize, met: &mut BTreeMap<String, u32>) -> Vec<Step>
 /// The commands of a seed with their entries, all in one term.
 pub(in crate::router) fn commands(seed: u64, count: usize) -> Vec<(ApplyContext, RouterCommand)> {
     let (mut draw, mut model) = (Draw::new(seed), Model::default());
-    let mut at = ApplyContext {
-        index: 0,
-        term: 1,
-        time_us: 1_000_000,
-    };
+    let mut at = ApplyContext { index: 0, term: 1, time_us: 1_000_000 };
     let mut commands = Vec::new();
     while commands.len() < count {
         let command = match draw.step(&model) {

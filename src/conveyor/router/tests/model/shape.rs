@@ -19,9 +19,7 @@ fn valid(field: &str, is_valid: bool) -> Check {
 
 fn at_most(which: &str, count: usize, limit: usize) -> Check {
     let (which, limit) = (which.to_owned(), limit as u64);
-    (count as u64 <= limit)
-        .then_some(())
-        .ok_or(Rejection::LimitExceeded { which, limit })
+    (count as u64 <= limit).then_some(()).ok_or(Rejection::LimitExceeded { which, limit })
 }
 
 fn text(field: &str, text: &str, limit: usize) -> Check {
@@ -44,24 +42,15 @@ fn word(field: &str, word: &str) -> Check {
 }
 
 fn health(health: &str) -> Check {
-    valid(
-        "health",
-        ["healthy", "degraded", "unhealthy", "unknown"].contains(&health),
-    )
+    valid("health", ["healthy", "degraded", "unhealthy", "unknown"].contains(&health))
 }
 
 fn lease(ms: u32) -> Check {
-    valid(
-        "lease_ms",
-        ms == 0 || (max::MIN_LEASE_MS..=max::MAX_LEASE_MS).contains(&ms),
-    )
+    valid("lease_ms", ms == 0 || (max::MIN_LEASE_MS..=max::MAX_LEASE_MS).contains(&ms))
 }
 
 fn time(time: &Option<EventTime>) -> Check {
-    valid(
-        "event_time",
-        time.is_none_or(|time| (0..1_000_000_000).contains(&time.nanos)),
-    )
+    valid("event_time", time.is_none_or(|time| (0..1_000_000_000).contains(&time.nanos)))
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> Check {
@@ -83,10 +72,7 @@ fn stage(stage: &StageAssignment) -> Check {
     id("stage_id", &stage.stage_id)?;
     let endpoint = match &stage.target {
         StageTarget::Local { endpoint } => endpoint,
-        StageTarget::Remote {
-            sidecar_id,
-            endpoint,
-        } => {
+        StageTarget::Remote { sidecar_id, endpoint } => {
             id("sidecar_id", sidecar_id)?;
             endpoint
         }
@@ -106,13 +92,8 @@ pub(super) fn check(command: &RouterCommand) -> Check {
         | C::DisablePipeline { .. }
         | C::AssignPipeline { .. }
         | C::RevokePipeline { .. } => pipeline(command),
-        C::DeregisterService { service_id } | C::RenewLease { service_id } => {
-            id("service_id", service_id)
-        }
-        C::UpdateServiceHealth {
-            service_id,
-            health: word,
-        } => {
+        C::DeregisterService { service_id } | C::RenewLease { service_id } => id("service_id", service_id),
+        C::UpdateServiceHealth { service_id, health: word } => {
             id("service_id", service_id)?;
             health(word)
         }
@@ -126,11 +107,7 @@ pub(super) fn check(command: &RouterCommand) -> Check {
         | C::CommitGroupOffset { .. }
         | C::CommitGroupOffsets { .. } => group(command),
         C::DeregisterSidecar { sidecar_id } => id("sidecar_id", sidecar_id),
-        C::UpdateSidecarHeartbeat {
-            sidecar_id,
-            health: words,
-            ..
-        } => {
+        C::UpdateSidecarHeartbeat { sidecar_id, health: words, .. } => {
             id("sidecar_id", sidecar_id)?;
             at_most("health", words.len(), max::MAX_SIDECAR_SERVICES)?;
             words.iter().try_for_each(|(name, word)| {
@@ -150,40 +127,25 @@ pub(super) fn check(command: &RouterCommand) -> Check {
 fn pipeline(command: &RouterCommand) -> Check {
     use RouterCommand as C;
     match command {
-        C::CreatePipeline {
-            pipeline_id,
-            name,
-            config,
-        } => {
+        C::CreatePipeline { pipeline_id, name, config } => {
             id("pipeline_id", pipeline_id)?;
             text("name", name, max::MAX_NAME)?;
             at_most("config", config.len(), max::MAX_CONFIG)
         }
-        C::UpdatePipeline {
-            pipeline_id,
-            config,
-            ..
-        } => {
+        C::UpdatePipeline { pipeline_id, config, .. } => {
             id("pipeline_id", pipeline_id)?;
             at_most("config", config.len(), max::MAX_CONFIG)
         }
-        C::DeletePipeline { pipeline_id }
-        | C::EnablePipeline { pipeline_id }
-        | C::DisablePipeline { pipeline_id } => id("pipeline_id", pipeline_id),
-        C::AssignPipeline {
-            pipeline_id,
-            sidecar_id,
-            stages,
-        } => {
+        C::DeletePipeline { pipeline_id } | C::EnablePipeline { pipeline_id } | C::DisablePipeline { pipeline_id } => {
+            id("pipeline_id", pipeline_id)
+        }
+        C::AssignPipeline { pipeline_id, sidecar_id, stages } => {
             id("pipeline_id", pipeline_id)?;
             id("sidecar_id", sidecar_id)?;
             at_most("stages", stages.len(), max::MAX_STAGES)?;
             stages.iter().try_for_each(stage)
         }
-        C::RevokePipeline {
-            pipeline_id,
-            sidecar_id,
-        } => {
+        C::RevokePipeline { pipeline_id, sidecar_id } => {
             id("pipeline_id", pipeline_id)?;
             id("sidecar_id", sidecar_id)
         }
@@ -195,30 +157,15 @@ fn source(command: &RouterCommand) -> Check {
     use RouterCommand as C;
     match command {
         C::CommitSourceOffset { source_id, .. } => id("source_id", source_id),
-        C::AdvanceWatermark {
-            source_id,
-            event_time,
-            ..
-        } => {
+        C::AdvanceWatermark { source_id, event_time, .. } => {
             id("source_id", source_id)?;
             time(event_time)
         }
-        C::ReportSource {
-            source_id,
-            watermarks,
-            ..
-        } => {
+        C::ReportSource { source_id, watermarks, .. } => {
             id("source_id", source_id)?;
-            watermarks
-                .values()
-                .try_for_each(|mark| time(&mark.event_time))
+            watermarks.values().try_for_each(|mark| time(&mark.event_time))
         }
-        C::SaveServiceCheckpoint {
-            service_id,
-            checkpoint_id,
-            data,
-            source_offsets,
-        } => {
+        C::SaveServiceCheckpoint { service_id, checkpoint_id, data, source_offsets } => {
             id("service_id", service_id)?;
             id("checkpoint_id", checkpoint_id)?;
             at_most("data", data.len(), max::MAX_CHECKPOINT)?;
@@ -250,14 +197,7 @@ fn registration(command: &RouterCommand) -> Check {
             each("sidecar_id", sidecar_id)?;
             lease(*lease_ms)
         }
-        RouterCommand::RegisterSidecar {
-            sidecar_id,
-            endpoint,
-            services,
-            pod_name,
-            namespace,
-            lease_ms,
-        } => {
+        RouterCommand::RegisterSidecar { sidecar_id, endpoint, services, pod_name, namespace, lease_ms } => {
             id("sidecar_id", sidecar_id)?;
             text("endpoint", endpoint, max::MAX_ENDPOINT)?;
             at_most("services", services.len(), max::MAX_SIDECAR_SERVICES)?;
@@ -273,55 +213,29 @@ fn registration(command: &RouterCommand) -> Check {
 fn group(command: &RouterCommand) -> Check {
     use RouterCommand as C;
     match command {
-        C::JoinGroup {
-            service_id,
-            group_id,
-            stage_id,
-        } => {
+        C::JoinGroup { service_id, group_id, stage_id } => {
             id("service_id", service_id)?;
             id("group_id", group_id)?;
             id("stage_id", stage_id)
         }
-        C::LeaveGroup {
-            service_id,
-            group_id,
-        } => {
+        C::LeaveGroup { service_id, group_id } => {
             id("service_id", service_id)?;
             id("group_id", group_id)
         }
-        C::AssignPartitions {
-            group_id,
-            assignments,
-            ..
-        } => {
+        C::AssignPartitions { group_id, assignments, .. } => {
             id("group_id", group_id)?;
             at_most("assignments", assignments.len(), max::MAX_MEMBERS)?;
             each("assignments", assignments.keys())?;
-            at_most(
-                "partitions",
-                assignments.values().map(Vec::len).sum(),
-                max::MAX_PARTITIONS,
-            )
+            at_most("partitions", assignments.values().map(Vec::len).sum(), max::MAX_PARTITIONS)
         }
-        C::CommitGroupOffset {
-            group_id,
-            source_id,
-            service_id,
-            generation,
-            ..
-        } => {
+        C::CommitGroupOffset { group_id, source_id, service_id, generation, .. } => {
             id("group_id", group_id)?;
             id("source_id", source_id)?;
             each("service_id", service_id)?;
             valid("generation", service_id.is_none() || generation.is_some())?;
             valid("service_id", generation.is_none() || service_id.is_some())
         }
-        C::CommitGroupOffsets {
-            group_id,
-            service_id,
-            offsets,
-            ..
-        } => {
+        C::CommitGroupOffsets { group_id, service_id, offsets, .. } => {
             id("group_id", group_id)?;
             id("service_id", service_id)?;
             each("offsets", offsets.keys())

@@ -15,34 +15,21 @@ impl Model {
                 let gone = Box::new(self.remove_sidecar(sidecar_id));
                 outcome(there, CommandOutput::SidecarDeregistered(gone))
             }
-            C::UpdateSidecarHeartbeat {
-                sidecar_id,
-                timestamp,
-                health,
-            } => self.heartbeat(sidecar_id, *timestamp, health),
-            C::AssignPipeline {
-                pipeline_id,
-                sidecar_id,
-                stages,
-            } => self.assign_pipeline(pipeline_id, sidecar_id, stages),
-            C::RevokePipeline {
-                pipeline_id,
-                sidecar_id,
-            } => self.revoke(pipeline_id, sidecar_id),
+            C::UpdateSidecarHeartbeat { sidecar_id, timestamp, health } => {
+                self.heartbeat(sidecar_id, *timestamp, health)
+            }
+            C::AssignPipeline { pipeline_id, sidecar_id, stages } => {
+                self.assign_pipeline(pipeline_id, sidecar_id, stages)
+            }
+            C::RevokePipeline { pipeline_id, sidecar_id } => self.revoke(pipeline_id, sidecar_id),
             C::ExpireLeases { sidecars, services } => self.expire(sidecars, services),
             _ => unreachable!(),
         }
     }
 
     pub(super) fn register_sidecar(&mut self, command: &RouterCommand) -> Applied {
-        let RouterCommand::RegisterSidecar {
-            sidecar_id: id,
-            endpoint,
-            services,
-            pod_name,
-            namespace,
-            lease_ms,
-        } = command
+        let RouterCommand::RegisterSidecar { sidecar_id: id, endpoint, services, pod_name, namespace, lease_ms } =
+            command
         else {
             unreachable!()
         };
@@ -67,11 +54,7 @@ impl Model {
             ..kept.clone()
         };
         let lease = kept.lease.filter(|lease| lease.lease_ms == *lease_ms);
-        let same = kept
-            == proto::SidecarRecord {
-                lease,
-                ..now.clone()
-            };
+        let same = kept == proto::SidecarRecord { lease, ..now.clone() };
         if !same {
             now.revision = self.index;
         }
@@ -120,8 +103,7 @@ impl Model {
         let groups = services.iter().flat_map(|it| self.remove_service(it));
         let groups: BTreeSet<String> = groups.collect();
         let all = std::mem::take(&mut self.records.assignments).into_iter();
-        let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            all.partition(|((sidecar, _), _)| sidecar == id);
+        let (own, others): (BTreeMap<_, _>, BTreeMap<_, _>) = all.partition(|((sidecar, _), _)| sidecar == id);
         self.records.assignments = others;
         let users = self.records.assignments.iter();
         let users = users.filter(|(_, it)| remote_targets(&it.stages).any(|target| target == id));
@@ -137,12 +119,7 @@ impl Model {
         }
     }
 
-    pub(super) fn heartbeat(
-        &mut self,
-        id: &str,
-        timestamp: u64,
-        health: &BTreeMap<String, String>,
-    ) -> Applied {
+    pub(super) fn heartbeat(&mut self, id: &str, timestamp: u64, health: &BTreeMap<String, String>) -> Applied {
         let there = self.records.sidecars.get(id).cloned();
         let mut sidecar = there.ok_or_else(|| missing("sidecar", id))?;
         let renewed = |lease: Option<proto::Lease>| self.lease(lease.map_or(0, |it| it.lease_ms));
@@ -171,12 +148,7 @@ impl Model {
         outcome(true, answer)
     }
 
-    pub(super) fn assign_pipeline(
-        &mut self,
-        pipeline: &str,
-        id: &str,
-        stages: &[StageAssignment],
-    ) -> Applied {
+    pub(super) fn assign_pipeline(&mut self, pipeline: &str, id: &str, stages: &[StageAssignment]) -> Applied {
         if !self.records.sidecars.contains_key(id) {
             return Err(missing("sidecar", id));
         }
@@ -203,10 +175,7 @@ impl Model {
             let sidecar = self.records.sidecars.get_mut(id).expect("there");
             sidecar.assignments_revision = revision;
         }
-        let answer = CommandOutput::PipelineAssigned {
-            revision,
-            unknown_targets,
-        };
+        let answer = CommandOutput::PipelineAssigned { revision, unknown_targets };
         outcome(changed, answer)
     }
 

@@ -38,11 +38,7 @@ impl Leader {
 
     fn send_in(&mut self, session: Option<u64>, proposer: Proposer, timeout: Micros) -> u64 {
         self.sent += 1;
-        let session = session.map(|session| InSession {
-            session,
-            seq: self.sent,
-            floor: 1,
-        });
+        let session = session.map(|session| InSession { session, seq: self.sent, floor: 1 });
         let payload = encode_with(session, |_| Ok(())).expect("a payload");
         let (reply, _) = oneshot::channel::<Result<(), ProposeError>>();
         let deadline = self.now.saturating_add(timeout);
@@ -64,11 +60,7 @@ impl Leader {
     }
 
     fn step(&mut self) {
-        let forecast = Forecast {
-            now: self.now,
-            unapplied: 0,
-            cost: (COST - self.error) as f64,
-        };
+        let forecast = Forecast { now: self.now, unapplied: 0, cost: (COST - self.error) as f64 };
         self.passing.check(forecast, &mut self.queued);
         for _ in 0..STEP {
             self.now += COST;
@@ -115,10 +107,7 @@ fn a_late_command_passes_none_with_the_same_deadline() {
 
 #[test]
 fn a_command_that_becomes_late_while_it_waits_passes_although_urgent_ones_follow_it() {
-    let mut leader = Leader {
-        error: COST / 5,
-        ..Leader::default()
-    };
+    let mut leader = Leader { error: COST / 5, ..Leader::default() };
     leader.import(1, 220, 30 * SECOND);
     let first = leader.send_alone(2 * SECOND);
     for _ in 0..10 {
@@ -166,10 +155,7 @@ fn a_flood_of_urgent_commands_at_most_doubles_a_wait_and_makes_no_command_late()
 #[test]
 fn renewals_pass_importers_that_fill_their_deadline_and_repeat_what_is_refused() {
     for error in [0, COST / 5] {
-        let mut leader = Leader {
-            error,
-            ..Leader::default()
-        };
+        let mut leader = Leader { error, ..Leader::default() };
         leader.import(1, 1200, 10 * SECOND);
         leader.run(1);
         let mut renewals = Vec::new();
@@ -226,11 +212,7 @@ fn any_mixture_keeps_the_order_of_each_proposer_and_session() {
                     0 => 30 * SECOND,
                     tenths => tenths * SECOND / 10,
                 };
-                sent.push((
-                    leader.send_in(session, proposer, timeout),
-                    proposer,
-                    session,
-                ));
+                sent.push((leader.send_in(session, proposer, timeout), proposer, session));
             }
             leader.step();
         }
