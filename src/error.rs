@@ -98,13 +98,13 @@ pub enum ProposeError {
 /// A limit at which a leader refuses proposals. Each has a retry delay of its own: a forwarded refusal carries only the
 /// delay, by which the follower names the limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Budget {
+pub(crate) struct LeaderLimit {
     name: &'static str,
     name_at_follower: &'static str,
     retry_after_ms: u64,
 }
 
-impl Budget {
+impl LeaderLimit {
     pub(crate) const QUEUE: Self = Self::new("the queue of proposals", "the leader's queue of proposals", 20);
     pub(crate) const UNCOMMITTED: Self =
         Self::new("the budget for uncommitted entries", "the leader's budget for uncommitted entries", 40);
@@ -362,7 +362,7 @@ impl From<ForwardOutcome> for ProposeError {
                 Self::NotLeader(LeaderHint { node: (leader != 0).then_some(leader), endpoint, term })
             }
             Of::Overloaded { retry_after_ms } => {
-                Self::Overloaded { budget: Budget::of_leader(retry_after_ms), retry_after_ms }
+                Self::Overloaded { budget: LeaderLimit::of_leader(retry_after_ms), retry_after_ms }
             }
             Of::Invalid { field, why } => Self::Invalid(CommandError { field, why }),
             Of::Unknown { index, term } => Self::Unknown { index, term },

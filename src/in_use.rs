@@ -17,7 +17,7 @@ pub(crate) type Used = (&'static str, usize);
 type Owner = dyn Any + Send + Sync;
 
 /// A budget, while its owner exists.
-struct Budget {
+struct DeclaredBudget {
     what: &'static str,
     owner: Weak<Owner>,
     used: Box<dyn Fn(&Owner) -> usize + Send>,
@@ -25,7 +25,7 @@ struct Budget {
 
 /// The budgets of one node, transport or client. Cheap to clone; costs nothing until it is read.
 #[derive(Clone, Default)]
-pub(crate) struct InUse(Arc<Mutex<Vec<Budget>>>);
+pub(crate) struct InUse(Arc<Mutex<Vec<DeclaredBudget>>>);
 
 impl fmt::Debug for InUse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +34,7 @@ impl fmt::Debug for InUse {
 }
 
 impl InUse {
-    fn budgets(&self) -> MutexGuard<'_, Vec<Budget>> {
+    fn budgets(&self) -> MutexGuard<'_, Vec<DeclaredBudget>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -46,7 +46,7 @@ impl InUse {
         used: impl Fn(&T) -> usize + Send + 'static,
     ) {
         let owner: Weak<T> = Arc::downgrade(owner);
-        let budget = Budget { what, owner, used: Box::new(move |owner| owner.downcast_ref().map_or(0, &used)) };
+        let budget = DeclaredBudget { what, owner, used: Box::new(move |owner| owner.downcast_ref().map_or(0, &used)) };
         let mut budgets = self.budgets();
         // Budgets of connections come and go.
         budgets.retain(|budget| budget.owner.strong_count() > 0);

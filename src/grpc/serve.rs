@@ -38,7 +38,7 @@ use super::identity::Role;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
 use super::server::accept;
 use super::server::authorize::Roles;
-use super::server::budget::{ByteBudget, DEFAULT_BUDGET};
+use super::server::budget::{DEFAULT_BUDGET, RequestBudget};
 use super::server::connection::Server;
 use super::server::connections::Connections;
 use super::server::direct::{DirectCalls, DirectMethods};
@@ -259,7 +259,7 @@ pub(crate) struct Prepared {
     limits: EdgeLimits,
     labels: NodeLabels,
     callers: Arc<Callers>,
-    budget: Arc<ByteBudget>,
+    budget: Arc<RequestBudget>,
     kinds: RequestKinds,
     pub(crate) overload: Arc<Overload>,
     pub(crate) direct: DirectMethods,
@@ -513,7 +513,7 @@ impl EdgeBuilder {
             limits,
             labels: node.labels(),
             callers: Arc::clone(callers),
-            budget: ByteBudget::new(
+            budget: RequestBudget::new(
                 self.request_budget_bytes,
                 limits.max_message_bytes,
                 has_large_commands,

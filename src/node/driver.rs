@@ -20,7 +20,7 @@ macro_rules! facts {
             now: $now.mono,
             core: &$driver.core,
             log: &$driver.log,
-            shared: &$driver.shared,
+            context: &$driver.context,
             skips: &$driver.applying.skips,
             has_failed: $driver.failure.is_some(),
             is_stopping: $driver.stopping,
@@ -97,9 +97,9 @@ pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     network: N,
     apply: ApplySink,
     snapshot_jobs: SnapshotSink,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     metrics: DriverMetrics,
-    facts: LocalFacts,
+    local_facts: LocalFacts,
     outputs: VecDeque<Output>,
     scratch: Vec<Output>,
     /// Messages that must not leave before a write is durable.
@@ -134,9 +134,9 @@ pub(crate) struct Parts<M: Medium, N: RaftNetwork> {
     pub(crate) log: LogStorage<M>,
     pub(crate) network: N,
     pub(crate) apply: ApplySink,
-    pub(crate) shared: Arc<NodeContext>,
-    pub(crate) facts: LocalFacts,
-    /// Whether the settings name the peer address in `facts`. Otherwise the system has chosen it at this start.
+    pub(crate) context: Arc<NodeContext>,
+    pub(crate) local_facts: LocalFacts,
+    /// Whether the settings name the peer address in `local_facts`. Otherwise the system has chosen it at this start.
     pub(crate) has_fixed_address: bool,
     /// The first members, dialled until there is a configuration.
     pub(crate) listed: Vec<PeerAddress>,
@@ -166,24 +166,25 @@ enum Cause<'a> {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(crate) fn new(parts: Parts<M, N>) -> Self {
-        let Parts { core, log, network, apply, shared, facts, has_fixed_address, listed, snapshots, auto_join } = parts;
-        shared.declare_budgets();
-        shared.set_commit(core.commit());
-        let proposals = Proposals::new(&shared.budgets);
+        let Parts { core, log, network, apply, context, local_facts, has_fixed_address, listed, snapshots, auto_join } =
+            parts;
+        context.declare_budgets();
+        context.set_commit(core.commit());
+        let proposals = Proposals::new(&context.budgets);
         let applying = Applying::after(core.applied());
         let reads = Reads::new(log.meta_seq(), core.heartbeat_interval());
         let snapshot_jobs = snapshots.jobs;
-        let snapshots = Snapshots::new(&shared, snapshots.options, snapshots.stored, snapshots.unused);
-        let readiness = Readiness::new(shared.began_empty);
+        let snapshots = Snapshots::new(&context, snapshots.options, snapshots.stored, snapshots.unused);
+        let readiness = Readiness::new(context.began_empty);
         let mut driver = Self {
             core,
             log,
             network,
             apply,
             snapshot_jobs,
-            metrics: DriverMetrics::new(shared.labels()),
-            shared,
-            facts,
+            metrics: DriverMetrics::new(context.labels()),
+            context,
+            local_facts,
             outputs: VecDeque::new(),
             scratch: Vec::new(),
             deferred: Vec::new(),
@@ -209,7 +210,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let now = Now { mono: 0, wall: 0 };
         driver.health.incidents.start(&driver.core);
         driver.carry_out_all(now);
-        driver.core.set_digest_tag(driver.shared.machine.digest_tag);
+        driver.core.set_digest_tag(driver.context.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
         driver.check_own_address();
         driver.dial();
@@ -228,7 +229,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.report(now);
         #[cfg(debug_assertions)]
         self.assert_consistent();
-        let forwarded = self.shared.forwarded.expire(now.mono);
+        let forwarded = self.context.forwarded.expire(now.mono);
         let own = forwarded.min(self.health.speed.deadline());
         self.next_deadline(now.mono).min(own)
     }
@@ -243,7 +244,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if now.mono >= self.core.deadline() {
             self.step(now, Input::Tick, Cause::Other);
         }
-        self.shared.pending.expire(now.mono);
+        self.context.pending.expire(now.mono);
         self.proposals.expire_queued(now.mono, self.health.disk.stalls());
     }
 
@@ -263,9 +264,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.propose(now, &mut queues.proposals);
         self.read(now, &mut queues.reads);
         self.request_confirmation(now);
-        let index = self.shared.applied_index();
+        let index = self.context.applied_index();
         self.step(now, Input::Applied { index }, Cause::Other);
-        for (index, digest) in self.shared.digests.take() {
+        for (index, digest) in self.context.digests.take() {
             self.step(now, Input::Digest { index, digest }, Cause::Other);
         }
         // This is last, so that all arrivals share the messages that it causes.
@@ -295,7 +296,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // The status is published before any caller hears of it.
         self.publish(now);
         self.publish_readiness();
-        self.transfer.complete(&self.core, &self.shared);
+        self.transfer.complete(&self.core, &self.context);
         self.membership.complete_change(&self.core);
         let Health { incidents, progress, .. } = &mut self.health;
         incidents.report(&self.core, progress, now.mono);
@@ -305,7 +306,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     fn next_deadline(&self, now: Micros) -> Micros {
         let deadline = self.core.deadline().min(self.reads.deadline());
         let deadline = deadline.min(self.snapshots.deadline());
-        let deadline = deadline.min(self.shared.pending.next_deadline());
+        let deadline = deadline.min(self.context.pending.next_deadline());
         deadline.min(self.proposals.queued_deadline).max(now)
     }
 
@@ -351,8 +352,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Answers everything that waits and closes the log.
     pub(crate) fn close(mut self) -> Result<(), crate::wal::LogFailure> {
         // The state machine may yet panic in its backlog, or may have done so since the last turn.
-        let is_busy = self.shared.applied_index() < self.applying.dispatched;
-        if !self.shared.machine.on_disk && (is_busy || self.shared.view.is_rebuilding()) {
+        let is_busy = self.context.applied_index() < self.applying.dispatched;
+        if !self.context.machine.on_disk && (is_busy || self.context.view.is_rebuilding()) {
             self.request_rebuild();
         }
         self.reads.refuse(&ReadError::Stopped);
@@ -361,12 +362,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         for proposal in self.proposals.queued {
             proposal.answer(Err(ProposeError::ShuttingDown));
         }
-        self.shared.pending.abandon_after(self.applying.dispatched);
-        self.shared.publish_stop();
-        self.shared.events.close();
+        self.context.pending.abandon_after(self.applying.dispatched);
+        self.context.publish_stop();
+        self.context.events.close();
         drop(self.network);
         // A state that was not confirmed must not look complete at the next start. An empty log never does.
-        if self.shared.confirmed.load(Ordering::Relaxed) || self.readiness.is_still_empty {
+        if self.context.confirmed.load(Ordering::Relaxed) || self.readiness.is_still_empty {
             self.log.close()
         } else {
             self.log.close_unmarked()
@@ -410,8 +411,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 Err(error) => self.fail(now, error.to_string()),
             },
             Output::Commit { index } => {
-                self.shared.set_commit(index);
-                self.proposals.committed(&self.shared, now, index);
+                self.context.set_commit(index);
+                self.proposals.committed(&self.context, now, index);
             }
             Output::ReadReady { id, index } => {
                 self.health.progress.note_commit(index);

@@ -36,7 +36,7 @@ const PANICKED: &str = "the driver panicked, which is a bug: acknowledged comman
 /// own, since both block.
 pub(super) fn start<M: Medium, N: RaftNetwork>(
     driver: impl FnOnce() -> Driver<M, N> + Send + 'static,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     jobs: mpsc::Sender<ApplyJob>,
     snapshotters: Snapshotters,
     runtime: Option<Handle>,
@@ -49,21 +49,21 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
             (Some(own), runtime)
         }
     };
-    let decoder = Decoder::start(&shared)?;
-    let name = format!("raft-{}-driver", shared.me.node);
+    let decoder = Decoder::start(&context)?;
+    let name = format!("raft-{}-driver", context.me.node);
     std::thread::Builder::new().name(name).spawn(move || {
-        let _cluster = shared.labels().span().entered();
+        let _cluster = context.labels().span().entered();
         let mut driver = driver();
         driver.set_decoder(decoder);
         let event_loop =
-            EventLoop { driver, shared: Arc::clone(&shared), queues: Queues::default(), stop_at: Micros::MAX };
+            EventLoop { driver, context: Arc::clone(&context), queues: Queues::default(), stop_at: Micros::MAX };
         let task = runtime.spawn(event_loop.run());
         let ended = match own {
             Some(own) => own.block_on(task),
             None => runtime.block_on(task),
         };
         // The panic hook has reported a panic.
-        stop(ended.ok(), shared, snapshotters, &jobs);
+        stop(ended.ok(), context, snapshotters, &jobs);
     })?;
     Ok(())
 }
@@ -71,40 +71,40 @@ pub(super) fn start<M: Medium, N: RaftNetwork>(
 /// Answers everything that waits, closes the log and ends the other threads. `driver` is `None` if it panicked.
 pub(super) fn stop<M: Medium, N: RaftNetwork>(
     driver: Option<Driver<M, N>>,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     snapshotters: Snapshotters,
     jobs: &mpsc::Sender<ApplyJob>,
 ) {
     if driver.is_none() {
         {
-            let mut published = shared.published();
+            let mut published = context.published();
             (published.failure, published.stopped_at) = (Some(PANICKED.to_owned()), None);
         }
-        shared.metrics.failed.set(1.0);
-        shared.publish_stop();
-        shared.pending.abandon_after(0);
+        context.metrics.failed.set(1.0);
+        context.publish_stop();
+        context.pending.abandon_after(0);
     }
     // Closing the log takes a while; callers must not wait for it.
-    shared.inbox.close().refuse();
+    context.inbox.close().refuse();
     snapshotters.stop.store(true, Ordering::Relaxed);
-    shared.halt_after(if shared.killed.load(Ordering::Relaxed) { Duration::ZERO } else { APPLY_GRACE });
+    context.halt_after(if context.killed.load(Ordering::Relaxed) { Duration::ZERO } else { APPLY_GRACE });
     if let Some(Err(error)) = driver.map(Driver::close) {
-        tracing::error!(node = shared.me.node, %error, "the log did not close cleanly");
+        tracing::error!(node = context.me.node, %error, "the log did not close cleanly");
     }
     // These threads hold the directory, which another process may open next.
     for thread in snapshotters.threads {
         let _ = thread.join();
     }
     // Events that arrived meanwhile may hold files, and handles keep the inbox.
-    drop(shared.inbox.close());
+    drop(context.inbox.close());
     // Once the applier reports the stop, only handles may keep the context and its last view.
-    drop(shared);
+    drop(context);
     let _ = jobs.send(ApplyJob::Stop);
 }
 
 struct EventLoop<M: Medium, N: RaftNetwork> {
     driver: Driver<M, N>,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     /// Scratch queues, reused to avoid allocations in each turn.
     queues: Queues,
     /// When a shutdown waits no longer for pending proposals.
@@ -113,7 +113,7 @@ struct EventLoop<M: Medium, N: RaftNetwork> {
 
 impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
     async fn run(mut self) -> Driver<M, N> {
-        self.shared.inbox.attach().await;
+        self.context.inbox.attach().await;
         let mut timer = pin!(sleep_until(Instant::now()));
         while let Some(sleep) = self.turn() {
             let deadline = Instant::now() + sleep;
@@ -122,7 +122,7 @@ impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
                 timer.as_mut().reset(deadline);
             }
             if !sleep.is_zero() {
-                self.shared.inbox.wait(timer.as_mut()).await;
+                self.context.inbox.wait(timer.as_mut()).await;
             }
             // The network's tasks get their turn, however much arrives.
             tokio::task::yield_now().await;
@@ -132,25 +132,25 @@ impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
 
     /// Lets the driver take one turn. Returns how long it may sleep; `None` once the node is to stop.
     fn turn(&mut self) -> Option<Duration> {
-        if self.shared.killed.load(Ordering::Relaxed) {
+        if self.context.killed.load(Ordering::Relaxed) {
             // The log of an unconfirmed state is not marked as closed.
-            self.shared.confirmed.store(false, Ordering::Relaxed);
+            self.context.confirmed.store(false, Ordering::Relaxed);
             return None;
         }
-        self.shared.inbox.take(&mut self.queues);
-        let now = Now::read(&self.shared.clock);
+        self.context.inbox.take(&mut self.queues);
+        let now = Now::read(&self.context.clock);
         let deadline = self.driver.turn(now, &mut self.queues);
-        self.shared.end_turn();
+        self.context.end_turn();
         if self.driver.stopping() {
             self.stop_at = self.stop_at.min(now.mono + DRAIN);
-            let answered = self.shared.pending.is_empty() && !self.shared.forwarded.any();
+            let answered = self.context.pending.is_empty() && !self.context.forwarded.any();
             let done = answered && !self.driver.is_transferring();
             if done || now.mono >= self.stop_at {
                 return None;
             }
         }
         let deadline = deadline.min(self.stop_at);
-        let left = deadline.saturating_sub(self.shared.clock.now());
+        let left = deadline.saturating_sub(self.context.clock.now());
         Some(Duration::from_micros(left.min(LONGEST_SLEEP)))
     }
 }
@@ -180,27 +180,27 @@ mod tests {
         let node = OneThread::start(log, Router::new(), inbox, (id, 2, 0), snapshots, |me, facts, sink| {
             hub.attach(me, facts.clone(), sink)
         });
-        let OneThread { driver, shared, .. } = node.expect("a state");
-        EventLoop { driver, shared, queues: Queues::default(), stop_at: Micros::MAX }
+        let OneThread { driver, context, .. } = node.expect("a state");
+        EventLoop { driver, context, queues: Queues::default(), stop_at: Micros::MAX }
     }
 
     #[test]
     fn a_shutdown_waits_for_pending_proposals_only_and_for_a_second_at_most() {
         for answered in [true, false] {
             let mut node = node(&InProcessHub::default(), 1);
-            let (shared, reply) = (Arc::clone(&node.shared), Reply::Callback(Box::new(drop)));
+            let (context, reply) = (Arc::clone(&node.context), Reply::Callback(Box::new(drop)));
             let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
             proposal.id.index = 1;
             assert!(node.turn().is_some());
-            shared.pending.add(std::iter::once(proposal));
-            shared.inbox.request(Request::Shutdown);
-            let earliest = shared.clock.now() + 1_000_000;
+            context.pending.add(std::iter::once(proposal));
+            context.inbox.request(Request::Shutdown);
+            let earliest = context.clock.now() + 1_000_000;
             assert!(node.turn().is_some());
-            assert!((earliest..=shared.clock.now() + 1_000_000).contains(&node.stop_at));
+            assert!((earliest..=context.clock.now() + 1_000_000).contains(&node.stop_at));
             if answered {
-                shared.pending.abandon_after(0)
+                context.pending.abandon_after(0)
             } else {
-                node.stop_at = shared.clock.now()
+                node.stop_at = context.clock.now()
             }
             assert_eq!(node.turn(), None, "{answered}");
         }
@@ -216,16 +216,16 @@ mod tests {
         let hub = InProcessHub::default();
         let mut nodes = [1, 2].map(|id| node(&hub, id));
         let leads = |node: &Looping| {
-            let role = node.shared.published().role;
-            role == RaftRole::Leader && node.shared.commit_index() > 1
+            let role = node.context.published().role;
+            role == RaftRole::Leader && node.context.commit_index() > 1
         };
         while !nodes.iter().any(leads) {
-            assert!(nodes[0].shared.clock.now() < 60_000_000, "no leader");
+            assert!(nodes[0].context.clock.now() < 60_000_000, "no leader");
             std::thread::sleep(Duration::from_millis(1));
             assert!(nodes.iter_mut().all(|node| node.turn().is_some()));
         }
         let leader = nodes.iter_mut().find(|node| leads(node)).expect("found");
-        leader.shared.inbox.request(Request::Shutdown);
+        leader.context.inbox.request(Request::Shutdown);
         let waits = leader.turn().is_some();
         assert_eq!(waits, leader.driver.is_transferring());
         waits

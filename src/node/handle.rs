@@ -103,26 +103,26 @@ pub(crate) enum Untyped {}
 pub(crate) type AnyNode = RaftNode<Untyped>;
 
 struct Inner {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     jobs: mpsc::Sender<ApplyJob>,
     sessions: Arc<SessionPool>,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.shared.inbox.request(Request::Shutdown);
+        self.context.inbox.request(Request::Shutdown);
     }
 }
 
 impl AnyNode {
-    pub(super) fn from_parts(shared: Arc<NodeContext>, jobs: mpsc::Sender<ApplyJob>) -> Self {
-        Self::of(Arc::new(Inner { shared, jobs, sessions: Arc::default() }))
+    pub(super) fn from_parts(context: Arc<NodeContext>, jobs: mpsc::Sender<ApplyJob>) -> Self {
+        Self::of(Arc::new(Inner { context, jobs, sessions: Arc::default() }))
     }
 
     /// The handle with its type. `S` has to be the node's state machine.
     pub(crate) fn into_typed<S: StateMachine>(self) -> RaftNode<S> {
         // A mistake shows here, and not at some later call.
-        self.shared().typed_view::<S>();
+        self.context().typed_view::<S>();
         RaftNode::of(self.inner)
     }
 }
@@ -135,7 +135,7 @@ impl<S> Clone for RaftNode<S> {
 
 impl<S> std::fmt::Debug for RaftNode<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftNode").field("id", &self.shared().me).finish_non_exhaustive()
+        f.debug_struct("RaftNode").field("id", &self.context().me).finish_non_exhaustive()
     }
 }
 
@@ -153,47 +153,47 @@ impl<S> RaftNode<S> {
     /// The registry for the budgets of what is built on this node.
     #[cfg(feature = "grpc")]
     pub(crate) fn budgets_in_use(&self) -> &InUse {
-        &self.shared().in_use
+        &self.context().in_use
     }
 
     /// What tells this cluster from one that was founded anew. It is none until the node has joined.
     #[cfg(feature = "grpc")]
     pub(crate) fn founding(&self) -> crate::types::Incarnation {
-        self.shared().published().genesis
+        self.context().published().genesis
     }
 
     #[cfg(feature = "grpc")]
     pub(crate) fn labels(&self) -> crate::labels::NodeLabels {
-        self.shared().labels()
+        self.context().labels()
     }
 
     /// Shows in the status that the state is close to its limits, or ends that advice.
     #[cfg(feature = "conveyor")]
     pub(crate) fn advise_of_limits(&self, advice: Option<String>) {
         use super::findings::{Check, Finding};
-        (self.shared()).advise(Check::Limits, advice.map(Finding::NearLimits));
+        (self.context()).advise(Check::Limits, advice.map(Finding::NearLimits));
     }
 
     pub(crate) fn transport(&self) -> Option<&TransportObserver> {
-        self.shared().transport.as_ref()
+        self.context().transport.as_ref()
     }
 
-    pub(super) fn shared(&self) -> &NodeContext {
-        &self.inner.shared
+    pub(super) fn context(&self) -> &NodeContext {
+        &self.inner.context
     }
 
     #[cfg(feature = "grpc")]
     pub(crate) fn footprint(&self) -> super::footprint::Footprint {
-        self.shared().footprint.clone()
+        self.context().footprint.clone()
     }
 
-    pub(super) fn shared_handle(&self) -> Arc<NodeContext> {
-        Arc::clone(&self.inner.shared)
+    pub(super) fn context_handle(&self) -> Arc<NodeContext> {
+        Arc::clone(&self.inner.context)
     }
 
     /// This node's ID.
     pub fn id(&self) -> NodeId {
-        self.shared().me.node
+        self.context().me.node
     }
 
     /// Whether this node believes that it leads. A node that is cut off learns late that it was replaced.
@@ -203,27 +203,27 @@ impl<S> RaftNode<S> {
 
     /// The leader, as far as this node knows.
     pub fn leader_id(&self) -> Option<NodeId> {
-        self.shared().published().leader
+        self.context().published().leader
     }
 
     /// The leader, its client endpoint and the term, as far as this node knows.
     pub fn leader(&self) -> LeaderHint {
-        self.shared().published().leader_hint()
+        self.context().published().leader_hint()
     }
 
     /// The current term of this node.
     pub fn current_term(&self) -> Term {
-        self.shared().published().term
+        self.context().published().term
     }
 
     /// The current role of this node.
     pub fn role(&self) -> RaftRole {
-        self.shared().published().role
+        self.context().published().role
     }
 
     /// The highest index applied on this node.
     pub fn applied_index(&self) -> LogIndex {
-        self.shared().applied_index()
+        self.context().applied_index()
     }
 
     /// Reloads this node's credentials; see
@@ -238,12 +238,12 @@ impl<S> RaftNode<S> {
 
     /// The number of open client sessions in the state that this node has applied.
     pub fn sessions(&self) -> u64 {
-        self.shared().sessions()
+        self.context().sessions()
     }
 
     /// The address that the peer listener is bound to.
     pub fn peer_address(&self) -> SocketAddr {
-        self.shared().peer_address
+        self.context().peer_address
     }
 
     /// Statistics of the open connections to and from the peers.
@@ -261,13 +261,13 @@ impl<S> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn status(&self) -> NodeStatus {
-        self.shared().status()
+        self.context().status()
     }
 
     /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an operator.
     /// Like the [status](Self::status), it never waits.
     pub fn copy_progress(&self) -> Option<String> {
-        self.shared().published().copy_progress.clone()
+        self.context().published().copy_progress.clone()
     }
 
     /// Returns a function that lists what is in use of each budget of this node, its transport and its client edge.
@@ -275,15 +275,15 @@ impl<S> RaftNode<S> {
     /// node open.
     #[doc(hidden)]
     pub fn in_use(&self) -> impl Fn() -> Vec<(&'static str, usize)> + Send + Sync + use<S> {
-        let (shared, transport) = (self.shared_handle(), self.transport().cloned());
+        let (context, transport) = (self.context_handle(), self.transport().cloned());
         move || {
             let (reply, answer) = mpsc::channel();
-            shared.inbox.request(Request::InUse(reply));
+            context.inbox.request(Request::InUse(reply));
             let mut all = match answer.recv_timeout(DEFAULT_DEADLINE) {
                 Ok(all) => all,
                 Err(RecvTimeoutError::Timeout) => vec![("a driver that hangs", 1)],
                 // The driver has stopped and holds nothing any more.
-                Err(RecvTimeoutError::Disconnected) => shared.in_use.all(),
+                Err(RecvTimeoutError::Disconnected) => context.in_use.all(),
             };
             all.extend(transport.iter().flat_map(TransportObserver::in_use));
             all
@@ -294,9 +294,9 @@ impl<S> RaftNode<S> {
     /// longer than `timeout`.
     #[cfg(feature = "grpc")]
     pub(crate) async fn status_proto(&self, timeout: Duration) -> StatusResponse {
-        let shared = self.shared();
-        let summary = within(timeout, shared.summary(shared.applied_untyped())).await;
-        shared.status_proto(summary)
+        let context = self.context();
+        let summary = within(timeout, context.summary(context.applied_untyped())).await;
+        context.status_proto(summary)
     }
 }
 
@@ -341,7 +341,7 @@ impl<S: StateMachine> RaftNode<S> {
         command: S::Command,
         options: ProposeOptions,
     ) -> Result<S::Response, ProposeError> {
-        let timer = self.shared().time_proposal(S::command_kind(&command));
+        let timer = self.context().time_proposal(S::command_kind(&command));
         let payload = self.encode(None, &command);
         drop(command);
         self.propose_encoded(timer, payload, options).await
@@ -366,7 +366,7 @@ impl<S: StateMachine> RaftNode<S> {
         command: S::Command,
         options: ProposeOptions,
     ) -> Result<(LogIndex, S::Response), ProposeError> {
-        let timer = self.shared().time_proposal(S::command_kind(&command));
+        let timer = self.context().time_proposal(S::command_kind(&command));
         let payload = self.encode(None, &command);
         drop(command);
         let queue = |proposal| self.queue(proposal);
@@ -391,11 +391,11 @@ impl<S: StateMachine> RaftNode<S> {
     /// If the command is invalid, this node does not lead, or its queue is full: nothing entered
     /// the log. Later refusals come from the future.
     pub fn submit(&self, command: S::Command, options: ProposeOptions) -> Result<Proposal<S>, ProposeError> {
-        let timer = self.shared().time_proposal(S::command_kind(&command));
+        let timer = self.context().time_proposal(S::command_kind(&command));
         match self.queue_command(&timer, self.encode(None, &command), options, Proposer::Submit) {
-            Ok(answer) => Ok(Proposal { answer, metrics: Arc::clone(&self.shared().proposal_metrics), timer }),
+            Ok(answer) => Ok(Proposal { answer, metrics: Arc::clone(&self.context().proposal_metrics), timer }),
             Err(error) => {
-                let metrics = &self.shared().proposal_metrics;
+                let metrics = &self.context().proposal_metrics;
                 metrics.finish(&timer, &Err(error.clone()));
                 Err(error)
             }
@@ -411,12 +411,12 @@ impl<S: StateMachine> RaftNode<S> {
         options: ProposeOptions,
     ) -> impl Future<Output = Result<S::Response, ProposeError>> {
         let mut queued = self.queue_command(&timer, payload, options, Proposer::Call).map_err(Box::new);
-        std::future::poll_fn(move |context| {
+        std::future::poll_fn(move |cx| {
             let result = match &mut queued {
-                Ok(answer) => ready!(Pin::new(answer).poll(context)).unwrap_or(Err(UNANSWERED)),
+                Ok(answer) => ready!(Pin::new(answer).poll(cx)).unwrap_or(Err(UNANSWERED)),
                 Err(refusal) => Err(ProposeError::clone(refusal)),
             };
-            let metrics = &self.shared().proposal_metrics;
+            let metrics = &self.context().proposal_metrics;
             metrics.finish_as(&timer, &result, S::response_kind);
             Poll::Ready(result)
         })
@@ -442,9 +442,9 @@ impl<S> RaftNode<S> {
     ) -> Result<Bytes, CommandError> {
         self.check_level(T::feature_level(command))?;
         needed_by::<T>(command)?;
-        let shared = self.shared();
-        let payload = encode_again::<T>(session, command, decoded_from, shared.large_commands)?;
-        check_fits_log(&payload, shared.max_entry_bytes)?;
+        let context = self.context();
+        let payload = encode_again::<T>(session, command, decoded_from, context.large_commands)?;
+        check_fits_log(&payload, context.max_entry_bytes)?;
         Ok(payload)
     }
 }
@@ -479,7 +479,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Panics
     /// If there is no view at all, as when a store on disk cannot open one. [`read`](Self::read) returns an error instead.
     pub async fn state(&self) -> Arc<S::View> {
-        let applied = self.shared().applied_or_older::<S>().await;
+        let applied = self.context().applied_or_older::<S>().await;
         Arc::clone(&applied.unwrap_or_else(|why| panic!("{why}")).view)
     }
 
@@ -489,19 +489,19 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Panics
     /// As [`state`](Self::state).
     pub fn applied(&self) -> Arc<Applied<S::View>> {
-        self.shared().applied::<S>()
+        self.context().applied::<S>()
     }
 
     /// [`applied`](Self::applied) without blocking, or `None` if that takes longer than `timeout`, or if there is no
     /// view.
     pub async fn applied_within(&self, timeout: Duration) -> Option<Arc<Applied<S::View>>> {
-        within(timeout, self.shared().applied_or_older::<S>()).await?.ok()
+        within(timeout, self.context().applied_or_older::<S>()).await?.ok()
     }
 
     /// Returns the applied index and the digest of the state there. All nodes have the same digest at the same index.
     pub async fn digest(&self) -> (LogIndex, u128) {
-        let shared = self.shared();
-        let applied = shared.summary(shared.applied_async::<S>()).await;
+        let context = self.context();
+        let applied = context.summary(context.applied_async::<S>()).await;
         (applied.id.index, applied.digest)
     }
 
@@ -511,7 +511,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// If that did not happen within `deadline`, or the node stopped.
     pub async fn wait_applied(&self, index: LogIndex, deadline: Duration) -> Result<Arc<Applied<S::View>>, WaitError> {
-        let applied = self.shared().applied_async::<S>();
+        let applied = self.context().applied_async::<S>();
         self.wait_for_view(index, deadline, applied).await
     }
 }
@@ -524,19 +524,19 @@ impl<S> RaftNode<S> {
         deadline: Duration,
         applied: impl Future<Output = Result<V, ViewError>>,
     ) -> Result<V, WaitError> {
-        let shared = self.shared();
-        let mut stopped = shared.stopped.subscribe();
+        let context = self.context();
+        let mut stopped = context.stopped.subscribe();
         let reached = async {
             tokio::select! {
                 biased;
-                () = shared.view.reached().reach(index) => {}
+                () = context.view.reached().reach(index) => {}
                 _ = stopped.wait_for(|stopped| *stopped) => return Err(WaitError::Stopped),
             }
             applied.await.map_err(|_| WaitError::Stopped)
         };
         tokio::time::timeout(deadline, reached)
             .await
-            .unwrap_or_else(|_| Err(WaitError::Deadline { wanted: index, applied: shared.applied_index() }))
+            .unwrap_or_else(|_| Err(WaitError::Deadline { wanted: index, applied: context.applied_index() }))
     }
 }
 
@@ -582,7 +582,7 @@ impl<S> RaftNode<S> {
                     return Err(WaitError::Stopped);
                 }
                 // Requested each time, since writing it may have failed.
-                self.shared().inbox.request(Request::Snapshot(wanted));
+                self.context().inbox.request(Request::Snapshot(wanted));
                 tokio::time::sleep(SNAPSHOT_POLL).await;
             }
         };
@@ -604,7 +604,7 @@ impl<S> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn events(&self) -> NodeEvents {
-        self.shared().events.listen()
+        self.context().events.listen()
     }
 
     /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
@@ -630,9 +630,9 @@ impl<S> RaftNode<S> {
 
     /// Gives the target of a transfer this time to finish an import, during which it would not keep the lead.
     pub(crate) async fn await_import(&self, to: Option<NodeId>, timeout: Duration) {
-        if self.shared().machine.on_disk {
+        if self.context().machine.on_disk {
             let (waiter, ended) = oneshot::channel();
-            self.shared().inbox.request(Request::AwaitImport(to, waiter));
+            self.context().inbox.request(Request::AwaitImport(to, waiter));
             let _ = tokio::time::timeout(timeout, ended).await;
         }
     }
@@ -640,7 +640,7 @@ impl<S> RaftNode<S> {
     /// Transfers leadership at once, with a deadline.
     pub(crate) async fn transfer_within(&self, to: Option<NodeId>, timeout: Duration) -> Result<NodeId, TransferError> {
         let (reply, answer) = oneshot::channel();
-        self.shared().inbox.request(Request::Transfer { to, reply });
+        self.context().inbox.request(Request::Transfer { to, reply });
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(TransferError::Stopped)),
             Err(_) => Err(TransferError::TimedOut),
@@ -655,7 +655,7 @@ impl<S> RaftNode<S> {
     /// # Errors
     /// See [`TransferError`]: it leads until it is shut down.
     pub async fn leave(&self) -> Result<Option<NodeId>, TransferError> {
-        self.shared().leaving.store(true, Ordering::Relaxed);
+        self.context().leaving.store(true, Ordering::Relaxed);
         if !self.is_leader() {
             return Ok(None);
         }
@@ -675,9 +675,9 @@ impl<S> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub async fn shutdown(&self) {
-        let shared = self.shared();
-        let mut stopped = shared.stopped.subscribe();
-        shared.inbox.request(Request::Shutdown);
+        let context = self.context();
+        let mut stopped = context.stopped.subscribe();
+        context.inbox.request(Request::Shutdown);
         let _ = stopped.wait_for(|stopped| *stopped).await;
     }
 }
@@ -685,7 +685,7 @@ impl<S> RaftNode<S> {
 /// The output of `state`, or `None` after `timeout`. Usually it is available at once, and then no timer is set.
 pub(crate) async fn within<T>(timeout: Duration, state: impl Future<Output = T>) -> Option<T> {
     let mut state = pin!(state);
-    let at_once = poll_fn(|context| Poll::Ready(state.as_mut().poll(context)));
+    let at_once = poll_fn(|cx| Poll::Ready(state.as_mut().poll(cx)));
     if let Poll::Ready(state) = at_once.await {
         return Some(state);
     }
@@ -707,8 +707,8 @@ pub struct Proposal<S: StateMachine = DefaultStateMachine> {
 impl<S: StateMachine> Future for Proposal<S> {
     type Output = Result<S::Response, ProposeError>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context).map(|answer| {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.answer).poll(cx).map(|answer| {
             let answer = answer.unwrap_or(Err(UNANSWERED));
             self.metrics.finish_as(&self.timer, &answer, S::response_kind);
             answer

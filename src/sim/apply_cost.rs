@@ -22,7 +22,7 @@ impl<S: StateMachine> Process<S> {
     pub(super) fn report_job(&mut self, cost: Micros) {
         let entries = self.next_entries();
         let took = Duration::from_micros(entries.saturating_mul(cost));
-        self.shared.apply_time.add(Work { entries, took });
+        self.context.apply_time.add(Work { entries, took });
         self.reported_jobs += u64::from(entries > 0);
     }
 
@@ -37,7 +37,7 @@ impl<S: StateMachine> Process<S> {
         let Some(last) = appended.iter().rposition(|entry| entry.command.is_some()) else {
             return Ok(());
         };
-        let ahead = previous.index + last as u64 - self.shared.applied_index();
+        let ahead = previous.index + last as u64 - self.context.applied_index();
         if ahead.saturating_mul(cost) > UNAPPLIED_WORK {
             return Err(format!(
                 "admission: {} appends a command behind {ahead} unapplied entries of {cost} us",

@@ -57,7 +57,7 @@ fn into_queue<T: Send + 'static>(queue: &Queue<T>) -> Box<dyn FnMut(T) + Send> {
 /// A running process.
 pub(crate) struct Process<S: StateMachine> {
     pub(crate) me: ReplicaId,
-    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) context: Arc<NodeContext>,
     pub(crate) driver: Driver<Memory, Endpoint>,
     observer: DriverObserver,
     applier: Applier<S>,
@@ -249,16 +249,16 @@ impl<S: StateMachine> Host<S> {
         let facts = restored.facts(log.meta_seq(), format!("node-{id}"), String::new());
         let network = network.attach(me, life, facts.clone());
         let made = NodeParts { me, nodes, log, network, facts, restored, knows_level: self.knows_level };
-        let shared = made.shared(inbox, state);
+        let context = made.context(inbox, state);
         let (jobs, snapshots) = (Jobs::default(), Queue::default());
         let folder = SnapshotFolder::new(made.log.files());
-        let driver = made.driver(&shared, into_queue(&jobs), into_queue(&snapshots), rates);
+        let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots), rates);
         self.process = Some(Box::new(Process {
             me,
-            applier: Applier::alone(Arc::clone(&shared)),
+            applier: Applier::alone(Arc::clone(&context)),
             observer: DriverObserver::new(&driver),
             driver,
-            shared,
+            context,
             diverged: false,
             reported_jobs: 0,
             jobs,
@@ -365,19 +365,19 @@ struct NodeParts {
 }
 
 impl NodeParts {
-    fn shared<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>) -> Arc<NodeContext> {
+    fn context<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>) -> Arc<NodeContext> {
         let (address, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
         let applied = self.restored.applied;
         let view = Arc::new(StateView::new(state, applied));
-        let mut shared = NodeContext::new(self.me, CLUSTER, address, clock, inbox, view, applied);
-        shared.digests.every = DIGEST_EVERY;
-        shared.large_commands = self.knows_level >= LARGE_COMMANDS_LEVEL;
-        Arc::new(shared)
+        let mut context = NodeContext::new(self.me, CLUSTER, address, clock, inbox, view, applied);
+        context.digests.every = DIGEST_EVERY;
+        context.large_commands = self.knows_level >= LARGE_COMMANDS_LEVEL;
+        Arc::new(context)
     }
 
     fn driver(
         self,
-        shared: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         apply: ApplySink,
         jobs: SnapshotSink,
         rates: &Rates,
@@ -402,8 +402,8 @@ impl NodeParts {
             log: self.log,
             network: self.network,
             apply,
-            shared: Arc::clone(shared),
-            facts: self.facts,
+            context: Arc::clone(context),
+            local_facts: self.facts,
             has_fixed_address: true,
             listed,
             snapshots: SnapshotParts {
@@ -439,13 +439,13 @@ impl<S: StateMachine> Process<S> {
 
     /// The number of sessions in its state.
     pub(crate) fn sessions(&self) -> usize {
-        self.shared.view.count_sessions()
+        self.context.view.count_sessions()
     }
 
     /// Runs the driver on everything in its inbox.
     pub(crate) fn burst(&mut self, now: Micros, skew: Micros) {
         let mut queues = Queues::default();
-        self.shared.inbox.take(&mut queues);
+        self.context.inbox.take(&mut queues);
         let mono = self.local(now);
         self.last_burst = mono;
         let wall = EPOCH + now + skew;
@@ -469,7 +469,7 @@ impl<S: StateMachine> Process<S> {
             Task::Apply => self.apply(),
             Task::Snapshot(nth) => {
                 if let Some(event) = self.snapshotters[nth].step() {
-                    self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
+                    self.context.inbox.enqueue(|queues| queues.snapshots.push(event));
                 }
             }
         }
@@ -480,13 +480,13 @@ impl<S: StateMachine> Process<S> {
             return;
         };
         if let Err(reason) = self.applier.run(job) {
-            self.shared.inbox.request(Request::Fail(reason.to_string()));
+            self.context.inbox.request(Request::Fail(reason.to_string()));
         }
     }
 
     /// Corrupts the state, if `spoil` can do that.
     pub(crate) fn diverge(&mut self, spoil: impl FnOnce(&mut S) -> bool) -> bool {
-        let diverges = spoil(&mut self.shared.typed_view::<S>().current().state.machine);
+        let diverges = spoil(&mut self.context.typed_view::<S>().current().state.machine);
         self.diverged |= diverges;
         diverges
     }
@@ -521,7 +521,7 @@ impl<S: StateMachine> Process<S> {
     /// The number of entries in the applier's oldest job.
     pub(super) fn next_entries(&self) -> u64 {
         match lock(&self.jobs).front() {
-            Some(ApplyJob::Entries { last, .. }) => last.saturating_sub(self.shared.applied_index()),
+            Some(ApplyJob::Entries { last, .. }) => last.saturating_sub(self.context.applied_index()),
             _ => 0,
         }
     }
@@ -552,7 +552,7 @@ impl<S: StateMachine> Process<S> {
         if !self.driver.core().failed() {
             return None;
         }
-        let published = self.shared.published();
+        let published = self.context.published();
         Some(published.failure.clone().unwrap_or_else(|| "no reason".to_owned()))
     }
 }

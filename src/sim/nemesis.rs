@@ -105,7 +105,7 @@ impl<W: Workload> World<W> {
         };
         let (reply, _) = tokio::sync::oneshot::channel();
         let request = Request::Transfer { to, reply };
-        process.shared.inbox.request(request);
+        process.context.inbox.request(request);
         self.schedule_driver(at, 0);
         true
     }

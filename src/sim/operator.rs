@@ -55,7 +55,7 @@ impl<W: Workload> World<W> {
             let (reply, _) = oneshot::channel();
             let changes = vec![change];
             let request = Request::Change { expected, changes, reply };
-            process.shared.inbox.request(request);
+            process.context.inbox.request(request);
         }
         self.schedule_driver(At { node: leader, life }, 0);
     }
@@ -171,7 +171,7 @@ impl<W: Workload> World<W> {
         let reply = Reply::Indexed(oneshot::channel().0);
         let (kind, body) = (EntryKind::Command, payload.clone());
         let proposal = PendingProposal::new(kind, body, reply, Micros::MAX);
-        process.shared.inbox.propose(proposal);
+        process.context.inbox.propose(proposal);
         self.invariants.add_poison(&payload);
         self.schedule_driver(at, 0);
         true

@@ -336,7 +336,7 @@ impl<W: Workload> World<W> {
         let equal = |host: &Host<W::Machine>| {
             !host.repairing
                 && host.process.as_deref().is_some_and(|process| {
-                    process.shared.applied_index() == committed && process.chain.last() == committed
+                    process.context.applied_index() == committed && process.chain.last() == committed
                 })
         };
         let Some((_, configuration)) = self.invariants.committed_configuration() else {
@@ -356,11 +356,11 @@ impl<W: Workload> World<W> {
             Some(process) => {
                 let core = process.driver.core();
                 let (term, commit, last) = (core.term(), core.commit(), core.last());
-                let applied = process.shared.applied_index();
+                let applied = process.context.applied_index();
                 let wiped = if host.wiped { " (wiped)" } else { "" };
                 let role = core.role();
                 let repairing = if host.repairing { " under repair," } else { "" };
-                let published = process.shared.published();
+                let published = process.context.published();
                 let advice = published.advice.clone().unwrap_or_default();
                 let of = core.configurations().last().map(|(index, of)| (*index, summary(of)));
                 let (index, members) = of.unwrap_or_default();

@@ -58,7 +58,7 @@ impl<W: Workload> World<W> {
         self.proposing = true;
         let has_noticed = |world: &Self| {
             let process = process_on(&world.hosts, node);
-            process.is_some_and(|(_, process)| process.shared.published().slow.is_some())
+            process.is_some_and(|(_, process)| process.context.published().slow.is_some())
         };
         if !self.run(self.now + DETECTION_TIME, has_noticed)? {
             return Err(format!("slow_leader: node {node} does not notice: {}", self.roles()));

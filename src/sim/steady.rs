@@ -90,7 +90,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             let payload = encode::<S>(None, command).map_err(|error| error.to_string())?;
             let deadline = self.now + TIMEOUT;
             let proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
-            let inbox = &self.nodes[self.leader].node.shared.inbox;
+            let inbox = &self.nodes[self.leader].node.context.inbox;
             inbox.propose(proposal);
             answers.push(answer);
         }
@@ -109,7 +109,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
             }
             true
         })?;
-        self.last = self.nodes[self.leader].node.shared.applied_index();
+        self.last = self.nodes[self.leader].node.context.applied_index();
         let responses: Result<Vec<_>, _> = responses.into_iter().collect();
         responses.map_err(|error| error.to_string())
     }
@@ -121,7 +121,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
     /// If that takes more than a minute of virtual time, or the digests differ.
     pub fn settle(&mut self) -> Result<u128, String> {
         let last = self.last;
-        let done = |node: &Node<S, M>| node.node.shared.applied_index() >= last;
+        let done = |node: &Node<S, M>| node.node.context.applied_index() >= last;
         self.run("does not apply", |cluster| cluster.nodes.iter().all(done))?;
         let mut digests = self.nodes.iter().map(|node| node.node.applied().digest);
         let first = digests.next().unwrap_or_default();
@@ -147,7 +147,7 @@ impl<S: StateMachine, M: Medium> SteadyCluster<S, M> {
         let now = Now { mono: self.now, wall: EPOCH + self.now };
         let mut busy = false;
         for Node { node, deadline, queues } in &mut self.nodes {
-            node.shared.inbox.take(queues);
+            node.context.inbox.take(queues);
             if queues.is_empty() && now.mono < *deadline {
                 continue;
             }

@@ -395,7 +395,7 @@ fn a_step_of_the_wall_clock_ends_a_lease_until_the_next_heartbeats() {
     let mut world = World::new(LedgerWorkload, quiet(8, &[]));
     let leased = |world: &World<LedgerWorkload>| {
         let mut processes = world.hosts.iter().filter_map(|it| it.process.as_deref());
-        processes.any(|it| it.shared.lease_index(|| it.last_burst).is_some())
+        processes.any(|it| it.context.lease_index(|| it.last_burst).is_some())
     };
     for _ in 0..2 {
         assert_eq!(world.run(world.now + 2_000_000, leased), Ok(true));

@@ -486,7 +486,7 @@ impl<W: Workload> World<W> {
             if verbose {
                 eprintln!("{now:>9} node {} gets {event:?}", at.node);
             }
-            process.shared.inbox.enqueue(|queues| queues.network.push(event));
+            process.context.inbox.enqueue(|queues| queues.network.push(event));
             self.schedule_driver(at, 0);
         }
     }
@@ -526,7 +526,7 @@ impl<W: Workload> World<W> {
         };
         let times = (now, process.local(now));
         let (workload, invariants) = (&self.workload, &mut self.invariants);
-        self.clients.act_in_session(workload, invariants, &process.shared, at.life, times, route)?;
+        self.clients.act_in_session(workload, invariants, &process.context, at.life, times, route)?;
         self.schedule_driver(at, 0);
         Ok(())
     }
@@ -545,7 +545,7 @@ impl<W: Workload> World<W> {
             return Ok(());
         }
         let local = process.local(now);
-        self.clients.read(&process.shared, at.life, local);
+        self.clients.read(&process.context, at.life, local);
         self.schedule_driver(at, 0);
         self.poll(at)
     }
@@ -554,8 +554,8 @@ impl<W: Workload> World<W> {
         let Some((at, process)) = process_on(&self.hosts, node) else {
             return Ok(());
         };
-        let (shared, local) = (&process.shared, process.local(self.now));
-        self.clients.propose(&self.workload, &mut self.invariants, shared, at.life, local, route)?;
+        let (context, local) = (&process.context, process.local(self.now));
+        self.clients.propose(&self.workload, &mut self.invariants, context, at.life, local, route)?;
         self.schedule_driver(at, 0);
         Ok(())
     }

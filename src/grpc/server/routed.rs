@@ -20,7 +20,7 @@ use tracing::Instrument;
 use super::accept::ConnectInfo;
 use super::budget::request::{BodyCounter, Claim, RequestKind};
 use super::budget::stream::StreamAccount;
-use super::budget::{self, ByteBudget};
+use super::budget::{self, RequestBudget};
 use super::hosted::RequestKinds;
 use super::metrics::CallMetrics;
 use super::overload::Overload;
@@ -72,7 +72,7 @@ pub(crate) struct RoutedCalls {
     metrics: CallMetrics,
     runtime: Handle,
     meter: Arc<Meter>,
-    budget: Arc<ByteBudget>,
+    budget: Arc<RequestBudget>,
     kinds: RequestKinds,
 }
 
@@ -82,7 +82,7 @@ impl RoutedCalls {
         routes: Routes,
         metrics: CallMetrics,
         overload: &Overload,
-        budget: Arc<ByteBudget>,
+        budget: Arc<RequestBudget>,
         kinds: RequestKinds,
     ) -> Self {
         Self {

@@ -87,7 +87,7 @@ pub(crate) type NewApplier = fn(Arc<NodeContext>) -> Box<dyn DynApplier>;
 
 /// Applies committed entries to the state machine and answers their proposals.
 pub(crate) struct Applier<S: StateMachine> {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     view: Arc<StateView<S>>,
     /// The first entry of the batch that a proposer may wait for.
     first_pending: Option<LogIndex>,
@@ -119,19 +119,19 @@ pub(crate) struct Applier<S: StateMachine> {
 }
 
 impl<S: StateMachine> Applier<S> {
-    pub(crate) fn new(shared: Arc<NodeContext>) -> Self {
-        Self::with_thread(shared, true)
+    pub(crate) fn new(context: Arc<NodeContext>) -> Self {
+        Self::with_thread(context, true)
     }
 
-    fn with_thread(shared: Arc<NodeContext>, has_own_thread: bool) -> Self {
-        let view = shared.typed_view_handle::<S>();
+    fn with_thread(context: Arc<NodeContext>, has_own_thread: bool) -> Self {
+        let view = context.typed_view_handle::<S>();
         if let Some(views) = view.memory_views() {
             views.set_has_applier(has_own_thread);
         }
         let policy = has_own_thread.then(|| new_policy(&view.current()));
-        advise_of_ignored_fields(&shared, &view.current().state.machine);
+        advise_of_ignored_fields(&context, &view.current().state.machine);
         Self {
-            shared,
+            context,
             view,
             first_pending: None,
             outcomes: VecDeque::new(),
@@ -151,14 +151,14 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// An applier for a thread that does not know its type.
-    pub(crate) fn boxed(shared: Arc<NodeContext>) -> Box<dyn DynApplier> {
-        Box::new(Self::new(shared))
+    pub(crate) fn boxed(context: Arc<NodeContext>) -> Box<dyn DynApplier> {
+        Box::new(Self::new(context))
     }
 
     /// An applier without readers on other threads, whose work does not depend on the time that it takes.
     #[cfg(any(test, feature = "sim"))]
-    pub(crate) fn alone(shared: Arc<NodeContext>) -> Self {
-        Self::with_thread(shared, false)
+    pub(crate) fn alone(context: Arc<NodeContext>) -> Self {
+        Self::with_thread(context, false)
     }
 
     /// Does one job. Readers always see the state at an entry together with that entry's index.
@@ -176,11 +176,11 @@ impl<S: StateMachine> Applier<S> {
             _ => None,
         };
         if let Some(last) = last {
-            self.first_pending = self.shared.pending.first(last);
+            self.first_pending = self.context.pending.first(last);
             if self.first_pending.is_some() && trace::is_enabled() {
-                self.shared.pending.trace(0, last, Trace::applying);
+                self.context.pending.trace(0, last, Trace::applying);
             }
-            if self.shared.forwarded.any() {
+            if self.context.forwarded.any() {
                 self.first_pending = Some(0);
             }
         }
@@ -189,7 +189,7 @@ impl<S: StateMachine> Applier<S> {
         // sent to peers, which a skip may need.
         let stopped = self.quarantined && !matches!(job, ApplyJob::Restore(_) | ApplyJob::Cut);
         let is_rebuild = matches!(job, ApplyJob::Rebuild(_));
-        let done = if !is_rebuild && (stopped || self.shared.is_halted()) {
+        let done = if !is_rebuild && (stopped || self.context.is_halted()) {
             Ok(())
         } else {
             let view = Arc::clone(&self.view);
@@ -220,7 +220,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Answers the proposals up to entry `last`; "unknown" if their entry was not applied, or is another one.
     fn answer_through(&mut self, last: LogIndex) {
-        self.shared.pending.take_through(last, &mut self.answered);
+        self.context.pending.take_through(last, &mut self.answered);
         let mut others = Vec::new();
         let mut to_peers = Vec::new();
         // An outcome is large, and `Peekable` would copy each several times.
@@ -237,15 +237,15 @@ impl<S: StateMachine> Applier<S> {
             }
         }
         if !to_peers.is_empty() {
-            let inbox = &self.shared.inbox;
+            let inbox = &self.context.inbox;
             inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
-        let forwarded = &self.shared.forwarded;
+        let forwarded = &self.context.forwarded;
         let later = self.outcomes.drain(..);
         if self.quarantined {
             forwarded.stop();
         } else if forwarded.any() {
-            let applied = self.shared.applied_index();
+            let applied = self.context.applied_index();
             forwarded.applied(applied, others.into_iter().chain(later));
         }
     }
@@ -256,7 +256,7 @@ impl<S: StateMachine> Applier<S> {
                 let begun = Instant::now();
                 let before = current.at.index;
                 if S::TELLS_CHANGES {
-                    self.changes.record(self.shared.feed.hears_renewals());
+                    self.changes.record(self.context.feed.hears_renewals());
                 }
                 let waited = if S::ON_DISK {
                     self.apply_to_store(current, &runs, last)?;
@@ -267,7 +267,7 @@ impl<S: StateMachine> Applier<S> {
                 let count = current.at.index - before;
                 let took = begun.elapsed().saturating_sub(waited);
                 self.publish(current);
-                let metrics = &self.shared.metrics;
+                let metrics = &self.context.metrics;
                 metrics.applies_took.record(took.as_secs_f64());
                 metrics.applied_entries.record(count as f64);
             }
@@ -297,7 +297,7 @@ impl<S: StateMachine> Applier<S> {
                 current.hidden = false;
                 self.view.update(current);
                 self.publish(current);
-                self.shared.forwarded.applied(current.at.index, []);
+                self.context.forwarded.applied(current.at.index, []);
             }
             ApplyJob::Due { .. } | ApplyJob::Digest if current.hidden => {}
             ApplyJob::Digest => self.note_digest(current),
@@ -315,7 +315,7 @@ impl<S: StateMachine> Applier<S> {
 
     fn note_digest(&self, current: &CurrentState<S>) {
         let begun = Instant::now();
-        let digests = &self.shared.digests;
+        let digests = &self.context.digests;
         digests.note(current.at.index, current.state.digest());
         if self.policy.is_some() {
             digests.set_took(begun.elapsed());
@@ -325,10 +325,10 @@ impl<S: StateMachine> Applier<S> {
     /// A failure does not end the replica: the state is intact, and each new leader would fail in the same way.
     fn run_timers(&self, machine: &mut S, time_us: Micros) {
         let Err(why) = self.propose_due(machine, time_us) else {
-            return self.shared.clear_failure(Retried::Timers);
+            return self.context.clear_failure(Retried::Timers);
         };
-        tracing::error!(node = self.shared.me.node, %why, "{}", Retried::Timers);
-        self.shared.show_failure(Retried::Timers, &why.to_string());
+        tracing::error!(node = self.context.me.node, %why, "{}", Retried::Timers);
+        self.context.show_failure(Retried::Timers, &why.to_string());
     }
 
     fn propose_due(&self, machine: &mut S, time_us: Micros) -> Result<(), StoreError> {
@@ -337,14 +337,14 @@ impl<S: StateMachine> Applier<S> {
             None => Ok(machine.due(time_us)),
         });
         if let Some(command) = due?? {
-            self.shared.propose_due::<S>(&command)?;
+            self.context.propose_due::<S>(&command)?;
         }
         Ok(())
     }
 
     fn report_work(&self, work: Work) {
         if self.policy.is_some() {
-            self.shared.apply_time.add(work);
+            self.context.apply_time.add(work);
         }
     }
 
@@ -352,14 +352,14 @@ impl<S: StateMachine> Applier<S> {
     fn answer_so_far(&mut self, current: &mut CurrentState<S>) {
         self.publish(current);
         if S::TELLS_CHANGES {
-            self.changes.record(self.shared.feed.hears_renewals());
+            self.changes.record(self.context.feed.hears_renewals());
         }
         self.answer_through(current.at.index);
         self.free_outdated();
     }
 
     fn report(&self, event: SnapshotEvent) {
-        self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
+        self.context.inbox.enqueue(|queues| queues.snapshots.push(event));
     }
 
     /// Syncs and releases a store on disk, so that the next start has nothing to replay.
@@ -371,12 +371,12 @@ impl<S: StateMachine> Applier<S> {
             }
             return;
         }
-        let sync = !self.shared.killed.load(Ordering::Relaxed);
+        let sync = !self.context.killed.load(Ordering::Relaxed);
         let closed = self.view.current().state.untyped().close_store(sync);
         self.view.resume_readers();
         self.view.release();
         if let (Err(why), false) = (closed, self.quarantined) {
-            tracing::error!(node = self.shared.me.node, why = why.to_string(), "the store did not close cleanly");
+            tracing::error!(node = self.context.me.node, why = why.to_string(), "the store did not close cleanly");
         }
     }
 
@@ -417,7 +417,7 @@ impl<S: StateMachine> Applier<S> {
                     // It is whole and committed, and the log is about to lose what a rebuild would need.
                     self.view.end_rebuild(current.try_view().ok(), None);
                 }
-                advise_of_ignored_fields(&self.shared, &current.state.machine);
+                advise_of_ignored_fields(&self.context, &current.state.machine);
                 Ok(())
             }
             Ok(Err(_)) => {
@@ -434,9 +434,9 @@ impl<S: StateMachine> Applier<S> {
     fn stop_at(&self, index: LogIndex, why: EntryError) -> ApplyError {
         let gave_up = matches!(why, EntryError::GaveUp(_));
         let unread = !gave_up && !matches!(why, EntryError::Machine(_));
-        self.shared.stopped_retrying.store(gave_up, Ordering::SeqCst);
-        self.shared.stopped_unread.store(unread, Ordering::SeqCst);
-        self.shared.set_stopped_at(index);
+        self.context.stopped_retrying.store(gave_up, Ordering::SeqCst);
+        self.context.stopped_unread.store(unread, Ordering::SeqCst);
+        self.context.set_stopped_at(index);
         ApplyError::Entry { index, why }
     }
 
@@ -456,7 +456,7 @@ impl<S: StateMachine> Applier<S> {
         let mut waited = self.cancel_fingerprint();
         waited += self.withdraw_view(Duration::ZERO);
         for entry in runs.iter().flat_map(|run| entries_in(run)) {
-            if self.shared.is_halted() {
+            if self.context.is_halted() {
                 break;
             }
             waited += self.attend_to_readers(current);
@@ -533,7 +533,7 @@ impl<S: StateMachine> Applier<S> {
             return;
         };
         let work = self.slice.work();
-        self.shared.apply_time.add(work);
+        self.context.apply_time.add(work);
         policy.end_slice(work);
         // The answers outdate a kept view, and readers have no pause in which to make the next one.
         let renews_view = job_goes_on && policy.treatment() == Treatment::Keep;
@@ -570,8 +570,8 @@ impl<S: StateMachine> Applier<S> {
         }
         current.at = id;
         current.time_us = time_us;
-        if self.shared.digests.wants(id.index) {
-            self.shared.digests.note(id.index, current.state.digest());
+        if self.context.digests.wants(id.index) {
+            self.context.digests.note(id.index, current.state.digest());
         }
         Ok(())
     }
@@ -590,7 +590,7 @@ impl<S: StateMachine> Applier<S> {
         if current.at.index == 0 {
             self.initial = Some(current.state.machine.freeze());
             self.note_snapshot();
-        } else if self.initial.is_some() && self.shared.published().snapshot.is_some() {
+        } else if self.initial.is_some() && self.context.published().snapshot.is_some() {
             self.initial = None;
         }
     }
@@ -607,9 +607,9 @@ impl<S: StateMachine> Applier<S> {
         }
         self.quarantined = true;
         let initial = self.initial.take();
-        let is_cancelled = || self.shared.is_halted();
+        let is_cancelled = || self.context.is_halted();
         if let Err(why) = rebuild(&self.view, current, history, initial, &self.skips, is_cancelled) {
-            let node = self.shared.me.node;
+            let node = self.context.me.node;
             tracing::error!(node, %why, "the acknowledged state cannot be rebuilt, so reads fail");
         }
     }
@@ -618,8 +618,8 @@ impl<S: StateMachine> Applier<S> {
     fn publish(&mut self, current: &CurrentState<S>) {
         let index = current.at.index;
         let time_us = current.time_us;
-        self.shared.set_sessions(current.state.sessions.len());
-        self.shared.publish_applied(index, time_us);
+        self.context.set_sessions(current.state.sessions.len());
+        self.context.publish_applied(index, time_us);
         // While the state is locked, no reader can replace the old view and so be the one that frees it.
         if let (Some(_), Some(views)) = (&self.policy, self.view.memory_views())
             && let Some(outdated) = views.retire(index)
@@ -628,7 +628,7 @@ impl<S: StateMachine> Applier<S> {
         }
         let restored = std::mem::take(&mut self.restored);
         if S::TELLS_CHANGES {
-            let feed = &self.shared.feed;
+            let feed = &self.context.feed;
             if restored {
                 feed.restored(index, time_us);
             }
@@ -667,10 +667,10 @@ fn untyped<R: Send + 'static>(outcome: Outcome<R>) -> Outcome {
     outcome.map(|response| response.map(AnyResponse::new))
 }
 
-fn advise_of_ignored_fields<S: StateMachine>(shared: &NodeContext, restored: &S) {
+fn advise_of_ignored_fields<S: StateMachine>(context: &NodeContext, restored: &S) {
     let fields = restored.fields_ignored_by_restore();
     let finding = (!fields.is_empty()).then(|| Finding::Ignored(fields.to_vec()));
-    shared.advise(Check::Restore, finding);
+    context.advise(Check::Restore, finding);
 }
 
 /// The answer to [`ApplyJob::Fingerprint`].

@@ -7,7 +7,7 @@ use super::sessions::{SessionLimits, Sessions, Verdict};
 use super::store_records::Progress;
 use crate::core::{READ_LEVEL, digests_conflict};
 use crate::entry::{EntryRef, FrameError};
-use crate::error::{Budget, ProposeError, SessionRefusal};
+use crate::error::{LeaderLimit, ProposeError, SessionRefusal};
 use crate::node::panics::guarded;
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::Outcome;
@@ -21,7 +21,7 @@ use crate::types::{EntryKind, LogId, LogIndex, Micros};
 use crate::wal::Files;
 
 /// The answer if the limit of open sessions is reached; one may expire at any moment.
-const TOO_MANY_SESSIONS: ProposeError = Budget::SESSIONS.used_up();
+const TOO_MANY_SESSIONS: ProposeError = LeaderLimit::SESSIONS.used_up();
 
 /// Puts a snapshot into the state, as [`ReplicaState::restore`] does.
 pub(crate) type Put =

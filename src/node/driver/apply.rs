@@ -41,7 +41,7 @@ impl Applying {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Hands committed entries to the applier, within the limit of its backlog.
     pub(super) fn dispatch(&mut self, now: Now) {
-        let applied = self.shared.applied_index();
+        let applied = self.context.applied_index();
         while self.applying.backlog.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.applying.skips.known);
@@ -49,13 +49,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
         // committed meanwhile shares a transaction.
         let (end, most_bytes) =
-            if self.shared.machine.on_disk { (end.min(self.core.durable()), 1) } else { (end, APPLY_BACKLOG) };
+            if self.context.machine.on_disk { (end.min(self.core.durable()), 1) } else { (end, APPLY_BACKLOG) };
         while self.applying.dispatched < end
             && bytes < most_bytes
             && self.failure.is_none()
             && !self.core.is_installing()
         {
-            let (me, first) = (self.shared.me.node, self.applying.dispatched + 1);
+            let (me, first) = (self.context.me.node, self.applying.dispatched + 1);
             match self.log.try_read(me, first, end, APPLY_PIECE) {
                 Ok(None) => {
                     // The log's event causes the next turn.
@@ -77,7 +77,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let behind = self.applying.dispatched < self.core.commit() || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
-        (self.shared).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
+        (self.context).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
     /// Asks the state machine, once a second on the leader, for a command that log time makes due.
@@ -119,8 +119,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         }
         let why = reason.clone();
-        self.shared.emit(NodeEvent::StateMachineStopped { index, why });
-        self.shared.pending.abandon_after(self.applying.dispatched);
+        self.context.emit(NodeEvent::StateMachineStopped { index, why });
+        self.context.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
         self.failure = Some(self.with_remedy(index, &reason));
         self.feed(now, Input::Quarantine { index });
@@ -132,9 +132,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return skipped_now(index);
         }
         // An entry that does not decode is almost always that of a newer program.
-        let is_unread = self.shared.stopped_unread.load(Ordering::SeqCst);
-        let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
-        let is_full = self.shared.machine.on_disk && names_full_disk(reason);
+        let is_unread = self.context.stopped_unread.load(Ordering::SeqCst);
+        let has_retried = self.context.stopped_retrying.load(Ordering::SeqCst);
+        let is_full = self.context.machine.on_disk && names_full_disk(reason);
         let (remedy, skip_if) = if !is_unread && is_full {
             (MAKE_ROOM, has_retried.then_some("If the command can never fit"))
         } else if has_retried {
@@ -156,7 +156,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Refuses to skip an entry that this leader has given up, while another member's next attempt could apply it.
     pub(super) fn refuse_early_skip(&self, now: Now) -> Option<ChangeError> {
-        let has_retried = self.shared.stopped_retrying.load(Ordering::SeqCst);
+        let has_retried = self.context.stopped_retrying.load(Ordering::SeqCst);
         (has_retried && self.core.is_stop_pending_at_a_peer(now.mono)).then_some(ChangeError::Invalid(
             "a member is still trying to apply that entry: wait until it has stopped too, or shut it down",
         ))

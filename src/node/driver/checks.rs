@@ -70,8 +70,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn ask_successors(&mut self, now: Now) {
-        self.shared.published().fitness = self.core.fitness(now.mono);
-        let me = self.shared.me.node;
+        self.context.published().fitness = self.core.fitness(now.mono);
+        let me = self.context.me.node;
         for voter in self.health.successors.update(&self.core) {
             if let Some(has_room) = self.health.successors.take_room(voter) {
                 self.core.note_room(now.mono, voter, has_room);
@@ -90,13 +90,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let contact = (self.health.progress).follow_leader(&self.core, now.mono, elapsed);
         if contact.is_leaderless {
             // No successor has come to commit the last proposals of this node.
-            self.shared.pending.abandon_after(self.core.commit());
+            self.context.pending.abandon_after(self.core.commit());
         }
         if !self.core.is_leader() {
-            self.shared.clear_failure(Retried::Timers);
+            self.context.clear_failure(Retried::Timers);
         }
         if contact.was_away {
-            (self.readiness).start_over(&mut self.shared.published().standing);
+            (self.readiness).start_over(&mut self.context.published().standing);
         }
         if contact.asks_for_commit {
             let id = self.reads.next_attempt();
@@ -116,7 +116,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Some(PauseChange::Begin) => {
                 self.log_time.pause(now);
                 tracing::warn!(
-                    node = self.shared.me.node,
+                    node = self.context.me.node,
                     "this leader can commit nothing: until it can, no lease or session expires"
                 );
             }
@@ -134,7 +134,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.log_time.resume();
         self.append(now, &mut vec![no_op]);
-        tracing::info!(node = self.shared.me.node, "this leader commits again");
+        tracing::info!(node = self.context.me.node, "this leader commits again");
     }
 
     /// The core measures in real time, so it takes a pause of this process for a slow disk or peer.
@@ -149,7 +149,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         } else {
             why.to_string()
         };
-        let node = self.shared.me.node;
+        let node = self.context.me.node;
         tracing::info!(node, by_ms = by / 1000, "election timeouts are stretched: {why}");
     }
 
@@ -161,7 +161,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if check.has_logged_stall && self.core.is_leader() && !self.core.is_transferring() {
             tracing::warn!(
-                node = self.shared.me.node,
+                node = self.context.me.node,
                 "leads on and waits for its disk: no other voter could take over"
             );
         }

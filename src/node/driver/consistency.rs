@@ -17,7 +17,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if !self.core.failed()
             && let Some(what) = self.inconsistency()
         {
-            panic!("node {} is wrong about {what}", self.shared.me.node);
+            panic!("node {} is wrong about {what}", self.context.me.node);
         }
     }
 

@@ -23,50 +23,50 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.transfer.fail(TransferError::TimedOut);
                 // The former leader does not answer reads any more.
                 self.reads.start_over();
-                self.shared.emit(NodeEvent::BecameLeader { term });
+                self.context.emit(NodeEvent::BecameLeader { term });
                 // Proposals that were kept for a successor must not mix with those of this term.
-                self.shared.pending.abandon_after(self.core.commit());
+                self.context.pending.abandon_after(self.core.commit());
             }
             Event::SteppedDown { term, why } => {
-                self.shared.emit(NodeEvent::SteppedDown { term, why });
+                self.context.emit(NodeEvent::SteppedDown { term, why });
                 // A successor has the whole log, and commits it in a moment.
                 if !self.transfer.begun {
-                    self.shared.pending.abandon_after(self.core.commit());
+                    self.context.pending.abandon_after(self.core.commit());
                 }
                 self.proposals.forget_uncommitted();
-                self.shared.set_lease(None);
+                self.context.set_lease(None);
                 self.reads.start_over();
                 // A leader steps down once its own removal is committed: that change has succeeded.
                 self.membership.complete_change(&self.core);
                 self.membership.fail_change(ChangeError::Unknown);
             }
             Event::ChangeRefused { why } => {
-                self.shared.emit(NodeEvent::ChangeRefused { why });
+                self.context.emit(NodeEvent::ChangeRefused { why });
                 self.membership.fail_change(why);
             }
             Event::HandOverFailed { why } => self.transfer_failed(why),
             Event::Truncated { from } => {
                 // Another leader's entries replace these, and may be committed in the same step.
-                self.shared.pending.abandon_after(from - 1);
-                self.shared.emit(NodeEvent::Truncated { from });
+                self.context.pending.abandon_after(from - 1);
+                self.context.emit(NodeEvent::Truncated { from });
             }
             Event::Configured { index, configuration } => {
                 // The first configuration is announced once it is durable.
                 let level = configuration.feature_level;
-                if !self.facts.blank && level != self.facts.needs_level {
+                if !self.local_facts.blank && level != self.local_facts.needs_level {
                     self.announce_facts();
                 }
-                self.shared.emit(NodeEvent::Configured { index, configuration });
+                self.context.emit(NodeEvent::Configured { index, configuration });
                 self.check_own_address();
                 self.dial();
             }
             Event::Advice(text) => {
-                self.shared.emit(NodeEvent::Advice(text.clone()));
+                self.context.emit(NodeEvent::Advice(text.clone()));
                 self.advice = Some(text);
             }
-            Event::Diverged { index, own, agreed } => report_divergence(&self.shared, index, own, agreed),
+            Event::Diverged { index, own, agreed } => report_divergence(&self.context, index, own, agreed),
             Event::StatesDiffer { index, digests } => {
-                self.advice = Some(report_different_states(&self.shared, index, &digests));
+                self.advice = Some(report_different_states(&self.context, index, &digests));
             }
             Event::Fatal(text) => self.failed(text),
         }
@@ -80,10 +80,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn failed(&mut self, reason: String) {
-        self.shared.emit(NodeEvent::Failed(reason.clone()));
+        self.context.emit(NodeEvent::Failed(reason.clone()));
         self.deferred.clear();
-        self.shared.forwarded.stop();
-        self.shared.pending.abandon_after(self.applying.dispatched);
+        self.context.forwarded.stop();
+        self.context.pending.abandon_after(self.applying.dispatched);
         self.transfer.fail(TransferError::Stopped);
         self.failure = Some(reason);
     }
@@ -100,12 +100,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Request::Discovered(peers) => self.discovered(peers),
             Request::Transfer { to, reply } => self.start_transfer(now, to, reply),
             Request::Fail(reason) => {
-                match self.shared.stopped_at() {
+                match self.context.stopped_at() {
                     Some(index) => self.quarantine(now, index, reason),
                     None => self.fail(now, reason),
                 }
                 self.step(now, Input::Tick, Cause::Other);
-                if self.shared.view.is_rebuilding() {
+                if self.context.view.is_rebuilding() {
                     self.request_rebuild();
                 }
             }
@@ -114,7 +114,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     pub(super) fn publish(&mut self, now: Now) {
         self.publish_status(now);
-        self.shared.refresh_views();
+        self.context.refresh_views();
     }
 
     fn publish_peers(&self, now: Now, published: &mut PublishedStatus) {
@@ -128,9 +128,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     fn publish_status(&mut self, now: Now) {
         self.publish_lease();
-        let mut published = self.shared.published();
+        let mut published = self.context.published();
         if (published.term, published.leader) != (self.core.term(), self.core.leader()) {
-            self.shared.leader_changed.notify_waiters();
+            self.context.leader_changed.notify_waiters();
             if let Some(leader) = self.core.leader() {
                 self.network.set_leader(leader);
                 (self.readiness).note_leader(self.core.term(), &mut published.standing);
@@ -174,8 +174,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.failure.clone_from(&self.failure);
             self.publish_peers(now, &mut published);
             let indexes = (self.core.commit(), self.core.applied());
-            let node = &self.shared.metrics;
-            node.show(&published, &self.shared.budgets, indexes);
+            let node = &self.context.metrics;
+            node.show(&published, &self.context.budgets, indexes);
             node.show_log(&self.log, now.mono);
             if let Some(room) = self.log.disk_room() {
                 self.metrics.show_disk(room);
@@ -195,16 +195,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 }
 
-fn report_divergence(shared: &NodeContext, index: LogIndex, own: u128, agreed: u128) {
-    shared.metrics.digest_mismatches.increment(1);
+fn report_divergence(context: &NodeContext, index: LogIndex, own: u128, agreed: u128) {
+    context.metrics.digest_mismatches.increment(1);
     let (own, agreed) = (format!("{own:032x}"), format!("{agreed:032x}"));
-    let node = shared.me.node;
+    let node = context.me.node;
     tracing::error!(node, index, own, agreed, "state digest differs from the quorum's");
 }
 
 /// Returns advice. No automatic repair would be safe: an operator has to find out which state is right.
-fn report_different_states(shared: &NodeContext, index: LogIndex, digests: &[(NodeId, u128)]) -> String {
-    shared.metrics.digest_mismatches.increment(1);
+fn report_different_states(context: &NodeContext, index: LogIndex, digests: &[(NodeId, u128)]) -> String {
+    context.metrics.digest_mismatches.increment(1);
     let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
     let all: Vec<_> = digests.iter().map(has).collect();
     let text = format!(
@@ -213,6 +213,6 @@ fn report_different_states(shared: &NodeContext, index: LogIndex, digests: &[(No
          which is right and `replace` the wrong one",
         all.join(", ")
     );
-    tracing::error!(node = shared.me.node, "{text}");
+    tracing::error!(node = context.me.node, "{text}");
     text
 }

@@ -72,7 +72,7 @@ impl DriverObserver {
     /// Starts the checks. Call it before the driver's first turn.
     pub(crate) fn new<M: Medium, N: RaftNetwork>(driver: &Driver<M, N>) -> Self {
         Self {
-            events: driver.shared.events.listen(),
+            events: driver.context.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
                 advice: Vec::from_iter(driver.advice.clone()),
@@ -105,7 +105,7 @@ impl DriverObserver {
         let wrong = driver.wrong_status().or(stale);
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
         if !driver.core.failed() {
-            let (core, applied) = (&driver.core, driver.shared.applied_index());
+            let (core, applied) = (&driver.core, driver.context.applied_index());
             let wrong_snapshots = first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
             wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
         }
@@ -138,10 +138,10 @@ impl DriverObserver {
         let (heard, core) = (&self.heard, &driver.core);
         let (counters, (last, before)) = (driver.snapshots.counters(), self.before);
         let leads = core.is_leader().then(|| core.term());
-        let leading = *driver.shared.leading.borrow();
+        let leading = *driver.context.leading.borrow();
         let configured = core.is_blank() || heard.configured == core.configured_at();
         // A store reports an install once it has imported the snapshot.
-        let imports = driver.shared.machine.on_disk && driver.snapshots.under_way() > 0;
+        let imports = driver.context.machine.on_disk && driver.snapshots.under_way() > 0;
         let installed = imports || heard.installed == counters.installed;
         let kept = last.index <= core.log_start().index
             || core.term_at(last.index) == Some(last.term)
@@ -171,7 +171,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     #[cfg(test)]
     pub(crate) fn awaits_applier(&self) -> bool {
         let runs = self.failure.is_none() && !self.stopping && !self.core.failed();
-        let begins = self.core.is_leader() && self.shared.leading.borrow().is_none();
+        let begins = self.core.is_leader() && self.context.leading.borrow().is_none();
         runs && (begins || self.applying.dispatched < self.core.commit())
     }
 
@@ -182,13 +182,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// The part of the status that every turn publishes.
     fn wrong_status(&self) -> Option<&'static str> {
-        let (core, shared) = (&self.core, &self.shared);
-        let shown = shared.published();
+        let (core, context) = (&self.core, &self.context);
+        let shown = context.published();
         let committed = core.committed_configuration().map(|it| it.0);
         let serves = self.failure.is_none();
         let lease = core.lease().filter(|_| serves).unwrap_or(0);
-        let holds = |at: Micros| shared.lease_index(|| at).is_some();
-        let applied_term = core.term_at(shared.applied_index());
+        let holds = |at: Micros| context.lease_index(|| at).is_some();
+        let applied_term = core.term_at(context.applied_index());
         let leading = applied_term.filter(|term| *term == core.term());
         let leading = leading.filter(|_| core.is_leader() && serves && !self.stopping);
         let members = shown.configuration.as_ref() == core.configuration();
@@ -199,19 +199,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its leader", shown.leader == core.leader()),
             ("its last entry", shown.last == core.last()),
             ("its durable index", shown.durable == core.durable()),
-            ("its commit index", shared.commit_index() == core.commit()),
+            ("its commit index", context.commit_index() == core.commit()),
             ("its configuration", members && configured),
             ("its committed configuration", shown.committed.as_ref().map(|it| it.0) == committed),
             ("its failure", shown.failure == self.failure),
             ("its shutdown", shown.stopping == self.stopping),
             ("its lease", !holds(lease) && (lease == 0 || holds(lease - 1))),
-            ("having caught up", *shared.leading.borrow() == leading),
+            ("having caught up", *context.leading.borrow() == leading),
         ])
     }
 
     /// The part of the status that may lag by [`STATUS_INTERVAL`].
     fn stale_status(&self) -> Option<&'static str> {
-        let (core, shown) = (&self.core, self.shared.published());
+        let (core, shown) = (&self.core, self.context.published());
         let members = core.configuration().into_iter().flat_map(|c| c.members());
         let nodes = members.map(|member| member.replica.node);
         let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
@@ -244,7 +244,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let reads = self.reads.len() == 0 || self.reads.deadline() < Micros::MAX;
         let wakes = reads && queued.chain(timers).all(|due| deadline <= due.max(now));
         self.inconsistency().or(first_false([
-            ("what is applied", core.applied() >= self.shared.applied_index()),
+            ("what is applied", core.applied() >= self.context.applied_index()),
             ("a change", self.membership.change.is_none() || core.is_leader()),
             ("a transfer", transfer),
             // A node with `start_above_term` breaks this until it campaigns, so debug builds cannot assert it.

@@ -220,9 +220,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         let ChangeRequest { changes, reply, .. } = request;
         if let Some(text) = refusal {
-            tracing::warn!(node = self.shared.me.node, "{text}");
+            tracing::warn!(node = self.context.me.node, "{text}");
             let why = ChangeError::Invalid(forwarded_change::keep(text));
-            self.shared.emit_unlogged(NodeEvent::ChangeRefused { why });
+            self.context.emit_unlogged(NodeEvent::ChangeRefused { why });
             return reply.send(Err(why));
         }
         self.membership.change = Some((LogId::default(), reply));

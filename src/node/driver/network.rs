@@ -25,10 +25,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn send(&mut self, to: NodeId, message: &Message, body: &[Bytes]) {
         if matches!(message, Message::TimeoutNow(_)) {
             // The receiver may be elected although it hears this leader.
-            self.shared.set_lease(None);
+            self.context.set_lease(None);
         }
         if protocol_log::is_notable(message) {
-            protocol_log::sent(self.shared.me.node, to, message);
+            protocol_log::sent(self.context.me.node, to, message);
             self.health.incidents.note_sent(&self.core, to, message);
         }
         let _ = self.network.send(to, message, body);
@@ -69,7 +69,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Has the entries of an append read from the disk. The core waits for them as it does for room in the peer's queue.
     fn fetch_for(&mut self, now: Now, to: NodeId, append: &AppendEntries) {
-        let (inbox, epoch) = (Arc::clone(&self.shared.inbox), append.epoch);
+        let (inbox, epoch) = (Arc::clone(&self.context.inbox), append.epoch);
         let resume = move || inbox.deliver(&mut vec![NetworkEvent::Writable { node: to, epoch }]);
         self.log.fetch(to, append.prev.index + 1, resume);
         let (seq, sent) = (append.seq, None);
@@ -79,7 +79,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Handles an event, unless it is an append that has to wait for room. Refusing that would make the leader send a
     /// large entry again. To the core, the wait is a delay in the network, which reads little more meanwhile.
     pub(super) fn receive(&mut self, now: Now, event: NetworkEvent) {
-        if self.shared.large_commands
+        if self.context.large_commands
             && let Some(bytes) = append_bytes(&event)
             && (!self.kept_appends.is_empty() || self.prepares_room_for(bytes))
         {
@@ -153,8 +153,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         // The peer may have come back with another program.
         self.next_status = now.mono;
         match (before, connected(self)) {
-            (false, true) => self.shared.emit(NodeEvent::PeerUp { node }),
-            (true, false) => self.shared.emit(NodeEvent::PeerDown { node }),
+            (false, true) => self.context.emit(NodeEvent::PeerUp { node }),
+            (true, false) => self.context.emit(NodeEvent::PeerDown { node }),
             _ => {}
         }
     }
@@ -181,19 +181,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let known = self.core.packed_support();
         // A leader may repeat entries of a version that a snapshot has replaced here.
         let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
-        if let Some(why) = new.find_map(|(_, read)| self.shared.machine.check_versions(read.versions(), known).err()) {
+        if let Some(why) = new.find_map(|(_, read)| self.context.machine.check_versions(read.versions(), known).err()) {
             return self.step(now, Input::Fail { reason: why.to_string() }, Cause::Other);
         }
         if let Message::AppendAck(ack) = &message {
-            trace::acknowledged(self.shared.me.node, from, ack);
+            trace::acknowledged(self.context.me.node, from, ack);
         }
         if let Message::Heartbeat(_) = message {
             // The leader compares itself with the answer, which must not be as old as the last turn.
-            let index = self.shared.applied_index();
+            let index = self.context.applied_index();
             self.feed(now, Input::Applied { index });
         }
         if protocol_log::is_notable(&message) {
-            protocol_log::received(self.shared.me.node, from.node, &message);
+            protocol_log::received(self.context.me.node, from.node, &message);
             let incidents = &mut self.health.incidents;
             incidents.note_received(now.mono, from.node, &message);
         }
@@ -226,18 +226,18 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether this node takes so many bytes of entries from its leader now.
     fn has_room_for(&self, bytes: usize) -> bool {
         let waiting = || self.log.stored_bytes(self.log.durable(), self.log.last().index);
-        let kept = if self.shared.large_commands { LARGE_KEPT_IN_STALL } else { KEPT_IN_STALL };
+        let kept = if self.context.large_commands { LARGE_KEPT_IN_STALL } else { KEPT_IN_STALL };
         bytes <= self.log.ready_bytes() && (!self.health.disk.stalls() || waiting() + bytes as u64 <= kept)
     }
 
     pub(super) fn announce_facts(&mut self) {
-        self.facts.repairing = self.core.announces_repair();
-        self.facts.blank = self.core.is_blank() && !self.facts.repairing;
-        self.facts.genesis = self.core.genesis();
-        self.facts.knows_level = self.core.packed_support();
-        self.facts.needs_level = self.core.feature_level();
-        self.facts.meta_seq = self.log.meta_seq();
-        self.network.set_local(&self.facts);
+        self.local_facts.repairing = self.core.announces_repair();
+        self.local_facts.blank = self.core.is_blank() && !self.local_facts.repairing;
+        self.local_facts.genesis = self.core.genesis();
+        self.local_facts.knows_level = self.core.packed_support();
+        self.local_facts.needs_level = self.core.feature_level();
+        self.local_facts.meta_seq = self.log.meta_seq();
+        self.network.set_local(&self.local_facts);
     }
 }
 

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use super::{Cause, Driver, Now};
 use crate::config::Budgets;
 use crate::core::Input;
-use crate::error::{Budget, ProposeError};
+use crate::error::{LeaderLimit, ProposeError};
 use crate::in_use::Used;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
@@ -128,10 +128,10 @@ impl Proposals {
 
     pub(super) fn queue(&mut self, proposal: PendingProposal) {
         if is_large(&proposal.payload) && self.queued_bytes() >= self.queue_bytes_limit {
-            return proposal.answer(Err(Budget::QUEUE.used_up()));
+            return proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
         }
         if self.queued.len() >= self.queue_limit {
-            return proposal.answer(Err(Budget::QUEUE.used_up()));
+            return proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
         }
         self.queued_deadline = self.queued_deadline.min(proposal.deadline);
         self.queued.push_back(proposal);
@@ -147,7 +147,11 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
-                proposal.answer(Err(if disk_stalls { Budget::STALLED_DISK.used_up() } else { ProposeError::Deadline }));
+                proposal.answer(Err(if disk_stalls {
+                    LeaderLimit::STALLED_DISK.used_up()
+                } else {
+                    ProposeError::Deadline
+                }));
             }
         }
     }
@@ -165,18 +169,18 @@ impl Proposals {
         self.uncommitted_bytes = 0;
     }
 
-    pub(super) fn committed(&mut self, shared: &NodeContext, now: Now, index: LogIndex) {
-        self.traces.committed(&shared.pending, index);
+    pub(super) fn committed(&mut self, context: &NodeContext, now: Now, index: LogIndex) {
+        self.traces.committed(&context.pending, index);
         while let Some(appended) = self.pop_committed(index) {
             let took = now.mono.saturating_sub(appended);
-            shared.metrics.commits.record(took as f64 / 1e6);
+            context.metrics.commits.record(took as f64 / 1e6);
         }
     }
 
     /// Moves the payloads of the proposals into `entries`, and the proposals to those that wait for their commit.
     pub(super) fn take_appended(
         &mut self,
-        shared: &NodeContext,
+        context: &NodeContext,
         now: Now,
         LogId { term, index: first }: LogId,
         time_us: Micros,
@@ -184,7 +188,7 @@ impl Proposals {
         entries: &mut Vec<NewEntry>,
     ) {
         let count = proposals.len() as u64;
-        shared.metrics.batches.record(count as f64);
+        context.metrics.batches.record(count as f64);
         let mut bytes = 0;
         let mut index = first;
         let traces = &mut self.traces;
@@ -198,7 +202,7 @@ impl Proposals {
             entries.push(NewEntry { kind: proposal.kind, time_us, payload: std::mem::take(&mut proposal.payload) });
             proposal
         });
-        shared.pending.add(appended);
+        context.pending.add(appended);
         self.uncommitted.push_back(Uncommitted { last: first + count - 1, bytes, appended: now.mono });
         self.uncommitted_bytes += bytes;
     }
@@ -206,8 +210,8 @@ impl Proposals {
 
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
-        let applied = self.shared.applied_index();
-        let (work, idle) = (self.shared.apply_time.take(), applied >= self.core.commit());
+        let applied = self.context.applied_index();
+        let (work, idle) = (self.context.apply_time.take(), applied >= self.core.commit());
         self.proposals.admission.measure(now.mono, work, idle);
         if let Some(work) = work {
             self.snapshots.note_apply_time(work.took, applied);
@@ -232,7 +236,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.queue_all(proposals);
             return false;
         }
-        if self.shared.store_is_failing() {
+        if self.context.store_is_failing() {
             self.proposals.queue_all(proposals);
             self.shed_proposals();
             return false;
@@ -286,7 +290,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn room(&self) -> usize {
-        let budget = (self.shared.budgets.uncommitted_bytes).saturating_sub(self.proposals.uncommitted_bytes);
+        let budget = (self.context.budgets.uncommitted_bytes).saturating_sub(self.proposals.uncommitted_bytes);
         self.log.ready_bytes().min(budget)
     }
 
@@ -299,7 +303,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// uncommitted and they seem to exceed the rest of that budget, they are refused instead, so that they do not pile up
     /// in memory.
     pub(super) fn shed_proposals(&mut self) {
-        let (used, limit) = (self.proposals.uncommitted_bytes, self.shared.budgets.uncommitted_bytes);
+        let (used, limit) = (self.proposals.uncommitted_bytes, self.context.budgets.uncommitted_bytes);
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;
@@ -311,12 +315,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             each.saturating_mul(queued.len()) > limit.saturating_sub(used)
         };
         let budget = match (self.log.disk_full(), self.health.disk.stalls()) {
-            (true, _) => Budget::DISK,
-            _ if self.shared.store_is_failing() => Budget::STORE,
-            (_, true) if much => Budget::STALLED_DISK,
-            _ if much && exceed_budget => Budget::UNCOMMITTED,
-            _ if self.core.is_out_of_room() && self.log.has_shortage() => Budget::SHORTAGE,
-            _ if self.core.is_out_of_room() => Budget::STALLED_DISK,
+            (true, _) => LeaderLimit::DISK,
+            _ if self.context.store_is_failing() => LeaderLimit::STORE,
+            (_, true) if much => LeaderLimit::STALLED_DISK,
+            _ if much && exceed_budget => LeaderLimit::UNCOMMITTED,
+            _ if self.core.is_out_of_room() && self.log.has_shortage() => LeaderLimit::SHORTAGE,
+            _ if self.core.is_out_of_room() => LeaderLimit::STALLED_DISK,
             _ => return,
         };
         for proposal in self.proposals.queued.drain(..) {

@@ -73,7 +73,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Asks the leader for the index that confirms the state, until that is known.
     pub(super) fn request_confirmation(&mut self, now: Now) {
         let readiness = &mut self.readiness;
-        if readiness.caught_up && self.shared.confirmed.load(Ordering::Relaxed)
+        if readiness.caught_up && self.context.confirmed.load(Ordering::Relaxed)
             || readiness.confirmed_at.is_some()
             || now.mono < readiness.next_read
             || self.core.leader().is_none()
@@ -91,19 +91,19 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.readiness.is_still_empty = false;
             // No leader is elected before this node has stored entry 1, so the empty state is the cluster's.
             if self.core.bootstrap_is_incomplete() {
-                self.shared.confirmed.store(true, Ordering::Release);
+                self.context.confirmed.store(true, Ordering::Release);
             }
-            self.shared.may_found.send_replace(false);
+            self.context.may_found.send_replace(false);
         }
-        let applied = self.shared.applied_index();
+        let applied = self.context.applied_index();
         let confirmed_at = &mut self.readiness.confirmed_at;
         if confirmed_at.is_some_and(|index| index <= self.core.commit()) {
-            self.shared.published().standing.log_is_current = true;
+            self.context.published().standing.log_is_current = true;
         }
         if confirmed_at.take_if(|index| *index <= applied).is_some() {
             // A reader that sees this must also see the applied index that it rests on.
-            self.shared.confirmed.store(true, Ordering::Release);
-            self.readiness.note_caught_up(&mut self.shared.published().standing);
+            self.context.confirmed.store(true, Ordering::Release);
+            self.readiness.note_caught_up(&mut self.context.published().standing);
         }
         let term = Some(self.core.term());
         let leads = self.core.is_leader() && self.failure.is_none() && !self.stopping;
@@ -111,12 +111,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let leading = term.filter(|_| leads && caught_up());
         if leading != self.readiness.leading {
             if leading.is_some() {
-                self.readiness.note_caught_up(&mut self.shared.published().standing);
+                self.readiness.note_caught_up(&mut self.context.published().standing);
             }
             self.readiness.leading = leading;
-            self.shared.leading.send_replace(leading);
+            self.context.leading.send_replace(leading);
             if let Some(term) = leading {
-                self.shared.emit(NodeEvent::Leading { term });
+                self.context.emit(NodeEvent::Leading { term });
             }
         }
     }

@@ -118,7 +118,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if readers.is_empty() && self.reads.next_look == Micros::MAX {
             return;
         }
-        self.reads.take(readers, self.shared.budgets.queued);
+        self.reads.take(readers, self.context.budgets.queued);
         let over = match &self.failure {
             Some(why) => Some(ReadError::Failed(why.clone())),
             None => self.stopping.then_some(ReadError::Stopped),
@@ -146,6 +146,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     pub(super) fn publish_lease(&self) {
         let lease = self.core.lease().filter(|_| self.failure.is_none());
-        self.shared.set_lease(lease);
+        self.context.set_lease(lease);
     }
 }

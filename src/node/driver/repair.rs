@@ -13,11 +13,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let written = match floor {
             Some(floor @ LogId::VOTE_LOST) => {
                 // The state may lack what this node has answered before.
-                self.shared.confirmed.store(false, Ordering::Relaxed);
+                self.context.confirmed.store(false, Ordering::Relaxed);
                 self.log.set_repair_floor(id, now.mono, floor)
             }
             Some(floor) => {
-                tracing::info!(node = self.shared.me.node, %floor, "the repair ends at this entry");
+                tracing::info!(node = self.context.me.node, %floor, "the repair ends at this entry");
                 self.log.set_repair_floor(id, now.mono, floor)
             }
             None => self.log.end_repair(id, now.mono),
@@ -29,11 +29,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Asks the leader where the repair ends until that is known, and announces its beginning and its end.
     pub(super) fn drive_repair(&mut self, now: Now) {
-        if self.facts.repairing && !self.core.is_repairing() {
-            tracing::info!(node = self.shared.me.node, "the log is complete again");
+        if self.local_facts.repairing && !self.core.is_repairing() {
+            tracing::info!(node = self.context.me.node, "the log is complete again");
             self.advice = None;
         }
-        if self.facts.repairing != self.core.announces_repair() {
+        if self.local_facts.repairing != self.core.announces_repair() {
             self.announce_facts();
         }
         if self.core.needs_repair_floor() && now.mono >= self.next_repair_query {

@@ -15,9 +15,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             network: _,
             apply: _,
             snapshot_jobs: _,
-            shared,
+            context,
             metrics: _,
-            facts: _,
+            local_facts: _,
             outputs,
             scratch,
             deferred,
@@ -41,7 +41,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             stopping: _,
         } = self;
         let writes = log.oldest_unsynced().iter().count() + membership.founding_write.iter().count();
-        let mut all = shared.in_use.all();
+        let mut all = context.in_use.all();
         all.extend(core.in_use());
         all.extend(proposals.in_use());
         all.extend([

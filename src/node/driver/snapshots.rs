@@ -80,7 +80,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn request_rebuild(&mut self) {
-        let job = (self.snapshots).rebuild(&self.log, &self.shared, self.applying.dispatched);
+        let job = (self.snapshots).rebuild(&self.log, &self.context, self.applying.dispatched);
         (self.apply)(job);
     }
 
@@ -121,11 +121,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.note_first_configuration(id);
         // The outcomes of entries that the snapshot covers are not known here.
-        self.shared.pending.abandon_after(self.applying.dispatched);
+        self.context.pending.abandon_after(self.applying.dispatched);
         self.applying.backlog.clear();
         self.applying.dispatched = last.index;
         self.applying.skips.restore(&self.core);
-        self.with_snapshots(now, |snapshots, facts| snapshots.install(facts.shared, id, last));
+        self.with_snapshots(now, |snapshots, facts| snapshots.install(facts.context, id, last));
     }
 
     /// Raises the log's start.

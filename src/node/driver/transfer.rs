@@ -31,22 +31,22 @@ impl Transfer {
     }
 
     /// Answers the caller of a transfer once another node leads.
-    pub(super) fn complete(&mut self, core: &RaftCore, shared: &NodeContext) {
-        let successor = core.leader().filter(|leader| *leader != shared.me.node);
+    pub(super) fn complete(&mut self, core: &RaftCore, context: &NodeContext) {
+        let successor = core.leader().filter(|leader| *leader != context.me.node);
         if let Some(why) = core.handover_reason().filter(|_| !self.begun) {
-            tracing::info!(node = shared.me.node, %why, "this leader hands over");
+            tracing::info!(node = context.me.node, %why, "this leader hands over");
         }
         self.begun |= core.is_transferring();
         let Some(to) = successor else {
             // No leader contacts a removed node, so its callers must not wait for one.
-            if self.begun && !core.is_leader() && is_removed(core, shared.me.node) {
+            if self.begun && !core.is_leader() && is_removed(core, context.me.node) {
                 self.begun = false;
                 self.fail(TransferError::NotLeader);
             }
             return;
         };
         if std::mem::take(&mut self.begun) {
-            shared.emit(NodeEvent::HandedOver { to });
+            context.emit(NodeEvent::HandedOver { to });
         }
         if let Some(reply) = self.caller.take() {
             let _ = reply.send(Ok(to));
@@ -72,7 +72,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     pub(super) fn transfer_failed(&mut self, why: TransferError) {
         self.transfer.begun = false;
-        self.shared.emit(NodeEvent::HandOverFailed { why });
+        self.context.emit(NodeEvent::HandOverFailed { why });
         self.transfer.fail(why);
     }
 

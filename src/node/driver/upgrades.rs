@@ -19,7 +19,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Whether this program has commands that the cluster cannot apply yet. Only then does the gate cost anything.
     #[inline]
     pub(super) fn is_ahead(&self) -> bool {
-        let newest = self.shared.machine.newest_version;
+        let newest = self.context.machine.newest_version;
         newest > 1 && usable_versions(&self.core).machine < newest
     }
 
@@ -53,7 +53,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     #[cold]
     pub(super) fn large_command_refusal(&self) -> ProposeError {
         let members = self.member_support();
-        let log_is_current = self.shared.published().standing.log_is_current;
+        let log_is_current = self.context.published().standing.log_is_current;
         let knows_level = self.core.is_leader() || members.rules_out_large_commands(log_is_current);
         match self.core.configuration().map(|in_force| in_force.versions()) {
             Some(current) if knows_level && !current.has_large_commands() => {
@@ -68,7 +68,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn member_support(&self) -> MemberSupport {
-        let mut support = self.shared.published().support.clone();
+        let mut support = self.context.published().support.clone();
         support.members = self.core.support().collect();
         support
     }
@@ -76,9 +76,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Lets a sole member rise before it checks new proposals, whose caller may have waited for it to apply its log.
     #[inline]
     pub(super) fn raise_version_if_sole_member(&mut self, now: Now) {
-        let awaits_level = self.shared.large_commands && self.bars_large_commands();
+        let awaits_level = self.context.large_commands && self.bars_large_commands();
         if (self.is_ahead() || awaits_level) && self.core.support().count() == 1 {
-            let index = self.shared.applied_index();
+            let index = self.context.applied_index();
             self.step(now, Input::Applied { index }, Cause::Other);
             self.step(now, Input::Settle, Cause::Other);
         }
@@ -109,7 +109,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Gives the nodes that are added the levels of their hellos, if this cluster may have large commands.
     pub(super) fn take_levels_from_hellos(&self, changes: &mut [Change]) {
-        if !self.shared.large_commands {
+        if !self.context.large_commands {
             return;
         }
         for (who, facts) in self.network.blank_nodes() {
@@ -146,11 +146,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Shows in the status that this node refuses its peers because it is too old for their cluster.
     pub(super) fn advise_if_too_old(&mut self) {
-        let transport = self.shared.transport.as_ref();
+        let transport = self.context.transport.as_ref();
         if let Some(text) = transport.and_then(|transport| transport.take_unsupported())
             && self.advice.replace(text.clone()).as_ref() != Some(&text)
         {
-            self.shared.emit(NodeEvent::Advice(text));
+            self.context.emit(NodeEvent::Advice(text));
         }
     }
 }

@@ -37,7 +37,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.log_time.note_written(now);
         }
         if hard.is_some_and(|hard| self.is_candidacy(hard)) {
-            self.shared.metrics.elections_started.increment(1);
+            self.context.metrics.elections_started.increment(1);
         }
         let written = self.log.write(Write {
             id: persist.id,
@@ -61,7 +61,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The first configuration is announced to the peers once it is durable. The genesis may be there before: a crash can
     /// leave it without the entry that was written with it.
     pub(super) fn note_first_configuration(&mut self, write: WriteId) {
-        let announced = !self.facts.blank && self.facts.genesis == self.core.genesis();
+        let announced = !self.local_facts.blank && self.local_facts.genesis == self.core.genesis();
         if !announced && !self.core.is_blank() {
             self.membership.founding_write.get_or_insert(write);
         }
@@ -69,15 +69,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Whether the node becomes a candidate: it votes for itself in a new term.
     fn is_candidacy(&self, hard: HardState) -> bool {
-        hard.voted_for == self.shared.me && hard.term > self.log.hard_state().term
+        hard.voted_for == self.context.me && hard.term > self.log.hard_state().term
     }
 
     fn trace_write(&mut self, first: Option<LogIndex>, suffix: &EntryBatch, write: WriteId) {
         match (first, suffix.terms().last()) {
-            (Some(first), _) => self.proposals.traces.appended(&self.shared.pending, first, write),
+            (Some(first), _) => self.proposals.traces.appended(&self.context.pending, first, write),
             (None, Some(run)) => {
                 let at = (run.term, suffix.first(), suffix.last_index());
-                self.proposals.traces.replicated(self.shared.me.node, at, write);
+                self.proposals.traces.replicated(self.context.me.node, at, write);
             }
             (None, None) => {}
         }
@@ -96,7 +96,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             AppendSource::Proposals { first, .. } => {
                 if let Cause::Proposals(taken) = cause {
                     let (id, time_us) = (LogId::new(persist.term, *first), self.log_time.at(now));
-                    (self.proposals).take_appended(&self.shared, now, id, time_us, taken, entries);
+                    (self.proposals).take_appended(&self.context, now, id, time_us, taken, entries);
                 }
                 return Some(*first);
             }
@@ -112,7 +112,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 // After a snapshot the log may be empty.
                 let last = self.log.last_time_us().max(self.snapshots.covered_us());
                 if let Some(seconds) = self.log_time.jump(last, now) {
-                    self.shared.emit(NodeEvent::LogTimeJumps { seconds });
+                    self.context.emit(NodeEvent::LogTimeJumps { seconds });
                 }
                 self.log_time.begin_term(last, now)
             }
@@ -123,29 +123,29 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Tells the client edge how many commands may wait for a sync that takes this long.
     fn publish_commands_per_sync(&mut self, took: Duration) {
-        let (applied, last) = (self.shared.applied_index(), self.core.last().index);
+        let (applied, last) = (self.context.applied_index(), self.core.last().index);
         let unapplied = last.saturating_sub(applied);
         let mut commands = self.proposals.admission.per_sync(took, unapplied);
         if commands > 0 {
             let entry_bytes = self.log.stored_bytes(applied, last) / unapplied.max(1);
             let nodes = self.core.configuration().map_or(1, |all| all.members().count());
-            commands = commands.min(share_of_budgets(&self.shared.budgets, entry_bytes, nodes));
+            commands = commands.min(share_of_budgets(&self.context.budgets, entry_bytes, nodes));
         }
-        self.shared.commands_per_sync.store(commands, Relaxed);
+        self.context.commands_per_sync.store(commands, Relaxed);
     }
 
     /// Takes that number back after a burst, since the commands of the next one may be larger or more costly.
     pub(super) fn end_commands_per_sync(&self, now: Now) {
-        let is_idle = self.shared.applied_index() >= self.core.last().index;
+        let is_idle = self.context.applied_index() >= self.core.last().index;
         if is_idle && now.mono > self.health.disk.answered_at() + STATUS_INTERVAL {
-            self.shared.commands_per_sync.store(0, Relaxed);
+            self.context.commands_per_sync.store(0, Relaxed);
         }
     }
 
     pub(super) fn log_event(&mut self, now: Now, event: MediumEvent) {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
-            let syncs = &self.shared.metrics.log_syncs_took;
+            let syncs = &self.context.metrics.log_syncs_took;
             let took = self.health.disk.without_pauses(took);
             syncs.record(took.as_secs_f64());
             self.publish_commands_per_sync(took);

@@ -167,7 +167,7 @@ impl<S: 'static> Intake<S> {
         options: ProposeOptions,
         handling: Handling,
     ) -> Result<(LogIndex, AnyResponse), ProposeError> {
-        let timer = self.node.shared().time_proposal(kind);
+        let timer = self.node.context().time_proposal(kind);
         let now = Instant::now();
         let admitted = handling.may_refuse.then(|| self.admit(now, options));
         let refusal = matches!(admitted, Some(None))

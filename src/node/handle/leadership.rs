@@ -69,8 +69,8 @@ impl<S> RaftNode<S> {
     /// # Errors
     /// If the node stops first.
     pub async fn wait_until_leading(&self) -> Result<Leadership, WaitError> {
-        let mut leading = self.shared().leading.subscribe();
-        let mut stopped = self.shared().stopped.subscribe();
+        let mut leading = self.context().leading.subscribe();
+        let mut stopped = self.context().stopped.subscribe();
         let term = tokio::select! {
             term = leading.wait_for(Option::is_some) => term.ok().and_then(|term| *term),
             _ = stopped.wait_for(|stopped| *stopped) => None,
@@ -82,7 +82,7 @@ impl<S> RaftNode<S> {
     /// The term, if this node leads and has applied the entries of earlier leaders. It does not wait, and asks no other
     /// node. So a leader that is paused or cut off may still return its term after another one was elected.
     pub fn leading_term(&self) -> Option<Term> {
-        *self.shared().leading.borrow()
+        *self.context().leading.borrow()
     }
 
     /// Has a quorum confirm that this node leads, and returns its term. The local state then has every command that was

@@ -56,7 +56,7 @@ impl<S> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn membership(&self) -> Option<(LogIndex, Arc<Configuration>)> {
-        let published = self.shared().published();
+        let published = self.context().published();
         let configuration = published.configuration.clone()?;
         Some((published.configured, configuration))
     }
@@ -64,7 +64,7 @@ impl<S> RaftNode<S> {
     /// The newest configuration that this node knows to be committed, and its index. While a change is in progress it
     /// is older than that of [`membership`](Self::membership).
     pub fn committed_membership(&self) -> Option<(LogIndex, Arc<Configuration>)> {
-        self.shared().published().committed.clone()
+        self.context().published().committed.clone()
     }
 
     /// Connected nodes with an empty data directory that are not members: they can be added.
@@ -89,7 +89,7 @@ impl<S> RaftNode<S> {
             })
         };
         let over_quic = self.transport().into_iter().flat_map(|it| it.blank_nodes());
-        let in_process = self.shared().hub.iter();
+        let in_process = self.context().hub.iter();
         let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
         let waiting = blank.filter(|(replica, _)| !known(*replica));
         waiting.map(|(who, facts)| member_info(who, &facts)).collect()
@@ -143,7 +143,7 @@ impl<S> RaftNode<S> {
         mut changes: Vec<Change>,
         options: ChangeOptions,
     ) -> Result<LogIndex, ChangeError> {
-        if self.shared().large_commands {
+        if self.context().large_commands {
             // The leader does the same, but a node may be connected to this one only.
             for waits in self.waiting_nodes() {
                 changes.iter_mut().for_each(|change| change.take_features_of(&waits));
@@ -171,10 +171,10 @@ impl<S> RaftNode<S> {
         }
         let (reply, answer) = oneshot::channel();
         let query = Forward::query(query, timeout, move |answer| drop(reply.send(answer)));
-        self.shared().inbox.request(Request::Query(leader, query));
+        self.context().inbox.request(Request::Query(leader, query));
         let answer = timeout_at(end, answer).await.ok().and_then(Result::ok);
         let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
-        let me = self.shared().me;
+        let me = self.context().me;
         // A removed member is not sent the configuration that removes it.
         let is_member = |it: &Configuration| it.members().any(|one| one.replica == me);
         match result {
@@ -198,7 +198,7 @@ impl<S> RaftNode<S> {
         loop {
             match self.committed_membership() {
                 Some((at, now)) if wanted(at, &now) => return Some(at),
-                _ if Instant::now() >= end || self.shared().published().stopping => return None,
+                _ if Instant::now() >= end || self.context().published().stopping => return None,
                 _ => tokio::time::sleep(MEMBERS_POLL).await,
             }
         }
@@ -208,7 +208,7 @@ impl<S> RaftNode<S> {
     async fn change_members_here(&self, changes: Vec<Change>, options: ChangeOptions) -> Result<LogIndex, ChangeError> {
         let (reply, answer) = oneshot::channel();
         let request = Request::Change { expected: options.expected, changes, reply };
-        self.shared().inbox.request(request);
+        self.context().inbox.request(request);
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(ChangeError::Stopped)),

@@ -58,7 +58,7 @@ impl<S> RaftNode<S> {
     pub async fn status_of_all(&self, timeout: Duration) -> Vec<MemberStatus> {
         let timeout = timeout.min(FOREVER);
         let until = Instant::now() + timeout;
-        let mine = self.shared().status_proto(self.shared().view.latest());
+        let mine = self.context().status_proto(self.context().view.latest());
         let queried = mine.peers.iter().map(|peer| {
             let node = peer.node_id;
             (node, self.query(node, STATUS_QUERY, timeout))
@@ -85,8 +85,8 @@ impl<S> RaftNode<S> {
                 && !status.stopping
                 && status.applied_index >= index
         };
-        if member == self.shared().me {
-            return is_fit(self.shared().status_proto(None));
+        if member == self.context().me {
+            return is_fit(self.context().status_proto(None));
         }
         let answer = self.query(member.node, STATUS_QUERY, DEFAULT_DEADLINE);
         let heard = tokio::time::timeout(DEFAULT_DEADLINE, answer).await;
@@ -109,7 +109,7 @@ impl<S> RaftNode<S> {
         let (reply, answer) = oneshot::channel();
         let reply = move |answer| drop(reply.send(answer));
         let query = Forward::query(query, timeout, reply);
-        self.shared().inbox.request(Request::Query(node, query));
+        self.context().inbox.request(Request::Query(node, query));
         answer
     }
 }

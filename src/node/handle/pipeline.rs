@@ -178,7 +178,7 @@ impl UntypedPipeline {
         let len = payload.as_ref().map_or(0, Bytes::len);
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
         let end = Instant::now() + timeout.min(FOREVER);
-        let permits = Arc::clone(&self.node.shared().forward_permits);
+        let permits = Arc::clone(&self.node.context().forward_permits);
         let permit = permits.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32);
         // The semaphore is never closed. Without a permit the time is over.
         let permit = tokio::time::timeout_at(end, permit).await;
@@ -201,11 +201,11 @@ impl UntypedPipeline {
             Ok(payload) => (payload, None),
             Err(error) => (Bytes::new(), Some(error)),
         };
-        let shared = self.node.shared();
-        let timer = shared.time_proposal(kind);
+        let context = self.node.context();
+        let timer = context.time_proposal(kind);
         let trace = timer.trace();
         let outcomes = Arc::clone(&self.outcomes);
-        let metrics = Arc::clone(&shared.proposal_metrics);
+        let metrics = Arc::clone(&context.proposal_metrics);
         let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
         let deadline = self.node.deadline(options);
         let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::{Answer, DEFAULT_DEADLINE, ProposeOptions, RaftNode};
 use crate::core::RaftRole;
-use crate::error::{Budget, ProposeError};
+use crate::error::{LeaderLimit, ProposeError};
 use crate::node::metrics::proposals::ProposalTimer;
 use crate::node::proposal::UNANSWERED;
 use crate::node::proposal::pending::{PendingProposal, Reply};
@@ -34,7 +34,7 @@ impl<S> RaftNode<S> {
         };
         let index = answer.as_ref().map_or(0, |(index, _)| *index);
         let result = answer.map(|(_, response)| response);
-        self.shared().proposal_metrics.finish(&timer, &result);
+        self.context().proposal_metrics.finish(&timer, &result);
         result.map(|response| (index, response))
     }
 
@@ -70,24 +70,24 @@ impl<S> RaftNode<S> {
     /// Waits until this node knows another leader or term than `known`, for `timeout` at most.
     #[cfg(feature = "conveyor")]
     pub(crate) async fn await_other_leader(&self, known: (Term, Option<NodeId>), timeout: Duration) {
-        let _ = tokio::time::timeout(timeout, super::session::other_leader(self.shared(), known)).await;
+        let _ = tokio::time::timeout(timeout, super::session::other_leader(self.context(), known)).await;
     }
 
     pub(crate) fn term_and_leader(&self) -> (Term, Option<NodeId>) {
-        let published = self.shared().published();
+        let published = self.context().published();
         (published.term, published.leader)
     }
 
     /// The commands that may wait for one sync of the log without holding each other up.
     #[cfg(feature = "grpc")]
     pub(crate) fn commands_per_sync(&self) -> std::sync::Arc<std::sync::atomic::AtomicU64> {
-        self.shared().commands_per_sync.clone()
+        self.context().commands_per_sync.clone()
     }
 
     /// When the driver is to answer a proposal at the latest.
     pub(super) fn deadline(&self, options: ProposeOptions) -> Micros {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        self.shared().clock.after(timeout)
+        self.context().clock.after(timeout)
     }
 
     /// Hands a proposal to the driver.
@@ -95,13 +95,13 @@ impl<S> RaftNode<S> {
     /// # Errors
     /// If it is refused at once; its reply says the same.
     pub(super) fn queue(&self, proposal: PendingProposal) -> Result<(), ProposeError> {
-        let shared = self.shared();
+        let context = self.context();
         let leads = self.check_leader(proposal.forward);
         let mut proposal = Some(proposal);
         let queued = leads.and_then(|()| {
-            shared.inbox.enqueue(|queues| {
-                if queues.proposals.len() >= shared.budgets.queued {
-                    return Err(Budget::QUEUE.used_up());
+            context.inbox.enqueue(|queues| {
+                if queues.proposals.len() >= context.budgets.queued {
+                    return Err(LeaderLimit::QUEUE.used_up());
                 }
                 queues.proposals.extend(proposal.take());
                 Ok(())
@@ -119,10 +119,10 @@ impl<S> RaftNode<S> {
         if proposals.is_empty() {
             return;
         }
-        let shared = self.shared();
+        let context = self.context();
         if (self.check_leader(proposals.iter().all(|it| it.forward))).is_ok() {
-            shared.inbox.enqueue(|queues| {
-                if queues.proposals.len() + proposals.len() <= shared.budgets.queued {
+            context.inbox.enqueue(|queues| {
+                if queues.proposals.len() + proposals.len() <= context.budgets.queued {
                     queues.proposals.append(proposals);
                 }
             });
@@ -134,7 +134,7 @@ impl<S> RaftNode<S> {
 
     /// Checks that this node leads or, with `forward`, that it knows a leader.
     fn check_leader(&self, forward: bool) -> Result<(), ProposeError> {
-        let published = self.shared().published();
+        let published = self.context().published();
         if published.role == RaftRole::Leader {
             return Ok(());
         }
@@ -145,6 +145,6 @@ impl<S> RaftNode<S> {
             None => ProposeError::NotLeader(published.leader_hint()),
         };
         drop(published);
-        if *self.shared().stopped.borrow() { Err(ProposeError::ShuttingDown) } else { Err(error) }
+        if *self.context().stopped.borrow() { Err(ProposeError::ShuttingDown) } else { Err(error) }
     }
 }

@@ -83,7 +83,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// As `read`.
     pub async fn read_with(&self, options: ReadOptions) -> Result<Arc<Applied<S::View>>, ReadError> {
-        let applied = self.shared().applied_async::<S>();
+        let applied = self.context().applied_async::<S>();
         self.read_view(options, applied).await
     }
 }
@@ -92,30 +92,30 @@ impl<S: StateMachine> RaftNode<S> {
 impl<S> RaftNode<S> {
     /// Counts reads that have shared the wait of another.
     pub(crate) fn count_reads(&self, consistency: ReadConsistency, reads: usize) {
-        (self.shared().read_metrics).count(consistency.metric(), reads as u64);
+        (self.context().read_metrics).count(consistency.metric(), reads as u64);
     }
 
     /// The applied state, for a read that has [reached](Self::reach) its index.
     pub(crate) async fn open_view(&self, timeout: Duration) -> Result<Arc<Applied<AnyView>>, ReadError> {
-        let opened = within(timeout, self.shared().applied_untyped()).await;
+        let opened = within(timeout, self.context().applied_untyped()).await;
         let opened = opened.ok_or(ReadError::Deadline)?;
         opened.map_err(|why| ReadError::Failed(why.to_string()))
     }
 
     /// Whether the holder of `view` may use it in place of one that it would [open](Self::open_view) now.
     pub(crate) fn is_current(&self, view: &AnyView) -> bool {
-        self.shared().view.is_current(view)
+        self.context().view.is_current(view)
     }
 
     /// As [`RaftNode::applied_within`].
     #[cfg(feature = "server")]
     pub(crate) async fn untyped_within(&self, timeout: Duration) -> Option<Arc<Applied<AnyView>>> {
-        within(timeout, self.shared().applied_untyped()).await?.ok()
+        within(timeout, self.context().applied_untyped()).await?.ok()
     }
 
     /// The number of records in a section of `view`.
     pub(crate) fn count_section(&self, view: &AnyView, section: &str) -> u64 {
-        self.shared().view.count_section(view, section)
+        self.context().view.count_section(view, section)
     }
 }
 
@@ -132,18 +132,18 @@ impl<S> RaftNode<S> {
         applied: impl Future<Output = Result<V, ViewError>>,
     ) -> Result<V, ReadError> {
         let timeout = options.deadline.unwrap_or(DEFAULT_DEADLINE);
-        let shared = self.shared();
-        shared.read_metrics.count(options.consistency.metric(), 1);
+        let context = self.context();
+        context.read_metrics.count(options.consistency.metric(), 1);
         let (index, left) = match options.consistency {
             ReadConsistency::Local => (0, timeout),
             ReadConsistency::AtLeast(index) => (index, timeout),
-            ReadConsistency::Lease => match shared.lease_index(|| shared.clock.now()) {
+            ReadConsistency::Lease => match context.lease_index(|| context.clock.now()) {
                 Some(index) => (index, timeout),
                 None => self.read_index(timeout).await?,
             },
             ReadConsistency::Linearizable => self.read_index(timeout).await?,
         };
-        if shared.applied_index() >= index {
+        if context.applied_index() >= index {
             let applied = within(left, applied).await.ok_or(ReadError::Deadline)?;
             return applied.map_err(|why| ReadError::Failed(why.to_string()));
         }
@@ -158,30 +158,30 @@ impl<S> RaftNode<S> {
     /// a leader has to confirm that.
     #[cfg(feature = "grpc")]
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.shared().confirmed.load(Ordering::Acquire)
+        self.context().confirmed.load(Ordering::Acquire)
     }
 
     /// Whether this node's log was empty at its start.
     #[cfg(feature = "grpc")]
     pub(crate) fn began_empty(&self) -> bool {
-        self.shared().began_empty
+        self.context().began_empty
     }
 
     /// Waits at most `timeout` while this node may be about to found its cluster.
     #[cfg(feature = "grpc")]
     pub(crate) async fn wait_for_founding(&self, timeout: Duration) {
-        let mut may_found = self.shared().may_found.subscribe();
+        let mut may_found = self.context().may_found.subscribe();
         let ended = async { may_found.wait_for(|may_found| !may_found).await.is_ok() };
         within(timeout, ended).await;
     }
 
     /// The index that a linearizable read has to reflect, and the time that is left by then.
     pub(super) async fn read_index(&self, timeout: Duration) -> Result<(LogIndex, Duration), ReadError> {
-        let clock = self.shared().clock;
+        let clock = self.context().clock;
         let deadline = clock.after(timeout);
         let (reply, answer) = oneshot::channel();
-        let queued = self.shared().inbox.enqueue(|queues| {
-            let room = queues.reads.len() < self.shared().budgets.queued;
+        let queued = self.context().inbox.enqueue(|queues| {
+            let room = queues.reads.len() < self.context().budgets.queued;
             if room {
                 queues.reads.push(ReadWaiter { reply, deadline });
             }

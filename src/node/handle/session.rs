@@ -63,7 +63,7 @@ impl<S> RaftNode<S> {
         entry: SystemEntry,
         options: ProposeOptions,
     ) -> impl Future<Output = Result<LogIndex, ProposeError>> + Send + use<S> {
-        let metrics = Arc::clone(&self.shared().proposal_metrics);
+        let metrics = Arc::clone(&self.context().proposal_metrics);
         let timer = metrics.start_system(&entry);
         let (reply, answer) = oneshot::channel();
         let (payload, reply) = (entry.encode(), Reply::System(reply));
@@ -111,7 +111,7 @@ impl<S> RaftNode<S> {
     where
         S: StateMachine,
     {
-        let timer = self.shared().time_proposal(S::command_kind(&command));
+        let timer = self.context().time_proposal(S::command_kind(&command));
         let payload = self.encode(Some(at), &command);
         drop(command);
         self.propose_encoded(timer, payload, options).await
@@ -171,7 +171,7 @@ impl<S> RaftNode<S> {
         S: StateMachine,
     {
         loop {
-            let (known, timer) = (self.term_and_leader(), self.shared().time_proposal(kind));
+            let (known, timer) = (self.term_and_leader(), self.context().time_proposal(kind));
             let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
             let error = match self.unless_leader_is_replaced(known, attempt).await {
                 Ok(response) => return Ok(response),
@@ -198,13 +198,13 @@ impl<S> RaftNode<S> {
     where
         F: Future<Output = Result<T, ProposeError>>,
     {
-        let follower = (known.1 != Some(self.id())).then(|| self.shared_handle());
+        let follower = (known.1 != Some(self.id())).then(|| self.context_handle());
         async move {
-            let Some(shared) = follower else {
+            let Some(context) = follower else {
                 return attempt.await;
             };
             let replaced = async {
-                other_leader(&shared, known).await;
+                other_leader(&context, known).await;
                 rare_sleep(FORMER_LEADER_GRACE).await;
             };
             tokio::select! {
@@ -232,8 +232,8 @@ impl<S> RaftNode<S> {
     }
 
     fn is_running(&self) -> bool {
-        let stopped = *self.shared().stopped.borrow();
-        let published = self.shared().published();
+        let stopped = *self.context().stopped.borrow();
+        let published = self.context().published();
         !stopped && !published.stopping && published.failure.is_none()
     }
 }
@@ -244,13 +244,13 @@ fn rare_sleep(duration: Duration) -> impl Future<Output = ()> {
 }
 
 /// Waits until the node knows another leader or term than `known`.
-pub(super) async fn other_leader(shared: &NodeContext, known: (Term, Option<NodeId>)) {
+pub(super) async fn other_leader(context: &NodeContext, known: (Term, Option<NodeId>)) {
     let is_unchanged = || {
-        let published = shared.published();
+        let published = context.published();
         published.leader.is_none() || (published.term, published.leader) == known
     };
     loop {
-        let changed = shared.leader_changed.notified();
+        let changed = context.leader_changed.notified();
         if !is_unchanged() {
             return;
         }

@@ -12,13 +12,13 @@ impl<S> RaftNode<S> {
     /// Returns nothing for a state in memory. Call the result only after [`shutdown`](Self::shutdown). If the
     /// node `stays_readable`, later reads open the store again.
     pub(crate) fn store_release(&self, stays_readable: bool) -> Option<ReleaseStore> {
-        if !self.shared().machine.on_disk {
+        if !self.context().machine.on_disk {
             return None;
         }
-        let shared = Arc::downgrade(&self.shared_handle());
+        let context = Arc::downgrade(&self.context_handle());
         Some(Arc::new(move || {
-            if let Some(shared) = shared.upgrade() {
-                shared.view.release_store(stays_readable);
+            if let Some(context) = context.upgrade() {
+                context.view.release_store(stays_readable);
             }
         }))
     }

@@ -23,16 +23,16 @@ const SPREAD: Duration = Duration::from_secs(1);
 impl<S> RaftNode<S> {
     /// The versions that the cluster is at, those that each member supports, and what an upgrade waits for.
     pub fn upgrade_status(&self) -> UpgradeStatus {
-        self.shared().published().upgrade()
+        self.context().published().upgrade()
     }
 
     /// The longest encoding of a command that this node's settings allow, also in a session: 2 MiB less 2 bytes, or
     /// 16 MiB with [`large_commands`](crate::NodeBuilder::large_commands). The cluster takes the latter once
     /// [`upgrade_status`](Self::upgrade_status) shows feature level 4.
     pub fn max_command_bytes(&self) -> usize {
-        let shared = self.shared();
-        let (header, limit) = envelope::measure(0, shared.large_commands);
-        let in_log = (shared.max_entry_bytes).saturating_sub(envelope::LEN + envelope::SESSION_LEN);
+        let context = self.context();
+        let (header, limit) = envelope::measure(0, context.large_commands);
+        let in_log = (context.max_entry_bytes).saturating_sub(envelope::LEN + envelope::SESSION_LEN);
         in_log.min(limit - header)
     }
 
@@ -50,7 +50,7 @@ impl<S> RaftNode<S> {
         let (mut asked, mut unproven, begun) = (false, None, Instant::now());
         loop {
             let (members, committed, stopping) = {
-                let published = self.shared().published();
+                let published = self.context().published();
                 (published.support.clone(), published.versions(), published.stopping)
             };
             let waits_for = match members.newest() {
@@ -67,7 +67,7 @@ impl<S> RaftNode<S> {
                         }
                         let unproven = unproven.clone().or_else(|| members.unproven());
                         if unproven.is_none() {
-                            self.shared().inbox.request(Request::Finalize(target));
+                            self.context().inbox.request(Request::Finalize(target));
                             asked = true;
                         }
                         unproven
@@ -91,7 +91,7 @@ impl<S> RaftNode<S> {
     async fn unproven_members(&self, end: Instant) -> Option<String> {
         let leader = self.leader_id()?;
         if leader == self.id() {
-            return Some(self.shared().published().support.unproven().unwrap_or_default());
+            return Some(self.context().published().support.unproven().unwrap_or_default());
         }
         let answer = self.query(leader, UNPROVEN_QUERY, SPREAD);
         match timeout_at(end.min(Instant::now() + SPREAD), answer).await.ok()?.ok()?.ok()? {
@@ -117,7 +117,7 @@ impl<S> RaftNode<S> {
 
     /// The feature level that this node knows to be committed; 0 without a configuration.
     pub(crate) fn committed_level(&self) -> u32 {
-        let committed = self.shared().published().versions();
+        let committed = self.context().published().versions();
         committed.map_or(0, |it| it.level)
     }
 
@@ -130,7 +130,7 @@ impl<S> RaftNode<S> {
             level if level >= needed => Ok(()),
             level => {
                 let [needed, current] = [needed, level].map(Versions::unpack);
-                Err(self.shared().published().support.refusal(needed, current))
+                Err(self.context().published().support.refusal(needed, current))
             }
         }
     }
@@ -140,7 +140,7 @@ impl<S> RaftNode<S> {
     pub(crate) fn check_reached(&self, machine: u16) -> Result<(), crate::error::ProposeError> {
         use crate::error::ProposeError;
 
-        let published = self.shared().published();
+        let published = self.context().published();
         let in_force = published.configuration.as_ref().map(|it| it.versions());
         match (published.versions(), in_force, &published.failure) {
             (Some(committed), ..) if committed.machine >= machine => Ok(()),

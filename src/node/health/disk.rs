@@ -101,11 +101,11 @@ impl Disk {
         };
         let is_logged = self.log.is_due(facts.now, stalls);
         if is_logged {
-            event().log(facts.shared.me.node);
+            event().log(facts.context.me.node);
         }
         let has_changed = std::mem::replace(&mut self.stalls, stalls) != stalls;
         if has_changed {
-            facts.shared.emit_unlogged(event());
+            facts.context.emit_unlogged(event());
         }
         DiskCheck { change: has_changed.then_some(stalls), has_logged_stall: is_logged && stalls }
     }

@@ -143,23 +143,23 @@ pub(crate) struct FingerprintWork {
 impl Fingerprints {
     /// Makes the comparisons of a serde state that lead to advice.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, is_taking_snapshot: bool) -> FingerprintWork {
-        let (now, core, shared) = (facts.now, facts.core, facts.shared);
+        let (now, core, context) = (facts.now, facts.core, facts.context);
         let mut work = FingerprintWork::default();
-        if shared.machine.digest_tag == 0 {
+        if context.machine.digest_tag == 0 {
             return work;
         }
         let digests = core.digests_differ_in_upgrade();
-        shared.advise(Check::Digests, digests.map(Finding::Digests));
-        let compares = shared.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
+        context.advise(Check::Digests, digests.map(Finding::Digests));
+        let compares = context.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
         let Some(members) = core.configuration().filter(|_| compares) else {
             return work;
         };
-        let applied = shared.applied_index();
+        let applied = context.applied_index();
         let version = members.versions().machine;
         // Behind a snapshot, a fingerprint would hold one more copy of the state while it waits.
         let rests = rests_among_others(facts, applied) && !is_taking_snapshot;
         let others = members.members().map(|member| member.replica);
-        let voters = others.filter(|replica| replica.node != shared.me.node && members.is_voter(*replica));
+        let voters = others.filter(|replica| replica.node != context.me.node && members.is_voter(*replica));
         let mut voters: Vec<_> = voters.map(|replica| replica.node).collect();
         if std::mem::replace(&mut self.version, version) != version {
             // `upgrade` may fill in the fields that differed.
@@ -169,7 +169,7 @@ impl Fingerprints {
         }
         self.compare();
         self.differing.retain(|node, _| voters.contains(node));
-        shared.advise(Check::Fingerprints, self.finding());
+        context.advise(Check::Fingerprints, self.finding());
         work.takes_own = rests && self.begin(now, applied);
         let current = self.index == applied || now < self.begun_at + self.took + GRACE;
         if (self.running || self.own.is_some()) && current && now >= self.next_query {

@@ -21,7 +21,7 @@ pub(crate) struct IdleDigest {
 impl IdleDigest {
     /// Whether the applier is to make a digest now.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>) -> bool {
-        let (applied, took) = (facts.shared.applied_index(), facts.shared.digests.took());
+        let (applied, took) = (facts.context.applied_index(), facts.context.digests.took());
         rests_among_others(facts, applied) && self.is_due(facts.now, applied, took)
     }
 

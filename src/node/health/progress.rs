@@ -171,9 +171,9 @@ impl Progress {
 
     /// Measures the lag of this node. Returns a query for that of its leader, if one is due.
     pub(crate) fn measure_lag(&mut self, facts: &Facts<'_, impl Medium>, elapsed: Micros) -> Option<(NodeId, Forward)> {
-        let (core, applied) = (facts.core, facts.shared.applied_index());
+        let (core, applied) = (facts.core, facts.context.applied_index());
         if applied != self.lag.applied() {
-            facts.shared.clear_failure(Retried::Restore);
+            facts.context.clear_failure(Retried::Restore);
         }
         self.note_commit(core.commit());
         self.lag.observe(elapsed, self.known_commit, applied);
@@ -200,22 +200,22 @@ impl Progress {
         chunks: u64,
         recipients: &[NodeId],
     ) {
-        let (core, shared, node) = (facts.core, facts.shared, facts.shared.me.node);
+        let (core, context, node) = (facts.core, facts.context, facts.context.me.node);
         let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
         let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
         let failed = facts.has_failed.then_some(Stale::Failed);
         let stale = failed.or(self.staleness(core, is_behind));
         let (lag, commit) = (&self.lag, self.known_commit);
         let (applied, lag_seconds) = (lag.applied(), lag.own() / 1_000_000);
-        shared.metrics.lag.set(lag.own() as f64 / 1e6);
+        context.metrics.lag.set(lag.own() as f64 / 1e6);
         if stale == Some(Stale::Behind) {
             stalls.push(format!(
                 "this node lags by {lag_seconds} s: it has applied entry {applied}, and {commit} is committed"
             ));
         }
-        shared.published().stalls = stalls;
+        context.published().stalls = stalls;
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
-        if shared.stale.send_if_modified(differs) {
+        if context.stale.send_if_modified(differs) {
             match stale {
                 Some(why @ Stale::Behind) => {
                     tracing::warn!(node, lag_seconds, applied, commit, "{why}")

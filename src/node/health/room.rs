@@ -44,12 +44,12 @@ impl Room {
     /// Returns whether the log or the store cannot take the commands of clients.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, elapsed: Micros) -> bool {
         let exhausted =
-            self.is_exhausted(facts.log, facts.core.stall_limit(), elapsed) || facts.shared.store_is_failing();
+            self.is_exhausted(facts.log, facts.core.stall_limit(), elapsed) || facts.context.store_is_failing();
         if !exhausted || !facts.core.is_leader() {
             self.warned = false;
         } else if !std::mem::replace(&mut self.warned, true) {
             tracing::warn!(
-                node = facts.shared.me.node,
+                node = facts.context.me.node,
                 "the disk has no room for the log or the store: this leader hands over to a voter that has room, \
                  and refuses commands while there is none"
             );
@@ -60,15 +60,15 @@ impl Room {
     /// Publishes whether the clients of a follower with a full disk would find room at the leader. Returns the query to
     /// send, if one is due.
     pub(crate) fn ask_leader(&mut self, facts: &Facts<'_, impl Medium>) -> Option<(NodeId, Forward)> {
-        let (core, shared) = (facts.core, facts.shared);
+        let (core, context) = (facts.core, facts.context);
         let response = self.of_leader.take_response();
-        let is_full = facts.log.refuses_entries() || shared.store_is_failing();
+        let is_full = facts.log.refuses_entries() || context.store_is_failing();
         let Some(leader) = core.leader().filter(|_| is_full && !core.is_leader()) else {
-            shared.published().standing.leader_has_room = false;
+            context.published().standing.leader_has_room = false;
             return None;
         };
         if let Some(response) = response {
-            shared.published().standing.leader_has_room = response == HAS_ROOM;
+            context.published().standing.leader_has_room = response == HAS_ROOM;
         }
         Some((leader, self.of_leader.due(facts.now, ROOM_QUERY)?))
     }
@@ -77,7 +77,7 @@ impl Room {
 /// Whether the log has no room. What is left of the current segment does not count if the next one cannot be made:
 /// leadership would only move from one full disk to the next.
 pub(crate) fn lacks_room(facts: &Facts<'_, impl Medium>) -> bool {
-    facts.log.has_shortage() || facts.core.is_out_of_room() || facts.shared.store_is_failing()
+    facts.log.has_shortage() || facts.core.is_out_of_room() || facts.context.store_is_failing()
 }
 
 /// The answer to [`ROOM_QUERY`].

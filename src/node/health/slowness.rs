@@ -159,11 +159,11 @@ impl Speed {
         }
         self.next_sample = now + SAMPLE_INTERVAL;
         self.push_signs(facts.core, now);
-        let cause = self.find_cause(facts.shared.machine.on_disk);
+        let cause = self.find_cause(facts.context.machine.on_disk);
         if cause != self.cause {
             self.cause = cause;
             self.found_at = now;
-            facts.shared.published().slow = report(facts.core, cause);
+            facts.context.published().slow = report(facts.core, cause);
         }
         Some(self.slowness(now))
     }

@@ -31,10 +31,10 @@ pub(super) struct Files {
 
 impl Backing {
     /// A state in memory was restored from `newest`.
-    pub(super) fn new(shared: &NodeContext, newest: Option<StoredSnapshot>) -> Self {
-        if shared.machine.on_disk {
+    pub(super) fn new(context: &NodeContext, newest: Option<StoredSnapshot>) -> Self {
+        if context.machine.on_disk {
             // A store is synced when it is opened.
-            let opened = shared.view.latest().filter(|at| at.id.index > 0);
+            let opened = context.view.latest().filter(|at| at.id.index > 0);
             Self::Store(Box::new(Store::new(opened.map(|at| (at.id, at.time_us)))))
         } else {
             Self::Files(Files { newest, ..Files::default() })
@@ -72,10 +72,10 @@ impl Backing {
     }
 
     /// The applier's part of a new snapshot.
-    pub(super) fn job_to_take(&self, shared: &NodeContext) -> ApplyJob {
+    pub(super) fn job_to_take(&self, context: &NodeContext) -> ApplyJob {
         match self {
             Self::Files(_) => {
-                let inbox = Arc::clone(&shared.inbox);
+                let inbox = Arc::clone(&context.inbox);
                 ApplyJob::Freeze(Box::new(move |frozen| {
                     let event = SnapshotEvent::Frozen(frozen);
                     inbox.enqueue(|queues| queues.snapshots.push(event));
@@ -97,7 +97,7 @@ impl Backing {
     /// Makes `whole` the newest snapshot. The log starts after it once `write` is durable.
     pub(super) fn install(
         &mut self,
-        shared: &NodeContext,
+        context: &NodeContext,
         write: WriteId,
         whole: StoredSnapshot,
         actions: &mut Vec<Action>,
@@ -108,7 +108,7 @@ impl Backing {
                     // After a power cut now, the log would continue from the old one.
                     files.old.push((write, before.last));
                 }
-                shared.emit(NodeEvent::SnapshotInstalled { last: whole.last });
+                context.emit(NodeEvent::SnapshotInstalled { last: whole.last });
                 actions.push(Action::Apply(ApplyJob::Show));
             }
             Self::Store(store) => {

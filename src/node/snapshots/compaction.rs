@@ -89,7 +89,7 @@ fn absent_members(facts: &Facts<'_, impl Medium>, store: &Store) -> Option<Absen
     Some(Absent {
         needed: needs.min()?,
         free_bytes: room.map(|room| room.free),
-        store_bytes: facts.shared.footprint.store_bytes(),
+        store_bytes: facts.context.footprint.store_bytes(),
         quick_replay: store.replay_time.start(),
     })
 }
@@ -114,7 +114,7 @@ fn needed_by_peers(core: &RaftCore, now: Micros, has_snapshot: bool) -> Option<L
 /// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction
 /// keeps no tail before it, because a program that has dropped the old version could not join from there.
 fn last_upgrade(facts: &Facts<'_, impl Medium>, covered: LogIndex) -> LogIndex {
-    if facts.shared.machine.newest_version == 1 {
+    if facts.context.machine.newest_version == 1 {
         return 0;
     }
     // After a start, the core knows no configuration before that of the snapshot.

@@ -98,15 +98,15 @@ enum Taking {
 impl Snapshots {
     /// The state was restored from `stored`. The other snapshots on the disk are `unused`, newest first.
     pub(super) fn new(
-        shared: &NodeContext,
+        context: &NodeContext,
         options: SnapshotOptions,
         stored: Option<StoredSnapshot>,
         unused: Vec<LogId>,
     ) -> Self {
-        let backing = Backing::new(shared, stored);
+        let backing = Backing::new(context, stored);
         let mut unused = unused.into_iter();
         let mut snapshots = Self {
-            node: shared.me.node,
+            node: context.me.node,
             retention: Retention::new(&options),
             options,
             cut_at: backing.covered().map_or(0, |(last, _)| last.index),
@@ -114,7 +114,7 @@ impl Snapshots {
             actions: Vec::new(),
             unused: unused.next(),
             taking: Taking::Not(0),
-            unreadable: UnreadableSnapshots::new(shared.labels()),
+            unreadable: UnreadableSnapshots::new(context.labels()),
             removing: Vec::new(),
             bytes_since: 0,
             arrived: (stored.map_or(0, |stored| stored.last.index), 0),
@@ -123,7 +123,7 @@ impl Snapshots {
             receiving: Receiving::default(),
             incoming: Incoming::default(),
             counters: SnapshotCounters::default(),
-            transfers: TransferMetrics::new(shared.labels()),
+            transfers: TransferMetrics::new(context.labels()),
         };
         unused.for_each(|last| snapshots.drop_unless_needed(last));
         snapshots
@@ -204,7 +204,7 @@ impl Snapshots {
     /// Ends what is no longer needed, and begins an export that is. A few calls a second are enough.
     pub(super) fn review(&mut self, facts: &Facts<'_, impl Medium>) {
         self.end_transfers(facts.core);
-        let applied = facts.shared.applied_index();
+        let applied = facts.context.applied_index();
         if let Some(passed) = self.unused.take_if(|last| last.index <= applied) {
             self.drop_unless_needed(passed);
         }
@@ -219,13 +219,13 @@ impl Snapshots {
     pub(super) fn rebuild(
         &mut self,
         log: &LogStorage<impl Medium>,
-        shared: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         dispatched: LogIndex,
     ) -> ApplyJob {
         let stored = self.backing.keep_for_rebuild();
         let first = stored.map_or(0, |stored| stored.last.index) + 1;
         let snapshot = stored.map(|stored| {
-            let put = self.put_snapshot(log, shared, stored.last);
+            let put = self.put_snapshot(log, context, stored.last);
             (stored.last, stored.time_us, put)
         });
         let runs = Box::new(log.read_later(first, dispatched));
@@ -242,7 +242,7 @@ impl Snapshots {
             SnapshotEvent::Resting(state) => self.queue(SnapshotJob::Fingerprint(state)),
             // The driver passes this to `health`.
             SnapshotEvent::Fingerprinted(_) => {}
-            SnapshotEvent::ReadBack(finding) => facts.shared.advise(Check::ReadBack, finding),
+            SnapshotEvent::ReadBack(finding) => facts.context.advise(Check::ReadBack, finding),
             SnapshotEvent::Synced(last, time_us) => self.synced(facts, last, time_us),
             SnapshotEvent::Cut(cut) => {
                 if let Backing::Store(store) = &self.backing {
@@ -271,7 +271,7 @@ impl Snapshots {
             SnapshotEvent::Received { from, stored, head } => {
                 self.received(facts, from, stored, &head);
             }
-            SnapshotEvent::Restored { last, result } => self.restored(facts.shared, last, result),
+            SnapshotEvent::Restored { last, result } => self.restored(facts.context, last, result),
         }
     }
 
@@ -280,7 +280,7 @@ impl Snapshots {
     }
 
     fn is_due(&self, facts: &Facts<'_, impl Medium>) -> bool {
-        let (options, applied) = (&self.options, facts.shared.applied_index());
+        let (options, applied) = (&self.options, facts.context.applied_index());
         let new = applied.saturating_sub(self.cut_at);
         let due = || {
             let stored = facts.log.stored_bytes(self.cut_at, applied);
@@ -299,7 +299,7 @@ impl Snapshots {
         }
         match std::mem::replace(&mut self.taking, Taking::Cutting) {
             Taking::Not(not_before) if facts.now >= not_before && self.is_due(facts) => {
-                let job = self.backing.job_to_take(facts.shared);
+                let job = self.backing.job_to_take(facts.context);
                 // A request that comes during a sync is for the next one.
                 self.wanted &= !matches!(job, ApplyJob::Sync);
                 self.actions.push(Action::Apply(job));
@@ -307,13 +307,13 @@ impl Snapshots {
             Taking::WaitsForTheLog(frozen)
                 if frozen.id.index <= facts.core.durable() && !self.removing.contains(&frozen.id) =>
             {
-                self.taking = self.write(facts.core, facts.shared, *frozen, facts.now);
+                self.taking = self.write(facts.core, facts.context, *frozen, facts.now);
             }
             unchanged => self.taking = unchanged,
         }
     }
 
-    fn write(&mut self, core: &RaftCore, shared: &NodeContext, frozen: FrozenState, now: Micros) -> Taking {
+    fn write(&mut self, core: &RaftCore, context: &NodeContext, frozen: FrozenState, now: Micros) -> Taking {
         let at = frozen.id;
         let known = core.configurations().iter();
         let Some((index, configuration)) = known.rev().find(|(index, _)| *index <= at.index) else {
@@ -321,11 +321,11 @@ impl Snapshots {
             return Taking::Not(now);
         };
         let head = SnapshotHead {
-            cluster: shared.cluster,
+            cluster: context.cluster,
             genesis: core.genesis(),
             last: frozen.id,
             time_us: frozen.time_us,
-            digest: replica_digest(shared.machine, frozen.digest, &frozen.sessions),
+            digest: replica_digest(context.machine, frozen.digest, &frozen.sessions),
             session_bytes: frozen.sessions.encoded_len(),
             configuration: (*index, configuration.encode()),
         };
@@ -335,14 +335,14 @@ impl Snapshots {
     }
 
     fn written(&mut self, facts: &Facts<'_, impl Medium>, written: io::Result<StoredSnapshot>) {
-        let (now, shared) = (facts.now, facts.shared);
+        let (now, context) = (facts.now, facts.context);
         match written {
             Ok(stored) => {
-                shared.clear_failure(Retried::Snapshot);
+                context.clear_failure(Retried::Snapshot);
                 self.unreadable.clear();
                 if let Taking::Writing(_, begun) = self.taking {
                     let took = now.saturating_sub(begun);
-                    shared.metrics.snapshots_took.record(took as f64 / 1e6);
+                    context.metrics.snapshots_took.record(took as f64 / 1e6);
                 }
                 self.taking = Taking::Not(now);
                 let before = self.backing.newest_file();
@@ -350,7 +350,7 @@ impl Snapshots {
                     // A newer one was received and installed meanwhile.
                     return self.drop_unless_needed(stored.last);
                 }
-                shared.emit(NodeEvent::SnapshotTaken { last: stored.last });
+                context.emit(NodeEvent::SnapshotTaken { last: stored.last });
                 self.wanted = false;
                 self.counters.taken += 1;
                 if let Backing::Files(files) = &mut self.backing {
@@ -370,8 +370,8 @@ impl Snapshots {
                     ),
                     None => (error.to_string(), RETRY),
                 };
-                shared.show_failure(Retried::Snapshot, &why);
-                shared.emit(NodeEvent::SnapshotFailed { why });
+                context.show_failure(Retried::Snapshot, &why);
+                context.emit(NodeEvent::SnapshotFailed { why });
                 self.taking = Taking::Not(now + pause);
                 self.wanted = true;
             }
@@ -388,7 +388,7 @@ impl Snapshots {
             self.bytes_since = 0;
             store.durable = Some((last, time_us));
             self.counters.taken += 1;
-            facts.shared.emit(NodeEvent::SnapshotTaken { last });
+            facts.context.emit(NodeEvent::SnapshotTaken { last });
             self.actions.push(Action::Compact);
         }
     }

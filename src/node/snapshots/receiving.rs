@@ -104,13 +104,13 @@ impl Snapshots {
         stored: StoredSnapshot,
         head: &SnapshotHead,
     ) {
-        let ((index, payload), shared) = (&head.configuration, facts.shared);
-        let supported = (shared.machine).check_versions(versions_in(payload), facts.core.packed_support());
+        let ((index, payload), context) = (&head.configuration, facts.context);
+        let supported = (context.machine).check_versions(versions_in(payload), facts.core.packed_support());
         if let Err(why) = supported {
-            shared.show_failure(Retried::Restore, &why.to_string());
+            context.show_failure(Retried::Restore, &why.to_string());
         }
         match Configuration::decode(payload) {
-            Ok(read) if head.cluster == shared.cluster && supported.is_ok() => {
+            Ok(read) if head.cluster == context.cluster && supported.is_ok() => {
                 self.transfers.ended(Transfer::Received);
                 self.receiving.whole.get_or_insert(stored);
                 self.actions.push(Action::Step(SnapshotInput::Received {
@@ -145,9 +145,9 @@ impl Snapshots {
     }
 
     /// Puts the snapshot of `last` into a state, unless the node halts while it is read.
-    pub(super) fn put_snapshot(&self, log: &LogStorage<impl Medium>, shared: &Arc<NodeContext>, last: LogId) -> Put {
-        let (folder, shared) = (SnapshotFolder::new(log.files()), Arc::clone(shared));
-        let cancels = move || shared.is_halted();
+    pub(super) fn put_snapshot(&self, log: &LogStorage<impl Medium>, context: &Arc<NodeContext>, last: LogId) -> Put {
+        let (folder, context) = (SnapshotFolder::new(log.files()), Arc::clone(context));
+        let cancels = move || context.is_halted();
         let store = self.backing.store();
         let progress = store.map_or_else(Arc::default, |store| Arc::clone(&store.imported_bytes));
         let open = move || Ok::<_, LoadError>(folder.open(last)?.until(cancels).reporting_to(progress));
@@ -160,7 +160,7 @@ impl Snapshots {
 
     fn request_restore(&mut self, facts: &Facts<'_, impl Medium>, stored: StoredSnapshot) {
         let last = stored.last;
-        let inbox = Arc::clone(&facts.shared.inbox);
+        let inbox = Arc::clone(&facts.context.inbox);
         let done = move |result| {
             let event = SnapshotEvent::Restored { last, result };
             inbox.enqueue(|queues| queues.snapshots.push(event));
@@ -168,16 +168,16 @@ impl Snapshots {
         let restoring = Restoring {
             last,
             time_us: stored.time_us,
-            put: self.put_snapshot(facts.log, facts.shared, last),
+            put: self.put_snapshot(facts.log, facts.context, last),
             done: Box::new(done),
         };
         self.actions.push(Action::Apply(ApplyJob::Restore(restoring)));
     }
 
     /// The applier has restored or imported the snapshot of `last`, or has failed to.
-    pub(super) fn restored(&mut self, shared: &NodeContext, last: LogId, result: Result<(), LoadError>) {
+    pub(super) fn restored(&mut self, context: &NodeContext, last: LogId, result: Result<(), LoadError>) {
         match (&mut self.backing, result) {
-            (Backing::Files(_), result) => self.restored_in_memory(shared, last, result),
+            (Backing::Files(_), result) => self.restored_in_memory(context, last, result),
             (Backing::Store(_), Err(why)) => {
                 let why = format!("importing the snapshot of {last}: {why}");
                 self.actions.push(Action::FailStore(why));
@@ -188,13 +188,13 @@ impl Snapshots {
                     store.imports.remove(nth);
                     store.imported_bytes.store(0, Ordering::Relaxed);
                     self.drop_unless_needed(last);
-                    shared.emit(NodeEvent::SnapshotInstalled { last });
+                    context.emit(NodeEvent::SnapshotInstalled { last });
                 }
             }
         }
     }
 
-    fn restored_in_memory(&mut self, shared: &NodeContext, last: LogId, result: Result<(), LoadError>) {
+    fn restored_in_memory(&mut self, context: &NodeContext, last: LogId, result: Result<(), LoadError>) {
         let Some(stored) = self.receiving.whole.filter(|stored| stored.last == last) else {
             return;
         };
@@ -204,7 +204,7 @@ impl Snapshots {
         };
         let why = why.to_string();
         tracing::error!(node = self.node, %last, why, "a snapshot is refused");
-        shared.show_failure(Retried::Restore, &why);
+        context.show_failure(Retried::Restore, &why);
         self.receiving.whole = None;
         self.drop_unless_needed(last);
         let mark = stored.mark();
@@ -218,11 +218,11 @@ impl Snapshots {
     }
 
     /// The log starts after the received snapshot once `write` is durable.
-    pub(crate) fn install(&mut self, shared: &NodeContext, write: WriteId, last: LogId) {
+    pub(crate) fn install(&mut self, context: &NodeContext, write: WriteId, last: LogId) {
         (self.cut_at, self.bytes_since) = (last.index, 0);
         self.counters.installed += 1;
         if let Some(whole) = self.receiving.whole {
-            (self.backing).install(shared, write, whole, &mut self.actions);
+            (self.backing).install(context, write, whole, &mut self.actions);
         }
     }
 

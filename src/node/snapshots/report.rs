@@ -26,7 +26,7 @@ impl Snapshots {
         };
         let free = facts.log.usable_room().map(|room| room.free);
         self.incoming.update(facts.now, facts.log.last().index, free);
-        let mut published = facts.shared.published();
+        let mut published = facts.context.published();
         published.copy_troubles = self.copy_troubles(store, facts.now);
         published.copy_progress = self.copy_progress(store, facts.now);
     }

@@ -90,48 +90,53 @@ impl Retention {
 
     /// Where the log is to start. `within(last, bytes)` is the index after which the entries up to `last` take at most
     /// `bytes`.
-    pub(super) fn start(&self, facts: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Start {
-        let (options, snapshot) = (&self.options, facts.snapshot);
+    pub(super) fn start(&self, situation: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Start {
+        let (options, snapshot) = (&self.options, situation.snapshot);
         let covered = (snapshot, Bound::Snapshot);
         let tail = later(
             (snapshot.saturating_sub(options.keep_tail_entries), Bound::TailEntries),
             (within(snapshot, options.keep_tail_bytes), Bound::TailBytes),
         );
-        let mut start = earlier(tail, self.for_absent(facts, &within).unwrap_or(covered));
-        start = later(start, (facts.upgrade, Bound::Upgrade));
-        if let Some(needed) = facts.needed.filter(|needed| *needed < start.0) {
-            start = earlier(start, self.for_live_peer(facts, needed, &within));
+        let mut start = earlier(tail, self.for_absent(situation, &within).unwrap_or(covered));
+        start = later(start, (situation.upgrade, Bound::Upgrade));
+        if let Some(needed) = situation.needed.filter(|needed| *needed < start.0) {
+            start = earlier(start, self.for_live_peer(situation, needed, &within));
         }
-        earlier(start, facts.export.map_or(covered, |after| (after, Bound::Export)))
+        earlier(start, situation.export.map_or(covered, |after| (after, Bound::Export)))
     }
 
     /// The start for a reachable peer that is behind the tail.
-    fn for_live_peer(&self, facts: &Situation, needed: LogIndex, within: impl Fn(LogIndex, u64) -> LogIndex) -> Start {
-        let by_entries = facts.snapshot.saturating_sub(self.options.keep_for_peers_entries);
+    fn for_live_peer(
+        &self,
+        situation: &Situation,
+        needed: LogIndex,
+        within: impl Fn(LogIndex, u64) -> LogIndex,
+    ) -> Start {
+        let by_entries = situation.snapshot.saturating_sub(self.options.keep_for_peers_entries);
         let mut limit = (by_entries, Bound::PeerEntries);
-        if facts.export_bytes > 0 {
+        if situation.export_bytes > 0 {
             // Many entries come while a large store is sent. They are kept until they outgrow it.
-            limit = earlier(limit, (within(facts.snapshot, facts.export_bytes), Bound::StoreSize));
+            limit = earlier(limit, (within(situation.snapshot, situation.export_bytes), Bound::StoreSize));
         }
         // A peer that is slower than the writes must not fill this node's disk.
-        let most = (self.options).max_log_bytes(facts.snapshot_bytes.max(facts.export_bytes));
-        limit = later(limit, (within(facts.last, most), Bound::LogBytes));
+        let most = (self.options).max_log_bytes(situation.snapshot_bytes.max(situation.export_bytes));
+        limit = later(limit, (within(situation.last, most), Bound::LogBytes));
         later((needed, Bound::Peer), limit)
     }
 
     /// The start for members that are absent or behind. A store is synced often and is costly to copy, so the log may use
     /// its whole share of the disk for them.
-    fn for_absent(&self, facts: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Option<Start> {
-        let (limits, absent) = (self.for_absent.as_ref()?, facts.absent?);
-        let of_log = |bytes| within(facts.last, bytes);
+    fn for_absent(&self, situation: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Option<Start> {
+        let (limits, absent) = (self.for_absent.as_ref()?, situation.absent?);
+        let of_log = |bytes| within(situation.last, bytes);
         // It is quicker to copy a small store than to apply a longer log, and a store of unknown size may be small.
         let worthwhile = match absent.store_bytes {
             Some(bytes) => of_log(bytes),
-            None => of_log(facts.export_bytes).min(absent.quick_replay),
+            None => of_log(situation.export_bytes).min(absent.quick_replay),
         };
         let limits = [
-            (limits.bytes).map(|bytes| (within(facts.snapshot, bytes), Bound::TailBytes)),
-            (limits.entries).map(|entries| (facts.snapshot.saturating_sub(entries), Bound::PeerEntries)),
+            (limits.bytes).map(|bytes| (within(situation.snapshot, bytes), Bound::TailBytes)),
+            (limits.entries).map(|entries| (situation.snapshot.saturating_sub(entries), Bound::PeerEntries)),
             (absent.free_bytes).map(|free| (of_log(free / FREE_DIVISOR), Bound::FreeSpace)),
             Some((of_log(self.options.max_log_bytes(0)), Bound::LogBytes)),
             Some((worthwhile, Bound::StoreSize)),
@@ -165,10 +170,10 @@ mod tests {
     fn check(base: Situation, cases: &[(Change, u64, u64, Bound)]) {
         for (row, (change, entry_bytes, kept, bound)) in cases.iter().enumerate() {
             let mut options = SnapshotOptions::default();
-            let mut facts = Situation { snapshot: SNAPSHOT, last: SNAPSHOT, ..base };
-            change(&mut options, &mut facts);
+            let mut situation = Situation { snapshot: SNAPSHOT, last: SNAPSHOT, ..base };
+            change(&mut options, &mut situation);
             let within = |last: LogIndex, bytes: u64| last.saturating_sub(bytes / entry_bytes);
-            let start = Retention::new(&options).start(&facts, within);
+            let start = Retention::new(&options).start(&situation, within);
             assert_eq!(start, (SNAPSHOT - kept, *bound), "row {row}");
         }
     }
@@ -178,10 +183,10 @@ mod tests {
         let cases: [(Change, _, _, _); _] = [
             (|_, _| {}, SMALL, 10_000, Bound::TailEntries),
             (|_, _| {}, MIB, 16, Bound::TailBytes),
-            (|_, facts| facts.upgrade = SNAPSHOT - 5, SMALL, 5, Bound::Upgrade),
-            (|_, facts| facts.upgrade = 5, SMALL, 10_000, Bound::TailEntries),
-            (|_, facts| facts.export = Some(0), SMALL, SNAPSHOT, Bound::Export),
-            (|_, facts| facts.needed = Some(SNAPSHOT - 5), SMALL, 10_000, Bound::TailEntries),
+            (|_, situation| situation.upgrade = SNAPSHOT - 5, SMALL, 5, Bound::Upgrade),
+            (|_, situation| situation.upgrade = 5, SMALL, 10_000, Bound::TailEntries),
+            (|_, situation| situation.export = Some(0), SMALL, SNAPSHOT, Bound::Export),
+            (|_, situation| situation.needed = Some(SNAPSHOT - 5), SMALL, 10_000, Bound::TailEntries),
         ];
         check(Situation::default(), &cases);
     }
@@ -190,30 +195,30 @@ mod tests {
     fn a_live_peer_gets_entries_up_to_their_number_and_the_share_of_the_disk() {
         let base = Situation { needed: Some(0), ..Situation::default() };
         let cases: [(Change, _, _, _); _] = [
-            (|_, facts| facts.needed = Some(900_000), SMALL, 100_000, Bound::Peer),
+            (|_, situation| situation.needed = Some(900_000), SMALL, 100_000, Bound::Peer),
             (|_, _| {}, SMALL, 400_000, Bound::PeerEntries),
-            (|_, facts| facts.upgrade = SNAPSHOT, SMALL, 400_000, Bound::PeerEntries),
+            (|_, situation| situation.upgrade = SNAPSHOT, SMALL, 400_000, Bound::PeerEntries),
             (|_, _| {}, MIB, 80, Bound::LogBytes),
-            (|_, facts| facts.snapshot_bytes = 100 * MIB, MIB, 500, Bound::LogBytes),
-            (|_, facts| facts.last += 70, MIB, 16, Bound::TailBytes),
-            (|_, facts| facts.export_bytes = 64 * MIB, SMALL, 524_288, Bound::StoreSize),
+            (|_, situation| situation.snapshot_bytes = 100 * MIB, MIB, 500, Bound::LogBytes),
+            (|_, situation| situation.last += 70, MIB, 16, Bound::TailBytes),
+            (|_, situation| situation.export_bytes = 64 * MIB, SMALL, 524_288, Bound::StoreSize),
         ];
         check(base, &cases);
     }
 
     #[test]
     fn an_absent_member_gets_more_than_the_default_tail_within_the_limits_that_were_chosen() {
-        fn absent(facts: &mut Situation) -> &mut Absent {
-            facts.absent.as_mut().expect("an absent member")
+        fn absent(situation: &mut Situation) -> &mut Absent {
+            situation.absent.as_mut().expect("an absent member")
         }
         let base = Situation { absent: Some(Absent::default()), ..Situation::default() };
         let cases: [(Change, _, _, _); _] = [
             (|_, _| {}, SMALL, 655_360, Bound::LogBytes),
-            (|_, facts| absent(facts).needed = 900_000, SMALL, 100_000, Bound::Peer),
-            (|_, facts| absent(facts).free_bytes = Some(64 * MIB), SMALL, 32_768, Bound::FreeSpace),
-            (|_, facts| absent(facts).store_bytes = Some(8 * MIB), SMALL, 65_536, Bound::StoreSize),
-            (|_, facts| absent(facts).store_bytes = Some(1), SMALL, 10_000, Bound::TailEntries),
-            (|_, facts| absent(facts).quick_replay = 950_000, SMALL, 50_000, Bound::StoreSize),
+            (|_, situation| absent(situation).needed = 900_000, SMALL, 100_000, Bound::Peer),
+            (|_, situation| absent(situation).free_bytes = Some(64 * MIB), SMALL, 32_768, Bound::FreeSpace),
+            (|_, situation| absent(situation).store_bytes = Some(8 * MIB), SMALL, 65_536, Bound::StoreSize),
+            (|_, situation| absent(situation).store_bytes = Some(1), SMALL, 10_000, Bound::TailEntries),
+            (|_, situation| absent(situation).quick_replay = 950_000, SMALL, 50_000, Bound::StoreSize),
             (|options, _| options.keep_tail_entries += 1, SMALL, 10_001, Bound::TailEntries),
             (|options, _| options.keep_tail_bytes = 4 * MIB, SMALL, 32_768, Bound::TailBytes),
             (|options, _| options.keep_for_peers_entries = 20_000, SMALL, 20_000, Bound::PeerEntries),

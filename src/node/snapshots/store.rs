@@ -112,11 +112,11 @@ impl Store {
         let (now, core) = (facts.now, facts.core);
         let queries = self.recipients.update(core, now).into_iter();
         actions.extend(queries.map(|(node, query)| Action::Query(node, query)));
-        (facts.shared.footprint).set_exporting(self.exporting.is_some());
+        (facts.context.footprint).set_exporting(self.exporting.is_some());
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {
             self.failures = CopyAttempts::default();
-            facts.shared.clear_failure(Retried::Export);
+            facts.context.clear_failure(Retried::Export);
         }
         if self.exporting.is_none() {
             return self.begin_export_if_due(facts, actions);
@@ -126,7 +126,7 @@ impl Store {
     }
 
     fn begin_export_if_due(&mut self, facts: &Facts<'_, impl Medium>, actions: &mut Vec<Action>) -> bool {
-        let (now, applied) = (facts.now, facts.shared.applied_index());
+        let (now, applied) = (facts.now, facts.context.applied_index());
         let free = facts.log.usable_room().map(|room| room.free);
         let is_due = self.recipients.any_ready(now)
             && self.failures.is_due(now, free)
@@ -174,7 +174,7 @@ impl Store {
                 return self.postpone_export(facts, &why.to_string(), actions);
             }
         }
-        let applied = facts.shared.applied_index();
+        let applied = facts.context.applied_index();
         let are_many = applied - exporting.after > options.keep_for_peers_entries;
         let outgrown = are_many && exporting.bytes_since > size
             || log.stored_bytes(exporting.after, applied) > options.max_log_bytes(size);
@@ -207,14 +207,14 @@ impl Store {
         }
         let free = failed.and_then(|failed| failed.free_before);
         let again_in_s = self.failures.fail(facts.now, free) / 1_000_000;
-        let node = facts.shared.me.node;
+        let node = facts.context.me.node;
         tracing::error!(node, why, again_in_s, "the store cannot be exported for a peer");
-        facts.shared.show_failure(Retried::Export, why);
+        facts.context.show_failure(Retried::Export, why);
         self.end_export(actions);
     }
 
     pub(super) fn exported(&mut self, facts: &Facts<'_, impl Medium>, export: Arc<Export>, actions: &mut Vec<Action>) {
-        facts.shared.clear_failure(Retried::Export);
+        facts.context.clear_failure(Retried::Export);
         if let Some(exporting) = &mut self.exporting {
             self.export_bytes = export.snapshot.sum.len;
             let mark = SnapshotInput::Stored(Some(export.snapshot.mark()));

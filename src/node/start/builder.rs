@@ -496,33 +496,33 @@ fn launch<M: Medium, N: RaftNetwork>(
     let (clock, applied) = (Clock::start(), restored.applied);
     let cluster_id = cluster.credentials.cluster();
     let (view, new_applier) = replica.into_view(applied);
-    let mut shared = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);
+    let mut context = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);
     let addresses = Addresses::new(cluster, me, &facts.peer_address);
     for mistake in addresses.mistakes(stored_members(&restored)) {
         tracing::warn!(node = me.node, "{mistake}");
     }
-    shared.addresses = Some(addresses);
-    shared.digests.every = builder.digest_every;
-    shared.serde_checks = builder.serde_checks;
-    shared.max_entry_bytes = log.max_entry_bytes();
-    shared.large_commands = builder.large_commands;
-    shared.limit(builder.budgets, applied);
-    let on_disk = shared.machine.on_disk;
-    shared.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
-    (shared.transport, shared.hub) = (attached.transport, attached.hub);
+    context.addresses = Some(addresses);
+    context.digests.every = builder.digest_every;
+    context.serde_checks = builder.serde_checks;
+    context.max_entry_bytes = log.max_entry_bytes();
+    context.large_commands = builder.large_commands;
+    context.limit(builder.budgets, applied);
+    let on_disk = context.machine.on_disk;
+    context.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
+    (context.transport, context.hub) = (attached.transport, attached.hub);
     // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
     // a member that has lost its volume.
     let is_intact = log.repairing().is_none();
-    shared.began_empty = is_intact && log.last().index == 0;
-    shared.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !shared.began_empty);
-    shared.may_found.send_replace(shared.began_empty && !cluster.joins);
-    let shared = Arc::new(shared);
+    context.began_empty = is_intact && log.last().index == 0;
+    context.confirmed = AtomicBool::new(is_intact && log.closed_cleanly() && !context.began_empty);
+    context.may_found.send_replace(context.began_empty && !cluster.joins);
+    let context = Arc::new(context);
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&shared), new_applier, queue).map_err(StartError::Thread)?;
+    start_applier(Arc::clone(&context), new_applier, queue).map_err(StartError::Thread)?;
     let folder = SnapshotFolder::new(log.files());
     let snapshot_bytes = restored.stored.map_or(0, |stored| stored.sum.len);
     let (snapshot_jobs, snapshotters) =
-        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &shared).map_err(StartError::Thread)?;
+        start_snapshotters(&folder, &builder.snapshots, snapshot_bytes, &context).map_err(StartError::Thread)?;
     let runtime = network.runtime().filter(|_| !builder.separate_driver);
     let settings = Settings { lease_drift_ppm: builder.lease_drift_ppm, ..settings(&builder.config, me) };
     let listed = cluster.listed();
@@ -536,8 +536,8 @@ fn launch<M: Medium, N: RaftNetwork>(
         network,
         // The applier outlives the driver.
         apply: Box::new(move |job| drop(to_applier.send(job))),
-        shared: Arc::clone(&shared),
-        facts,
+        context: Arc::clone(&context),
+        local_facts: facts,
         has_fixed_address: !cluster.advertised().is_empty(),
         listed,
         snapshots: SnapshotParts {
@@ -548,11 +548,11 @@ fn launch<M: Medium, N: RaftNetwork>(
         },
         auto_join: builder.auto_join,
     };
-    let (driver, context) = (move || Driver::new(parts), Arc::clone(&shared));
-    let started = event_loop::start(driver, context, jobs.clone(), snapshotters, runtime);
+    let driver = move || Driver::new(parts);
+    let started = event_loop::start(driver, Arc::clone(&context), jobs.clone(), snapshotters, runtime);
     started.map_err(StartError::Thread)?;
-    replay(&shared, replayed);
-    Ok(RaftNode::from_parts(shared, jobs))
+    replay(&context, replayed);
+    Ok(RaftNode::from_parts(context, jobs))
 }
 
 /// The last entry that can be applied without a leader. One whose skip is not known to be committed has to wait, and
@@ -565,9 +565,9 @@ fn replay_end(core: &RaftCore) -> LogIndex {
 
 /// Waits until everything up to `last` is applied, so that reads reflect what an earlier process answered. Ends early
 /// if the replica fails.
-fn replay(shared: &NodeContext, last: LogIndex) {
-    let ended = || *shared.stopped.borrow() || shared.published().failure.is_some();
-    while shared.applied_index() < last && !ended() {
+fn replay(context: &NodeContext, last: LogIndex) {
+    let ended = || *context.stopped.borrow() || context.published().failure.is_some();
+    while context.applied_index() < last && !ended() {
         std::thread::sleep(REPLAY_POLL);
     }
 }
@@ -677,13 +677,13 @@ mod tests {
         let node = builder.start(DefaultStateMachine::new(), cluster).await;
         let node = node.expect("starts");
         let leased = async {
-            while node.shared().lease_index(|| 0).is_none() {
+            while node.context().lease_index(|| 0).is_none() {
                 tokio::time::sleep(REPLAY_POLL).await;
             }
         };
         let leased = tokio::time::timeout(Duration::from_secs(30), leased).await;
         leased.expect("it leads, with a lease");
-        assert_eq!(node.shared().digests.every, 1);
+        assert_eq!(node.context().digests.every, 1);
         assert!(!node.status().certificates.is_empty());
         node.shutdown().await;
         let segment = dir.path().join("seg-0000000000000001.wal").metadata();

@@ -42,12 +42,12 @@ impl NodeBuilder {
 impl<S> RaftNode<S> {
     /// Makes the node stop at its next turn, without the steps of a clean shutdown.
     pub(crate) fn kill(&self) {
-        self.shared().killed.store(true, Ordering::Relaxed);
-        self.shared().inbox.request_turn();
+        self.context().killed.store(true, Ordering::Relaxed);
+        self.context().inbox.request_turn();
     }
 
     /// Whether the node has closed its log and its store.
     pub(crate) fn has_stopped(&self) -> bool {
-        *self.shared().stopped.borrow()
+        *self.context().stopped.borrow()
     }
 }

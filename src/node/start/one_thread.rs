@@ -42,7 +42,7 @@ pub(crate) fn log_sink(inbox: &Arc<Inbox>) -> Arc<dyn Fn(MediumEvent) + Send + S
 
 /// A driver, an applier and the jobs between them.
 pub(crate) struct OneThread<S: StateMachine, M: Medium, N: RaftNetwork> {
-    pub(crate) shared: Arc<NodeContext>,
+    pub(crate) context: Arc<NodeContext>,
     pub(crate) driver: Driver<M, N>,
     applier: Applier<S>,
     jobs: Jobs,
@@ -75,10 +75,10 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         let network = plug_in(me, &facts, sink);
         let (listen, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
         let view = Arc::new(StateView::new(state, restored.applied));
-        let mut shared = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
-        shared.max_entry_bytes = log.max_entry_bytes();
-        shared.large_commands = large_commands;
-        let (shared, jobs) = (Arc::new(shared), Jobs::default());
+        let mut context = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
+        context.max_entry_bytes = log.max_entry_bytes();
+        context.large_commands = large_commands;
+        let (context, jobs) = (Arc::new(context), Jobs::default());
         let listed = listed(node, nodes);
         let founding = BootstrapMembers {
             single: listed.is_empty(),
@@ -96,23 +96,23 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
                 let jobs = Arc::clone(&jobs);
                 Box::new(move |job| lock(&jobs).push_back(job))
             },
-            shared: Arc::clone(&shared),
-            facts,
+            context: Arc::clone(&context),
+            local_facts: facts,
             has_fixed_address: true,
             listed,
             snapshots: SnapshotParts { options, stored: restored.stored, unused: restored.unused, jobs: snapshot_jobs },
             auto_join: false,
         });
-        Ok(Self { applier: Applier::alone(Arc::clone(&shared)), shared, driver, jobs })
+        Ok(Self { applier: Applier::alone(Arc::clone(&context)), context, driver, jobs })
     }
 
     pub(crate) fn applied(&self) -> Arc<Applied<S::View>> {
-        self.shared.applied::<S>()
+        self.context.applied::<S>()
     }
 
     #[cfg(test)]
     pub(crate) fn view(&self) -> &StateView<S> {
-        self.shared.typed_view()
+        self.context.typed_view()
     }
 
     /// Closes the driver and does the jobs that it left, as the threads of a node do.
@@ -127,7 +127,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             let _ = self.applier.run(job);
         }
         // Handles keep what is shared, so a caller that has no answer here would wait for ever.
-        assert!(self.shared.pending.is_empty(), "a caller has no answer");
+        assert!(self.context.pending.is_empty(), "a caller has no answer");
         closed
     }
 
@@ -140,7 +140,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
     #[cfg(test)]
     pub(crate) fn next_entries(&self) -> u64 {
         match lock(&self.jobs).front() {
-            Some(ApplyJob::Entries { last, .. }) => last - self.shared.applied_index(),
+            Some(ApplyJob::Entries { last, .. }) => last - self.context.applied_index(),
             _ => 0,
         }
     }
@@ -161,7 +161,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             return false;
         };
         if let Err(reason) = self.applier.run(job) {
-            self.shared.inbox.request(Request::Fail(reason.to_string()));
+            self.context.inbox.request(Request::Fail(reason.to_string()));
         }
         true
     }

@@ -23,40 +23,40 @@ const SNAPSHOT_STACK: usize = 32 << 20;
 
 /// Fails the replica after a panic that nothing else has caught, as in the `drop` of a response or a view. A thread
 /// that ended instead would leave a node that looks healthy and cannot be shut down.
-fn or_fail<T>(shared: &NodeContext, work: impl FnOnce() -> T) -> Option<T> {
+fn or_fail<T>(context: &NodeContext, work: impl FnOnce() -> T) -> Option<T> {
     let fail = |panic| {
         let why = format!("the state machine or its snapshot failed: {}", panic_text(&panic));
-        shared.inbox.request(Request::Fail(why));
+        context.inbox.request(Request::Fail(why));
     };
     catch_unwind(AssertUnwindSafe(work)).map_err(fail).ok()
 }
 
 /// Runs the applier until [`ApplyJob::Stop`], then publishes that the node has stopped.
 pub(crate) fn start_applier(
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     new_applier: NewApplier,
     jobs: mpsc::Receiver<ApplyJob>,
 ) -> std::io::Result<()> {
-    let name = format!("raft-{}-apply", shared.me.node);
-    let mut applier = new_applier(Arc::clone(&shared));
+    let name = format!("raft-{}-apply", context.me.node);
+    let mut applier = new_applier(Arc::clone(&context));
     // Admission applies from the first command on.
-    shared.apply_time.add(Default::default());
+    context.apply_time.add(Default::default());
     std::thread::Builder::new().name(name).spawn(move || {
-        let _cluster = shared.labels().span().entered();
+        let _cluster = context.labels().span().entered();
         for job in jobs {
             if matches!(job, ApplyJob::Stop) {
                 break;
             }
-            if let Some(Err(reason)) = or_fail(&shared, || applier.run(job)) {
-                shared.inbox.request(Request::Fail(reason.to_string()));
+            if let Some(Err(reason)) = or_fail(&context, || applier.run(job)) {
+                context.inbox.request(Request::Fail(reason.to_string()));
             }
         }
         // It may hold parts of the log.
-        or_fail(&shared, || applier.close());
+        or_fail(&context, || applier.close());
         // The context holds the last view, which may keep a store open. A caller that drops its handles after a
         // shutdown must be able to open that store again at once.
-        let stopped = shared.stopped.clone();
-        drop(shared);
+        let stopped = context.stopped.clone();
+        drop(context);
         stopped.send_replace(true);
     })?;
     Ok(())
@@ -75,32 +75,32 @@ pub(super) fn start_snapshotters<F: Files>(
     folder: &SnapshotFolder<F>,
     options: &SnapshotOptions,
     snapshot_bytes: u64,
-    shared: &Arc<NodeContext>,
+    context: &Arc<NodeContext>,
 ) -> std::io::Result<(SnapshotSink, Snapshotters)> {
     let stop = Arc::new(AtomicBool::new(false));
     let state_bytes = Arc::new(AtomicU64::new(snapshot_bytes));
     let mut threads = Vec::new();
     let mut start = |what: &str, pace: Box<Pace>, trims: bool| {
         let (jobs, queue) = mpsc::channel();
-        let shared = Arc::clone(shared);
+        let context = Arc::clone(context);
         let state_bytes = Arc::clone(&state_bytes);
-        let mut snapshotter = Snapshotter::new(folder.clone(), pace).reading_back(shared.serde_checks.read_back);
-        if shared.machine.on_disk {
-            let shared = Arc::clone(&shared);
-            snapshotter = snapshotter.for_store(Box::new(move || shared.import_needs_room()));
+        let mut snapshotter = Snapshotter::new(folder.clone(), pace).reading_back(context.serde_checks.read_back);
+        if context.machine.on_disk {
+            let context = Arc::clone(&context);
+            snapshotter = snapshotter.for_store(Box::new(move || context.import_needs_room()));
         }
-        let name = format!("raft-{}-{what}", shared.me.node);
+        let name = format!("raft-{}-{what}", context.me.node);
         let run = move || {
-            let _cluster = shared.labels().span().entered();
+            let _cluster = context.labels().span().entered();
             while let Some(job) = next_job(&queue, trims.then_some(&*state_bytes)) {
                 snapshotter.push(job);
                 while !snapshotter.is_idle() {
-                    if let Some(Some(event)) = or_fail(&shared, || snapshotter.step()) {
+                    if let Some(Some(event)) = or_fail(&context, || snapshotter.step()) {
                         // A store on disk is not on the heap.
-                        if let Some(bytes) = new_size(&event).filter(|_| !shared.machine.on_disk) {
+                        if let Some(bytes) = new_size(&event).filter(|_| !context.machine.on_disk) {
                             state_bytes.store(bytes, Ordering::Relaxed);
                         }
-                        shared.inbox.enqueue(|queues| queues.snapshots.push(event));
+                        context.inbox.enqueue(|queues| queues.snapshots.push(event));
                     }
                 }
             }

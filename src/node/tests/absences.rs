@@ -51,14 +51,14 @@ fn after_an_absence(edit: fn(&mut SnapshotOptions)) -> (Drivers<Store>, NodeId) 
 fn exports_at_return(drivers: &mut Drivers<Store>, absent: NodeId) -> u64 {
     drivers.hub.isolate(absent, false);
     drivers.run(3 * SECOND, |_| false);
-    assert!(drivers.node(absent).shared.applied_index() > 13_000);
+    assert!(drivers.node(absent).context.applied_index() > 13_000);
     drivers.node(absent).driver.snapshot_counters().installed
 }
 
 #[test]
 fn an_absent_member_catches_up_from_the_log_even_under_a_new_leader() {
     let (mut drivers, absent) = after_an_absence(|_| ());
-    let starts = |drivers: &Drivers<Store>| [1, 2, 3].map(|node| drivers.node(node).shared.status().log_start.index);
+    let starts = |drivers: &Drivers<Store>| [1, 2, 3].map(|node| drivers.node(node).context.status().log_start.index);
     assert_eq!(starts(&drivers), [0; 3]);
     let successor = Some(absent % 3 + 1);
     drivers.transfer(drivers.leader().expect("a leader"), successor);
@@ -86,7 +86,7 @@ fn a_store_of_unknown_size_is_copied_if_its_log_takes_long_to_apply() {
     for (seconds, exports) in [(4, 0), (6, 1)] {
         let (mut drivers, absent) = after_an_absence(|_| ());
         let leader = drivers.node(drivers.leader().expect("a leader"));
-        leader.shared.apply_time.add(Work { entries: 13_000, took: Duration::from_secs(seconds) });
+        leader.context.apply_time.add(Work { entries: 13_000, took: Duration::from_secs(seconds) });
         drivers.run(SECOND, |_| false);
         assert_eq!(exports_at_return(&mut drivers, absent), exports);
     }

@@ -20,7 +20,7 @@ const IMPORT_COST: Micros = 20 * MILLISECOND;
 /// Three nodes whose leader admits by the time that it is told, and applies only in [`work`].
 fn measured() -> (Drivers, NodeId) {
     let (mut drivers, leader) = led();
-    drivers.node(leader).shared.apply_time.add(Work::default());
+    drivers.node(leader).context.apply_time.add(Work::default());
     drivers.node_mut(leader).next_work = Micros::MAX;
     (drivers, leader)
 }
@@ -33,7 +33,7 @@ fn work(drivers: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
         drivers.run((entries * cost).max(MILLISECOND), |_| false);
         let took = Duration::from_micros(entries * cost);
         let node = drivers.node_mut(leader);
-        node.shared.apply_time.add(Work { entries, took });
+        node.context.apply_time.add(Work { entries, took });
         // A job that came meanwhile has not had its time.
         if entries > 0 || node.next_entries() == 0 {
             node.work();
@@ -42,9 +42,9 @@ fn work(drivers: &mut Drivers, leader: NodeId, cost: Micros, time: Micros) {
 }
 
 fn unapplied(drivers: &Drivers, leader: NodeId) -> u64 {
-    let shared = &drivers.node(leader).shared;
-    let last = shared.published().last.index;
-    last - shared.applied_index()
+    let context = &drivers.node(leader).context;
+    let last = context.published().last.index;
+    last - context.applied_index()
 }
 
 /// How many are applied, refused as overload, and neither.
@@ -95,7 +95,7 @@ fn an_idle_leader_admits_a_command_that_will_be_late_and_a_busy_one_admits_sessi
     let (mut drivers, leader) = measured();
     let (entries, took) = (1, Duration::from_secs(60));
     for _ in 0..2 {
-        (drivers.node(leader).shared.apply_time).add(Work { entries, took });
+        (drivers.node(leader).context.apply_time).add(Work { entries, took });
         drivers.run(100 * MILLISECOND, |_| false);
     }
     let mut answers = ["first", "second"].map(|command| drivers.propose(leader, command));
@@ -113,7 +113,7 @@ fn an_idle_leader_admits_a_command_that_will_be_late_and_a_busy_one_admits_sessi
 fn an_idle_leader_forgets_one_slow_measurement_and_appends_a_first_window() {
     let (mut drivers, leader) = measured();
     let (entries, took) = (1, Duration::from_secs(1));
-    (drivers.node(leader).shared.apply_time).add(Work { entries, took });
+    (drivers.node(leader).context.apply_time).add(Work { entries, took });
     drivers.run(1_000 * MILLISECOND, |_| false);
     let _answers: Vec<_> = (0..100).map(|_| drivers.propose(leader, "next")).collect();
     drivers.run(MILLISECOND, |_| false);

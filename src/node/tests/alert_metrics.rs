@@ -33,7 +33,7 @@ fn every_kind_of_failure_sets_the_metric() {
             drivers.run(SECOND, |_| false);
             drivers.applied(leader);
             drivers.run(SECOND, |_| false);
-            assert!(drivers.node(leader).shared.published().failure.is_some());
+            assert!(drivers.node(leader).context.published().failure.is_some());
             assert_eq!(figures.gauge("failed", leader), 1.0, "{poison}");
         });
     }
@@ -47,9 +47,9 @@ fn a_panic_of_the_driver_sets_the_metric() {
     let snapshotters = Snapshotters { threads: Vec::new(), stop: Arc::new(AtomicBool::new(false)) };
     let (jobs, _applier) = mpsc::channel();
     metrics::with_local_recorder(&figures, || {
-        event_loop::stop::<Memory, Recording>(None, Arc::clone(&alone.shared), snapshotters, &jobs);
+        event_loop::stop::<Memory, Recording>(None, Arc::clone(&alone.context), snapshotters, &jobs);
     });
-    assert!(alone.shared.published().failure.is_some());
+    assert!(alone.context.published().failure.is_some());
     assert_eq!(figures.gauge("failed", 1), 1.0);
 }
 
@@ -74,7 +74,7 @@ fn the_metrics_of_a_removed_member_end_on_all_others() {
 /// Transfers leadership. Returns how far the new leader's clock is from log time, if it reports that.
 fn next_leader(drivers: &mut Drivers, leader: NodeId) -> (NodeId, Option<i64>) {
     let next = leader % 3 + 1;
-    let mut events = drivers.node(next).shared.events.listen();
+    let mut events = drivers.node(next).context.events.listen();
     drivers.transfer(leader, Some(next));
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(next)));
     drivers.run(SECOND, |_| false);
@@ -165,11 +165,11 @@ fn elections_and_refusals_are_counted_where_they_happen() {
 fn states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
     let figures = Figures::default();
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
-    let index = drivers.node(leader).shared.commit_index();
-    (1..=3).for_each(|node| drivers.node(node).shared.digests.note(index, node.into()));
+    let index = drivers.node(leader).context.commit_index();
+    (1..=3).for_each(|node| drivers.node(node).context.digests.note(index, node.into()));
     drivers.run(2 * SECOND, |_| false);
     for node in 1..=3 {
-        let (shown, leads) = (drivers.node(node).shared.published(), node == leader);
+        let (shown, leads) = (drivers.node(node).context.published(), node == leader);
         let mismatches = figures.of("digest_mismatches_total", node);
         assert_eq!(mismatches, u64::from(leads));
         assert_eq!((shown.advice.is_some(), &shown.failure), (leads, &None));

@@ -32,7 +32,7 @@ struct Caller {
 }
 
 struct World {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     applier: Applier<Journal>,
     callers: Vec<Caller>,
     last: LogIndex,
@@ -47,9 +47,9 @@ impl World {
         let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, deadline);
         proposal.id = LogId::new(1, self.last);
         let stage = if forward {
-            Stage::Sent(self.shared.forwarded.ticket(), Box::new(proposal))
+            Stage::Sent(self.context.forwarded.ticket(), Box::new(proposal))
         } else {
-            self.shared.pending.add(std::iter::once(proposal));
+            self.context.pending.add(std::iter::once(proposal));
             Stage::Appended
         };
         self.callers.push(Caller { index: self.last, deadline, stage, answer });
@@ -60,7 +60,7 @@ impl World {
         if let Some(caller) = caller.filter(|it| matches!(it.stage, Stage::Sent(..)))
             && let Stage::Sent(ticket, proposal) = std::mem::replace(&mut caller.stage, Stage::Named)
         {
-            self.shared.forwarded.named(ticket, *proposal);
+            self.context.forwarded.named(ticket, *proposal);
         }
     }
 
@@ -70,15 +70,15 @@ impl World {
         let runs = (self.applied + 1..=last).map(entry).collect();
         assert_eq!(self.applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         self.applied = last;
-        let status = self.shared.status();
+        let status = self.context.status();
         assert_eq!((status.applied_index, status.log_time_us), (last, last * 7));
     }
 
     /// The journal responds with its length, which here is the index.
     fn check(&mut self, seed: u64) {
         let (applied, now) = (self.applied, self.now);
-        self.shared.pending.expire(now);
-        let next_named = self.shared.forwarded.expire(now);
+        self.context.pending.expire(now);
+        let next_named = self.context.forwarded.expire(now);
         self.callers.retain_mut(|caller| {
             let index = caller.index;
             let expected = match caller.stage {
@@ -98,21 +98,21 @@ impl World {
         };
         assert!(next_named > now);
         assert!(next_named <= earliest(|it| matches!(it, Stage::Named)));
-        let next_appended = self.shared.pending.next_deadline();
+        let next_appended = self.context.pending.next_deadline();
         assert!(next_appended > now);
         assert!(next_appended <= earliest(|it| matches!(it, Stage::Appended)));
         let forwarded = earliest(|it| !matches!(it, Stage::Appended)) < Micros::MAX;
-        assert_eq!(self.shared.forwarded.any(), forwarded, "seed {seed}");
+        assert_eq!(self.context.forwarded.any(), forwarded, "seed {seed}");
     }
 }
 
 #[test]
 fn overlapping_proposals_get_their_own_response_or_end_at_their_deadline() {
     for seed in 0..60 {
-        let (mut random, shared) = (Random::named(seed, "answers", 0), Alone::new().shared);
+        let (mut random, context) = (Random::named(seed, "answers", 0), Alone::new().context);
         let mut world = World {
-            applier: Applier::alone(Arc::clone(&shared)),
-            shared,
+            applier: Applier::alone(Arc::clone(&context)),
+            context,
             callers: Vec::new(),
             last: 0,
             applied: 0,

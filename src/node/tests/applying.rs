@@ -112,13 +112,13 @@ fn replica<S: StateMachine>(
     let (me, at, state) = (ReplicaId::default(), ([127, 0, 0, 1], 1), ReplicaState::new(machine));
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
     let view = Arc::new(StateView::new(state, start));
-    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
-    shared.digests.every = 2;
-    let (shared, entries) = (Arc::new(shared), entries());
-    let mut applier = Applier::<S>::alone(Arc::clone(&shared));
+    let mut context = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
+    context.digests.every = 2;
+    let (context, entries) = (Arc::new(context), entries());
+    let mut applier = Applier::<S>::alone(Arc::clone(&context));
     assert_eq!(applier.run(ApplyJob::Skip(4)), Ok(()));
     for runs in entries[..8].chunks(batch).map(<[_]>::to_vec) {
-        let last = shared.applied_index() + runs.len() as LogIndex;
+        let last = context.applied_index() + runs.len() as LogIndex;
         assert_eq!(applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         if last == frozen {
             assert_eq!(applier.run(ApplyJob::Freeze(Box::new(drop))), Ok(()));
@@ -127,13 +127,13 @@ fn replica<S: StateMachine>(
     if panics {
         let (runs, last) = (entries[8..].to_vec(), 10);
         applier.run(ApplyJob::Entries { runs, last }).expect_err("it panics");
-        assert_eq!(shared.stopped_at(), Some(10));
+        assert_eq!(context.stopped_at(), Some(10));
         let (snapshot, runs) = (None, Box::new(entries.into_iter().map(Ok)));
         let rebuild = ApplyJob::Rebuild(History { snapshot, runs });
         assert_eq!(applier.run(rebuild), Ok(()));
     }
-    let seen = shared.applied::<S>();
-    (shared.digests.take(), (seen.id, seen.time_us, seen.digest))
+    let seen = context.applied::<S>();
+    (context.digests.take(), (seen.id, seen.time_us, seen.digest))
 }
 
 fn is_the_same_in_every_way<S: StateMachine>(machine: impl Fn() -> S) {

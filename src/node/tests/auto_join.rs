@@ -23,12 +23,12 @@ fn led(wanted: bool) -> (Drivers, NodeId) {
 
 /// What is committed as far as a node knows.
 fn committed(drivers: &Drivers, at: NodeId) -> Configuration {
-    let committed = drivers.node(at).shared.published().committed.clone();
+    let committed = drivers.node(at).context.published().committed.clone();
     committed.map_or_else(Configuration::default, |(_, it)| Configuration::clone(&it))
 }
 
 fn me(drivers: &Drivers, node: NodeId) -> ReplicaId {
-    drivers.node(node).shared.me
+    drivers.node(node).context.me
 }
 
 fn learns(drivers: &Drivers, at: NodeId, who: ReplicaId) -> bool {
@@ -55,7 +55,7 @@ fn wipe(drivers: &mut Drivers, node: NodeId) {
 #[test]
 fn nodes_that_wait_become_learners_one_after_the_other_and_do_not_vote() {
     let (mut drivers, leader) = led(true);
-    let mut events = drivers.node(leader).shared.events.listen();
+    let mut events = drivers.node(leader).context.events.listen();
     let new = [drivers.start_another(), drivers.start_another()];
     let whose = new.map(|node| me(&drivers, node));
     let all = |drivers: &Drivers| whose.iter().all(|who| learns(drivers, leader, *who));
@@ -104,7 +104,7 @@ fn a_removed_node_is_not_added_and_reported_once() {
     assert!(drivers.run(5 * SECOND, |drivers| learns(drivers, leader, who)));
     let through = change(&mut drivers, leader, Change::Remove(node));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
-    let mut events = drivers.node(leader).shared.events.listen();
+    let mut events = drivers.node(leader).context.events.listen();
     drivers.run(20 * SECOND, |_| false);
     assert_eq!(told(&mut events), [], "as it was");
     wipe(&mut drivers, node);

@@ -262,7 +262,7 @@ impl<S: StateMachine> Node<S> {
     /// Files of snapshots that the state has reached, other than the newest.
     fn replaced_snapshots(&self) -> usize {
         let files = SnapshotFolder::new(self.driver.log().files()).list();
-        let (newest, applied) = (self.shared.published().snapshot, self.shared.applied_index());
+        let (newest, applied) = (self.context.published().snapshot, self.context.applied_index());
         let replaced = |last: &LogId| last.index <= applied && Some(*last) != newest;
         files.into_iter().flatten().filter(replaced).count()
     }
@@ -273,7 +273,7 @@ impl<S: StateMachine> Node<S> {
             match job {
                 SnapshotJob::Write(_) if self.writing_fails => {
                     let event = SnapshotEvent::Written(Err(std::io::Error::other("told to")));
-                    self.shared.inbox.enqueue(|queues| queues.snapshots.push(event));
+                    self.context.inbox.enqueue(|queues| queues.snapshots.push(event));
                 }
                 SnapshotJob::Write(_) => self.stalled = Some(job),
                 _ => self.snapshotter.push(job),
@@ -289,7 +289,7 @@ impl<S: StateMachine> Node<S> {
                 if let SnapshotEvent::Exported(export) = &event {
                     self.exports.push(Arc::downgrade(export));
                 }
-                let inbox = &self.shared.inbox;
+                let inbox = &self.context.inbox;
                 inbox.enqueue(|queues| queues.snapshots.push(event));
             }
         }
@@ -297,7 +297,7 @@ impl<S: StateMachine> Node<S> {
 
     /// Does the work that is due. Whether there was any.
     fn work_at(&mut self, now: Micros) -> bool {
-        let (mut busy, before) = (false, self.shared.applied_index());
+        let (mut busy, before) = (false, self.context.applied_index());
         while now >= self.next_work && self.work() {
             busy = true;
             self.next_work = now + self.apply_pace;
@@ -305,8 +305,8 @@ impl<S: StateMachine> Node<S> {
                 self.deadline = now; // as the wake-up of a driver that holds entries back
             }
         }
-        if self.shared.applied_index() > before && self.driver.awaits_applier() {
-            let woken = self.shared.inbox.enqueue(|queues| queues.turn);
+        if self.context.applied_index() > before && self.driver.awaits_applier() {
+            let woken = self.context.inbox.enqueue(|queues| queues.turn);
             assert!(woken, "the driver waits for the applier and sleeps on");
         }
         busy
@@ -336,19 +336,19 @@ impl<S: StateMachine> Drop for Drivers<S> {
             return;
         }
         // One that has failed keeps what it had, for its operator to see, and answers no peer: it is taken down.
-        let failed = |node: &mut Node<S>| node.shared.published().failure.is_some();
+        let failed = |node: &mut Node<S>| node.context.published().failure.is_some();
         for node in &mut self.nodes {
             drop(node.take_if(failed));
         }
         for node in self.nodes.iter_mut().flatten() {
-            self.hub.isolate(node.shared.me.node, false);
+            self.hub.isolate(node.context.me.node, false);
             (node.disk_stalls, node.room_stalls) = (false, false);
             (node.pace, node.apply_pace, node.next_work) = (0, 0, 0);
         }
         let mut resting: BTreeMap<NodeId, Resting> = BTreeMap::new();
         let rested = self.run(REST, |drivers| {
             let looked = drivers.nodes.iter().flatten().map(|node| {
-                let resting = resting.entry(node.shared.me.node).or_default();
+                let resting = resting.entry(node.context.me.node).or_default();
                 let bulk = node.bulk.lock().expect("bulk").len();
                 let mut in_use = node.driver.in_use();
                 in_use.push(("bulk connections that are wanted", bulk));
@@ -554,9 +554,9 @@ impl<S: StateMachine> Drivers<S> {
     }
 
     pub(super) fn leader(&self) -> Option<NodeId> {
-        let leads = |node: &&Node<S>| node.shared.published().role == RaftRole::Leader;
+        let leads = |node: &&Node<S>| node.context.published().role == RaftRole::Leader;
         let leaders = self.nodes.iter().flatten().filter(leads);
-        leaders.max_by_key(|node| node.shared.published().term).map(|node| node.shared.me.node)
+        leaders.max_by_key(|node| node.context.published().term).map(|node| node.context.me.node)
     }
 
     /// Cuts all but the leader of three off, or lets them back.
@@ -566,13 +566,13 @@ impl<S: StateMachine> Drivers<S> {
     }
 
     pub(super) fn submit(&self, to: NodeId, proposal: PendingProposal) {
-        self.node(to).shared.inbox.propose(proposal);
+        self.node(to).context.inbox.propose(proposal);
     }
 
     /// Asks a leader to transfer leadership.
     pub(super) fn transfer(&self, leader: NodeId, to: Option<NodeId>) {
         let (reply, _) = oneshot::channel();
-        let inbox = &self.node(leader).shared.inbox;
+        let inbox = &self.node(leader).context.inbox;
         inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to, reply }));
     }
 
@@ -615,14 +615,14 @@ impl<S: StateMachine> Drivers<S> {
                 while node.stepper.run(Lane::Prepare) || node.stepper.run(Lane::Warm) {}
             }
             let mut queues = Queues::default();
-            node.shared.inbox.take(&mut queues);
+            node.context.inbox.take(&mut queues);
             if queues.is_empty() && self.now < node.deadline {
                 continue;
             }
             busy = true;
             node.deadline = node.driver.turn(now, &mut queues);
             let checked = (node.observer).check(&node.node.driver, self.now, node.deadline);
-            assert_eq!(checked, Ok(()), "node {}", node.shared.me.node);
+            assert_eq!(checked, Ok(()), "node {}", node.context.me.node);
             node.next_turn = self.now + node.pace;
             node.work_at(self.now);
         }

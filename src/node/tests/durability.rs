@@ -7,7 +7,7 @@ use super::quarantine::restart;
 use crate::config::limits;
 use crate::core::{AppendStatus, Heartbeat, Message, ReadIndexReply};
 use crate::entry::EntryBatch;
-use crate::error::{Budget, ProposeError, ReadError};
+use crate::error::{LeaderLimit, ProposeError, ReadError};
 use crate::node::inbox::ReadWaiter;
 use crate::types::{LogIndex, NodeId};
 use crate::wal::{LogOptions, MemoryDisk, SyncPolicy};
@@ -26,11 +26,11 @@ struct Stalled {
 fn propose_while_disks_stall(sync: SyncPolicy) -> Stalled {
     let mut drivers = Drivers::new(3, sync);
     assert!(drivers.run(5 * SECOND, |drivers| {
-        drivers.leader().is_some_and(|leader| drivers.node(leader).shared.commit_index() >= 2)
+        drivers.leader().is_some_and(|leader| drivers.node(leader).context.commit_index() >= 2)
     }));
     drivers.run(SECOND, |_| false);
     let leader = drivers.leader().expect("a leader");
-    let before = drivers.node(leader).shared.published().last.index;
+    let before = drivers.node(leader).context.published().last.index;
     for node in 1..=3 {
         drivers.node_mut(node).disk_stalls = sync == SyncPolicy::Sync;
         drivers.node(node).sent.lock().expect("sent").clear();
@@ -65,7 +65,7 @@ fn no_ack_and_no_answer_before_the_sync() {
     let Stalled { mut drivers, leader, mut answer, before, .. } = stalled;
     let followers = (1..=3).filter(|node| *node != leader);
     for node in followers {
-        assert_eq!(drivers.node(node).shared.published().last.index, before + 1, "it has the entry");
+        assert_eq!(drivers.node(node).context.published().last.index, before + 1, "it has the entry");
         // A majority without the leader's own disk is enough.
         drivers.node_mut(node).disk_stalls = false;
     }
@@ -87,20 +87,20 @@ fn an_ack_without_a_sync_is_detected() {
 #[test]
 fn a_late_answer_to_a_read_counts() {
     let (mut drivers, leader) = led();
-    let (from, node) = (drivers.node(leader).shared.me, leader % 3 + 1);
-    let term = drivers.node(leader).shared.published().term;
+    let (from, node) = (drivers.node(leader).context.me, leader % 3 + 1);
+    let term = drivers.node(leader).context.published().term;
     // What it says goes nowhere, and what it hears comes from here.
     drivers.hub.isolate(node, true);
     drivers.node(node).sent.lock().expect("sent").clear();
     let hears = |drivers: &mut Drivers, message| {
         let event = arrival(from, message, EntryBatch::default());
-        let inbox = &drivers.node(node).shared.inbox;
+        let inbox = &drivers.node(node).context.inbox;
         inbox.enqueue(|queues| queues.network.push(event));
         drivers.run(25_000, |_| false);
     };
     let (reply, mut answer) = oneshot::channel();
     let deadline = drivers.now + 5 * SECOND;
-    let inbox = &drivers.node(node).shared.inbox;
+    let inbox = &drivers.node(node).context.inbox;
     inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
     for seq in 0..16 {
         let heartbeat =
@@ -126,11 +126,11 @@ fn waiting_reads_are_limited() {
     let mut drivers = Drivers::new(3, SyncPolicy::Sync);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     (1..=3).for_each(|node| drivers.hub.isolate(node, true));
-    assert!(drivers.run(5 * SECOND, |drivers| { drivers.node(1).shared.published().leader.is_none() }));
+    assert!(drivers.run(5 * SECOND, |drivers| { drivers.node(1).context.published().leader.is_none() }));
     let deadline = drivers.now + 60 * SECOND;
     let mut answers = Vec::new();
     for _ in 0..=limits::MAX_SUBMITTED / AT_ONCE {
-        let inbox = &drivers.node(1).shared.inbox;
+        let inbox = &drivers.node(1).context.inbox;
         for _ in 0..AT_ONCE {
             let (reply, answer) = oneshot::channel();
             inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
@@ -150,12 +150,12 @@ fn waiting_reads_are_limited() {
 fn promises_of_an_older_term_are_void() {
     let Stalled { mut drivers, leader, .. } = propose_while_disks_stall(SyncPolicy::Sync);
     let (node, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let term = drivers.node(leader).shared.published().term + 1;
+    let term = drivers.node(leader).context.published().term + 1;
     let heartbeat = Heartbeat { term, epoch: 1, seq: 0, commit: 0, sent_at: 0, read_id: 0, digest_index: 0, digest: 0 };
-    let event = arrival(drivers.node(other).shared.me, Message::Heartbeat(heartbeat), EntryBatch::default());
-    let inbox = &drivers.node(node).shared.inbox;
+    let event = arrival(drivers.node(other).context.me, Message::Heartbeat(heartbeat), EntryBatch::default());
+    let inbox = &drivers.node(node).context.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
-    let follows = |drivers: &Drivers| drivers.node(node).shared.published().term == term;
+    let follows = |drivers: &Drivers| drivers.node(node).context.published().term == term;
     assert!(drivers.run(1_000, follows));
     drivers.node(node).sent.lock().expect("sent").clear();
     drivers.node_mut(node).disk_stalls = false;
@@ -202,7 +202,7 @@ fn leader_with_a_stalled_disk() -> (Drivers, NodeId) {
 #[test]
 fn a_short_disk_stall_does_not_interrupt_a_leader() {
     let (mut drivers, leader) = leader_with_a_stalled_disk();
-    let term = drivers.node(leader).shared.published().term;
+    let term = drivers.node(leader).context.published().term;
     let mut answer = drivers.propose(leader, "x");
     let mut outcome = None;
     drivers.run(SECOND / 4, |_| {
@@ -213,7 +213,7 @@ fn a_short_disk_stall_does_not_interrupt_a_leader() {
     drivers.run(SECOND, |_| false);
     assert_eq!(outcome, Some(Ok(1)), "the majority's disks are enough");
     assert_eq!(drivers.leader(), Some(leader));
-    assert_eq!(drivers.node(leader).shared.published().term, term, "no heartbeat was missed");
+    assert_eq!(drivers.node(leader).context.published().term, term, "no heartbeat was missed");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_leader_whose_disk_stalls_for_an_election_timeout_leads_no_more() {
     assert_eq!(drivers.leader(), Some(successor), "it does not come back");
     drivers.node_mut(leader).disk_stalls = false;
     drivers.run(SECOND, |_| false);
-    let applied = |node: NodeId| drivers.node(node).shared.applied_index();
+    let applied = |node: NodeId| drivers.node(node).context.applied_index();
     assert_eq!(applied(leader), applied(successor), "but it follows");
 }
 
@@ -239,7 +239,7 @@ fn a_cluster_of_one_waits_for_its_disk() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     drivers.run(SECOND, |_| false);
-    let term = drivers.node(1).shared.published().term;
+    let term = drivers.node(1).context.published().term;
     drivers.node_mut(1).disk_stalls = true;
     let mut answer = drivers.propose(1, "x");
     drivers.run(2 * SECOND, |_| false);
@@ -247,7 +247,7 @@ fn a_cluster_of_one_waits_for_its_disk() {
     drivers.node_mut(1).disk_stalls = false;
     drivers.run(SECOND, |_| false);
     assert_eq!(answer.try_recv().expect("answered"), Ok(1));
-    assert_eq!(drivers.node(1).shared.published().term, term);
+    assert_eq!(drivers.node(1).context.published().term, term);
 }
 
 /// For tests that fill a budget, after which a snapshot would take most of their time.
@@ -303,7 +303,7 @@ fn proposals_that_wait_for_a_segment_are_refused_only_beyond_the_budget() {
         let outcomes = answers.iter_mut().map(|answer| answer.try_recv().expect("answered"));
         let errors = Vec::from_iter(outcomes.filter_map(Result::err));
         assert_eq!(errors.is_empty(), all_succeed, "{errors:?}");
-        assert!(errors.iter().all(|error| *error == Budget::UNCOMMITTED.used_up()), "{errors:?}");
+        assert!(errors.iter().all(|error| *error == LeaderLimit::UNCOMMITTED.used_up()), "{errors:?}");
     }
 }
 
@@ -393,7 +393,7 @@ fn the_first_configuration_is_announced_once_durable() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
     drivers.node_mut(1).disk_stalls = true;
     drivers.run(SECOND, |_| false);
-    assert_eq!(drivers.node(1).shared.published().last.index, 1, "entry 1 is in the log");
+    assert_eq!(drivers.node(1).context.published().last.index, 1, "entry 1 is in the log");
     let members = |drivers: &Drivers| {
         let told = drivers.node(1).told.lock().expect("told");
         told.iter().filter(|facts| !facts.blank).count()

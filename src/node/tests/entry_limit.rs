@@ -70,7 +70,7 @@ fn the_limit_spares_configurations_and_sessions_and_is_reported_for_timers() {
     let (mut drivers, leader) = limited_to(8);
     drivers.command(leader, "due").expect("applied");
     drivers.pass(2 * SECOND);
-    let advice = drivers.node(leader).shared.status().advice;
+    let advice = drivers.node(leader).context.status().advice;
     assert!(advice.expect("advice").contains("max_entry_bytes"));
     assert_eq!(drivers.command(leader, "next"), Ok(2));
 }

@@ -47,11 +47,11 @@ impl Transfer {
         transfer.commit(100, SMALL);
         transfer.compact();
         let member = MemberInfo {
-            replica: transfer.drivers.node(learner).shared.me,
+            replica: transfer.drivers.node(learner).context.me,
             peer_address: "learner".into(),
             ..MemberInfo::default()
         };
-        transfer.drivers.node(leader).shared.inbox.request(Request::Change {
+        transfer.drivers.node(leader).context.inbox.request(Request::Change {
             expected: None,
             changes: vec![Change::AddLearner(member)],
             reply: oneshot::channel().0,
@@ -64,7 +64,7 @@ impl Transfer {
     }
 
     fn commit(&mut self, count: u64, command: u64) {
-        let last = self.drivers.node(self.leader).shared.applied_index() + count;
+        let last = self.drivers.node(self.leader).context.applied_index() + count;
         for _ in 0..count {
             let payload = encode::<Store>(None, &command).expect("a command");
             let (reply, deadline) = (oneshot::channel().0, self.drivers.now + SECOND);
@@ -73,13 +73,13 @@ impl Transfer {
             self.drivers.submit(self.leader, proposal);
         }
         self.drivers.run(SECOND / 2, |_| false);
-        assert_eq!(self.drivers.node(self.leader).shared.applied_index(), last);
+        assert_eq!(self.drivers.node(self.leader).context.applied_index(), last);
     }
 
     /// The leader syncs its store and drops the entries that no peer needs.
     fn compact(&mut self) {
-        let shared = &self.drivers.node(self.leader).shared;
-        (shared.inbox).request(Request::Snapshot(shared.applied_index()));
+        let context = &self.drivers.node(self.leader).context;
+        (context.inbox).request(Request::Snapshot(context.applied_index()));
         self.drivers.run(SECOND / 2, |_| false);
     }
 
@@ -92,14 +92,14 @@ impl Transfer {
 
     #[track_caller]
     fn assert_advice(&self, node: NodeId, start: &str) {
-        let advice = self.drivers.node(node).shared.status().advice.unwrap_or_default();
+        let advice = self.drivers.node(node).context.status().advice.unwrap_or_default();
         assert!(advice.starts_with(start), "{advice}");
         assert!(!advice.contains("has acknowledged"), "{advice}");
     }
 
     #[track_caller]
     fn assert_progress(&self, node: NodeId, start: &str) {
-        let published = self.drivers.node(node).shared.published().clone();
+        let published = self.drivers.node(node).context.published().clone();
         let progress = published.copy_progress.unwrap_or_default();
         assert!(progress.starts_with(start), "{progress}");
         assert!(published.copy_troubles.is_empty() && published.stalls.is_empty());
@@ -225,13 +225,13 @@ fn a_receiver_without_room_holds_neither_an_export_nor_the_log() {
     for pause in [10, 20, 40] {
         let why = "its disk is full".to_owned();
         let event = SnapshotEvent::NoRoom(NoRoom { why, free: None });
-        let inbox = &transfer.drivers.node(transfer.learner).shared.inbox;
+        let inbox = &transfer.drivers.node(transfer.learner).context.inbox;
         inbox.enqueue(|queues| queues.snapshots.push(event));
         let given_up = transfer.exports_after(2);
         assert!(!given_up.contains(&true));
         transfer.commit(1, SMALL);
         transfer.compact();
-        let status = transfer.drivers.node(transfer.leader).shared.status();
+        let status = transfer.drivers.node(transfer.leader).context.status();
         assert_eq!(status.log_start.index, status.applied_index);
         assert_eq!(transfer.exports_after(pause - 4), given_up);
         transfer.assert_advice(transfer.leader, "node 2 has no room for an export: its disk");
@@ -246,7 +246,7 @@ fn an_export_that_keeps_failing_is_tried_ever_more_rarely() {
     let mut transfer = Transfer::begin(1, 0);
     for pause in [10, 20, 40] {
         let event = SnapshotEvent::StreamFailed("told to".into());
-        let inbox = &transfer.drivers.node(transfer.leader).shared.inbox;
+        let inbox = &transfer.drivers.node(transfer.leader).context.inbox;
         inbox.enqueue(|queues| queues.snapshots.push(event));
         assert!(!transfer.exports_after(pause - 1).contains(&true));
         transfer.assert_progress(transfer.leader, "node 2 waits for an export");
@@ -261,12 +261,12 @@ fn an_export_that_fails_at_once_keeps_its_short_pause() {
     let leader = transfer.leader;
     transfer.drivers.node_mut(leader).next_work = Micros::MAX;
     let exports = |drivers: &Drivers<Store>| {
-        let progress = drivers.node(leader).shared.published().copy_progress.clone();
+        let progress = drivers.node(leader).context.published().copy_progress.clone();
         progress.is_some_and(|text| text.contains("is exporting"))
     };
     for _ in 0..3 {
         let event = SnapshotEvent::StreamFailed("told to".into());
-        let inbox = &transfer.drivers.node(leader).shared.inbox;
+        let inbox = &transfer.drivers.node(leader).context.inbox;
         inbox.enqueue(|queues| queues.snapshots.push(event));
         transfer.drivers.run(9 * SECOND, |_| false);
         assert!(!exports(&transfer.drivers));

@@ -42,7 +42,7 @@ fn outcome(drivers: &mut Drivers, limit: u64, answer: &mut Answer) -> Option<Out
 
 fn failure(drivers: &mut Drivers, node: NodeId) -> Option<String> {
     drivers.run(SECOND / 10, |_| false);
-    drivers.node(node).shared.published().failure.clone()
+    drivers.node(node).context.published().failure.clone()
 }
 
 /// A failed read ends the replica, and is not retried.
@@ -81,14 +81,14 @@ fn a_leader_that_cannot_read_its_log_fails_and_sends_no_empty_append() {
         let mut answer = drivers.propose(leader, &large);
         assert!(matches!(outcome(&mut drivers, SECOND, &mut answer), Some(Ok(_))));
     }
-    let last = drivers.node(leader).shared.published().last;
+    let last = drivers.node(leader).context.published().last;
     drivers.node(leader).sent.lock().expect("sent").clear();
     drivers.disks[leader as usize - 1].fail_reads();
     drivers.hub.isolate(behind, false);
     drivers.run(SECOND / 10, |_| false);
     let why = failure(&mut drivers, leader).expect("it has failed");
     assert!(why.contains(&format!("cannot read entries for node {behind}")), "{why}");
-    assert_ne!(drivers.node(leader).shared.published().role, RaftRole::Leader);
+    assert_ne!(drivers.node(leader).context.published().role, RaftRole::Leader);
     for (to, message) in drivers.node(leader).sent.lock().expect("sent").iter() {
         if let Message::Append(append) = message {
             assert!(
@@ -114,7 +114,7 @@ fn a_new_leader_answers_reads_that_waited_there() {
     let read = |drivers: &mut Drivers| {
         let (reply, answer) = oneshot::channel();
         let deadline = drivers.now + 5 * SECOND;
-        let inbox = &drivers.node(next).shared.inbox;
+        let inbox = &drivers.node(next).context.inbox;
         inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         drivers.run(1_000, |_| false);
         answer
@@ -122,13 +122,13 @@ fn a_new_leader_answers_reads_that_waited_there() {
     drivers.hub.isolate(leader, true);
     let mut answers: Vec<_> = (0..4).map(|_| read(&mut drivers)).collect();
     let (term, last) = {
-        let published = drivers.node(next).shared.published();
+        let published = drivers.node(next).context.published();
         (published.term, published.last)
     };
-    let target = drivers.node(next).shared.me.incarnation;
+    let target = drivers.node(next).context.me.incarnation;
     let urge = TimeoutNow { term, target, last };
-    let event = arrival(drivers.node(leader).shared.me, Message::TimeoutNow(urge), EntryBatch::default());
-    let inbox = &drivers.node(next).shared.inbox;
+    let event = arrival(drivers.node(leader).context.me, Message::TimeoutNow(urge), EntryBatch::default());
+    let inbox = &drivers.node(next).context.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
     assert!(drivers.run(SECOND / 20, |drivers| drivers.leader() == Some(next)));
     answers.push(read(&mut drivers));
@@ -154,7 +154,7 @@ fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
         let mut rest: Vec<Answer> = rest.collect();
         drivers.run(SECOND, |_| false);
         assert!(rest.iter_mut().all(|one| one.try_recv().is_err()));
-        assert!(drivers.node(leader).shared.commit_index() >= 7);
+        assert!(drivers.node(leader).context.commit_index() >= 7);
         drivers.crash(leader, Crash::PowerCut);
         drivers.start(leader);
         let all = ["0", "1", "2", "3", "4"];
@@ -165,7 +165,7 @@ fn after_a_crash_before_or_inside_apply_each_command_is_there_once() {
 
 /// A state machine of its own, without a node.
 pub(super) struct Alone {
-    pub(super) shared: Arc<NodeContext>,
+    pub(super) context: Arc<NodeContext>,
     answers: Vec<oneshot::Receiver<Outcome>>,
 }
 
@@ -175,7 +175,7 @@ impl Alone {
         let (cluster, address) = (ClusterId([7; 16]), ([127, 0, 0, 1], 1).into());
         let inbox: Arc<Inbox> = Arc::default();
         let state = ReplicaState::new(Journal::default());
-        let shared = NodeContext::new(
+        let context = NodeContext::new(
             me,
             cluster,
             address,
@@ -184,7 +184,7 @@ impl Alone {
             Arc::new(StateView::new(state, Default::default())),
             Default::default(),
         );
-        Self { shared: Arc::new(shared), answers: Vec::new() }
+        Self { context: Arc::new(context), answers: Vec::new() }
     }
 
     /// These commands as entries from `first` on, with a caller for each.
@@ -202,7 +202,7 @@ impl Alone {
         let (kind, payload) = (EntryKind::Command, Bytes::new());
         let mut proposal = PendingProposal::new(kind, payload, reply, u64::MAX);
         proposal.id = id;
-        self.shared.pending.add(std::iter::once(proposal));
+        self.context.pending.add(std::iter::once(proposal));
     }
 
     fn outcomes(&mut self) -> Vec<Option<Outcome>> {
@@ -211,7 +211,7 @@ impl Alone {
     }
 
     fn shows(&self) -> (LogIndex, Vec<String>) {
-        let applied = self.shared.applied::<Journal>();
+        let applied = self.context.applied::<Journal>();
         (applied.id.index, applied.view.to_vec())
     }
 }
@@ -251,7 +251,7 @@ fn restore(last: LogIndex, put: Result<(), LoadError>) -> (ApplyJob, mpsc::Recei
 #[test]
 fn readers_see_new_entries_after_a_refused_snapshot() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::alone(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::alone(Arc::clone(&alone.context));
     let (taken, hears) = restore(5, Ok(()));
     assert_eq!(applier.run(taken), Ok(()));
     assert_eq!(applier.run(ApplyJob::Show), Ok(()));
@@ -267,20 +267,20 @@ fn readers_see_new_entries_after_a_refused_snapshot() {
 #[test]
 fn a_stopped_state_machine_takes_a_snapshot_and_applies_nothing_more() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     applier.run(replay(1, &["half"])).expect_err("it panics");
     let (job, hears) = restore(5, Ok(()));
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(hears.try_recv(), Ok(Ok(())));
     assert_eq!(applier.run(replay(6, &["a"])), Ok(()));
-    assert_eq!(alone.shared.applied_index(), 0);
+    assert_eq!(alone.context.applied_index(), 0);
 }
 
 /// The log is about to start after that snapshot, so there may be nothing to rebuild the state from.
 #[test]
 fn readers_that_wait_for_a_rebuild_get_a_received_snapshot() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     assert_eq!(applier.run(replay(1, &["a"])), Ok(()));
     applier.run(replay(2, &["half"])).expect_err("it panics");
     let (mut job, _hears) = restore(5, Ok(()));
@@ -299,7 +299,7 @@ fn readers_that_wait_for_a_rebuild_get_a_received_snapshot() {
 #[test]
 fn a_stopped_state_machine_answers_if_it_cannot_take_a_snapshot() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     applier.run(replay(1, &["half"])).expect_err("it panics");
     let puts: [Put; 4] = [
         Box::new(|state| {
@@ -331,13 +331,13 @@ fn unknown(index: LogIndex) -> Option<Outcome> {
 #[test]
 fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
     let mut alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     let job = alone.job(1, &["a", "b"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (2, vec!["a".into(), "b".into()]));
     for (first, commands) in [(1, &["a", "b"][..]), (2, &["b"]), (4, &["d"])] {
         let alone = Alone::new();
-        let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+        let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
         assert_eq!(applier.run(replay(1, &["a", "b"])), Ok(()));
         let refused = applier.run(replay(first, commands));
         let why = refused.expect_err("out of order").to_string();
@@ -357,7 +357,7 @@ fn index_and_state_are_shown_together_and_no_entry_is_applied_twice() {
 #[test]
 fn a_proposal_never_gets_the_response_of_another_entry() {
     let mut alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     let (reply, answer) = oneshot::channel();
     alone.answers.push(answer);
     // Proposed in term 7; what is committed there is of term 1.
@@ -370,7 +370,7 @@ fn a_proposal_never_gets_the_response_of_another_entry() {
 #[test]
 fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     let mut alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     assert_eq!(applier.run(ApplyJob::Skip(2)), Ok(()));
     let job = alone.job(1, &["a", "panic", "c"]);
     assert_eq!(applier.run(job), Ok(()));
@@ -378,19 +378,19 @@ fn a_skipped_entry_is_not_applied_and_a_replica_that_did_stops() {
     assert_eq!(alone.outcomes(), [Some(Ok(1)), unknown(2), Some(Ok(2))]);
     let why = applier.run(ApplyJob::Skip(3)).expect_err("it is applied").to_string();
     assert!(why.contains("applied entry 3, which the cluster skips"), "{why}");
-    assert_eq!(alone.shared.stopped_at(), None, "nothing to be skipped");
+    assert_eq!(alone.context.stopped_at(), None, "nothing to be skipped");
 }
 
 #[test]
 fn a_system_entry_of_an_unknown_kind_is_refused_not_skipped() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     let unknown = frame(LogId::new(1, 1), EntryKind::System, 1, &[1, 255]);
     let (runs, last) = (vec![unknown], 1);
     let why = applier.run(ApplyJob::Entries { runs, last });
     let why = why.expect_err("unknown").to_string();
     assert!(why.contains("written by a newer release"), "{why}");
-    assert_eq!(alone.shared.stopped_at(), Some(1));
+    assert_eq!(alone.context.stopped_at(), Some(1));
     assert_eq!(alone.shows().0, 0);
 }
 
@@ -406,11 +406,11 @@ fn a_request_during_a_shutdown_is_answered() {
 }
 
 /// What the thread of the state machine reported to the driver, once it did.
-fn reported(shared: &NodeContext) -> Option<String> {
+fn reported(context: &NodeContext) -> Option<String> {
     let end = Instant::now() + Duration::from_secs(20);
     while Instant::now() < end {
         let mut queues = Queues::default();
-        shared.inbox.take(&mut queues);
+        context.inbox.take(&mut queues);
         if let Some(Request::Fail(why)) = queues.requests.pop() {
             return Some(why);
         }
@@ -427,20 +427,20 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
         let mut alone = Alone::new();
         let (jobs, queue) = mpsc::channel();
         let work = [alone.job(1, &["a"]), alone.job(2, &[poison, "c"]), alone.job(4, &["d", "e"])];
-        let shared = Arc::clone(&alone.shared);
-        start_applier(shared, Applier::<Journal>::boxed, queue).expect("a thread");
+        let context = Arc::clone(&alone.context);
+        start_applier(context, Applier::<Journal>::boxed, queue).expect("a thread");
         for job in work {
             jobs.send(job).expect("the thread lives");
         }
-        let why = reported(&alone.shared).expect("it is reported");
+        let why = reported(&alone.context).expect("it is reported");
         assert!(why.starts_with(reason), "{why}");
         jobs.send(history(&["a", poison])).expect("the thread lives");
         jobs.send(ApplyJob::Stop).expect("the thread lives");
         let end = Instant::now() + Duration::from_secs(20);
-        while !*alone.shared.stopped.borrow() && Instant::now() < end {
+        while !*alone.context.stopped.borrow() && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(*alone.shared.stopped.borrow(), "the node can be shut down");
+        assert!(*alone.context.stopped.borrow(), "the node can be shut down");
         let lost = (2..=5).map(unknown);
         let expected: Vec<_> = std::iter::once(Some(Ok(1))).chain(lost).collect();
         assert_eq!(alone.outcomes(), expected, "{poison}");
@@ -453,19 +453,19 @@ fn a_panic_of_the_state_machine_is_reported_and_all_proposals_are_answered() {
 #[test]
 fn a_panic_while_making_a_view_is_reported() {
     let mut alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     let job = alone.job(1, &["a"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]));
     let job = alone.job(2, &["blind", "c"]);
     assert_eq!(applier.run(job), Ok(()));
     assert_eq!(alone.outcomes(), [Some(Ok(1)), Some(Ok(2)), Some(Ok(3))]);
-    alone.shared.try_applied::<Journal>().expect_err("it panics");
+    alone.context.try_applied::<Journal>().expect_err("it panics");
     assert_eq!(applier.run(history(&["a", "blind", "c"])), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]), "what was seen before");
-    let read = alone.shared.try_applied::<Journal>();
+    let read = alone.context.try_applied::<Journal>();
     read.expect_err("not as if it were the newest");
-    let why = reported(&alone.shared).expect("it is reported");
+    let why = reported(&alone.context).expect("it is reported");
     let reason = "the state machine failed after entry 3: it panicked: told not to look";
     assert_eq!(why, reason);
 }
@@ -476,17 +476,17 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
     let alone = Alone::new();
     let readers: Vec<_> = (0..2)
         .map(|_| {
-            let shared = Arc::clone(&alone.shared);
+            let context = Arc::clone(&alone.context);
             std::thread::spawn(move || {
-                while shared.applied::<Journal>().id.index < ENTRIES {
-                    let answered = shared.applied_index();
-                    let seen = shared.applied::<Journal>().id.index;
+                while context.applied::<Journal>().id.index < ENTRIES {
+                    let answered = context.applied_index();
+                    let seen = context.applied::<Journal>().id.index;
                     assert!(seen >= answered, "{seen}, and {answered} was answered");
                 }
             })
         })
         .collect();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     for index in 1..=ENTRIES {
         assert_eq!(applier.run(replay(index, &["a"])), Ok(()));
     }
@@ -498,7 +498,7 @@ fn reads_beside_a_busy_state_machine_see_acknowledged_entries() {
 #[test]
 fn a_view_that_the_state_machine_has_built_outlasts_a_failed_rebuild() {
     let alone = Alone::new();
-    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.shared));
+    let mut applier = Applier::<Journal>::new(Arc::clone(&alone.context));
     assert_eq!(applier.run(replay(1, &["a"])), Ok(()));
     assert_eq!(alone.shows(), (1, vec!["a".into()]));
     assert_eq!(applier.run(replay(2, &["b"])), Ok(()));
@@ -513,13 +513,13 @@ fn a_view_that_the_state_machine_has_built_outlasts_a_failed_rebuild() {
 fn reads_do_not_wait_for_the_next_slow_command() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
+    start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     let nap = Duration::from_secs(3);
     let begun = Instant::now();
     for (command, index) in ["nap 20", "nap 3000"].into_iter().zip(1..) {
         jobs.send(replay(index, &[command])).expect("the thread lives");
     }
-    while alone.shared.applied_index() < 1 {
+    while alone.context.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(alone.shows(), (1, vec!["nap 20".into()]));
@@ -538,14 +538,14 @@ fn the_applier_has_dropped_the_context_when_it_reports_the_stop() {
         }
     }
     let alone = Alone::new();
-    let before = Arc::strong_count(&alone.shared);
+    let before = Arc::strong_count(&alone.context);
     let (counts, counted) = mpsc::channel();
-    let waker = Waker::from(Arc::new(Count(Arc::downgrade(&alone.shared), counts)));
-    let mut stopped = alone.shared.stopped.subscribe();
+    let waker = Waker::from(Arc::new(Count(Arc::downgrade(&alone.context), counts)));
+    let mut stopped = alone.context.stopped.subscribe();
     let mut changed = std::pin::pin!(stopped.changed());
     assert!(changed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
+    start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(ApplyJob::Stop).expect("the thread lives");
     assert_eq!(counted.recv(), Ok(before));
 }
@@ -556,9 +556,9 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     const LAST: LogIndex = 20_000;
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
+    start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(replay(1, &["a"])).expect("the thread lives");
-    while alone.shared.applied_index() < 1 {
+    while alone.context.applied_index() < 1 {
         std::thread::sleep(Duration::from_millis(1));
     }
     // The first read comes while the second entry takes its time.
@@ -566,10 +566,10 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
     long[0] = "nap 1000";
     jobs.send(replay(2, &long)).expect("the thread lives");
     std::thread::sleep(Duration::from_millis(100));
-    let mut seen = alone.shared.applied::<Journal>().id.index;
+    let mut seen = alone.context.applied::<Journal>().id.index;
     assert!(seen < LAST, "it waited for all of the work");
     while seen < LAST {
-        let applied = alone.shared.applied::<Journal>();
+        let applied = alone.context.applied::<Journal>();
         let (index, length) = (applied.id.index, applied.view.len() as LogIndex);
         assert_eq!(index, length, "index and state belong together");
         assert!(index >= seen, "{index} after {seen}");
@@ -583,7 +583,7 @@ fn reads_during_a_long_batch_see_the_state_between_two_entries() {
 fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     let alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
-    start_applier(Arc::clone(&alone.shared), Applier::<Journal>::boxed, queue).expect("a thread");
+    start_applier(Arc::clone(&alone.context), Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(replay(1, &["a"])).expect("the thread lives");
     let (begin, begun) = mpsc::channel();
     let freeze = ApplyJob::Freeze(Box::new(move |_| {
@@ -593,8 +593,8 @@ fn a_read_while_the_state_is_frozen_is_answered_afterwards() {
     jobs.send(freeze).expect("the thread lives");
     begun.recv().expect("it is being frozen");
     let (tell, told) = mpsc::channel();
-    let shared = Arc::clone(&alone.shared);
-    std::thread::spawn(move || tell.send(shared.applied::<Journal>().id.index));
+    let context = Arc::clone(&alone.context);
+    std::thread::spawn(move || tell.send(context.applied::<Journal>().id.index));
     assert_eq!(told.recv_timeout(Duration::from_secs(20)), Ok(1));
     jobs.send(ApplyJob::Stop).expect("the thread lives");
 }
@@ -613,7 +613,7 @@ fn a_node_with_a_failed_state_machine_refuses_proposals() {
         assert!(why.contains("the state machine"), "{why}");
         if poison == "blind" {
             // No entry that could be skipped.
-            assert_ne!(drivers.node(leader).shared.published().role, RaftRole::Leader);
+            assert_ne!(drivers.node(leader).context.published().role, RaftRole::Leader);
         }
         let mut later = drivers.propose(leader, "later");
         let later = outcome(&mut drivers, SECOND, &mut later);
@@ -666,13 +666,13 @@ fn deadlines_hold_while_a_command_is_being_applied() {
     let mut alone = Alone::new();
     let (jobs, queue) = mpsc::channel();
     let work = alone.job(1, &["a", "held", "b"]);
-    let shared = Arc::clone(&alone.shared);
-    start_applier(shared, Applier::<Journal>::boxed, queue).expect("a thread");
+    let context = Arc::clone(&alone.context);
+    start_applier(context, Applier::<Journal>::boxed, queue).expect("a thread");
     jobs.send(work).expect("the thread lives");
     while !BEGUN.load(Ordering::SeqCst) {
         std::thread::sleep(Duration::from_millis(1));
     }
-    alone.shared.pending.expire(u64::MAX);
+    alone.context.pending.expire(u64::MAX);
     let told = alone.outcomes();
     LET_GO.store(true, Ordering::SeqCst);
     let expected: Vec<_> = (1..=3).map(unknown).collect();

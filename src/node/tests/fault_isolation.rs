@@ -52,19 +52,19 @@ impl Drivers {
     }
 
     fn stale(&self, node: NodeId) -> Option<Stale> {
-        *self.node(node).shared.stale.borrow()
+        *self.node(node).context.stale.borrow()
     }
 
     fn has_caught_up(&self, node: NodeId) -> bool {
-        self.node(node).shared.published().standing.caught_up
+        self.node(node).context.published().standing.caught_up
     }
 
     fn advice(&self, node: NodeId) -> String {
-        self.node(node).shared.status().advice.unwrap_or_default()
+        self.node(node).context.status().advice.unwrap_or_default()
     }
 
     fn term(&self, node: NodeId) -> u64 {
-        self.node(node).shared.published().term
+        self.node(node).context.published().term
     }
 
     fn session(&mut self, leader: NodeId) -> LogIndex {
@@ -182,8 +182,8 @@ fn stale_under_load(drivers: &mut Drivers, leader: NodeId, slow: &[NodeId]) -> V
         stale.extend((1..=3).filter(|node| drivers.stale(*node).is_some()));
     }
     for node in slow {
-        let shared = &drivers.node(*node).shared;
-        assert!(shared.commit_index() > shared.applied_index() + 80);
+        let context = &drivers.node(*node).context;
+        assert!(context.commit_index() > context.applied_index() + 80);
     }
     Vec::from_iter(stale)
 }
@@ -275,14 +275,14 @@ fn an_idle_digest_is_noted_at_the_index_of_its_state() {
     drivers.pass(SECOND / 2);
     let (index, digest) = {
         let applied = drivers.node(slow).applied();
-        (drivers.node(slow).shared.applied_index(), applied.digest)
+        (drivers.node(slow).context.applied_index(), applied.digest)
     };
     drivers.node_mut(slow).next_work = drivers.now + 2 * SECOND;
     drivers.pass(SECOND);
     drivers.command(leader, "second").expect("committed");
     drivers.pass(SECOND / 2);
-    let shared = &drivers.node(slow).shared;
-    let indexes = (shared.applied_index(), shared.commit_index());
+    let context = &drivers.node(slow).context;
+    let indexes = (context.applied_index(), context.commit_index());
     assert_eq!(indexes, (index, index + 1));
     drivers.pass(SECOND);
     let sent = drivers.node(slow).sent.lock().expect("sent").clone();
@@ -296,11 +296,11 @@ fn an_idle_digest_is_noted_at_the_index_of_its_state() {
 #[test]
 fn a_full_follower_knows_whether_its_leader_has_room() {
     let (mut drivers, leader) = led_with_small_logs();
-    let room = |drivers: &Drivers, node| drivers.node(node).shared.published().standing.leader_has_room;
+    let room = |drivers: &Drivers, node| drivers.node(node).context.published().standing.leader_has_room;
     drivers.set_full(&[1, 2, 3], true);
     drivers.fill(leader);
     drivers.pass(SECOND);
-    assert!((1..=3).all(|node| drivers.node(node).shared.status().disk_full && !room(&drivers, node)));
+    assert!((1..=3).all(|node| drivers.node(node).context.status().disk_full && !room(&drivers, node)));
     drivers.set_full(&[leader], false);
     assert!(drivers.run(3 * SECOND, |drivers| room(drivers, others(leader)[0])));
     drivers.set_full(&[1, 2, 3], false);

@@ -118,7 +118,7 @@ fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
     });
     assert_eq!(counts.collect::<Vec<_>>(), [3000]);
     while drivers.node_mut(leader).work() {}
-    let inbox = &drivers.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).context.inbox;
     assert_eq!(inbox.enqueue(|queues| queues.peer_answers.len()), 3000);
     for (count, answer) in (1..).zip(&mut answers) {
         assert_eq!(drivers.settle(answer), Ok(count));
@@ -128,12 +128,12 @@ fn thousands_of_forwarded_commands_share_an_append_and_one_turn_answers_them() {
 #[test]
 fn a_leader_takes_no_forwarded_change_from_a_node_that_is_no_voter() {
     let (mut drivers, leader) = led();
-    let before = drivers.node(leader).shared.published().configured;
+    let before = drivers.node(leader).context.published().configured;
     let query = forwarded_change::encode(None, &[Change::Remove(leader % 3 + 1)]);
     let mut answer = drivers.hand_in(leader, EntryKind::System, query);
     let result = forwarded_change::result(drivers.settle(&mut answer));
     assert_eq!(result, Err(ChangeError::NotLeader));
-    assert_eq!(drivers.node(leader).shared.published().configured, before);
+    assert_eq!(drivers.node(leader).context.published().configured, before);
 }
 
 /// Responds with as many bytes as the command says. Its codec reads no bytes as a valid response.
@@ -251,7 +251,7 @@ fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
     assert!((4..=5).contains(&waiting(&drivers)), "one window");
     let (index, time) = (drivers.node(hanging).driver.log().last().index, drivers.now);
     let term = drivers.node(leader).driver.core().term();
-    let from = drivers.node(leader).shared.me;
+    let from = drivers.node(leader).context.me;
     for index in index + 1..index + 7 {
         let prev = LogId::new(term, index - 1);
         let read = drivers.node(leader).driver.log().read(index, index, 1);
@@ -264,7 +264,7 @@ fn a_follower_keeps_a_bounded_part_of_the_log_while_its_disk_hangs() {
             chunk: Vec::new(),
             held: Held::default(),
         };
-        drivers.node(hanging).shared.inbox.deliver(&mut vec![event]);
+        drivers.node(hanging).context.inbox.deliver(&mut vec![event]);
         drivers.run(MILLISECOND, |_| false);
     }
     assert_eq!(waiting(&drivers), 8);

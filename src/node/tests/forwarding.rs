@@ -57,7 +57,7 @@ impl Drivers {
         };
         let from = ReplicaId::new(9, Default::default());
         let event = NetworkEvent::Forward { from, forward };
-        let inbox = &self.node(to).shared.inbox;
+        let inbox = &self.node(to).context.inbox;
         inbox.enqueue(|queues| queues.network.push(event));
         answer
     }
@@ -72,7 +72,7 @@ fn started() -> (Drivers, NodeId, NodeId) {
     let leader = drivers.leader_soon();
     let follower = drivers.follower_of(leader);
     // It learns the leader.
-    drivers.run(SECOND, |drivers| drivers.node(follower).shared.published().leader == Some(leader));
+    drivers.run(SECOND, |drivers| drivers.node(follower).context.published().leader == Some(leader));
     (drivers, leader, follower)
 }
 
@@ -238,7 +238,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
     let mut answer = drivers.propose(leader, "one");
     assert_eq!(drivers.settle(&mut answer), Ok(1));
     drivers.run(SECOND, |drivers| drivers.applied(follower).len() == 1);
-    let last = drivers.node(leader).shared.published().last;
+    let last = drivers.node(leader).context.published().last;
     for node in 1..=3 {
         let mut told = drivers.hand_in(node, EntryKind::System, STATUS_QUERY);
         let told = told_status(drivers.settle(&mut told));
@@ -252,7 +252,7 @@ fn a_query_is_answered_by_its_receiver_and_enters_no_log() {
     let told = drivers.settle(&mut told);
     assert!(matches!(told, Ok(ForwardOutcome::Invalid { .. })), "{told:?}");
     drivers.run(SECOND, |_| false);
-    assert_eq!(drivers.node(leader).shared.published().last, last);
+    assert_eq!(drivers.node(leader).context.published().last, last);
 }
 
 #[test]
@@ -269,7 +269,7 @@ fn a_query_is_sent_to_connected_members_only() {
             waits: false,
             reply: ForwardReply::new(move |answer| drop(told.send(answer))),
         };
-        let inbox = &drivers.node(leader).shared.inbox;
+        let inbox = &drivers.node(leader).context.inbox;
         inbox.enqueue(|queues| queues.requests.push(Request::Query(follower, question)));
         answer
     };
@@ -292,10 +292,10 @@ fn a_query_waits_neither_for_the_state_machine_nor_for_a_configuration() {
     let digest = drivers.node(follower).applied().digest;
     assert_eq!(status_of(&mut drivers, follower).digest, format!("{digest:032x}"));
     drivers.node_mut(follower).next_work = u64::MAX;
-    let before = drivers.node(follower).shared.commit_index();
+    let before = drivers.node(follower).context.commit_index();
     let mut answer = drivers.propose(leader, "one");
     assert_eq!(drivers.settle(&mut answer), Ok(1));
-    let hears = |drivers: &Drivers| drivers.node(follower).shared.commit_index() > before;
+    let hears = |drivers: &Drivers| drivers.node(follower).context.commit_index() > before;
     assert!(drivers.run(SECOND, hears));
     let told = status_of(&mut drivers, follower);
     assert!(told.applied_index < told.commit_index, "{told:?}");
@@ -411,7 +411,7 @@ fn a_stream_continues_at_the_next_leader_once_all_is_answered() {
     drivers.run(SECOND, |_| false);
     let third = (1..=3).find(|node| ![leader, follower].contains(node));
     drivers.transfer(leader, third);
-    let heard = |drivers: &Drivers| drivers.node(follower).shared.published().leader == third;
+    let heard = |drivers: &Drivers| drivers.node(follower).context.published().leader == third;
     assert!(drivers.run(10 * SECOND, heard));
     for ticket in 3..6 {
         lined.command(&drivers, follower, ticket);

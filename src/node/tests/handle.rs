@@ -52,14 +52,14 @@ fn undriven_over(transport: &RaftTransport) -> RaftNode {
     let (me, at) = (ReplicaId::new(2, Incarnation([2; 16])), ([127, 0, 0, 1], 0));
     let (clock, inbox, start) = (Clock::start(), Arc::default(), Default::default());
     let view = Arc::new(StateView::new(ReplicaState::new(Router::new()), start));
-    let mut shared = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
-    shared.budgets.queued = 2;
-    shared.transport = Some(transport.observer());
-    RaftNode::from_parts(Arc::new(shared), mpsc::channel().0).into_typed()
+    let mut context = NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start);
+    context.budgets.queued = 2;
+    context.transport = Some(transport.observer());
+    RaftNode::from_parts(Arc::new(context), mpsc::channel().0).into_typed()
 }
 
 fn follow(node: &RaftNode, leader: Option<NodeId>) {
-    let mut published = node.shared().published();
+    let mut published = node.context().published();
     published.leader = leader;
     published.role = match leader {
         Some(2) => RaftRole::Leader,
@@ -69,7 +69,7 @@ fn follow(node: &RaftNode, leader: Option<NodeId>) {
 
 fn take(node: &RaftNode) -> Queues {
     let mut queues = Queues::default();
-    node.shared().inbox.take(&mut queues);
+    node.context().inbox.take(&mut queues);
     queues
 }
 
@@ -121,13 +121,13 @@ async fn every_way_to_propose_keeps_its_options_and_is_counted_once() {
         follow(&node, leader);
         for nth in 0..8 {
             tokio::task::yield_now().await;
-            let earliest = node.shared().clock.after(MINUTE);
+            let earliest = node.context().clock.after(MINUTE);
             let mut call = pin!(propose(&node, nth, for_a_minute(forward)));
             assert_eq!(at_once(&mut call), refusal.clone().map(Err), "{nth}");
             let mut queued = take(&node).proposals;
             assert_eq!(queued.len(), usize::from(refusal.is_none()), "{nth}");
             if let Some(proposal) = queued.pop() {
-                let latest = node.shared().clock.after(MINUTE);
+                let latest = node.context().clock.after(MINUTE);
                 assert!((earliest..=latest).contains(&proposal.deadline), "{nth}");
                 assert_eq!(proposal.forward, forward, "{nth}");
                 assert_eq!(proposal.has_room(), (nth, leader) == (7, Some(1)));
@@ -195,7 +195,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
         pipeline.untyped.submit(at, 0, payload, for_a_minute(forward), true)
     };
     let all = limits::MAX_FORWARDS_IN_FLIGHT;
-    let used = || all - node.shared().forward_permits.available_permits();
+    let used = || all - node.context().forward_permits.available_permits();
     let mut held = Vec::new();
     for (len, total) in [(0, 1), (256, 2), (257, 4), ((4 << 20) - 1024, all)] {
         submit(len, true).await;
@@ -210,7 +210,7 @@ async fn a_pipeline_at_a_follower_waits_for_room_by_bytes_until_its_deadline() {
     submit(1, true).await;
     let late = take(&node).proposals;
     assert_eq!((begun.elapsed(), late.len()), (MINUTE, 2));
-    assert!(late[1].deadline <= node.shared().clock.now() && !late[1].has_room());
+    assert!(late[1].deadline <= node.context().clock.now() && !late[1].has_room());
     assert_eq!(at_once(submit(1, false)), Some(()), "it is not forwarded");
     drop((held, late));
     assert_eq!(used(), 0);
@@ -221,39 +221,39 @@ async fn a_read_waits_for_the_index_of_its_consistency() {
     use ReadConsistency::{AtLeast, Lease, Linearizable, Local};
     let figures = Figures::default();
     let node = metrics::with_local_recorder(&figures, undriven);
-    let (shared, deadline) = (node.shared(), Some(MINUTE));
+    let (context, deadline) = (node.context(), Some(MINUTE));
     let read = async |consistency| {
         let read = node.read_with(ReadOptions { consistency, deadline });
         read.await.map(|applied| applied.id.index)
     };
-    let mut applier = Applier::<Router>::alone(node.shared_handle());
+    let mut applier = Applier::<Router>::alone(node.context_handle());
     for (consistency, lease, asks, last) in [
         (AtLeast(1), None, false, 1),
         (Lease, Some(u64::MAX), false, 2),
         (Linearizable, Some(u64::MAX), true, 3),
-        (Lease, Some(shared.clock.now()), true, 4),
+        (Lease, Some(context.clock.now()), true, 4),
         (Lease, None, true, 5),
     ] {
-        shared.set_lease(lease);
-        shared.set_commit(if asks { last - 1 } else { last });
+        context.set_lease(lease);
+        context.set_commit(if asks { last - 1 } else { last });
         let mut call = pin!(read(consistency));
         assert_eq!(at_once(&mut call), None);
         let readers = take(&node).reads;
         assert_eq!(readers.len(), usize::from(asks), "{last}");
         readers.into_iter().for_each(|it| it.answer(Ok(last)));
         assert_eq!(at_once(&mut call), None, "{last} is not applied");
-        shared.set_apply_is_behind(asks, last - 1);
+        context.set_apply_is_behind(asks, last - 1);
         let runs = vec![frame(LogId::new(1, last), EntryKind::Noop, last, &[])];
         assert_eq!(applier.run(ApplyJob::Entries { runs, last }), Ok(()));
         assert_eq!(take(&node).turn, asks, "a driver that waits is woken");
         // The reader has to wait for the applier's next job too.
-        let busy = shared.typed_view::<Router>().current();
+        let busy = context.typed_view::<Router>().current();
         assert_eq!(at_once(&mut call), None);
         drop(busy);
-        shared.typed_view::<Router>().release();
+        context.typed_view::<Router>().release();
         assert_eq!(at_once(call), Some(Ok(last)));
     }
-    shared.set_apply_is_behind(true, 4);
+    context.set_apply_is_behind(true, 4);
     assert!(take(&node).turn, "the applier went on meanwhile");
     assert_eq!([read(Local).await, read(Local).await], [Ok(5), Ok(5)]);
     let full = Some(Err(ReadError::Overloaded { retry_after_ms: 10 }));
@@ -272,7 +272,7 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
     let late = |wanted| Some(WaitError::Deadline { wanted, applied: 0 });
     assert_eq!(node.wait_applied(7, MINUTE).await.err(), late(7));
     let peer = |node| PeerStatus { node, ..PeerStatus::default() };
-    node.shared().published().awaited = [3, 1, 3].map(peer).into();
+    node.context().published().awaited = [3, 1, 3].map(peer).into();
     let all = node.status_of_all(MINUTE).await;
     assert!(all.iter().map(|it| it.node_id).eq([1, 2, 3]), "{all:?}");
     assert_eq!(begun.elapsed(), 3 * MINUTE);
@@ -285,25 +285,25 @@ async fn calls_end_at_their_deadline_if_the_driver_is_silent() {
 #[tokio::test(start_paused = true)]
 async fn a_stop_ends_leadership_and_every_wait() {
     let node = undriven();
-    let (shared, (heard, answers)) = (node.shared(), mpsc::channel());
+    let (context, (heard, answers)) = (node.context(), mpsc::channel());
     follow(&node, Some(2));
-    shared.leading.send_replace(Some(1));
+    context.leading.send_replace(Some(1));
     let leadership = node.wait_until_leading().await.expect("it leads");
     let mut watch = node.watch_status();
     let [mut forwarded, mut queued] = [(); 2].map(|()| node.submit(NOOP, for_a_minute(true)).expect("queued"));
     let third = node.submit(NOOP, for_a_minute(true)).err();
     assert!(matches!(third, Some(ProposeError::Overloaded { .. })));
-    let mut named = shared.inbox.enqueue(|queues| queues.proposals.remove(0));
+    let mut named = context.inbox.enqueue(|queues| queues.proposals.remove(0));
     named.id = LogId::new(1, 5);
-    (shared.forwarded).named(shared.forwarded.ticket(), named);
+    (context.forwarded).named(context.forwarded.ticket(), named);
     let [query, forward] =
         [heard.clone(), heard].map(|heard| Forward::query(Vec::new(), MINUTE, move |it| drop(heard.send(it))));
-    shared.inbox.request(Request::Query(1, query));
-    let from = shared.me;
-    (shared.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
+    context.inbox.request(Request::Query(1, query));
+    let from = context.me;
+    (context.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
 
-    shared.publish_stop();
-    shared.inbox.close().refuse();
+    context.publish_stop();
+    context.inbox.close().refuse();
     let (view, status) = (watch.current(), node.status());
     assert_eq!((view.role, view.leader), (RaftRole::Follower, None));
     assert!(status.stopping && at_once(leadership.ended()).is_some());
@@ -322,7 +322,7 @@ async fn a_stop_ends_leadership_and_every_wait() {
 fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     let figures = Figures::default();
     let node = metrics::with_local_recorder(&figures, undriven);
-    let mut applier = Applier::<Router>::alone(node.shared_handle());
+    let mut applier = Applier::<Router>::alone(node.context_handle());
     let mut run = |job| assert_eq!(applier.run(job), Ok(()));
     let entry = |last, kind, time_us, payload: &[u8]| {
         let runs = vec![frame(LogId::new(1, last), kind, time_us, payload)];
@@ -336,7 +336,7 @@ fn a_command_that_is_due_is_proposed_and_its_leases_are_counted() {
     let mut due = take(&node).proposals.pop().expect("it is proposed");
     due.id = LogId::new(1, 2);
     let job = entry(2, due.kind, time_us, &due.payload);
-    node.shared().pending.add(std::iter::once(due));
+    node.context().pending.add(std::iter::once(due));
     run(job);
     assert_eq!(figures.of("leases_expired_total", "2/service"), 1);
     let open = SystemEntry::OpenSession.encode();
@@ -361,22 +361,22 @@ fn the_largest_command_is_the_same_in_a_session() {
 #[tokio::test(start_paused = true)]
 async fn a_call_without_options_has_five_seconds() {
     let (node, five) = (undriven(), Duration::from_secs(5));
-    let (shared, begun) = (node.shared(), Instant::now());
+    let (context, begun) = (node.context(), Instant::now());
     follow(&node, Some(2));
-    let earliest = shared.clock.after(five);
+    let earliest = context.clock.after(five);
     at_once(node.read(ReadConsistency::Linearizable));
     at_once(node.propose(NOOP));
     at_once(node.session());
     let Queues { proposals, reads, .. } = take(&node);
     for deadline in [reads[0].deadline, proposals[0].deadline, proposals[1].deadline] {
-        assert!((earliest..=shared.clock.after(five)).contains(&deadline));
+        assert!((earliest..=context.clock.after(five)).contains(&deadline));
     }
     assert!(!proposals[0].forward && proposals[1].forward, "only a session forwards");
     assert_eq!(node.skip_entry(7).await, Err(ChangeError::Unknown));
     assert_eq!(node.transfer_leadership(Some(3)).await, Err(TransferError::TimedOut));
     // The applier hangs in a command, and there is no view of the one before.
-    shared.publish_applied(1, 1);
-    let handle = node.shared_handle();
+    context.publish_applied(1, 1);
+    let handle = node.context_handle();
     let ((held, holds), (end, ends)) = (mpsc::channel(), mpsc::channel::<()>());
     let applier = std::thread::spawn(move || {
         let _current = handle.typed_view::<Router>().current();
@@ -395,7 +395,7 @@ async fn a_call_without_options_has_five_seconds() {
 #[tokio::test(start_paused = true)]
 async fn later_steps_of_a_call_get_only_the_time_that_is_left() {
     let (node, delay) = (undriven(), Duration::from_millis(20));
-    let clock = node.shared().clock;
+    let clock = node.context().clock;
     follow(&node, Some(2));
     let (consistency, deadline) = (ReadConsistency::Linearizable, Some(MINUTE));
     let mut read = pin!(node.read_with(ReadOptions { consistency, deadline }));
@@ -420,29 +420,29 @@ async fn later_steps_of_a_call_get_only_the_time_that_is_left() {
 #[tokio::test(start_paused = true)]
 async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
     let node = undriven();
-    let shared = node.shared();
-    shared.leading.send_replace(Some(1));
+    let context = node.context();
+    context.leading.send_replace(Some(1));
     let first = node.wait_until_leading().await.expect("it leads");
     assert_eq!((first.term(), at_once(first.ended())), (1, None));
-    shared.leading.send_replace(Some(3));
+    context.leading.send_replace(Some(3));
     assert_eq!(at_once(first.ended()), Some(()), "it leads in another term");
-    shared.leading.send_replace(None);
+    context.leading.send_replace(None);
 
-    shared.publish_applied(5, 5);
+    context.publish_applied(5, 5);
     let mut taken = pin!(node.take_snapshot(MINUTE));
     for older in [None, Some(LogId::new(1, 4))] {
-        shared.published().snapshot = older;
+        context.published().snapshot = older;
         assert_eq!(at_once(&mut taken), None);
         assert!(matches!(take(&node).requests[..], [Request::Snapshot(5)]));
-        shared.publish_applied(6, 6);
+        context.publish_applied(6, 6);
         sleep(Duration::from_millis(10)).await;
     }
-    shared.published().snapshot = Some(LogId::new(1, 5));
+    context.published().snapshot = Some(LogId::new(1, 5));
     assert_eq!(at_once(taken), Some(Ok(LogId::new(1, 5))));
-    shared.published().failure = Some("it panicked".into());
+    context.published().failure = Some("it panicked".into());
     assert_eq!(node.take_snapshot(MINUTE).await, Err(WaitError::Stopped));
     // Only the state before the failure is left.
-    shared.typed_view::<Router>().current().hidden = true;
+    context.typed_view::<Router>().current().hidden = true;
     assert_eq!(node.wait_applied(6, MINUTE).await.err(), Some(WaitError::Stopped));
     let read = node.read(ReadConsistency::AtLeast(6)).await;
     assert!(matches!(read, Err(ReadError::Failed(_))));
@@ -454,7 +454,7 @@ async fn a_wait_ends_with_what_it_waits_for_or_with_the_node() {
         (leader.err(), leads.err(), read.err())
     });
     assert_eq!(at_once(&mut all), None);
-    shared.stopped.send_replace(true);
+    context.stopped.send_replace(true);
     let stopped = || Some(WaitError::Stopped);
     assert_eq!(at_once(all), Some((stopped(), stopped(), Some(ReadError::Stopped))));
 }
@@ -476,7 +476,7 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
         known[1].learners.push(member_info(who, &Default::default()));
         known[2].tombstones.push(who);
         for configuration in known {
-            node.shared().published().configuration = Some(Arc::new(configuration));
+            node.context().published().configuration = Some(Arc::new(configuration));
             assert_eq!(node.waiting_nodes().len(), waits, "{:?}", node.membership());
         }
     }
@@ -485,20 +485,20 @@ fn a_connected_node_waits_unless_its_own_directory_is_a_member_or_was_removed() 
 #[tokio::test(start_paused = true)]
 async fn only_a_quorum_confirms_leadership_and_only_within_one_term() {
     let node = undriven();
-    let shared = node.shared();
-    shared.published().role = RaftRole::Leader;
+    let context = node.context();
+    context.published().role = RaftRole::Leader;
     let not_leading = Err(LeadershipError::NotLeading(node.leader()));
     let early = at_once(node.confirm_leadership());
     assert_eq!(early, Some(not_leading.clone()), "it has applied nothing");
 
-    shared.set_lease(Some(u64::MAX));
+    context.set_lease(Some(u64::MAX));
     for (answer, term_afterwards, expected) in
         [(Ok(0), 1, Ok(1)), (Ok(0), 3, not_leading), (Err(ReadError::Deadline), 1, Err(ReadError::Deadline.into()))]
     {
-        shared.leading.send_replace(Some(1));
+        context.leading.send_replace(Some(1));
         let mut confirmation = pin!(node.confirm_leadership());
         assert_eq!(at_once(&mut confirmation), None, "the lease does not count");
-        shared.leading.send_replace(Some(term_afterwards));
+        context.leading.send_replace(Some(term_afterwards));
         take(&node).reads.remove(0).answer(answer);
         assert_eq!(confirmation.await, expected);
     }

@@ -21,15 +21,15 @@ impl Drivers {
     /// Whether its log begins behind everything that it has applied.
     fn is_compacted(&self, node: NodeId) -> bool {
         let node = self.node(node);
-        node.driver.core().log_start().index == node.shared.applied_index()
+        node.driver.core().log_start().index == node.context.applied_index()
     }
 
     /// These nodes take a snapshot and drop what it covers.
     pub(super) fn compact(&mut self, nodes: &[NodeId]) {
         for node in nodes {
-            let shared = &self.node(*node).shared;
-            let request = Request::Snapshot(shared.applied_index());
-            shared.inbox.request(request);
+            let context = &self.node(*node).context;
+            let request = Request::Snapshot(context.applied_index());
+            context.inbox.request(request);
         }
         let done = |drivers: &Self| nodes.iter().all(|node| drivers.is_compacted(*node));
         assert!(self.run(5 * SECOND, done), "no snapshot");
@@ -53,7 +53,7 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
     let (mut drivers, leader) = with_leader(drivers);
     let learner = drivers.start_another();
     let member = MemberInfo {
-        replica: drivers.node(learner).shared.me,
+        replica: drivers.node(learner).context.me,
         peer_address: "learner".into(),
         ..MemberInfo::default()
     };
@@ -64,9 +64,9 @@ fn the_log_is_kept_for_a_member_that_lags_until_it_is_too_far_behind() {
             drivers.run(SECOND, |_| false);
             drivers.node_mut(lagging).disk_stalls = true;
             (0..behind).for_each(|_| commit(&mut drivers, leader, "a"));
-            let shared = &drivers.node(leader).shared;
-            let last = shared.applied_index();
-            shared.inbox.request(Request::Snapshot(last));
+            let context = &drivers.node(leader).context;
+            let last = context.applied_index();
+            context.inbox.request(Request::Snapshot(last));
             drivers.run(SECOND, |_| false);
             let start = drivers.node(leader).driver.core().log_start().index;
             let kept = start <= last - behind;
@@ -88,9 +88,9 @@ fn an_own_snapshot_that_ends_after_an_install_is_dropped() {
     commit(&mut drivers, leader, "b");
     drivers.compact(&others_than(away));
     drivers.node_mut(away).writing_stalls = true;
-    let shared = &drivers.node(away).shared;
-    let request = Request::Snapshot(shared.applied_index());
-    shared.inbox.request(request);
+    let context = &drivers.node(away).context;
+    let request = Request::Snapshot(context.applied_index());
+    context.inbox.request(request);
     drivers.run(SECOND, |_| false);
     drivers.come_back(away, &["a", "b"]);
     drivers.node_mut(away).writing_stalls = false;
@@ -114,8 +114,8 @@ fn a_panic_after_a_snapshot_was_installed_leaves_the_acknowledged_state() {
     let leader = drivers.leader().expect("a leader");
     commit(&mut drivers, leader, "c");
     // Without a look at the state, so that there is no view of it yet.
-    let last = drivers.node(leader).shared.applied_index();
-    let applied = |drivers: &Drivers, node: &NodeId| drivers.node(*node).shared.applied_index() >= last;
+    let last = drivers.node(leader).context.applied_index();
+    let applied = |drivers: &Drivers, node: &NodeId| drivers.node(*node).context.applied_index() >= last;
     assert!(drivers.run(SECOND, |drivers| { ALL.iter().all(|node| applied(drivers, node)) }));
     poison(&mut drivers, leader, "half", &ALL);
     assert!(equal(&drivers, &ALL, &["a", "b", "c"]));

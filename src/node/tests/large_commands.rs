@@ -9,7 +9,7 @@ use super::members::{blank, change, request};
 use super::versions::{Ahead, send_uncommitted};
 use crate::config::limits::{MAX_COMMAND, MAX_ENTRY, MAX_LARGE_COMMAND};
 use crate::core::{Change, MemberInfo, Message, Support, Versions};
-use crate::error::{Budget, ChangeError, ProposeError};
+use crate::error::{ChangeError, LeaderLimit, ProposeError};
 use crate::network::{Forward, ForwardOutcome, NetworkEvent};
 use crate::node::inbox::Request;
 use crate::node::proposal::envelope::{InSession, LEN, encode_again, is_large, reseal};
@@ -56,7 +56,7 @@ fn restart<S: StateMachine>(drivers: &mut Drivers<S>, node: NodeId, has_setting:
 }
 
 fn level<S: StateMachine>(drivers: &Drivers<S>, node: NodeId) -> u32 {
-    drivers.node(node).shared.published().upgrade().feature_level
+    drivers.node(node).context.published().upgrade().feature_level
 }
 
 fn payload(len: usize) -> Bytes {
@@ -109,7 +109,7 @@ fn the_limits_are_exact_with_and_without_a_session() {
 #[test]
 fn a_cluster_without_the_setting_stays_at_level_3() {
     let (drivers, leader) = with_leader(Drivers::with_options(1, log(false)));
-    let status = drivers.node(leader).shared.published().upgrade();
+    let status = drivers.node(leader).context.published().upgrade();
     assert_eq!((status.feature_level, status.pending), (3, None));
 }
 
@@ -123,8 +123,8 @@ fn a_leader_appends_no_large_command_until_all_members_have_the_setting() {
     let timeout = std::time::Duration::from_secs(1);
     let mut forward = Forward::query(payload(SHORTEST_LARGE), timeout, |told| drop(reply.send(told)));
     forward.kind = EntryKind::Command;
-    let from = drivers.node(2).shared.me;
-    (drivers.node(1).shared.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
+    let from = drivers.node(2).context.me;
+    (drivers.node(1).context.inbox).deliver(&mut vec![NetworkEvent::Forward { from, forward }]);
     assert!(matches!(drivers.settle(&mut answer), Ok(ForwardOutcome::Invalid { .. })));
     assert_eq!(outcome(&mut drivers, 1, SHORTEST_LARGE - 1), Ok(1));
 
@@ -161,7 +161,7 @@ fn a_hold_is_named_but_a_follower_that_may_have_missed_the_rise_has_the_call_rep
     // Node 2 has the leader's hello from before the hold, so it sees no obstacle.
     let refused = outcome(&mut drivers, 2, SHORTEST_LARGE);
     assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
-    drivers.node(1).shared.inbox.request(Request::Finalize(newest));
+    drivers.node(1).context.inbox.request(Request::Finalize(newest));
     assert!(drivers.run(SECOND, |drivers| level(drivers, 2) == 4));
 }
 
@@ -196,7 +196,7 @@ fn a_node_without_the_setting_does_not_store_the_rise() {
     let mut drivers = mixed();
     send_uncommitted(&drivers, 1, 3, 4);
     drivers.pass(SECOND);
-    let why = drivers.node(3).shared.published().failure.clone();
+    let why = drivers.node(3).context.published().failure.clone();
     assert!(why.expect("it stops").contains("`large_commands`"));
 }
 
@@ -207,11 +207,11 @@ fn a_versioned_state_machine_applies_the_rise_and_restarts_from_a_snapshot() {
     for from_snapshot in [false, true] {
         restart(&mut drivers, 1, true);
         drivers.run(SECOND, |_| false);
-        let status = drivers.node(1).shared.status();
+        let status = drivers.node(1).context.status();
         assert_eq!((status.failure, status.feature_level), (None, 4));
         assert_eq!(status.applied_index, status.last.index);
         assert_eq!(status.snapshot.is_some(), from_snapshot);
-        drivers.node(1).shared.inbox.request(Request::Snapshot(status.last.index));
+        drivers.node(1).context.inbox.request(Request::Snapshot(status.last.index));
         drivers.run(SECOND, |_| false);
     }
 }
@@ -225,7 +225,7 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
         let node = drivers.start_another();
         // The second node connects only after the request.
         drivers.hub.isolate(node, has_setting);
-        let new = MemberInfo { replica: drivers.node(node).shared.me, features: (1, stated), ..MemberInfo::default() };
+        let new = MemberInfo { replica: drivers.node(node).context.me, features: (1, stated), ..MemberInfo::default() };
         let mut added = request(&drivers, leader, Change::AddLearner(new));
         drivers.pass(SECOND);
         drivers.hub.isolate(node, false);
@@ -240,7 +240,7 @@ fn the_level_of_a_new_member_comes_from_its_hello() {
 fn a_command_from_a_timer_is_never_large() {
     let (drivers, leader) = at_level_4(1);
     let command = "x".repeat(SHORTEST_LARGE);
-    assert!(drivers.node(leader).shared.propose_due::<Journal>(&command).is_err());
+    assert!(drivers.node(leader).context.propose_due::<Journal>(&command).is_err());
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn the_queue_takes_few_large_commands_and_still_takes_small_ones() {
     let payload = payload(ABOVE_WINDOW);
     let [.., mut queued, mut excess] = [(); 17].map(|()| propose(&drivers, leader, payload.clone()));
     let mut small = drivers.propose(leader, "small");
-    assert_eq!(drivers.settle(&mut excess), Err(Budget::QUEUE.used_up()));
+    assert_eq!(drivers.settle(&mut excess), Err(LeaderLimit::QUEUE.used_up()));
     assert!(queued.try_recv().is_err() && small.try_recv().is_err());
     drivers.crash(leader, Crash::Kill);
 }

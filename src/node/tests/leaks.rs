@@ -59,13 +59,13 @@ type Waits = Box<dyn std::any::Any>;
 impl Drivers {
     fn ask_for(&self, asked: Asked, leader: NodeId, follower: NodeId) -> Waits {
         let request = |at: NodeId, request| {
-            let inbox = &self.node(at).shared.inbox;
+            let inbox = &self.node(at).context.inbox;
             inbox.request(request);
         };
         let read = |at: NodeId| {
             let (reply, answer) = oneshot::channel();
             let deadline = self.now + 3 * SECOND;
-            let inbox = &self.node(at).shared.inbox;
+            let inbox = &self.node(at).context.inbox;
             inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
             Box::new(answer)
         };

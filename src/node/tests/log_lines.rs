@@ -218,7 +218,7 @@ fn each_member_names_who_was_added_promoted_and_removed() {
     let joiner = drivers.start_another();
     wait(&mut drivers, SECOND);
     let member = MemberInfo {
-        replica: drivers.node(joiner).shared.me,
+        replica: drivers.node(joiner).context.me,
         peer_address: "node-4:1".to_owned(),
         ..MemberInfo::default()
     };

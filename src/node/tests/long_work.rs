@@ -97,7 +97,7 @@ fn a_leader_commits_while_it_decodes_and_forwarded_commands_keep_their_order() {
     drivers.run(2_000_000, |_| false);
     let leader = drivers.leader().expect("a leader");
     let (follower, node) = (leader % 3 + 1, drivers.node_mut(leader));
-    let decoder = Decoder::start(&node.shared).expect("a thread");
+    let decoder = Decoder::start(&node.context).expect("a thread");
     node.driver.set_decoder(decoder);
     let submit = |to, command: &[u8], timeout| {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();

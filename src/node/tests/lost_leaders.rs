@@ -43,14 +43,14 @@ impl Drivers {
     fn ask_to_read(&self, at: NodeId, timeout: Micros) -> oneshot::Receiver<Result<LogIndex, ReadError>> {
         let (reply, answer) = oneshot::channel();
         let deadline = self.now + timeout;
-        let inbox = &self.node(at).shared.inbox;
+        let inbox = &self.node(at).context.inbox;
         inbox.enqueue(|queues| queues.reads.push(ReadWaiter { reply, deadline }));
         answer
     }
 
     fn ask_for_change(&self, at: NodeId, change: Change) -> Caller {
         let (reply, answer) = oneshot::channel();
-        self.node(at).shared.inbox.request(Request::Change { expected: None, changes: vec![change], reply });
+        self.node(at).context.inbox.request(Request::Change { expected: None, changes: vec![change], reply });
         caller(answer)
     }
 
@@ -63,7 +63,7 @@ impl Drivers {
                 2 => {
                     let (reply, answer) = oneshot::channel();
                     let request = Request::Transfer { to: None, reply };
-                    self.node(at).shared.inbox.request(request);
+                    self.node(at).context.inbox.request(request);
                     caller(answer)
                 }
                 _ => caller(self.ask_to_read(at, SECOND)),
@@ -103,14 +103,14 @@ fn each_caller_is_told_how_its_leader_ended() {
         }
         let mut callers = drivers.ask_for_everything(leader);
         assert_eq!(outcomes(&mut callers), "Empty Empty Empty Empty Empty");
-        let shared = Arc::clone(&drivers.node(leader).shared);
+        let context = Arc::clone(&drivers.node(leader).context);
         let Some(request) = end else {
             drivers.stop(leader);
             assert_eq!(outcomes(&mut callers), waiting);
-            assert!(shared.published().stopping && shared.leading.borrow().is_none());
+            assert!(context.published().stopping && context.leading.borrow().is_none());
             continue;
         };
-        shared.inbox.request(request);
+        context.inbox.request(request);
         drivers.run(MILLI, |_| false);
         assert_eq!(outcomes(&mut callers), waiting);
         assert_eq!(outcomes(&mut drivers.ask_for_everything(leader)), later);
@@ -169,16 +169,16 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
     let (mut drivers, leader) = led();
     let node = leader % 3 + 1;
     commit(&mut drivers, leader, "a");
-    let committed = drivers.node(leader).shared.commit_index();
-    let confirmed = |drivers: &Drivers| drivers.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let committed = drivers.node(leader).context.commit_index();
+    let confirmed = |drivers: &Drivers| drivers.node(node).context.confirmed.load(Ordering::Relaxed);
     for applies in [false, true] {
         restart(&mut drivers, &[node]);
-        (drivers.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+        (drivers.node(node).context.confirmed).store(false, Ordering::Relaxed);
         drivers.node_mut(node).next_work = drivers.now + SECOND + 7;
         assert!(!drivers.run(SECOND, confirmed), "nothing is applied");
         assert_eq!(drivers.requested_reads(node).len(), 1);
         if applies {
-            let applied = |drivers: &Drivers| drivers.node(node).shared.applied_index() >= committed;
+            let applied = |drivers: &Drivers| drivers.node(node).context.applied_index() >= committed;
             assert!(drivers.run(SECOND, applied) && confirmed(&drivers));
             drivers.run(SECOND / 2, |_| false);
             assert_eq!(drivers.requested_reads(node), [0; 0]);
@@ -194,16 +194,16 @@ fn a_state_is_confirmed_as_soon_as_the_committed_entries_are_applied() {
 fn a_request_to_confirm_a_state_is_repeated_every_other_heartbeat() {
     let (mut drivers, leader) = led();
     let node = leader % 3 + 1;
-    let confirmed = |drivers: &Drivers| drivers.node(node).shared.confirmed.load(Ordering::Relaxed);
+    let confirmed = |drivers: &Drivers| drivers.node(node).context.confirmed.load(Ordering::Relaxed);
     let turn = |drivers: &mut Drivers, millis| {
-        drivers.node(node).shared.inbox.request_turn();
+        drivers.node(node).context.inbox.request_turn();
         drivers.run(millis * MILLI, |_| false);
         drivers.requested_reads(node).len()
     };
     commit(&mut drivers, leader, "a");
     drivers.requested_reads(node);
     drivers.node_mut(leader).next_turn = drivers.now + 130 * MILLI;
-    (drivers.node(node).shared.confirmed).store(false, Ordering::Relaxed);
+    (drivers.node(node).context.confirmed).store(false, Ordering::Relaxed);
     let requests = [99, 1, 10].map(|millis| turn(&mut drivers, millis));
     assert_eq!(requests, [1, 0, 1]);
     assert!(!confirmed(&drivers) && drivers.run(100 * MILLI, confirmed));
@@ -236,7 +236,7 @@ fn proposals_that_wait_for_a_transfer_are_limited() {
         drivers.node_mut(other).next_turn = drivers.now + 100 * MILLI;
     }
     drivers.transfer(leader, None);
-    let most = drivers.node(leader).shared.budgets.queued;
+    let most = drivers.node(leader).context.budgets.queued;
     let ask = |drivers: &Drivers| {
         let (reply, answer) = oneshot::channel::<Result<usize, _>>();
         drivers.propose_with(leader, "", reply, 10 * MILLI);
@@ -289,8 +289,8 @@ fn a_node_whose_log_write_fails_acknowledges_nothing_more_until_its_restart() {
 #[tokio::test(start_paused = true)]
 async fn a_paused_leader_that_wakes_after_an_election_is_not_confirmed() {
     let (mut drivers, former) = led();
-    let shared = Arc::clone(&drivers.node(former).shared);
-    let node = RaftNode::from_parts(shared, mpsc::channel().0);
+    let context = Arc::clone(&drivers.node(former).context);
+    let node = RaftNode::from_parts(context, mpsc::channel().0);
     let term = node.current_term();
     let mut confirmation = pin!(node.confirm_leadership());
     assert_eq!(at_once(&mut confirmation), None);

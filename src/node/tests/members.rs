@@ -22,7 +22,7 @@ pub(super) fn request(
 ) -> oneshot::Receiver<Result<LogIndex, ChangeError>> {
     let (reply, answer) = oneshot::channel();
     let request = Request::Change { expected: None, changes: vec![change], reply };
-    drivers.node(at).shared.inbox.request(request);
+    drivers.node(at).context.inbox.request(request);
     answer
 }
 
@@ -44,7 +44,7 @@ fn removing_the_leader_succeeds() {
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let another = |drivers: &Drivers| drivers.leader().is_some_and(|now| now != leader);
     assert!(drivers.run(SECOND, another));
-    let (_, committed) = drivers.node(leader).shared.published().committed.clone().expect("one");
+    let (_, committed) = drivers.node(leader).context.published().committed.clone().expect("one");
     assert_eq!(committed.members().count(), 2);
 }
 
@@ -57,19 +57,19 @@ fn a_change_that_the_next_leader_drops_does_not_succeed() {
     let (reply, mut answer) = oneshot::channel();
     let request = Request::Change { expected: None, changes: vec![Change::AddLearner(blank(4))], reply };
     let (term, prev) = {
-        let published = drivers.node(leader).shared.published();
+        let published = drivers.node(leader).context.published();
         (published.term + 1, published.last)
     };
-    let inbox = &drivers.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).context.inbox;
     inbox.request(request);
-    let begun = |drivers: &Drivers| drivers.node(leader).shared.published().last.index > prev.index;
+    let begun = |drivers: &Drivers| drivers.node(leader).context.published().last.index > prev.index;
     assert!(drivers.run(1_000, begun));
 
     let noop = frame(LogId::new(term, prev.index + 1), EntryKind::Noop, 1, &[]);
     let entries = EntryBatch::verify(vec![noop], prev, 1, limits::MAX_ENTRY);
     let append = AppendEntries { term, epoch: 1, seq: 0, prev, commit: prev.index, sent_at: 0, count: 1 };
-    let event = arrival(drivers.node(next).shared.me, Message::Append(append), entries.expect("an entry"));
-    let inbox = &drivers.node(leader).shared.inbox;
+    let event = arrival(drivers.node(next).context.me, Message::Append(append), entries.expect("an entry"));
+    let inbox = &drivers.node(leader).context.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
     drivers.run(1_000, |_| false);
     assert_eq!(answer.try_recv(), Ok(Err(ChangeError::Unknown)));
@@ -100,7 +100,7 @@ fn a_failed_transfer_can_be_repeated() {
     let transfer = |drivers: &Drivers, to| {
         let (reply, answer) = oneshot::channel();
         let request = Request::Transfer { to: Some(to), reply };
-        let inbox = &drivers.node(leader).shared.inbox;
+        let inbox = &drivers.node(leader).context.inbox;
         inbox.request(request);
         answer
     };
@@ -133,16 +133,16 @@ fn a_failed_transfer_can_be_repeated() {
 fn leadership_goes_to_the_preferred_member_and_comes_back() {
     let (mut drivers, leader) = led();
     let wanted = leader % 3 + 1;
-    let (_, current) = drivers.node(leader).shared.published().committed.clone().expect("one");
+    let (_, current) = drivers.node(leader).context.published().committed.clone().expect("one");
     let preferred = MemberInfo { priority: 5, ..current.member(wanted).expect("a member").clone() };
     let through = change(&mut drivers, leader, Change::Update(preferred));
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let leads = |drivers: &Drivers| drivers.leader() == Some(wanted);
     assert!(!drivers.run(SECOND, leads), "not before it has been fit for a while");
     assert!(drivers.run(4 * SECOND, leads));
-    let term = drivers.node(wanted).shared.published().term;
+    let term = drivers.node(wanted).context.published().term;
     drivers.run(20 * SECOND, |_| false);
-    assert_eq!(drivers.node(wanted).shared.published().term, term, "and stays there");
+    assert_eq!(drivers.node(wanted).context.published().term, term, "and stays there");
 
     drivers.crash(wanted, Crash::PowerCut);
     let another = |drivers: &Drivers| drivers.leader().is_some();
@@ -153,7 +153,7 @@ fn leadership_goes_to_the_preferred_member_and_comes_back() {
 
 /// A member as the newest configuration of a node has it.
 fn entry(drivers: &Drivers, at: NodeId, member: NodeId) -> MemberInfo {
-    let configuration = drivers.node(at).shared.published().configuration.clone();
+    let configuration = drivers.node(at).context.published().configuration.clone();
     let entry = configuration.expect("one").member(member).cloned();
     entry.expect("a member")
 }
@@ -192,7 +192,7 @@ fn find_moved(drivers: &Drivers, member: NodeId) {
         client_endpoint: "https://new:2".to_owned(),
         ..LocalFacts::default()
     };
-    let found = (drivers.node(member).shared.me, facts);
+    let found = (drivers.node(member).context.me, facts);
     drivers.moved.lock().expect("moved").push(found);
 }
 
@@ -200,7 +200,7 @@ fn find_moved(drivers: &Drivers, member: NodeId) {
 fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let (mut drivers, leader, member) = with_moved_member();
     let command = format!("members update {member} --address node-{member}:1");
-    let advice = |drivers: &Drivers| drivers.node(member).shared.published().advice.clone();
+    let advice = |drivers: &Drivers| drivers.node(member).context.published().advice.clone();
     let moved = |drivers: &Drivers| entry(drivers, leader, member).peer_address == format!("node-{member}:1");
     assert!(!drivers.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
@@ -249,7 +249,7 @@ fn a_joiner_offers_its_address_only_if_an_earlier_start_may_have_had_another() {
         }
         drivers.run(SECOND, |_| false);
         let member = MemberInfo {
-            replica: drivers.node(joiner).shared.me,
+            replica: drivers.node(joiner).context.me,
             peer_address: "proxy:1".to_owned(),
             ..entry(&drivers, leader, leader)
         };
@@ -305,10 +305,10 @@ fn advice_disappears_once_followed() {
     drivers.crash(wiped, Crash::PowerCut);
     drivers.disks[wiped as usize - 1] = MemoryDisk::new();
     drivers.start(wiped);
-    let advised = |drivers: &Drivers| drivers.node(wiped).shared.published().advice.is_some();
+    let advised = |drivers: &Drivers| drivers.node(wiped).context.published().advice.is_some();
     assert!(drivers.run(5 * SECOND, advised), "it waits, and says for what");
     let new = MemberInfo {
-        replica: drivers.node(wiped).shared.me,
+        replica: drivers.node(wiped).context.me,
         peer_address: format!("node-{wiped}:1"),
         ..MemberInfo::default()
     };
@@ -316,27 +316,27 @@ fn advice_disappears_once_followed() {
     let through = change(&mut drivers, leader, replace);
     assert!(matches!(through, Some(Ok(_))), "{through:?}");
     let votes = |drivers: &Drivers| {
-        let committed = drivers.node(wiped).shared.published().committed.clone();
-        committed.is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).shared.me))
+        let committed = drivers.node(wiped).context.published().committed.clone();
+        committed.is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).context.me))
     };
     assert!(drivers.run(5 * SECOND, votes), "it votes again");
-    assert_eq!(drivers.node(wiped).shared.published().advice, None);
+    assert_eq!(drivers.node(wiped).context.published().advice, None);
 }
 
 /// Adds a new node as a learner at `leader`, and waits until that node knows of it.
 fn offer_log(drivers: &mut Drivers, leader: NodeId, new: NodeId) {
     let member = MemberInfo {
-        replica: drivers.node(new).shared.me,
+        replica: drivers.node(new).context.me,
         peer_address: format!("node-{new}:1"),
         ..entry(drivers, leader, leader)
     };
     drop(request(drivers, leader, Change::AddLearner(member)));
-    let has_log = |drivers: &Drivers| drivers.node(new).shared.published().configuration.is_some();
+    let has_log = |drivers: &Drivers| drivers.node(new).context.published().configuration.is_some();
     assert!(drivers.run(SECOND, has_log));
 }
 
 fn is_told_to_start_empty(drivers: &Drivers, node: NodeId) -> bool {
-    let advice = drivers.node(node).shared.status().advice;
+    let advice = drivers.node(node).context.status().advice;
     advice.is_some_and(|advice| advice.contains("needs an empty data directory"))
 }
 
@@ -350,10 +350,10 @@ fn a_node_whose_addition_was_dropped_says_that_it_needs_an_empty_directory() {
     drivers.pass(2 * SECOND);
     drivers.hub.heal();
     assert!(drivers.run(10 * SECOND, |drivers| is_told_to_start_empty(drivers, new)));
-    let members = drivers.node(former).shared.published().configuration.clone();
+    let members = drivers.node(former).context.published().configuration.clone();
     assert!(members.expect("a voter").member(new).is_none());
     // The driver's advice is the one that raises events.
-    assert_eq!(drivers.node(new).shared.published().advice, None);
+    assert_eq!(drivers.node(new).context.published().advice, None);
 }
 
 #[test]
@@ -408,7 +408,7 @@ fn a_change_right_after_an_election_waits_for_the_voter_that_it_needs() {
     let (next, late) = (first % 3 + 1, (first + 1) % 3 + 1);
     drivers.node_mut(late).next_turn = drivers.now + SECOND / 2;
     drivers.transfer(first, Some(next));
-    let leads = |drivers: &Drivers| drivers.node(next).shared.leading.borrow().is_some();
+    let leads = |drivers: &Drivers| drivers.node(next).context.leading.borrow().is_some();
     assert!(drivers.run(SECOND / 4, leads));
     let removed = change(&mut drivers, next, Change::Remove(first));
     assert!(matches!(removed, Some(Ok(_))), "{removed:?}");

@@ -28,7 +28,7 @@ pub(super) fn commit(drivers: &mut Drivers, leader: NodeId, command: &str) {
 }
 
 pub(super) fn failure(drivers: &Drivers, node: NodeId) -> Option<String> {
-    drivers.node(node).shared.published().failure.clone()
+    drivers.node(node).context.published().failure.clone()
 }
 
 /// Proposes `command`, which makes state machines panic, until those of `nodes` have stopped. Its index.
@@ -83,7 +83,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     assert!(again);
 
     for node in ALL {
-        assert_eq!(drivers.node(node).shared.published().stopped_at, Some(index));
+        assert_eq!(drivers.node(node).context.published().stopped_at, Some(index));
     }
 
     // They keep a leader, which serves nothing.
@@ -107,7 +107,7 @@ fn a_poisoned_command_is_skipped_by_consensus_and_all_go_on() {
     commit(&mut drivers, leader, "b");
     assert!(drivers.run(SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
     assert!(ALL.iter().all(|node| failure(&drivers, *node).is_none()));
-    assert_eq!(drivers.node(leader).shared.published().stopped_at, None);
+    assert_eq!(drivers.node(leader).context.published().stopped_at, None);
     restart(&mut drivers, &[leader]);
     assert!(drivers.run(10 * SECOND, |drivers| equal(drivers, &ALL, &["a", "b"])));
 }
@@ -124,7 +124,7 @@ fn a_node_that_was_down_skips_the_entry_too() {
     restart(&mut drivers, &here);
     drivers.run(5 * SECOND, |_| false);
     let leads = here.iter().copied().find(|node| {
-        let published = drivers.node(*node).shared.published();
+        let published = drivers.node(*node).context.published();
         published.role == crate::core::RaftRole::Leader
     });
     commit(&mut drivers, leads.expect("one of two leads"), "b");

@@ -72,7 +72,7 @@ fn commands(first: u64, last: u64) -> Vec<Bytes> {
 
 /// An applier on the test's thread.
 struct Fixture {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     applier: Applier<Machine>,
 }
 
@@ -95,20 +95,20 @@ impl Fixture {
         state.restored_bytes = bytes;
         let view = Arc::new(StateView::new(state, start));
         let (clock, inbox) = (Clock::start(), Arc::default());
-        let shared = Arc::new(NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start));
-        let applier = Applier::new(Arc::clone(&shared));
-        Self { shared, applier }
+        let context = Arc::new(NodeContext::new(me, CLUSTER, at.into(), clock, inbox, view, start));
+        let applier = Applier::new(Arc::clone(&context));
+        Self { context, applier }
     }
 
     fn apply(&mut self, count: u64) {
-        let before = self.shared.applied_index();
+        let before = self.context.applied_index();
         let last = before + count;
         let runs = commands(before + 1, last);
         assert_eq!(self.applier.run(ApplyJob::Entries { runs, last }), Ok(()));
     }
 
     fn read(&self) -> Arc<Applied<Count>> {
-        self.shared.applied::<Machine>()
+        self.context.applied::<Machine>()
     }
 }
 
@@ -126,14 +126,14 @@ fn neither_finished_reads_nor_many_entries_cause_a_copy() {
 fn a_short_read_is_waited_for_and_that_is_no_apply_time() {
     let mut fixture = Fixture::taught(Duration::from_millis(400));
     let (view, held) = (Arc::clone(&fixture.read().view), Duration::from_millis(50));
-    fixture.shared.apply_time.take();
+    fixture.context.apply_time.take();
     let reader = std::thread::spawn(move || {
         std::thread::sleep(held);
         view.0
     });
     fixture.apply(1);
     assert_eq!((reader.join().expect("no panic"), COPIES.get()), (1, 0));
-    let work = fixture.shared.apply_time.take().expect("measured");
+    let work = fixture.context.apply_time.take().expect("measured");
     assert!(work.took < held / 2, "{work:?}");
 }
 
@@ -177,10 +177,10 @@ fn a_reader_is_waited_for_only_briefly_if_a_snapshot_shares_the_state() {
 }
 
 /// Lets the command that reaches `count` check that a read would not wait for it.
-fn read_during_command(shared: Arc<NodeContext>, count: u64) {
+fn read_during_command(context: Arc<NodeContext>, count: u64) {
     FROM_COUNT.set(count);
     DURING_APPLY.set(Some(Box::new(move || {
-        let mut answer = shared.typed_view::<Machine>().applied_later();
+        let mut answer = context.typed_view::<Machine>().applied_later();
         let read = answer.try_recv().expect("it does not wait for the command");
         assert!(read.expect("no panic").view.0 < count);
     })));
@@ -190,7 +190,7 @@ fn read_during_command(shared: Arc<NodeContext>, count: u64) {
 fn a_cheap_state_is_read_during_a_command_also_after_a_restart() {
     for mut fixture in [Fixture::taught(Duration::ZERO), Fixture::restored(1, 1000)] {
         fixture.read();
-        read_during_command(Arc::clone(&fixture.shared), 2);
+        read_during_command(Arc::clone(&fixture.context), 2);
         fixture.apply(1);
         assert!(DURING_APPLY.take().is_none(), "the command has read");
     }
@@ -200,14 +200,14 @@ fn a_cheap_state_is_read_during_a_command_also_after_a_restart() {
 fn a_cheap_state_is_read_during_a_burst_that_outlasts_a_slice() {
     let mut fixture = Fixture::restored(1, 1000);
     fixture.read();
-    let shared = Arc::clone(&fixture.shared);
+    let context = Arc::clone(&fixture.context);
     FROM_COUNT.set(120);
     DURING_APPLY.set(Some(Box::new(move || {
         // This ends the slice, whose commands are still fast on average.
         std::thread::sleep(Duration::from_millis(55));
-        let mut answer = shared.typed_view::<Machine>().applied_later();
+        let mut answer = context.typed_view::<Machine>().applied_later();
         answer.try_recv().expect("the view is kept").expect("no panic");
-        read_during_command(shared, 140);
+        read_during_command(context, 140);
     })));
     fixture.apply(150);
     assert!(DURING_APPLY.take().is_none(), "a later command has read");
@@ -217,9 +217,9 @@ fn a_cheap_state_is_read_during_a_burst_that_outlasts_a_slice() {
 fn a_large_state_is_not_copied_after_a_restart_for_readers_that_overlap() {
     let mut fixture = Fixture::restored(1, 1 << 30);
     let readers = [(); 4].map(|()| {
-        let shared = Arc::clone(&fixture.shared);
+        let context = Arc::clone(&fixture.context);
         std::thread::spawn(move || {
-            while let Ok(held) = shared.try_applied::<Machine>()
+            while let Ok(held) = context.try_applied::<Machine>()
                 && held.view.0 < 20
             {
                 std::thread::sleep(Duration::from_millis(1));
@@ -241,7 +241,7 @@ fn a_command_cancels_the_fingerprint_of_a_costly_state_instead_of_copying_it() {
     let mut fixture = Fixture::restored(1, 1 << 40);
     assert_eq!(fixture.applier.run(ApplyJob::Fingerprint), Ok(()));
     let mut queues = Queues::default();
-    fixture.shared.inbox.take(&mut queues);
+    fixture.context.inbox.take(&mut queues);
     let Some(SnapshotEvent::Resting(resting)) = queues.snapshots.pop() else {
         panic!("the applier has passed no state on");
     };
@@ -270,11 +270,11 @@ fn after_a_rebuild(during_replay: fn(&NodeContext)) -> (Option<u64>, u64) {
     let runs = commands(201, 201);
     let failed = fixture.applier.run(ApplyJob::Entries { runs, last: 201 });
     failed.expect_err("it panics");
-    let shared = Arc::clone(&fixture.shared);
-    DURING_APPLY.set(Some(Box::new(move || during_replay(&shared))));
+    let context = Arc::clone(&fixture.context);
+    DURING_APPLY.set(Some(Box::new(move || during_replay(&context))));
     let history = History { snapshot: None, runs: Box::new(commands(1, 201).into_iter().map(Ok)) };
     assert_eq!(fixture.applier.run(ApplyJob::Rebuild(history)), Ok(()));
-    let read = fixture.shared.try_applied::<Machine>().ok();
+    let read = fixture.context.try_applied::<Machine>().ok();
     (read.map(|read| read.view.0), fixture.read().view.0)
 }
 
@@ -282,9 +282,9 @@ fn after_a_rebuild(during_replay: fn(&NodeContext)) -> (Option<u64>, u64) {
 fn the_state_never_goes_back_if_its_rebuild_panics_or_a_stop_cancels_it() {
     assert_eq!(after_a_rebuild(|_| ()), (Some(200), 200));
     assert_eq!(after_a_rebuild(|_| panic!("again")), (None, 201));
-    let stop = |shared: &NodeContext| {
-        shared.halt_after(Duration::ZERO);
-        while !shared.is_halted() {}
+    let stop = |context: &NodeContext| {
+        context.halt_after(Duration::ZERO);
+        while !context.is_halted() {}
     };
     assert_eq!(after_a_rebuild(stop), (None, 201));
 }

@@ -18,7 +18,7 @@ fn alone() -> Drivers {
 
 /// What a read returns.
 fn read(drivers: &Drivers) -> Option<Vec<String>> {
-    let applied = drivers.node(1).shared.try_applied::<Journal>().ok()?;
+    let applied = drivers.node(1).context.try_applied::<Journal>().ok()?;
     Some(applied.view.to_vec())
 }
 
@@ -28,7 +28,7 @@ fn after_a_snapshot() -> Drivers {
     commit(&mut drivers, 1, "a");
     drivers.compact(&[1]);
     commit(&mut drivers, 1, "b");
-    assert!(drivers.run(SECOND, |it| { it.node(1).shared.published().snapshot.is_some() }));
+    assert!(drivers.run(SECOND, |it| { it.node(1).context.published().snapshot.is_some() }));
     drivers
 }
 
@@ -52,19 +52,19 @@ fn a_large_state_is_rebuilt_before_the_first_snapshot_and_after_it() {
 #[test]
 fn a_snapshot_that_ends_during_the_rebuild_does_not_remove_its_base() {
     let mut drivers = after_a_snapshot();
-    let shared = Arc::clone(&drivers.node(1).shared);
+    let context = Arc::clone(&drivers.node(1).context);
     drivers.node_mut(1).writing_stalls = true;
-    shared.inbox.request(Request::Snapshot(shared.applied_index()));
+    context.inbox.request(Request::Snapshot(context.applied_index()));
     drivers.run(SECOND, |_| false);
-    let base = shared.published().snapshot;
+    let base = context.published().snapshot;
     drivers.node_mut(1).apply_pace = 10 * SECOND;
     let _unknown = drivers.propose(1, "half");
     assert!(drivers.run(60 * SECOND, |drivers| failure(drivers, 1).is_some()));
     drivers.node_mut(1).writing_stalls = false;
-    assert!(drivers.run(SECOND, |_| shared.published().snapshot != base));
-    assert!(shared.view.is_rebuilding());
+    assert!(drivers.run(SECOND, |_| context.published().snapshot != base));
+    assert!(context.view.is_rebuilding());
     drivers.node_mut(1).apply_pace = 0;
-    assert!(drivers.run(60 * SECOND, |_| !shared.view.is_rebuilding()));
+    assert!(drivers.run(60 * SECOND, |_| !context.view.is_rebuilding()));
     assert_eq!(read(&drivers).expect("rebuilt"), ["a", "b"]);
 }
 
@@ -74,10 +74,10 @@ fn a_panic_after_the_last_turn_of_the_driver_leaves_the_acknowledged_state() {
     drivers.node_mut(1).next_work = u64::MAX;
     let _unknown = drivers.propose(1, "half");
     drivers.run(SECOND / 10, |_| false);
-    let shared = Arc::clone(&drivers.node(1).shared);
+    let context = Arc::clone(&drivers.node(1).context);
     drivers.stop(1);
-    assert!(shared.stopped_at().is_some());
-    let applied = shared.try_applied::<Journal>().expect("rebuilt");
+    assert!(context.stopped_at().is_some());
+    let applied = context.try_applied::<Journal>().expect("rebuilt");
     assert_eq!(*applied.view, ["a", "b"]);
 }
 
@@ -86,7 +86,7 @@ fn without_its_snapshot_reads_fail_and_the_state_is_the_last_that_was_seen() {
     let mut drivers = after_a_snapshot();
     assert_eq!(drivers.applied(1), ["a", "b"]);
     commit(&mut drivers, 1, "c");
-    let snapshot = drivers.node(1).shared.published().snapshot;
+    let snapshot = drivers.node(1).context.published().snapshot;
     let folder = SnapshotFolder::new(drivers.node(1).driver.log().files());
     folder.remove(snapshot.expect("taken")).expect("removed");
     poison(&mut drivers, 1, "half", &[1]);

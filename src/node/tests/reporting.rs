@@ -18,7 +18,7 @@ use crate::wal::{DiskRoom, SyncPolicy};
 fn each_published_value_has_its_own_metric_and_field() {
     let figures = Figures::default();
     let _recorder = metrics::set_default_local_recorder(&figures);
-    let shared = Alone::new().shared;
+    let context = Alone::new().context;
     let published = PublishedStatus {
         leader: Some(2),
         term: 3,
@@ -31,8 +31,8 @@ fn each_published_value_has_its_own_metric_and_field() {
         ..PublishedStatus::default()
     };
     let budgets = Budgets { queued: 8, uncommitted_bytes: 9, ..Budgets::default() };
-    shared.metrics.show(&published, &budgets, (70, 60));
-    DriverMetrics::new(shared.labels()).show_disk(DiskRoom { free: 11, size: 12 });
+    context.metrics.show(&published, &budgets, (70, 60));
+    DriverMetrics::new(context.labels()).show_disk(DiskRoom { free: 11, size: 12 });
     let gauges = "is_leader 0, leader 2, term 3, last_index 90, durable_index 80, commit_index 70, \
         applied_index 60, apply_lag 10, log_start_index 20, snapshot_index 30, configuration_index 40, \
         proposals_queue_limit 8, uncommitted_limit_bytes 9, log_disk_free_bytes 11, log_disk_size_bytes 12";
@@ -42,10 +42,10 @@ fn each_published_value_has_its_own_metric_and_field() {
     let counters = ["s_taken", "s_installed", "_chunks_sent"];
     let counted = counters.map(|name| figures.of(&format!("snapshot{name}_total"), 1));
     assert_eq!(counted, [5, 6, 7]);
-    *shared.published() = published;
-    shared.set_commit(70);
-    shared.publish_applied(60, 13_000);
-    let it = shared.status_proto(None);
+    *context.published() = published;
+    context.set_commit(70);
+    context.publish_applied(60, 13_000);
+    let it = context.status_proto(None);
     let terms = [it.leader_id, it.term, it.last_term, it.log_time_ms];
     assert_eq!(terms, [2, 3, 4, 13]);
     let indexes = [it.last_index, it.durable_index, it.commit_index, it.applied_index];
@@ -58,8 +58,8 @@ fn each_event_and_transfer_has_its_own_counter() {
     use NodeEvent as Of;
     let figures = Figures::default();
     let _recorder = metrics::set_default_local_recorder(&figures);
-    let shared = Alone::new().shared;
-    let (who, why, index, configuration) = (shared.me, "", 1, Arc::default());
+    let context = Alone::new().context;
+    let (who, why, index, configuration) = (context.me, "", 1, Arc::default());
     let (address, refused, busy) = (String::new(), TransferError::Refused, ChangeError::Busy);
     let configured = Of::Configured { index, configuration };
     for (event, name) in [
@@ -76,13 +76,13 @@ fn each_event_and_transfer_has_its_own_counter() {
         (Of::Advice(why.into()), "advice"),
         (Of::DiskStalls, "disk_stalls"),
     ] {
-        (0..2).for_each(|_| shared.metrics.count(&event));
+        (0..2).for_each(|_| context.metrics.count(&event));
         assert_eq!(figures.of(&format!("{name}_total"), 1), 2, "{name}");
     }
     assert_eq!(figures.gauge("disk_stalls", 1), 1.0);
-    shared.metrics.count(&Of::DiskAnswers);
+    context.metrics.count(&Of::DiskAnswers);
     assert_eq!(figures.gauge("disk_stalls", 1), 0.0);
-    let transfers = crate::node::metrics::transfers::TransferMetrics::new(shared.labels());
+    let transfers = crate::node::metrics::transfers::TransferMetrics::new(context.labels());
     for (how, labels) in [
         (Transfer::Sent, "1/sent"),
         (Transfer::GivenUp, "1/given_up"),

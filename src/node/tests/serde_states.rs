@@ -84,19 +84,19 @@ impl Shops {
         assert!(self.run(10 * SECOND, |drivers| drivers.leader().is_some()));
         self.run(SECOND / 5, |_| false);
         let leader = self.node(self.leader().expect("a leader"));
-        leader.shared.propose_due::<InMemory<Shop>>(&command).expect("valid");
+        leader.context.propose_due::<InMemory<Shop>>(&command).expect("valid");
         self.run(SECOND / 5, |_| false);
     }
 
     /// Returns whether the snapshot has replaced the log.
     fn try_snapshot(&mut self, id: NodeId) -> bool {
-        let index = self.node(id).shared.applied_index();
-        self.node(id).shared.inbox.request(Request::Snapshot(index));
-        self.run(SECOND / 2, |drivers| drivers.node(id).shared.published().log_start.index == index)
+        let index = self.node(id).context.applied_index();
+        self.node(id).context.inbox.request(Request::Snapshot(index));
+        self.run(SECOND / 2, |drivers| drivers.node(id).context.published().log_start.index == index)
     }
 
     fn advice_of(&self, id: NodeId) -> String {
-        let published = self.node(id).shared.published();
+        let published = self.node(id).context.published();
         assert_eq!(published.failure, None);
         published.all_advice().unwrap_or_default()
     }
@@ -198,7 +198,7 @@ fn a_pause_compares_the_digest_of_a_state_unless_it_is_hidden() {
         drop(current);
         PASSES.set(0);
         drivers.run(3 * SECOND, |_| false);
-        let failed = [1, 2, 3].map(|id| drivers.node(id).shared.published().failure.is_some());
+        let failed = [1, 2, 3].map(|id| drivers.node(id).context.published().failure.is_some());
         assert_eq!(failed, [1, 2, 3].map(|id| id == odd && !hidden));
         assert_eq!(PASSES.get(), 3 - u32::from(hidden));
     }
@@ -221,10 +221,10 @@ fn a_state_does_not_rest_alone_or_before_the_end_of_its_log() {
 fn a_replica_that_has_failed_is_asked_for_no_digest() {
     let mut drivers = Shops::after(3, Command::Tags(1));
     let failed = drivers.leader().expect("a leader") % 3 + 1;
-    drivers.node(failed).shared.inbox.request(Request::Fail("told to".to_owned()));
+    drivers.node(failed).context.inbox.request(Request::Fail("told to".to_owned()));
     drivers.node_mut(failed).next_work = drivers.now + 9 * SECOND;
     for _ in 0..20 {
-        drivers.node(failed).shared.inbox.request_turn();
+        drivers.node(failed).context.inbox.request_turn();
         drivers.run(SECOND / 10, |_| false);
     }
     assert!(!drivers.node(failed).has_work());

@@ -20,9 +20,9 @@ fn a_state_machine_a_hundred_times_slower_has_a_bounded_backlog() {
         drivers.run(MILLI, |_| false);
         largest = largest.max(drivers.node(leader).backlog());
     }
-    let applied = |drivers: &Drivers| drivers.node(leader).shared.applied_index();
-    let last = drivers.node(leader).shared.published().last.index;
-    let commit = drivers.node(leader).shared.commit_index();
+    let applied = |drivers: &Drivers| drivers.node(leader).context.applied_index();
+    let last = drivers.node(leader).context.published().last.index;
+    let commit = drivers.node(leader).context.commit_index();
     assert_eq!(commit, last, "the log goes on without it");
     let behind = last - applied(&drivers);
     assert!(behind > 50, "it is slow: {behind} to go");
@@ -52,7 +52,7 @@ fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
         drivers.start(follower);
         drivers.run(SECOND, |_| false);
         drivers.node_mut(follower).next_work = Micros::MAX;
-        let commit = |drivers: &Drivers| drivers.node(follower).shared.commit_index();
+        let commit = |drivers: &Drivers| drivers.node(follower).context.commit_index();
         let mut waiting = Vec::new();
         for _ in 0..COUNT {
             let before = commit(&drivers);

@@ -67,11 +67,11 @@ fn load(drivers: &mut Cluster, seconds: u64, trouble: Trouble, nodes: &[NodeId])
 }
 
 fn advice(drivers: &Cluster, node: NodeId) -> String {
-    drivers.node(node).shared.status().advice.unwrap_or_default()
+    drivers.node(node).context.status().advice.unwrap_or_default()
 }
 
 fn term(drivers: &Cluster) -> u64 {
-    drivers.node(1).shared.published().term
+    drivers.node(1).context.published().term
 }
 
 fn prefer(drivers: &Cluster, node: NodeId) {
@@ -79,7 +79,7 @@ fn prefer(drivers: &Cluster, node: NodeId) {
     let members = leader.driver.core().configuration().expect("members");
     let mut member = members.member(node).expect("a member").clone();
     member.priority = 1;
-    leader.shared.inbox.request(Request::Change {
+    leader.context.inbox.request(Request::Change {
         expected: None,
         changes: vec![Change::Update(member)],
         reply: oneshot::channel().0,
@@ -190,7 +190,7 @@ fn a_pause_is_no_stall_of_the_disk_and_hides_none() {
     drivers.node_mut(follower).disk_stalls = true;
     propose(&drivers);
     drivers.run(MILLI, |_| false);
-    let stalls = |drivers: &Cluster| drivers.node(follower).shared.published().disk_stalls;
+    let stalls = |drivers: &Cluster| drivers.node(follower).context.published().disk_stalls;
     drivers.node_mut(follower).next_turn = drivers.now + SECOND;
     assert!(!drivers.run(SECOND + 100 * MILLI, stalls));
     let disk_time = drivers.node(follower).driver.without_pauses(std::time::Duration::from_secs(1));
@@ -211,7 +211,7 @@ fn the_wait_for_an_import_ends_with_it() {
     let (mut drivers, leader, importer) = with_importer(false);
     let [mut importing, mut ready] = [importer, importer % 3 + 1].map(|node| {
         let (waiter, ended) = oneshot::channel();
-        let inbox = &drivers.node(leader).shared.inbox;
+        let inbox = &drivers.node(leader).context.inbox;
         inbox.request(Request::AwaitImport(Some(node), waiter));
         ended
     });
@@ -229,7 +229,7 @@ fn a_transfer_to_an_importing_voter_succeeds_and_the_lead_moves_on() {
     let (mut drivers, leader, importer) = with_importer(false);
     let (reply, mut outcome) = oneshot::channel();
     let to = Some(importer);
-    let inbox = &drivers.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).context.inbox;
     inbox.request(Request::Transfer { to, reply });
     drivers.run(SECOND / 2, |_| false);
     assert_eq!(outcome.try_recv(), Ok(Ok(importer)));
@@ -247,8 +247,8 @@ fn with_importer(is_preferred: bool) -> (Cluster, NodeId, NodeId) {
     }
     load(&mut drivers, 1, Trouble::Apply, &[]);
     drivers.run(15 * SECOND, |_| false);
-    let shared = &drivers.node(leader).shared;
-    shared.inbox.request(Request::Snapshot(shared.applied_index()));
+    let context = &drivers.node(leader).context;
+    context.inbox.request(Request::Snapshot(context.applied_index()));
     drivers.run(SECOND, |_| false);
     drivers.node_mut(absent).next_work = Micros::MAX;
     drivers.hub.isolate(absent, false);

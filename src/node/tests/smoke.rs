@@ -57,7 +57,7 @@ fn after_a_clean_restart_everything_acknowledged_is_applied_without_a_leader() {
     (1..=3).for_each(|node| drivers.stop(node));
     drivers.start(2);
     drivers.run(1_000, |_| false);
-    assert_eq!(drivers.node(2).shared.published().leader, None);
+    assert_eq!(drivers.node(2).context.published().leader, None);
     assert_eq!(drivers.applied(2), ["a", "b", "c"]);
     drivers.start(1);
     drivers.start(3);
@@ -126,7 +126,7 @@ fn a_panic_in_apply_quarantines_the_replica_and_says_where() {
     });
     assert!(matches!(outcome, Some(Err(ProposeError::Unknown { index: 4, .. }))), "{outcome:?}");
     drivers.run(SECOND, |_| false);
-    let failure = drivers.node(1).shared.published().failure.clone().expect("a failure");
+    let failure = drivers.node(1).context.published().failure.clone().expect("a failure");
     assert!(failure.contains("entry 4") && failure.contains("told to"), "{failure}");
     assert_eq!(drivers.applied(1), ["a"]);
 }

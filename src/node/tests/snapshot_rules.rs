@@ -29,8 +29,8 @@ fn led_with(nodes: &[NodeId], edit: impl FnOnce(&mut SnapshotOptions)) -> (Drive
 
 impl Drivers {
     fn request_snapshot(&mut self, node: NodeId) {
-        let shared = &self.node(node).shared;
-        (shared.inbox).request(Request::Snapshot(shared.applied_index()));
+        let context = &self.node(node).context;
+        (context.inbox).request(Request::Snapshot(context.applied_index()));
         self.run(200 * MILLI, |_| false);
     }
 
@@ -49,14 +49,14 @@ impl Drivers {
     /// Delivers an event to a node. Returns what the node sends in the next millisecond.
     fn reaction(&mut self, node: NodeId, event: NetworkEvent) -> Vec<(NodeId, Message)> {
         self.node(node).sent.lock().expect("sent").clear();
-        self.node(node).shared.inbox.deliver(&mut vec![event]);
+        self.node(node).context.inbox.deliver(&mut vec![event]);
         self.run(MILLI, |_| false);
         self.node(node).sent.lock().expect("sent").clone()
     }
 
     /// Commits commands one by one. Returns where `node` took snapshots.
     fn snapshots_during(&mut self, node: NodeId, count: usize, bytes: usize) -> Vec<LogIndex> {
-        let mut events = self.node(node).shared.events.listen();
+        let mut events = self.node(node).context.events.listen();
         for _ in 0..count {
             let leader = self.leader().expect("a leader");
             commit(self, leader, &"x".repeat(bytes));
@@ -106,7 +106,7 @@ fn snapshots_follow_the_thresholds_and_leave_a_tail() {
 fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once() {
     const COMMAND: usize = 128 << 10;
     let (mut drivers, leader) = led_with(&ALL, |it| (it.every_entries, it.times_last) = (0, 1));
-    let newest = |drivers: &Drivers| ALL.map(|node| drivers.node(node).shared.published().snapshot);
+    let newest = |drivers: &Drivers| ALL.map(|node| drivers.node(node).context.published().snapshot);
     for _ in 0..8 {
         commit(&mut drivers, leader, &"x".repeat(8 * COMMAND));
     }
@@ -114,7 +114,7 @@ fn nodes_take_large_snapshots_at_different_entries_but_a_requested_one_at_once()
     for node in ALL {
         drivers.request_snapshot(node);
     }
-    let requested = drivers.node(leader).shared.applied_index();
+    let requested = drivers.node(leader).context.applied_index();
     let indexes = |drivers: &Drivers| newest(drivers).map(|last| last.expect("taken").index);
     assert_eq!(indexes(&drivers), [requested; 3]);
 
@@ -160,7 +160,7 @@ fn small_commands_count_with_the_space_that_they_take() {
         for _ in 0..4 * each {
             drivers.snapshots_during(node, 1, 1);
             drivers.run(pause, |_| false);
-            taken.extend(drivers.node(node).shared.published().snapshot);
+            taken.extend(drivers.node(node).context.published().snapshot);
         }
         taken.dedup();
         let [.., before, last] = taken[..] else {
@@ -190,7 +190,7 @@ fn a_few_large_entries_are_compacted() {
 #[test]
 fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
     let (mut drivers, node) = led_with(&[1], |it| it.every_entries = 3);
-    let mut events = drivers.node(node).shared.events.listen();
+    let mut events = drivers.node(node).context.events.listen();
     for requested in [false, true] {
         drivers.node_mut(node).writing_fails = true;
         assert_eq!(drivers.snapshots_during(node, 1, 1), [0; 0]);
@@ -214,7 +214,7 @@ fn a_snapshot_that_cannot_be_written_is_tried_again_each_second() {
 fn only_a_leader_keeps_entries_for_a_silent_peer_and_not_for_long() {
     let (mut drivers, leader) = led_with(&ALL, |it| it.keep_for_peers_entries = 100);
     let (away, follower) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    let held = drivers.node(away).shared.applied_index();
+    let held = drivers.node(away).context.applied_index();
     drivers.hub.isolate(away, true);
     drivers.snapshots_during(leader, 2, 1);
     drivers.request_snapshot(follower);
@@ -236,7 +236,7 @@ fn the_entries_for_a_slow_peer_are_limited_in_bytes() {
     });
     let slow = leader % 3 + 1;
     drivers.run(SECOND, |_| false);
-    let held = drivers.node(slow).shared.applied_index();
+    let held = drivers.node(slow).context.applied_index();
     drivers.node_mut(slow).disk_stalls = true;
     drivers.snapshots_during(leader, 3, COMMAND);
     drivers.request_snapshot(leader);
@@ -391,7 +391,7 @@ fn a_replaced_snapshot_stays_until_its_last_receiver_has_it() {
 fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
     use SnapshotStatus::{Installed, Refused};
     let (mut drivers, leader) = led();
-    let (from, node) = (drivers.node(leader).shared.me, leader % 3 + 1);
+    let (from, node) = (drivers.node(leader).context.me, leader % 3 + 1);
     let core = drivers.node(node).driver.core();
     let (held, current) = (core.last(), core.configuration().expect("one"));
     let newer = Configuration { feature_level: FEATURES.1 + 1, ..Configuration::clone(current) };
@@ -426,7 +426,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
         assert!(case != "file" || disk.rot(&drivers.snapshot_file(node), 0, 1));
         let stored = StoredSnapshot { last, time_us, sum };
         let event = SnapshotEvent::Received { from, stored, head };
-        (drivers.node(node).shared.inbox).enqueue(|queues| queues.snapshots.push(event));
+        (drivers.node(node).context.inbox).enqueue(|queues| queues.snapshots.push(event));
         drivers.run(MILLI, |_| false);
         let sent = std::mem::take(&mut *drivers.node(node).sent.lock().expect("sent"));
         let answer = sent.iter().rev().find_map(|(_, message)| match message {
@@ -445,7 +445,7 @@ fn a_received_snapshot_that_is_not_installed_is_answered_and_removed() {
 fn a_restarted_follower_takes_an_offer_only_after_a_heartbeat_has_checked_its_log() {
     for has_lost in [false, true] {
         let (mut drivers, leader) = led();
-        let (node, from) = (leader % 3 + 1, drivers.node(leader).shared.me);
+        let (node, from) = (leader % 3 + 1, drivers.node(leader).context.me);
         drivers.hub.isolate(node, true);
         restart(&mut drivers, &[node]);
         drivers.hub.isolate(node, true);
@@ -496,7 +496,7 @@ fn an_offer_is_repeated_whenever_the_bulk_connection_of_its_receiver_opens() {
         let told = drivers.node(node).told.lock().expect("told").last().cloned();
         let facts: LocalFacts = told.expect("its facts");
         let up = NetworkEvent::Up {
-            peer: drivers.node(node).shared.me,
+            peer: drivers.node(node).context.me,
             class: Class::Bulk,
             epoch: 1,
             facts: PeerFacts { facts, remote: None },
@@ -526,7 +526,7 @@ fn an_offer_in_a_newer_format_is_refused_and_counted() {
             chunk: 512,
             format: REPLICA_FORMAT + newer,
         };
-        let event = arrival(drivers.node(leader).shared.me, Message::SnapshotOffer(offer), EntryBatch::default());
+        let event = arrival(drivers.node(leader).context.me, Message::SnapshotOffer(offer), EntryBatch::default());
         let answer = |(to, message)| match message {
             Message::SnapshotAck(ack) => Some((to, ack.id, ack.status)),
             _ => None,

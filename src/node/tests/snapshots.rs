@@ -53,7 +53,7 @@ fn install(disk: &MemoryDisk, head: &SnapshotHead) {
 #[test]
 fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() >= 2));
     let core = drivers.node(1).driver.core();
     let (index, configuration) = core.configurations().last().expect("its own");
     // Later than this node's clock will be.
@@ -69,7 +69,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() > 50));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() > 50));
     let applied = drivers.node(1).applied();
     assert!(applied.time_us > time_us, "log time fell to {}", applied.time_us);
 }
@@ -78,7 +78,7 @@ fn log_time_continues_after_a_snapshot_with_an_empty_log() {
 #[test]
 fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committed() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() >= 2));
     let core = drivers.node(1).driver.core();
     let (index, founding) = core.configurations().last().expect("its own");
     let mut configuration = Configuration::clone(founding);
@@ -93,7 +93,7 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
     drivers.crash(1, Crash::PowerCut);
     install(&drivers.disks[0], &head);
     drivers.start(1);
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() > 50));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() > 50));
     let preferred = MemberInfo { priority: 1, ..configuration.incoming[0].clone() };
     let changed = change(&mut drivers, 1, Change::Update(preferred));
     assert!(matches!(changed, Some(Ok(51..))), "{changed:?}");
@@ -101,14 +101,14 @@ fn a_skip_before_the_snapshot_is_known_although_a_later_configuration_is_committ
     drivers.stop(1);
     drivers.start(1);
     drivers.run(SECOND, |_| false);
-    assert_eq!(drivers.node(1).shared.published().failure, None);
+    assert_eq!(drivers.node(1).context.published().failure, None);
 }
 
 /// A node that crashes at each install, as for lack of memory, would fill its disk with snapshots.
 #[test]
 fn of_the_snapshots_whose_install_was_cut_off_one_stays_until_the_state_passes_it() {
     let mut drivers = Drivers::new(1, SyncPolicy::Sync);
-    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).shared.applied_index() >= 2));
+    assert!(drivers.run(5 * SECOND, |drivers| drivers.node(1).context.applied_index() >= 2));
     drivers.crash(1, Crash::PowerCut);
     let heads = [20, 30].map(|index| SnapshotHead { last: LogId::new(1, index), ..SnapshotHead::default() });
     receive(&drivers.disks[0], &heads[0]);

@@ -27,17 +27,17 @@ async fn a_node_that_a_repair_left_without_entries_is_neither_blank_nor_confirme
             Ok((transport, address, observer))
         });
         let node = node.await.expect("starts");
-        let (facts, confirmed) = (hears.recv().expect("facts"), &node.shared().confirmed);
+        let (facts, confirmed) = (hears.recv().expect("facts"), &node.context().confirmed);
         let said = [facts.blank, facts.repairing, confirmed.load(Ordering::Relaxed)];
         (node, said, facts.genesis)
     };
     let (node, said, _) = start().await;
     assert_eq!(said[..2], [true, false]);
     node.wait_until_leading().await.expect("it leads");
-    let is_confirmed = node.shared().confirmed.load(Ordering::Relaxed);
+    let is_confirmed = node.context().confirmed.load(Ordering::Relaxed);
     assert!(is_confirmed, "the founding confirms the state");
     node.shutdown().await;
-    let founder = node.shared().me.incarnation;
+    let founder = node.context().me.incarnation;
 
     let segment = dir.path().join("seg-0000000000000001.wal");
     let mut bytes = std::fs::read(&segment).expect("the first segment");

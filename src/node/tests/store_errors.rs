@@ -9,7 +9,7 @@ use super::members::change;
 use super::quarantine::{commit, failure, poison, skip};
 use crate::core::{Change, Configuration};
 use crate::entry::frame;
-use crate::error::{Budget, ChangeError};
+use crate::error::{ChangeError, LeaderLimit};
 use crate::node::apply::applier::{Applier, ApplyJob};
 use crate::node::apply::replica_error::ApplyError;
 use crate::node::apply::replica_state::ReplicaState;
@@ -88,7 +88,7 @@ fn full_if(is_full: bool) -> Result<(), StoreError> {
 
 /// An applier that counts its pauses without waiting them out.
 struct Fixture {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     applier: Applier<OnDisk<Text>>,
     attempts: Arc<AtomicUsize>,
 }
@@ -102,11 +102,11 @@ impl Fixture {
         let view = Arc::new(StateView::new(state, start));
         let address = ([127, 0, 0, 1], 1).into();
         let me = ReplicaId::default();
-        let mut shared = NodeContext::new(me, CLUSTER, address, Clock::start(), Arc::default(), view, start);
-        shared.digests.every = 1_000;
-        shared.published().standing.log_is_current = true;
-        let shared = Arc::new(shared);
-        Self { applier: Applier::alone(Arc::clone(&shared)), shared, attempts }
+        let mut context = NodeContext::new(me, CLUSTER, address, Clock::start(), Arc::default(), view, start);
+        context.digests.every = 1_000;
+        context.published().standing.log_is_current = true;
+        let context = Arc::new(context);
+        Self { applier: Applier::alone(Arc::clone(&context)), context, attempts }
     }
 
     /// Applies each letter as an entry, all in one job.
@@ -119,7 +119,7 @@ impl Fixture {
     }
 
     fn text(&self) -> String {
-        self.shared.applied::<OnDisk<Text>>().view.to_string()
+        self.context.applied::<OnDisk<Text>>().view.to_string()
     }
 }
 
@@ -128,12 +128,12 @@ fn no_response_or_change_of_a_failed_attempt_gets_out() {
     // The attempts are abcd, a, bc, b and cd.
     let mut node = Fixture::new(|attempt, _| full_if([1, 3].contains(&attempt)));
     let options = WatchOptions { prefixes: vec!["/".into()], from: WatchFrom::After(0), renewals: false };
-    let mut watch = StateWatch::<OnDisk<Text>>::new(Arc::clone(&node.shared), &options).expect("a watch");
+    let mut watch = StateWatch::<OnDisk<Text>>::new(Arc::clone(&node.context), &options).expect("a watch");
     let answers = [1, 2, 3, 4].map(|index| {
         let (reply, answer): (_, Answer) = tokio::sync::oneshot::channel();
         let mut proposal = PendingProposal::new(EntryKind::Command, "".into(), reply, Micros::MAX);
         proposal.id = LogId::new(1, index);
-        node.shared.pending.add(std::iter::once(proposal));
+        node.context.pending.add(std::iter::once(proposal));
         answer
     });
     assert_eq!(node.apply("abcd"), Ok(()));
@@ -155,11 +155,11 @@ fn after_ten_minutes_the_state_machine_stops_at_the_entry_that_never_fits() {
         let mut node = Fixture::new(|_, text| full_if(text.contains('X')));
         let why = node.apply(letters).expect_err("it gives up").to_string();
         assert!(why.contains("not passed: the disk is full"), "{why}");
-        assert_eq!(node.shared.stopped_at(), Some(5), "{fails_in}");
+        assert_eq!(node.context.stopped_at(), Some(5), "{fails_in}");
         assert_eq!(node.text(), "abcd");
         assert!((500..620).contains(&node.attempts.load(SeqCst)));
-        assert!(node.shared.stopped_retrying.load(SeqCst));
-        assert_eq!(node.shared.status().advice, None);
+        assert!(node.context.stopped_retrying.load(SeqCst));
+        assert_eq!(node.context.status().advice, None);
     }
 }
 
@@ -174,7 +174,7 @@ fn an_unmarked_error_or_a_panic_is_never_repeated() {
     ] {
         node.apply(letters).expect_err("it fails");
         assert_eq!(node.attempts.load(SeqCst), 1, "{letters}");
-        assert_eq!(node.shared.stopped_at(), stopped_at, "{letters}");
+        assert_eq!(node.context.stopped_at(), stopped_at, "{letters}");
     }
 }
 
@@ -185,29 +185,29 @@ fn a_sync_is_repeated_but_not_for_ever() {
     assert_eq!(node.attempts.load(SeqCst), 100);
     let why = node.applier.run(ApplyJob::Sync).expect_err("it gives up");
     assert!(why.to_string().contains("make room"), "{why}");
-    assert_eq!(node.shared.stopped_at(), None);
+    assert_eq!(node.context.stopped_at(), None);
 }
 
 #[test]
 fn no_attempt_follows_once_the_log_has_a_skip() {
-    let shared = Arc::<OnceLock<Weak<NodeContext>>>::default();
-    let of_store = Arc::clone(&shared);
+    let context = Arc::<OnceLock<Weak<NodeContext>>>::default();
+    let of_store = Arc::clone(&context);
     let mut node = Fixture::new(move |attempt, _| {
         let skipping = Configuration { skipped: vec![2], ..Configuration::default() };
-        let shared = of_store.get().and_then(Weak::upgrade).expect("a node");
-        shared.published().configuration = Some(Arc::new(skipping));
+        let context = of_store.get().and_then(Weak::upgrade).expect("a node");
+        context.published().configuration = Some(Arc::new(skipping));
         full_if(attempt == 1)
     });
-    shared.get_or_init(|| Arc::downgrade(&node.shared));
+    context.get_or_init(|| Arc::downgrade(&node.context));
     node.apply("abc").expect_err("it stops");
-    assert_eq!(node.shared.stopped_at(), Some(2));
+    assert_eq!(node.context.stopped_at(), Some(2));
     assert_eq!(node.attempts.load(SeqCst), 1);
 }
 
 #[test]
 fn a_node_whose_log_may_lack_a_skip_repeats_only_syncs() {
     let mut node = Fixture::new(|attempt, _| full_if([1, 3].contains(&attempt)));
-    node.shared.published().standing.log_is_current = false;
+    node.context.published().standing.log_is_current = false;
     assert_eq!(node.applier.run(ApplyJob::Sync), Ok(()));
     node.apply("a").expect_err("it gives up");
     assert_eq!(node.attempts.load(SeqCst), 3);
@@ -223,7 +223,7 @@ fn the_log_of_a_node_that_returns_becomes_current_without_its_applier() {
         drivers.hub.isolate(away, is_isolated);
         commit(&mut drivers, leader, "a");
         drivers.pass(10 * SECOND);
-        let standing = drivers.node(away).shared.published().standing;
+        let standing = drivers.node(away).context.published().standing;
         assert_eq!(standing.log_is_current, !is_isolated);
         assert!(!standing.caught_up);
     }
@@ -242,7 +242,7 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
     drivers.pass(5 * SECOND);
     let leader = drivers.leader().expect("a leader");
     assert_ne!(leader, trying);
-    drivers.node(leader).shared.stopped_retrying.store(true, SeqCst);
+    drivers.node(leader).context.stopped_retrying.store(true, SeqCst);
     drivers.pass(SECOND);
     let refused = change(&mut drivers, leader, Change::Skip(index));
     assert!(matches!(refused, Some(Err(ChangeError::Invalid(why))) if why.contains("still trying")), "{refused:?}");
@@ -254,7 +254,7 @@ fn an_entry_is_not_skipped_while_a_member_still_tries_it() {
 
 fn set_failing(drivers: &mut Drivers, nodes: &[NodeId], is_failing: bool) {
     for node in nodes {
-        drivers.node(*node).shared.store_is_failing.store(is_failing, SeqCst);
+        drivers.node(*node).context.store_is_failing.store(is_failing, SeqCst);
     }
     drivers.pass(3 * SECOND);
 }
@@ -264,7 +264,7 @@ fn a_leader_whose_store_fails_refuses_commands_until_it_can_hand_over() {
     let (mut drivers, leader) = led();
     set_failing(&mut drivers, &[1, 2, 3], true);
     assert_eq!(drivers.leader(), Some(leader));
-    assert_eq!(drivers.command(leader, "a"), Err(Budget::STORE.used_up()));
+    assert_eq!(drivers.command(leader, "a"), Err(LeaderLimit::STORE.used_up()));
     let with_room = leader % 3 + 1;
     set_failing(&mut drivers, &[with_room], false);
     assert_eq!(drivers.leader(), Some(with_room));

@@ -55,7 +55,7 @@ fn only_a_sole_voter_gives_a_large_sync_more_time() {
     for (nodes, timeouts) in [(1, 3), (3, 1)] {
         let (mut drivers, leader) = backlog(nodes, 0);
         let (began, limit) = (drivers.now, drivers.node(leader).driver.core().stall_limit());
-        let stalls = |drivers: &Drivers| drivers.node(leader).shared.published().disk_stalls;
+        let stalls = |drivers: &Drivers| drivers.node(leader).context.published().disk_stalls;
         assert!(drivers.run(5 * limit, stalls));
         let waited = (drivers.now - began + limit / 10) / limit;
         assert_eq!(waited, timeouts, "{nodes} nodes");

@@ -12,7 +12,7 @@ const MILLI: Micros = 1_000;
 impl Drivers {
     fn transfer_soon(&mut self, leader: NodeId) -> oneshot::Receiver<Result<NodeId, TransferError>> {
         let (reply, answer) = oneshot::channel();
-        let inbox = &self.node(leader).shared.inbox;
+        let inbox = &self.node(leader).context.inbox;
         inbox.enqueue(|queues| queues.requests.push(Request::Transfer { to: None, reply }));
         self.run(MILLI, |_| false);
         answer
@@ -24,7 +24,7 @@ fn a_failed_replica_refuses_a_transfer_at_once() {
     let (mut drivers, leader) = led();
     drivers.isolate_others(leader, true);
     let mut first = drivers.transfer_soon(leader);
-    let inbox = &drivers.node(leader).shared.inbox;
+    let inbox = &drivers.node(leader).context.inbox;
     inbox.enqueue(|queues| queues.requests.push(Request::Fail("told to".to_owned())));
     let mut second = drivers.transfer_soon(leader);
     for asked in [&mut first, &mut second] {
@@ -41,7 +41,7 @@ fn a_shutdown_leaves_a_transfer_that_is_under_way_to_its_caller() {
     others.clone().for_each(|node| drivers.node_mut(node).disk_stalls = true);
     let _waits = drivers.propose(leader, "a");
     let mut asked = drivers.transfer_soon(leader);
-    drivers.node(leader).shared.inbox.request(Request::Shutdown);
+    drivers.node(leader).context.inbox.request(Request::Shutdown);
     drivers.run(MILLI, |_| false);
     assert_eq!(asked.try_recv(), Err(TryRecvError::Empty));
     others.for_each(|node| drivers.node_mut(node).disk_stalls = false);

@@ -28,7 +28,7 @@ fn a_release_that_lacks_the_level_refuses_to_start() {
     assert!(drivers.run(5 * SECOND, |drivers| drivers.leader().is_some()));
     drivers.node_mut(leader).upgrade((1, READ_LEVEL + 1));
     let raised = |drivers: &Drivers| {
-        let committed = drivers.node(leader).shared.published().committed.clone();
+        let committed = drivers.node(leader).context.published().committed.clone();
         committed.is_some_and(|(_, it)| it.feature_level == READ_LEVEL + 1)
     };
     assert!(drivers.run(2 * SECOND, raised), "all members know the level");
@@ -47,18 +47,18 @@ pub(super) fn send_uncommitted<S: StateMachine>(
     node: NodeId,
     feature_level: u32,
 ) {
-    let published = drivers.node(leader).shared.published().clone();
+    let published = drivers.node(leader).context.published().clone();
     let newer = Configuration { feature_level, ..Configuration::clone(&published.configuration.expect("one")) };
     let prev = published.last;
     let id = LogId::new(published.term, prev.index + 1);
     let bytes = frame(id, EntryKind::Configuration, u64::MAX, &newer.encode());
     let append = AppendEntries { term: published.term, epoch: 1, seq: 0, prev, commit: 0, sent_at: 0, count: 1 };
     let event = arrival(
-        drivers.node(leader).shared.me,
+        drivers.node(leader).context.me,
         Message::Append(append),
         EntryBatch::verify(vec![bytes], prev, 1, 1 << 20).expect("an entry"),
     );
-    let inbox = &drivers.node(node).shared.inbox;
+    let inbox = &drivers.node(node).context.inbox;
     inbox.enqueue(|queues| queues.network.push(event));
 }
 
@@ -68,7 +68,7 @@ fn a_configuration_of_an_unknown_level_stops_a_node() {
     let node = leader % 3 + 1;
     send_uncommitted(&drivers, leader, node, READ_LEVEL + 1);
     drivers.run(SECOND, |_| false);
-    let why = drivers.node(node).shared.published().failure.clone();
+    let why = drivers.node(node).context.published().failure.clone();
     let why = why.expect("it stopped");
     assert!(why.contains(&format!("feature level {}", READ_LEVEL + 1)), "{why}");
 }
@@ -104,14 +104,14 @@ fn at_version_1(nodes: usize) -> (Drivers<Ahead>, NodeId) {
 
 fn deliver(drivers: &mut Drivers<Ahead>, from: ReplicaId, to: NodeId, forward: Forward) {
     let event = NetworkEvent::Forward { from, forward };
-    (drivers.node(to).shared.inbox).enqueue(|queues| queues.network.push(event));
+    (drivers.node(to).context.inbox).enqueue(|queues| queues.network.push(event));
     drivers.run(SECOND, |_| false);
 }
 
 #[test]
 fn a_leader_checks_the_version_of_a_forwarded_command_itself() {
     let (mut drivers, leader) = at_version_1(3);
-    let from = drivers.node(leader % 3 + 1).shared.me;
+    let from = drivers.node(leader % 3 + 1).context.me;
     for version in [1, 2] {
         let (reply, mut answer) = oneshot::channel();
         let payload = encode::<Ahead>(None, &version).expect("encoded");
@@ -144,9 +144,9 @@ fn only_a_member_can_ask_the_leader_to_finalise() {
     let (mut drivers, leader) = at_version_1(1);
     let (newest, holds) = (MachineInfo::of::<Ahead>().newest(), true);
     drivers.node_mut(leader).upgrade((1, Support { newest, holds }.pack()));
-    for (from, version) in [(ReplicaId::default(), 1), (drivers.node(leader).shared.me, 2)] {
+    for (from, version) in [(ReplicaId::default(), 1), (drivers.node(leader).context.me, 2)] {
         let query = [&[0, 5][..], &newest.pack().to_le_bytes()].concat();
         deliver(&mut drivers, from, leader, Forward::query(query, Duration::ZERO, drop));
-        assert_eq!(drivers.node(leader).shared.published().upgrade().machine_version, version);
+        assert_eq!(drivers.node(leader).context.published().upgrade().machine_version, version);
     }
 }

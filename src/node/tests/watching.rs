@@ -38,7 +38,7 @@ pub(super) fn drain(events: &mut NodeEvents) -> Vec<NodeEvent> {
 fn a_watch_reports_every_kind_of_change() {
     let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
-    let mut watch = drivers.node(follower).shared.watch_status();
+    let mut watch = drivers.node(follower).context.watch_status();
     let first = watch.current();
     assert_eq!((first.role, first.leader), (RaftRole::Follower, Some(leader)));
     let members = first.membership.as_ref().expect("a configuration").members();
@@ -68,10 +68,10 @@ fn a_watch_reports_applied_entries_at_once() {
     let (mut drivers, leader) = led();
     let follower = leader % 3 + 1;
     drivers.node_mut(follower).apply_pace = SECOND / 1000;
-    let mut watch = drivers.node(follower).shared.watch_status();
+    let mut watch = drivers.node(follower).context.watch_status();
     let before = watch.current().applied;
     drop(drivers.propose(leader, "a"));
-    let applied = |drivers: &Drivers| drivers.node(follower).shared.applied_index() > before;
+    let applied = |drivers: &Drivers| drivers.node(follower).context.applied_index() > before;
     assert!(drivers.run(SECOND, applied));
     let view = change(&mut watch).expect("a change");
     assert_eq!(view.applied, before + 1);
@@ -80,11 +80,11 @@ fn a_watch_reports_applied_entries_at_once() {
 #[test]
 fn listeners_get_events_of_leadership_and_the_disk() {
     let (mut drivers, leader) = led();
-    let mut events = drivers.node(leader).shared.events.listen();
+    let mut events = drivers.node(leader).context.events.listen();
     drop(drivers.propose(leader, "a"));
     drivers.run(SECOND, |_| false);
     assert_eq!(drain(&mut events), [], "a command is no event");
-    let term = drivers.node(leader).shared.published().term;
+    let term = drivers.node(leader).context.published().term;
     drivers.node_mut(leader).disk_stalls = true;
     drop(drivers.propose(leader, "b"));
     drivers.run(SECOND, |_| false);
@@ -101,8 +101,8 @@ fn listeners_get_events_of_leadership_and_the_disk() {
 fn a_transfer_event_names_the_new_leader() {
     let (mut drivers, leader) = led();
     let to = leader % 3 + 1;
-    let mut events = drivers.node(leader).shared.events.listen();
-    let mut elsewhere = drivers.node(to).shared.events.listen();
+    let mut events = drivers.node(leader).context.events.listen();
+    let mut elsewhere = drivers.node(to).context.events.listen();
     drivers.transfer(leader, Some(to));
     assert!(drivers.run(SECOND, |drivers| drivers.leader() == Some(to)));
     drivers.run(SECOND, |_| false);
@@ -149,10 +149,10 @@ fn metrics_equal_the_status() {
         assert_eq!(figures.gauge("is_leader", node) == 1.0, leads);
         assert_eq!(figures.of("elections_won_total", node), u64::from(leads));
         assert_eq!(figures.gauge("leader", node), leader as f64);
-        let shared = &drivers.node(node).shared;
-        let published = shared.published();
+        let context = &drivers.node(node).context;
+        let published = context.published();
         assert_eq!(figures.gauge("term", node), published.term as f64);
-        let commit = shared.commit_index() as f64;
+        let commit = context.commit_index() as f64;
         assert_eq!(figures.gauge("commit_index", node), commit);
         assert_eq!(figures.gauge("applied_index", node), commit);
         assert_eq!(figures.gauge("apply_lag", node), 0.0);
@@ -194,10 +194,10 @@ fn states_that_differ_are_counted_where_that_is_seen() {
     let figures = Figures::default();
     let (mut drivers, leader) = metrics::with_local_recorder(&figures, led);
     let wrong = leader % 3 + 1;
-    let index = drivers.node(leader).shared.commit_index();
+    let index = drivers.node(leader).context.commit_index();
     for node in 1..=3 {
         let digest = u128::from(node == wrong);
-        drivers.node(node).shared.digests.note(index, digest);
+        drivers.node(node).context.digests.note(index, digest);
     }
     drivers.run(2 * SECOND, |_| false);
     for node in 1..=3 {
@@ -212,7 +212,7 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
     metrics::with_local_recorder(&figures, || {
         let (mut drivers, leader) = led();
         drivers.run(SECOND, |_| false);
-        let commit = drivers.node(leader).shared.commit_index() as f64;
+        let commit = drivers.node(leader).context.commit_index() as f64;
         let of = |peer| format!("{leader}/{peer}");
         let others = (1..=3).filter(|node| *node != leader);
         for peer in others.clone() {
@@ -226,7 +226,7 @@ fn a_leader_shows_how_far_each_peer_is_until_it_leads_no_more() {
         drivers.run(2 * SECOND, |_| false);
         assert!(figures.gauge("peer_last_contact_seconds", of(lost)) > 1.0);
         drivers.hub.isolate(leader, true);
-        drivers.run(5 * SECOND, |drivers| drivers.node(leader).shared.published().role != RaftRole::Leader);
+        drivers.run(5 * SECOND, |drivers| drivers.node(leader).context.published().role != RaftRole::Leader);
         drivers.run(SECOND, |_| false);
         for peer in others {
             assert_eq!(figures.gauge("peer_match_index", of(peer)), 0.0);

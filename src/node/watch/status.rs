@@ -66,7 +66,7 @@ impl<S> RaftNode<S> {
     /// # Ok(()) });
     /// ```
     pub fn watch_status(&self) -> NodeWatch {
-        self.shared().watch_status()
+        self.context().watch_status()
     }
 }
 

@@ -158,7 +158,7 @@ impl ChangedEntry {
 /// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view of
 /// that state, so drop a watch that you no longer read.
 pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     stopped: watch::Receiver<bool>,
     filter: Filter,
     cursor: Cursor,
@@ -202,7 +202,7 @@ impl<S: StateMachine> std::fmt::Debug for StateWatch<S> {
 
 impl<S: StateMachine> Drop for StateWatch<S> {
     fn drop(&mut self) {
-        self.shared.feed.leave(&self.cursor);
+        self.context.feed.leave(&self.cursor);
     }
 }
 
@@ -254,21 +254,21 @@ impl<S> RaftNode<S> {
     where
         S: StateMachine,
     {
-        StateWatch::new(self.shared_handle(), &options)
+        StateWatch::new(self.context_handle(), &options)
     }
 
     /// The number of watches of parts of the state, without those of the node itself.
     pub fn watchers(&self) -> usize {
-        self.shared().feed.watchers()
+        self.context().feed.watchers()
     }
 
     /// Leaves one watch out of [`watchers`](Self::watchers) until this is dropped, which has to live while the watch
     /// does.
     #[cfg(feature = "conveyor")]
     pub(crate) fn own_watch(&self) -> OwnWatch {
-        let shared = self.shared_handle();
-        shared.feed.count_own(true);
-        OwnWatch(shared)
+        let context = self.context_handle();
+        context.feed.count_own(true);
+        OwnWatch(context)
     }
 }
 
@@ -284,16 +284,16 @@ impl Drop for OwnWatch {
 }
 
 impl<S: StateMachine> StateWatch<S> {
-    pub(crate) fn new(shared: Arc<NodeContext>, options: &WatchOptions) -> Result<Self, WatchError> {
+    pub(crate) fn new(context: Arc<NodeContext>, options: &WatchOptions) -> Result<Self, WatchError> {
         if !S::TELLS_CHANGES {
             return Err(WatchError::NotTold);
         }
         check(&options.prefixes)?;
         let filter = Filter::new(&options.prefixes, options.renewals, S::DEFERRED_PREFIXES);
         // Joins first and then reads the state, so that no change in between is missed.
-        let cursor = shared.feed.join(&filter);
+        let cursor = context.feed.join(&filter);
         let mut watch = Self {
-            stopped: shared.stopped.subscribe(),
+            stopped: context.stopped.subscribe(),
             filter,
             cursor,
             phase: Phase::Following,
@@ -302,12 +302,12 @@ impl<S: StateMachine> StateWatch<S> {
             time_us: 0,
             progress_due: Instant::now() + PROGRESS_INTERVAL,
             was_tried: false,
-            shared,
+            context,
         };
         match options.from {
             WatchFrom::State => watch.read(),
             WatchFrom::After(index) => {
-                let oldest = watch.shared.feed.start();
+                let oldest = watch.context.feed.start();
                 if index < oldest {
                     return Err(WatchError::Compacted { oldest });
                 }
@@ -321,7 +321,7 @@ impl<S: StateMachine> StateWatch<S> {
     /// Asks for a view of the state. It never waits, since the caller may be a runtime's worker.
     fn read(&mut self) {
         self.segment = None;
-        self.phase = Phase::Opening(self.shared.typed_view::<S>().applied_later());
+        self.phase = Phase::Opening(self.context.typed_view::<S>().applied_later());
         self.take_view();
     }
 
@@ -346,7 +346,7 @@ impl<S: StateMachine> StateWatch<S> {
     }
 
     fn begin_reading(&mut self, opened: Opened<Applied<S::View>>) {
-        match self.shared.reported(opened) {
+        match self.context.reported(opened) {
             Ok(state) => {
                 self.phase = Phase::Reading { state, prefix: 0, after: None };
             }
@@ -355,7 +355,7 @@ impl<S: StateMachine> StateWatch<S> {
     }
 
     fn fail(&mut self, why: &StoreError) {
-        tracing::error!(node = self.shared.me.node, %why, "a watch ends, since the state cannot be read");
+        tracing::error!(node = self.context.me.node, %why, "a watch ends, since the state cannot be read");
         self.phase = Phase::Failed;
     }
 
@@ -417,7 +417,7 @@ impl<S: StateMachine> StateWatch<S> {
             return;
         };
         // The first request waits for the readers of the present view, which may need this very thread.
-        *answer = self.shared.typed_view::<S>().applied_later_on_shared_thread();
+        *answer = self.context.typed_view::<S>().applied_later_on_shared_thread();
         block_within(FIRST_VIEW_WAIT, self.wait_for_view());
     }
 
@@ -450,7 +450,7 @@ impl<S: StateMachine> StateWatch<S> {
                 self.progress_due = Instant::now() + PROGRESS_INTERVAL;
                 return Ok(Step::Event(WatchEvent::Changes(entry)));
             }
-            let feed = &self.shared.feed;
+            let feed = &self.context.feed;
             let next = match &mut self.phase {
                 Phase::Opening(_) => return Ok(Step::Idle),
                 Phase::Reading { state, .. } => feed.check(&mut self.cursor, state.id.index),
@@ -461,7 +461,7 @@ impl<S: StateMachine> StateWatch<S> {
             match next {
                 Next::Segment(segment) => self.segment = Some((segment, 0)),
                 Next::Behind => {
-                    self.shared.metrics.watches_behind.increment(1);
+                    self.context.metrics.watches_behind.increment(1);
                     let resume_from = self.resume_from();
                     return Err(WatchEnded::Behind { resume_from });
                 }
@@ -597,21 +597,21 @@ impl<S: StateMachine> StateWatch<S> {
     /// A view is kept until the history no longer reaches back to it, unless `must_give_up_view` says otherwise. That
     /// is told whether entries have been applied since the view was taken.
     pub(crate) async fn until_stalled(&self, must_give_up_view: impl Fn(bool) -> bool) {
-        let feed = &self.shared.feed;
+        let feed = &self.context.feed;
         // A view that has yet to be taken is of about this entry.
-        let asked_at = self.shared.applied_index();
+        let asked_at = self.context.applied_index();
         loop {
             tokio::time::sleep(STALL).await;
             // The view also holds the records that are not watched, so changes of any key make it cost memory.
             let is_costly =
-                |index: LogIndex| index < feed.start() || must_give_up_view(index < self.shared.applied_index());
+                |index: LogIndex| index < feed.start() || must_give_up_view(index < self.context.applied_index());
             let holds_costly_view = match &self.phase {
                 Phase::Opening(answer) => !answer.is_empty() && is_costly(asked_at),
                 Phase::Reading { state, .. } => is_costly(state.id.index),
                 _ => false,
             };
             if holds_costly_view || feed.is_behind(&self.cursor) {
-                return self.shared.metrics.watches_behind.increment(1);
+                return self.context.metrics.watches_behind.increment(1);
             }
         }
     }
@@ -623,7 +623,7 @@ impl<S> RaftNode<S> {
     /// the changes since then exceed the history, whose size thus limits what all such views cost together.
     pub(crate) async fn until_outdated(&self, index: LogIndex) {
         tokio::time::sleep(STALL).await;
-        while self.shared().feed.start() <= index {
+        while self.context().feed.start() <= index {
             tokio::time::sleep(STALL).await;
         }
     }

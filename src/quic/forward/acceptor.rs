@@ -25,36 +25,36 @@ use crate::wire::{ForwardAssembler, ForwardFrame, ForwardRequest, FrameLimits, K
 
 /// What a stream limits. Queries have a budget of their own, so that they do not wait for proposals.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Budget {
+enum Traffic {
     Proposals,
     OfEarlierRelease,
     Queries,
     Responses,
 }
 
-/// A count and bytes for each [`Budget`].
+/// A count and bytes for each [`Traffic`].
 #[derive(Clone, Copy, Default)]
 struct Usage([(usize, usize); 4]);
 
 impl Usage {
-    fn add(&mut self, budget: Budget, len: usize) {
-        let (count, bytes) = &mut self.0[budget as usize];
+    fn add(&mut self, traffic: Traffic, len: usize) {
+        let (count, bytes) = &mut self.0[traffic as usize];
         *count += 1;
         *bytes += len;
     }
 
     /// Adds `len` bytes if they fit. A single request or response always does.
-    fn try_add(&mut self, budget: Budget, len: usize) -> bool {
-        let (most, most_bytes) = match budget {
-            Budget::Proposals => (FORWARDS_IN_FLIGHT, FORWARD_BYTES),
-            Budget::OfEarlierRelease => (FORWARDS, FORWARD_BYTES),
-            Budget::Queries => (QUESTIONS, FORWARD_BYTES),
-            Budget::Responses => (FORWARDS_IN_FLIGHT, RESPONSE_BYTES),
+    fn try_add(&mut self, traffic: Traffic, len: usize) -> bool {
+        let (most, most_bytes) = match traffic {
+            Traffic::Proposals => (FORWARDS_IN_FLIGHT, FORWARD_BYTES),
+            Traffic::OfEarlierRelease => (FORWARDS, FORWARD_BYTES),
+            Traffic::Queries => (QUESTIONS, FORWARD_BYTES),
+            Traffic::Responses => (FORWARDS_IN_FLIGHT, RESPONSE_BYTES),
         };
-        let (count, bytes) = self.0[budget as usize];
+        let (count, bytes) = self.0[traffic as usize];
         let fits = count == 0 || (count < most && bytes + len <= most_bytes);
         if fits {
-            self.add(budget, len);
+            self.add(traffic, len);
         }
         fits
     }
@@ -94,27 +94,27 @@ struct Answers {
 }
 
 impl Answers {
-    fn held(&self, budget: Budget) -> usize {
-        let (count, bytes) = lock(&self.state).usage.0[budget as usize];
+    fn held(&self, traffic: Traffic) -> usize {
+        let (count, bytes) = lock(&self.state).usage.0[traffic as usize];
         count + bytes
     }
 
     /// Adds the answer to request `id`, which took `len` bytes of `budget`.
-    fn add(&self, id: u64, budget: Budget, len: usize, mut outcome: ForwardOutcome) {
+    fn add(&self, id: u64, traffic: Traffic, len: usize, mut outcome: ForwardOutcome) {
         let State { usage, batch } = &mut *lock(&self.state);
         if let ForwardOutcome::Applied { response, .. } = &mut outcome
-            && budget == Budget::Proposals
+            && traffic == Traffic::Proposals
             && !response.is_empty()
         {
-            if usage.try_add(Budget::Responses, response.len()) {
-                batch.usage.add(Budget::Responses, response.len())
+            if usage.try_add(Traffic::Responses, response.len()) {
+                batch.usage.add(Traffic::Responses, response.len())
             } else {
                 *response = Bytes::new()
             }
         }
         let body = encode_reply(id, outcome, &self.limits, &mut batch.tail);
         splice(&body, &mut batch.burst, &mut batch.tail);
-        batch.usage.add(budget, len);
+        batch.usage.add(traffic, len);
         batch.frames += 1;
         if batch.frames == 1 {
             self.ready.notify_one();
@@ -132,10 +132,10 @@ pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, 
     });
     let in_use = &shared.in_use;
     in_use.declare_budget("proposals that peers passed on", &answers, |it| {
-        it.held(Budget::Proposals) + it.held(Budget::OfEarlierRelease)
+        it.held(Traffic::Proposals) + it.held(Traffic::OfEarlierRelease)
     });
-    in_use.declare_budget("questions of peers", &answers, |it| it.held(Budget::Queries));
-    in_use.declare_budget("responses that peers have not read", &answers, |it| it.held(Budget::Responses));
+    in_use.declare_budget("questions of peers", &answers, |it| it.held(Traffic::Queries));
+    in_use.declare_budget("responses that peers have not read", &answers, |it| it.held(Traffic::Responses));
     tokio::select! {
         end = take_requests(shared, link, recv, &answers) => end,
         end = send_answers(link, send, &answers) => end,
@@ -196,22 +196,22 @@ fn admit(
 ) -> bool {
     let usage = &mut lock(&answers.state).usage;
     while let Some((request, payload)) = requests.pop_front() {
-        let budget = match request.term {
-            _ if is_question(request.kind, &payload) => Budget::Queries,
-            TAKES_OWN_RESPONSE => Budget::Proposals,
-            _ => Budget::OfEarlierRelease,
+        let traffic = match request.term {
+            _ if is_question(request.kind, &payload) => Traffic::Queries,
+            TAKES_OWN_RESPONSE => Traffic::Proposals,
+            _ => Traffic::OfEarlierRelease,
         };
-        if !usage.try_add(budget, payload.len()) {
+        if !usage.try_add(traffic, payload.len()) {
             requests.push_front((request, payload));
             return false;
         }
-        let forward = forward_of(request, payload, budget, Arc::clone(answers));
+        let forward = forward_of(request, payload, traffic, Arc::clone(answers));
         events.push(NetworkEvent::Forward { from, forward });
     }
     true
 }
 
-fn forward_of(request: ForwardRequest, payload: Bytes, budget: Budget, answers: Arc<Answers>) -> Forward {
+fn forward_of(request: ForwardRequest, payload: Bytes, traffic: Traffic, answers: Arc<Answers>) -> Forward {
     let (id, len) = (request.id, payload.len());
     Forward {
         term: request.term,
@@ -222,7 +222,7 @@ fn forward_of(request: ForwardRequest, payload: Bytes, budget: Budget, answers: 
         waits: false,
         reply: ForwardReply::new(move |answer| {
             let outcome = answer.unwrap_or(ForwardOutcome::ShuttingDown);
-            answers.add(id, budget, len, outcome);
+            answers.add(id, traffic, len, outcome);
         }),
     }
 }

@@ -101,7 +101,7 @@ struct Pending<W: Workload> {
 /// A process that clients are connected to.
 struct Connection {
     life: u64,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
 }
 
 /// All clients.
@@ -158,12 +158,12 @@ impl<W: Workload> Clients<W> {
         &mut self,
         workload: &W,
         invariants: &mut Invariants,
-        shared: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         life: u64,
         local: Micros,
         route: Route,
     ) -> Result<(), String> {
-        self.connect(shared, life);
+        self.connect(context, life);
         let Some((client, command)) = self.next(workload) else {
             return Ok(());
         };
@@ -177,13 +177,13 @@ impl<W: Workload> Clients<W> {
         let (reply, answer) = oneshot::channel();
         let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
         route.set_on(&mut proposal);
-        self.order.propose(id, (shared.me.node, life), &mut proposal);
-        shared.inbox.propose(proposal);
+        self.order.propose(id, (context.me.node, life), &mut proposal);
+        context.inbox.propose(proposal);
         self.pending.push(Pending {
             id,
             client,
             route,
-            request: Request { node: shared.me.node, life, deadline, answer },
+            request: Request { node: context.me.node, life, deadline, answer },
             floor: self.floor,
             command,
             operation,
@@ -191,15 +191,15 @@ impl<W: Workload> Clients<W> {
         Ok(())
     }
 
-    fn connect(&mut self, shared: &Arc<NodeContext>, life: u64) {
-        let shared = Arc::clone(shared);
-        self.connections.insert(shared.me.node, Connection { life, shared });
+    fn connect(&mut self, context: &Arc<NodeContext>, life: u64) {
+        let context = Arc::clone(context);
+        self.connections.insert(context.me.node, Connection { life, context });
     }
 
     /// Starts a linearizable read at a process.
-    pub(crate) fn read(&mut self, shared: &Arc<NodeContext>, life: u64, local: Micros) {
-        self.connect(shared, life);
-        self.readers.read(shared, life, local, self.floor);
+    pub(crate) fn read(&mut self, context: &Arc<NodeContext>, life: u64, local: Micros) {
+        self.connect(context, life);
+        self.readers.read(context, life, local, self.floor);
     }
 
     /// `read_consistency`: a linearizable read reflects every command that was answered or read before it began.
@@ -262,7 +262,7 @@ impl<W: Workload> Clients<W> {
         if answered || self.habits.chance(50) {
             self.read_locally(workload, invariants, node)?;
         }
-        let applied = self.connections.get(&node).map(|connection| connection.shared.applied_index());
+        let applied = self.connections.get(&node).map(|connection| connection.context.applied_index());
         for ready in self.readers.ready(node, applied.unwrap_or_default(), local)? {
             self.check_read(workload, invariants, node, &ready)?;
         }
@@ -334,12 +334,12 @@ impl<W: Workload> Clients<W> {
 
     /// Reads a node's own state, as `RaftNode::state` does. Returns how many commands it reflects.
     fn read_locally(&mut self, workload: &W, invariants: &mut Invariants, node: NodeId) -> Result<Option<u64>, String> {
-        let Some(Connection { life, shared }) = self.connections.get(&node) else {
+        let Some(Connection { life, context }) = self.connections.get(&node) else {
             return Ok(None);
         };
-        let applied = shared.applied::<W::Machine>();
+        let applied = context.applied::<W::Machine>();
         let index = applied.id.index;
-        invariants.check_applied(shared.me, index, applied.digest)?;
+        invariants.check_applied(context.me, index, applied.digest)?;
         let position = invariants.position_at(index);
         self.reads.check_progress(node, *life, index, position)?;
         let key = self.history.some_key(self.habits.next());

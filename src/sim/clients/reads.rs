@@ -51,17 +51,17 @@ impl Readers {
     }
 
     /// Reads at a process: by its lease, if it has one, or else through a quorum.
-    pub(crate) fn read(&mut self, shared: &Arc<NodeContext>, life: u64, local: Micros, floor: u64) {
+    pub(crate) fn read(&mut self, context: &Arc<NodeContext>, life: u64, local: Micros, floor: u64) {
         let by_lease = self.random.chance(700);
-        let index = shared.lease_index(|| local).filter(|_| by_lease);
+        let index = context.lease_index(|| local).filter(|_| by_lease);
         let deadline = local + TIMEOUT;
         let (reply, answer) = oneshot::channel();
         let waiter = ReadWaiter { reply, deadline };
         if index.is_none() {
-            shared.inbox.enqueue(|queues| queues.reads.push(waiter));
+            context.inbox.enqueue(|queues| queues.reads.push(waiter));
         }
         self.pending.push(PendingRead {
-            request: Request { node: shared.me.node, life, deadline, answer },
+            request: Request { node: context.me.node, life, deadline, answer },
             floor,
             index,
             by_lease: index.is_some(),

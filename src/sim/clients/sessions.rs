@@ -111,7 +111,7 @@ impl<W: Workload> SessionClients<W> {
     fn put(
         &mut self,
         invariants: &mut Invariants,
-        shared: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         (life, deadline): (u64, Micros),
         route: Route,
         Encoded { id, at, payload }: Encoded,
@@ -121,9 +121,9 @@ impl<W: Workload> SessionClients<W> {
         let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
         proposal.proposer = Proposer::Call;
         route.set_on(&mut proposal);
-        shared.inbox.propose(proposal);
+        context.inbox.propose(proposal);
         self.attempts.push(Attempt {
-            request: Request { node: shared.me.node, life, deadline, answer },
+            request: Request { node: context.me.node, life, deadline, answer },
             route,
             id,
             session: at.session,
@@ -143,12 +143,12 @@ impl<W: Workload> Clients<W> {
         &mut self,
         workload: &W,
         invariants: &mut Invariants,
-        shared: &Arc<NodeContext>,
+        context: &Arc<NodeContext>,
         life: u64,
         (now, local): (Micros, Micros),
         route: Route,
     ) -> Result<(), String> {
-        self.connect(shared, life);
+        self.connect(context, life);
         let sessions = &mut self.sessions;
         let nth = sessions.random.below(CLIENTS as u64) as usize;
         let timeout = if sessions.random.chance(600) { SHORT_TIMEOUT } else { TIMEOUT };
@@ -162,40 +162,40 @@ impl<W: Workload> Clients<W> {
         }
         let Some(session) = client.session else {
             if !sessions.opening.iter().any(|one| one.client == nth) {
-                let answer = put_system(shared, SystemEntry::OpenSession, deadline, route);
+                let answer = put_system(context, SystemEntry::OpenSession, deadline, route);
                 sessions
                     .opening
-                    .push(Opening { request: Request { node: shared.me.node, life, deadline, answer }, client: nth });
+                    .push(Opening { request: Request { node: context.me.node, life, deadline, answer }, client: nth });
             }
             return Ok(());
         };
         if sessions.random.chance(10) {
             // Commands that are still pending must not take effect after this.
             let entry = SystemEntry::CloseSession(session);
-            drop(put_system(shared, entry, deadline, route));
+            drop(put_system(context, entry, deadline, route));
             client.leave();
             return Ok(());
         }
         if sessions.random.chance(30) {
             let entry = SystemEntry::KeepAlive(session);
-            drop(put_system(shared, entry, deadline, route));
+            drop(put_system(context, entry, deadline, route));
             return Ok(());
         }
         if sessions.random.chance(100)
             && let Some(late) = client.late.take()
         {
-            sessions.put(invariants, shared, (life, deadline), route, late);
+            sessions.put(invariants, context, (life, deadline), route, late);
             return Ok(());
         }
         let newest = sessions.next_id;
         let sent = self.choose(nth, workload, invariants)?;
         match self.sessions.clients[nth].sent[sent].id {
-            id if id > newest => self.order.propose_in(session, id, (shared.me.node, life), route.forwards()),
+            id if id > newest => self.order.propose_in(session, id, (context.me.node, life), route.forwards()),
             id => self.order.repeat(id),
         }
         let client = &self.sessions.clients[nth];
         if let Some(encoded) = client.payload(workload, &client.sent[sent], client.sent[0].seq)? {
-            self.sessions.put(invariants, shared, (life, deadline), route, encoded);
+            self.sessions.put(invariants, context, (life, deadline), route, encoded);
         }
         Ok(())
     }
@@ -377,7 +377,7 @@ impl<C> Client<C> {
 }
 
 fn put_system(
-    shared: &Arc<NodeContext>,
+    context: &Arc<NodeContext>,
     entry: SystemEntry,
     deadline: Micros,
     route: Route,
@@ -386,6 +386,6 @@ fn put_system(
     let (payload, reply) = (entry.encode(), Reply::System(reply));
     let mut proposal = PendingProposal::new(EntryKind::System, payload, reply, deadline);
     route.set_on(&mut proposal);
-    shared.inbox.propose(proposal);
+    context.inbox.propose(proposal);
     answer
 }

@@ -37,7 +37,7 @@ impl<W: Workload> World<W> {
                 "leader_state: {me} is no leader and has {uncommitted} bytes of uncommitted proposals"
             ));
         }
-        if core.lease().is_none() && process.shared.lease_index(|| process.last_burst).is_some() {
+        if core.lease().is_none() && process.context.lease_index(|| process.last_burst).is_some() {
             return Err(format!("leader_state: {me} shows a lease that it does not have"));
         }
         for (index, digest) in core.newest_digests() {
@@ -188,7 +188,7 @@ impl<W: Workload> World<W> {
                 .filter(|(_, process)| process.failure().is_none() && process.driver.core().quarantined().is_none());
             let looked = sound.map(|(host, process)| {
                 let resting = nodes.entry(process.me.node).or_default();
-                let old = host.old_snapshots(process.shared.applied_index());
+                let old = host.old_snapshots(process.context.applied_index());
                 resting.look(process.in_use().into_iter().chain([old]))
             });
             // No short cut: each process has to be looked at.
@@ -214,7 +214,7 @@ impl<S: StateMachine> Host<S> {
 impl<S: StateMachine> Process<S> {
     fn in_use(&self) -> Vec<Used> {
         let mut all = self.driver.in_use();
-        let counted = self.shared.sessions() as usize;
+        let counted = self.context.sessions() as usize;
         all.push(("sessions that are miscounted", counted.abs_diff(self.sessions())));
         all.push(("unused exports", self.driver.has_unused_export().into()));
         all

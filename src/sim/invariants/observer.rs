@@ -311,7 +311,7 @@ impl<W: Workload> World<W> {
 
     pub(crate) fn check_applied(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
-        let applied = process.shared.applied::<W::Machine>();
+        let applied = process.context.applied::<W::Machine>();
         let (me, index) = (process.me, applied.id.index);
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!("monotonic_state: {me} has applied {index}, before {:?}", process.seen));

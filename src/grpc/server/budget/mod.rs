@@ -25,7 +25,7 @@ pub(crate) const DEFAULT_BUDGET: usize = 256 << 20;
 pub(super) const STEP: usize = 64 << 10;
 
 /// The budget of one edge, which all its listeners share.
-pub(crate) struct ByteBudget {
+pub(crate) struct RequestBudget {
     pub(super) limit: usize,
     /// The limit of the edge's own services for one message.
     max_message: usize,
@@ -39,7 +39,7 @@ pub(crate) struct ByteBudget {
     waiting_streams: Arc<()>,
 }
 
-impl ByteBudget {
+impl RequestBudget {
     pub(crate) fn new(limit: usize, max_message: usize, counts_streams: bool, in_use: &InUse) -> Arc<Self> {
         let budget = Arc::new(Self {
             limit,

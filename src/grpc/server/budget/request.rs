@@ -12,7 +12,7 @@ use tonic::codegen::http::HeaderMap;
 
 use super::framing::{Compression, PREFIX, message_len};
 use super::ledger::{NoRoom, Tick};
-use super::{ByteBudget, STEP};
+use super::{RequestBudget, STEP};
 use crate::concurrency::lock;
 
 /// What the edge knows of a method's request.
@@ -37,7 +37,7 @@ enum Stage {
 
 /// What the task of a call and its body share.
 struct Account {
-    budget: Arc<ByteBudget>,
+    budget: Arc<RequestBudget>,
     stage: Mutex<Stage>,
     displaced: Arc<Notify>,
 }
@@ -88,7 +88,7 @@ pub(crate) struct Claim(Arc<Account>);
 
 impl Claim {
     /// The counter has to see the whole body.
-    pub(crate) fn new(budget: &Arc<ByteBudget>, kind: RequestKind, headers: &HeaderMap) -> (Self, BodyCounter) {
+    pub(crate) fn new(budget: &Arc<RequestBudget>, kind: RequestKind, headers: &HeaderMap) -> (Self, BodyCounter) {
         let account = Arc::new(Account {
             budget: Arc::clone(budget),
             stage: Mutex::new(Stage::Small),
@@ -238,7 +238,7 @@ mod tests {
 
     const SIZE: usize = 2 * STEP;
 
-    fn send(budget: &Arc<ByteBudget>, kind: RequestKind) -> Result<(Claim, BodyCounter), NoRoom> {
+    fn send(budget: &Arc<RequestBudget>, kind: RequestKind) -> Result<(Claim, BodyCounter), NoRoom> {
         let (claim, mut body) = Claim::new(budget, kind, &HeaderMap::new());
         let len = (SIZE as u32).to_be_bytes();
         for part in [&[0][..], &len, &vec![0; SIZE]] {
@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn the_service_sees_the_length_of_a_message_only_once_that_fits_or_is_whole() {
-        let budget = ByteBudget::new(SIZE, SIZE, false, &InUse::default());
+        let budget = RequestBudget::new(SIZE, SIZE, false, &InUse::default());
         let message = [&[0][..], &(SIZE as u32).to_be_bytes(), &vec![7; SIZE]].concat();
         let mut claims = Vec::new();
         for passed_early in [SIZE, 1] {
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn a_body_that_has_given_way_cannot_end() {
-        let budget = ByteBudget::new(SIZE, SIZE, false, &InUse::default());
+        let budget = RequestBudget::new(SIZE, SIZE, false, &InUse::default());
         let (claim, body) = send(&budget, RequestKind::Unary).expect("room");
         let (_later, complete) = send(&budget, RequestKind::Unary).expect("room");
         assert_eq!(complete.end(), Ok(()));

@@ -19,7 +19,7 @@ use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::framing::{Compression, PREFIX, message_len};
-use super::{ByteBudget, STEP, refusal};
+use super::{RequestBudget, STEP, refusal};
 use crate::concurrency::lock;
 use crate::config::limits::MAX_COMMAND;
 use crate::grpc::server::tonic_errors::too_large;
@@ -28,14 +28,14 @@ use crate::node::STALL;
 
 /// One stream's use of the budget.
 pub(crate) struct StreamAccount {
-    budget: Arc<ByteBudget>,
+    budget: Arc<RequestBudget>,
     /// Each message that has room, or waits for it, holds a clone.
     messages: Arc<()>,
 }
 
 /// The room of one message. It is held until every item of that message has its outcome.
 pub(crate) struct Room {
-    budget: Arc<ByteBudget>,
+    budget: Arc<RequestBudget>,
     size: usize,
     _permit: OwnedSemaphorePermit,
     _of_stream: Arc<()>,
@@ -50,7 +50,7 @@ impl Drop for Room {
 
 impl StreamAccount {
     /// There is none at a node without large commands, whose streams have only their own limits.
-    pub(crate) fn new(budget: &Arc<ByteBudget>) -> Option<Arc<Self>> {
+    pub(crate) fn new(budget: &Arc<RequestBudget>) -> Option<Arc<Self>> {
         budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Arc::default() }))
     }
 
@@ -59,7 +59,7 @@ impl StreamAccount {
         let of_stream = Arc::clone(&self.messages);
         let waiting = Arc::clone(&budget.waiting_streams);
         // One message always fits.
-        let permits = size.min(ByteBudget::part_of_streams(budget.limit));
+        let permits = size.min(RequestBudget::part_of_streams(budget.limit));
         let permit = Arc::clone(&budget.for_streams).acquire_many_owned(permits as u32);
         let room = Room {
             _permit: permit.await.expect("it is never closed"),
@@ -240,7 +240,7 @@ mod tests {
     use crate::in_use::InUse;
 
     fn streams<const N: usize>() -> [Arc<StreamAccount>; N] {
-        let budget = ByteBudget::new(100, 100, true, &InUse::default());
+        let budget = RequestBudget::new(100, 100, true, &InUse::default());
         [(); N].map(|()| StreamAccount::new(&budget).expect("large commands"))
     }
 

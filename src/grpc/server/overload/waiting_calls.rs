@@ -190,7 +190,7 @@ impl Lane<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::grpc::server::budget::ByteBudget;
+    use crate::grpc::server::budget::RequestBudget;
     use crate::grpc::server::hosted::Hosted;
     use crate::grpc::server::metrics::CallMetrics;
     use crate::labels::NodeLabels;
@@ -220,7 +220,7 @@ mod tests {
         let overload = Overload::for_tests();
         overload.make_late();
         let metrics = CallMetrics::new(NodeLabels::new(ClusterId::NONE, 1));
-        let budget = ByteBudget::new(1000 * STEP, 1, false, &Default::default());
+        let budget = RequestBudget::new(1000 * STEP, 1, false, &Default::default());
         let kinds = Hosted::default().request_kinds();
         let routed = RoutedCalls::new(Default::default(), metrics, &overload, budget, kinds);
         for (len, others, left) in

@@ -72,7 +72,7 @@ impl<S: StateMachine> Applier<S> {
     /// Call this before callers are answered, so that their next commands are not refused.
     pub(super) fn note_store_works(&mut self) {
         if self.end_retries() {
-            tracing::info!(node = self.shared.me.node, "the store works again");
+            tracing::info!(node = self.context.me.node, "the store works again");
         }
     }
 
@@ -81,8 +81,8 @@ impl<S: StateMachine> Applier<S> {
         if self.retry.take().is_none() {
             return false;
         }
-        self.shared.clear_failure(Retried::Store);
-        self.shared.store_is_failing.swap(false, Ordering::Relaxed)
+        self.context.clear_failure(Retried::Store);
+        self.context.store_is_failing.swap(false, Ordering::Relaxed)
     }
 
     /// Stops the state machine if the time is over, or the log has come to skip an entry after `applied` and up to
@@ -91,7 +91,7 @@ impl<S: StateMachine> Applier<S> {
         let Some(retry) = &self.retry else {
             return Ok(());
         };
-        let newest = self.shared.published().configuration.clone();
+        let newest = self.context.published().configuration.clone();
         let skipped = newest.iter().flat_map(|newest| &newest.skipped).copied();
         let is_news = |index: &LogIndex| (applied + 1..=last).contains(index) && !self.skips.contains(index);
         let overdue = self.is_retry_period_over().then_some(applied + 1);
@@ -109,26 +109,26 @@ impl<S: StateMachine> Applier<S> {
         let pause = retry.lasted.clamp(MIN_PAUSE, MAX_PAUSE).max(took);
         retry.lasted += took;
         let end = retry.lasted + pause;
-        let shared = &self.shared;
-        let may_miss_skip = || matches!(next, ApplyJob::Entries { .. }) && !shared.published().standing.log_is_current;
-        while retry.lasted < RETRY_PERIOD && !shared.is_halted() && (retry.lasted < end || may_miss_skip()) {
+        let context = &self.context;
+        let may_miss_skip = || matches!(next, ApplyJob::Entries { .. }) && !context.published().standing.log_is_current;
+        while retry.lasted < RETRY_PERIOD && !context.is_halted() && (retry.lasted < end || may_miss_skip()) {
             if retry.lasted >= GRACE_PERIOD {
-                show_failure(shared, &retry.why);
+                show_failure(context, &retry.why);
             }
             // This clock also counts the time for which the machine was suspended.
-            let before = shared.clock.now();
+            let before = context.clock.now();
             // Without a thread of its own, the applier has nothing to wait for.
             if self.policy.is_some() {
                 std::thread::sleep(MIN_PAUSE);
             }
-            retry.lasted += MIN_PAUSE.max(Duration::from_micros(shared.clock.now() - before));
+            retry.lasted += MIN_PAUSE.max(Duration::from_micros(context.clock.now() - before));
         }
     }
 }
 
-fn show_failure(shared: &NodeContext, why: &str) {
-    if !shared.store_is_failing.swap(true, Ordering::Relaxed) {
-        tracing::error!(node = shared.me.node, why, "{}", Retried::Store);
+fn show_failure(context: &NodeContext, why: &str) {
+    if !context.store_is_failing.swap(true, Ordering::Relaxed) {
+        tracing::error!(node = context.me.node, why, "{}", Retried::Store);
     }
-    shared.show_failure(Retried::Store, why);
+    context.show_failure(Retried::Store, why);
 }

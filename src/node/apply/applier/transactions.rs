@@ -32,8 +32,8 @@ impl<S: StateMachine> Applier<S> {
             entries.skip_while(|entry| is_retry && entry.as_ref().is_ok_and(|entry| entry.id.index <= applied));
         let entries = (applied..).zip(entries).map(|(at, entry)| following(at, entry));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
-        let shared = Arc::clone(&self.shared);
-        let digests = &shared.digests;
+        let context = Arc::clone(&self.context);
+        let digests = &context.digests;
         let mut rest = &entries[..];
         // A retry begins with one entry and doubles that. So it finds the entry that does not fit, even if only the
         // commit fails, and all nodes give up at the same one.
@@ -55,7 +55,7 @@ impl<S: StateMachine> Applier<S> {
             if digests.wants(current.at.index) {
                 digests.note(current.at.index, current.state.digest());
             }
-            if shared.is_halted() {
+            if context.is_halted() {
                 break;
             }
             rest = &rest[(current.at.index - before) as usize..];
@@ -76,7 +76,7 @@ impl<S: StateMachine> Applier<S> {
         let enough = || {
             let entries = work.get().entries + 1;
             work.set(Work { entries, ..slice.work() });
-            is_over() || self.shared.is_halted()
+            is_over() || self.context.is_halted()
         };
         let earlier_outcomes = self.outcomes.len();
         let earlier_changes = self.changes.len();
@@ -112,8 +112,8 @@ impl<S: StateMachine> Applier<S> {
         }
         self.note_store_works();
         let took = begun.elapsed().as_secs_f64();
-        self.shared.metrics.snapshots_took.record(took);
-        self.shared.footprint.measure_store();
+        self.context.metrics.snapshots_took.record(took);
+        self.context.footprint.measure_store();
         self.report(SnapshotEvent::Synced(current.at, current.time_us));
         Ok(())
     }

@@ -47,7 +47,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             moved = self.membership.listed.iter().filter(differs).cloned().collect();
             addresses
         });
-        if let Some(transport) = &self.shared.transport {
+        if let Some(transport) = &self.context.transport {
             transport.set_future_voters(&self.future_voters());
         }
         self.network.set_peers(addresses.as_deref().unwrap_or(&self.membership.listed));
@@ -65,7 +65,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// This node as the configuration in force has it.
     pub(in crate::node::driver) fn own_entry(&self) -> Option<&MemberInfo> {
         let mut members = self.core.configuration()?.members();
-        members.find(|one| one.replica == self.shared.me)
+        members.find(|one| one.replica == self.context.me)
     }
 
     /// At the start and after each change of the configuration: ends the offer once an operator or the leader changed
@@ -74,11 +74,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(mine) = self.own_entry() else {
             return;
         };
-        let (advertised, configured) = (&self.facts.peer_address, &mine.peer_address);
+        let (advertised, configured) = (&self.local_facts.peer_address, &mine.peer_address);
         // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
         let is_alone = (self.core.configuration()).is_some_and(|it| it.members().count() == 1);
         // Only the status mentions an address from the list: the host may have stored another one on purpose.
-        let addresses = self.shared.addresses.as_ref();
+        let addresses = self.context.addresses.as_ref();
         let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
         let matters = !is_listed && (self.membership.has_fixed_address || !is_alone);
         let differs = matters && advertised != configured && can_be_dialled(advertised);
@@ -99,7 +99,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.membership.has_seen_own_entry = true;
         if let Some(advice) = &advice {
-            self.shared.emit(NodeEvent::Advice(advice.clone()));
+            self.context.emit(NodeEvent::Advice(advice.clone()));
         }
         // What there was concerned joining the cluster.
         self.advice = advice;
@@ -111,7 +111,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Some(_) => ForwardOutcome::Applied {
                 index: self.core.configured_at(),
                 term: 0,
-                response: self.facts.peer_address.clone().into(),
+                response: self.local_facts.peer_address.clone().into(),
             },
             None => ForwardOutcome::Invalid {
                 field: "address".to_owned(),
@@ -137,14 +137,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         self.membership.auto_join.next_look = now.mono + QUERY_TIMEOUT;
-        let (to, shared) = (new.replica.node, Arc::clone(&self.shared));
+        let (to, context) = (new.replica.node, Arc::clone(&self.context));
         let change = move |answer| {
             if let Ok(ForwardOutcome::Applied { index, response, .. }) = answer
                 && response == new.peer_address
             {
-                tracing::info!(node = shared.me.node, who = %new.replica, address = new.peer_address, "a member has moved");
+                tracing::info!(node = context.me.node, who = %new.replica, address = new.peer_address, "a member has moved");
                 let (reply, _) = oneshot::channel();
-                shared.inbox.request(Request::Change {
+                context.inbox.request(Request::Change {
                     expected: Some(index),
                     changes: vec![Change::Update(new)],
                     reply,

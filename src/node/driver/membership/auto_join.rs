@@ -80,7 +80,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
                 Fate::LeftOut(why) => {
                     if self.membership.auto_join.left_out.insert(*who, why) != Some(why) {
-                        self.shared.emit(NodeEvent::LeftOut { who: *who, why });
+                        self.context.emit(NodeEvent::LeftOut { who: *who, why });
                     }
                 }
                 Fate::Nothing => {}
@@ -95,7 +95,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let change = Input::Change { expected: Some(before), changes: vec![Change::AddLearner(new)] };
         self.step(now, change, Cause::Other);
         if self.core.configured_at() > before {
-            self.shared.emit(NodeEvent::AddedByItself { who, address });
+            self.context.emit(NodeEvent::AddedByItself { who, address });
         } else {
             // An event has the reason.
             self.membership.auto_join.next_look = now.mono + AFTER_REFUSAL;

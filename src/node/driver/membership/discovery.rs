@@ -73,8 +73,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         // The cluster of that member was founded without this node.
-        self.shared.may_found.send_replace(false);
-        let inbox = Arc::clone(&self.shared.inbox);
+        self.context.may_found.send_replace(false);
+        let inbox = Arc::clone(&self.context.inbox);
         let report = move |answer| {
             if let Ok(ForwardOutcome::Applied { response, .. }) = answer
                 && let Ok(status) = StatusResponse::decode(response)
@@ -94,7 +94,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Dials the peers of a member too.
     pub(in crate::node::driver) fn discovered(&mut self, peers: Vec<PeerAddress>) {
         if self.core.is_blank() {
-            let others = peers.into_iter().filter(|it| it.node != self.shared.me.node);
+            let others = peers.into_iter().filter(|it| it.node != self.context.me.node);
             (self.membership.discovery).add(others, &mut self.membership.listed);
             self.dial();
         }

@@ -57,7 +57,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return Some(Vec::new());
         };
         reports.collect();
-        let (me, waited) = (self.shared.me.node, now.mono.saturating_sub(at));
+        let (me, waited) = (self.context.me.node, now.mono.saturating_sub(at));
         let (answer_time, limit) = (self.core.time_for_voters(), self.core.time_to_store(now.mono));
         let voters = self.core.configuration().into_iter();
         let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);

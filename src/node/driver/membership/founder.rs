@@ -9,10 +9,10 @@ use crate::wal::Medium;
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Fails a lone founder once a peer has shown that its id belongs to another cluster.
     pub(in crate::node::driver) fn check_claims(&mut self, now: Now) {
-        let claim = self.shared.transport.as_ref().and_then(|it| it.take_claim());
+        let claim = self.context.transport.as_ref().and_then(|it| it.take_claim());
         let files = &**self.log.files();
         if let Some(claim) = claim.filter(|_| yields_to_claims(&self.core, files)) {
-            let reason = give_way(files, self.shared.me.node, claim);
+            let reason = give_way(files, self.context.me.node, claim);
             self.step(now, Input::Fail { reason }, Cause::Other);
         }
     }

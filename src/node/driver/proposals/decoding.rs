@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak, mpsc};
 
 use bytes::Bytes;
 
-use crate::error::{Budget, ProposeError};
+use crate::error::{LeaderLimit, ProposeError};
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::driver::{Driver, Now};
@@ -37,11 +37,11 @@ struct Job {
 }
 
 impl Decoder {
-    pub(crate) fn start(shared: &NodeContext) -> std::io::Result<Self> {
+    pub(crate) fn start(context: &NodeContext) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Weak<Job>>();
-        let (inbox, span) = (Arc::clone(&shared.inbox), shared.labels().span());
-        let (machine, large) = (shared.machine, shared.large_commands);
-        let name = format!("raft-{}-decode", shared.me.node);
+        let (inbox, span) = (Arc::clone(&context.inbox), context.labels().span());
+        let (machine, large) = (context.machine, context.large_commands);
+        let name = format!("raft-{}-decode", context.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
@@ -139,17 +139,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     ) -> Option<PendingProposal> {
         let (decoding, len) = (&mut self.proposals.decoding, proposal.payload.len());
         let decoder = decoding.decoder.as_ref().filter(|_| {
-            proposal.kind == EntryKind::Command && (len > SMALL || self.shared.clock.now() > now.mono + EARLY)
+            proposal.kind == EntryKind::Command && (len > SMALL || self.context.clock.now() > now.mono + EARLY)
         });
-        let (machine, large) = (self.shared.machine, self.shared.large_commands);
+        let (machine, large) = (self.context.machine, self.context.large_commands);
         let check_here = || check(machine, large, proposal.kind, &proposal.payload);
         if decoder.is_none() && decoding.waiting.is_empty() {
             let verdict = check_here();
             return self.accept(proposal, from, verdict);
         }
-        let budgets = &self.shared.budgets;
+        let budgets = &self.context.budgets;
         if decoding.waiting.len() >= budgets.queued || decoding.bytes + len > budgets.uncommitted_bytes {
-            proposal.answer(Err(Budget::QUEUE.used_up()));
+            proposal.answer(Err(LeaderLimit::QUEUE.used_up()));
             return None;
         }
         let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });

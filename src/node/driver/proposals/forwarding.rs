@@ -31,9 +31,9 @@ struct ReturnPath {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Forwards the proposals that cannot be appended here, if their callers want that and there is a leader.
     pub(super) fn forward_or_reject(&mut self, now: Now, proposals: impl Iterator<Item = PendingProposal>) {
-        let path = Arc::new(ReturnPath { inbox: Arc::clone(&self.shared.inbox), refusal: self.refusal() });
+        let path = Arc::new(ReturnPath { inbox: Arc::clone(&self.context.inbox), refusal: self.refusal() });
         let leader = match &path.refusal {
-            ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.shared.me.node),
+            ProposeError::NotLeader(hint) => hint.node.filter(|node| *node != self.context.me.node),
             _ => None,
         };
         let mut batch = Vec::with_capacity(proposals.size_hint().0);
@@ -44,7 +44,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
                 Some(leader) => {
                     let labels = &mut self.proposals.labels;
-                    add_forward(&self.shared, labels, now, leader, Box::new(proposal), &path, &mut batch)
+                    add_forward(&self.context, labels, now, leader, Box::new(proposal), &path, &mut batch)
                 }
                 None => proposal.answer(Err(path.refusal.clone())),
             }
@@ -63,7 +63,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.labels.answered(answer.sent, &answer.proposal);
         }
         if !queues.leader_answers.is_empty()
-            && let Some(last) = (self.shared.forwarded).answered(queues.leader_answers.drain(..))
+            && let Some(last) = (self.context.forwarded).answered(queues.leader_answers.drain(..))
             && last.index > self.proposals.leader_applied.index
         {
             self.proposals.leader_applied = last;
@@ -96,11 +96,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 ADDRESS_QUERY => self.offered_address(),
                 ROOM_QUERY => room_answer(&facts!(self, now), self.health.disk.stalls()),
                 EXPORT_QUERY => self.snapshots.export_refusal(),
-                query if query.starts_with(FINGERPRINT_QUERY) && self.shared.takes_fingerprints() => {
+                query if query.starts_with(FINGERPRINT_QUERY) && self.context.takes_fingerprints() => {
                     self.health.fingerprints.answer(query)
                 }
                 query if query.starts_with(FINALIZE_QUERY) => self.receive_finalize(now, from, query),
-                query => self.shared.answer_query(query),
+                query => self.context.answer_query(query),
             };
             return forward.reply.answer(Ok(answer));
         }
@@ -116,13 +116,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let timeout = Micros::try_from(timeout.as_micros()).unwrap_or(Micros::MAX);
         let deadline = now.mono.saturating_add(timeout);
         let reply = match term {
-            TAKES_OWN_RESPONSE => Reply::Peer(reply, self.shared.machine.compact_response),
-            _ => Reply::Peer(reply, self.shared.machine.response_to_earlier_release),
+            TAKES_OWN_RESPONSE => Reply::Peer(reply, self.context.machine.compact_response),
+            _ => Reply::Peer(reply, self.context.machine.response_to_earlier_release),
         };
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.position = position;
         proposal.proposer = Proposer::Peer(from.node, label);
-        proposal.trace = Trace::of_peer(self.shared.me.node, from);
+        proposal.trace = Trace::of_peer(self.context.me.node, from);
         if let Some(proposal) = self.decode(now, proposal, Some(from)) {
             self.proposals.queue(proposal);
         }
@@ -131,7 +131,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
 /// Adds a proposal to the batch for the leader, or refuses it.
 fn add_forward(
-    shared: &NodeContext,
+    context: &NodeContext,
     labels: &mut Labels,
     now: Now,
     leader: NodeId,
@@ -152,9 +152,9 @@ fn add_forward(
         None => label.map(|label| InLine { number: label.single(new_number()), place: 0 }),
     };
     // The network keeps it until there is room or its deadline is over, so the limits of a leader apply here too.
-    let budgets = &shared.budgets;
+    let budgets = &context.budgets;
     let limit = (!proposal.has_room()).then_some((budgets.queued, budgets.uncommitted_bytes));
-    let Some(ticket) = shared.forwarded.sending(proposal.payload.len(), limit) else {
+    let Some(ticket) = context.forwarded.sending(proposal.payload.len(), limit) else {
         return proposal.answer(Err(ProposeError::Overloaded {
             budget: "the room for proposals on their way to the leader",
             retry_after_ms: 10,

@@ -137,7 +137,7 @@ impl Passing {
                 let excess = forecast.wait(late.position) - late.limit;
                 late.command.answer(Err(ProposeError::Overloaded {
                     budget: "the time that the state machine has for commands",
-                    // An odd delay tells a follower which limit this is; see `Budget`.
+                    // An odd delay tells a follower which limit this is; see `LeaderLimit`.
                     retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
                 }));
             }

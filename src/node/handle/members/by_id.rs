@@ -135,7 +135,7 @@ impl Call {
             return Ok(false);
         };
         let (index, members) = members?;
-        let (waiting, votes) = (self.waiting(), members.is_voter(self.node.shared().me));
+        let (waiting, votes) = (self.waiting(), members.is_voter(self.node.context().me));
         let seen = self.seen.get_or_insert_with(|| Incarnations::new(&members));
         match seen.step(&self.goal, &members, &waiting) {
             Ok(Step::Done) => return Ok(true),
@@ -153,9 +153,9 @@ impl Call {
 
     /// Waits for members that were the cluster's at some moment of this call, with no change in progress.
     async fn members(&self) -> Result<(LogIndex, Arc<Configuration>), MembersError> {
-        let shared = self.node.shared();
+        let context = self.node.context();
         if let Some((index, members)) = self.node.committed_membership()
-            && members.tombstones.contains(&shared.me)
+            && members.tombstones.contains(&context.me)
             && members.outgoing.is_empty()
         {
             // No leader answers a removed node. What it knows counts only if that is newer than the start of the call.
@@ -181,7 +181,7 @@ impl Call {
 
     /// The members, if this node knows that entry `confirmed` is committed and that they are not changing.
     fn settled_members(&self, confirmed: LogIndex) -> Result<Option<(LogIndex, Arc<Configuration>)>, MembersError> {
-        let status = self.node.shared().published();
+        let status = self.node.context().published();
         if status.stopping {
             return Err(MembersError::Stopped);
         }
@@ -239,7 +239,7 @@ impl Call {
     }
 
     fn reaches(&self, node: NodeId) -> bool {
-        let status = self.node.shared().published();
+        let status = self.node.context().published();
         let mut peers = status.peers.iter();
         node == self.node.id() || peers.any(|(id, peer)| *id == node && peer.connected)
     }
@@ -299,7 +299,7 @@ impl Call {
 
     /// The error of a call whose deadline has passed.
     fn why_late(&self) -> MembersError {
-        let may_found = *self.node.shared().may_found.borrow();
+        let may_found = *self.node.context().may_found.borrow();
         match self.obstacle {
             MembersError::Unknown => MembersError::Unknown,
             _ if self.node.membership().is_none() && !may_found => MembersError::NotVoter,

@@ -30,7 +30,7 @@ use crate::types::{ClusterId, EntryKind, Incarnation, LogId, LogIndex, ReplicaId
 type Router = RouterStateMachine;
 
 struct Alone {
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     applier: Applier<Router>,
     last: LogIndex,
     /// Watches that were counted as behind.
@@ -50,12 +50,12 @@ impl Alone {
         let begin = (LogId::default(), 0);
         let clock = Clock::start();
         let view = Arc::new(StateView::new(state, begin));
-        let mut shared = NodeContext::new(me, cluster, address, clock, inbox, view, begin);
-        shared.feed = Feed::with_limits(0, 0, history, behind);
+        let mut context = NodeContext::new(me, cluster, address, clock, inbox, view, begin);
+        context.feed = Feed::with_limits(0, 0, history, behind);
         let behind = Arc::<AtomicU64>::default();
-        shared.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
-        let shared = Arc::new(shared);
-        Self { applier: Applier::new(Arc::clone(&shared)), shared, last: 0, behind }
+        context.metrics.watches_behind = metrics::Counter::from_arc(Arc::clone(&behind));
+        let context = Arc::new(context);
+        Self { applier: Applier::new(Arc::clone(&context)), context, last: 0, behind }
     }
 
     /// Applies and shows these together.
@@ -75,8 +75,8 @@ impl Alone {
     /// Restores a snapshot of the state of `other`, `ahead` entries later.
     fn restore(&mut self, other: &Self, ahead: u64) -> LogIndex {
         let mut bytes = Vec::new();
-        let frozen = other.shared.applied::<Router>();
-        let current = other.shared.typed_view::<Router>().current();
+        let frozen = other.context.applied::<Router>();
+        let current = other.context.typed_view::<Router>().current();
         current.state.machine.freeze().write(&mut bytes).expect("written");
         self.last = frozen.id.index + ahead;
         let last = LogId::new(1, self.last);
@@ -101,7 +101,7 @@ impl Alone {
     fn try_watch(&self, prefixes: &[&str], from: WatchFrom) -> Result<StateWatch<Router>, WatchError> {
         let options =
             WatchOptions { prefixes: prefixes.iter().map(ToString::to_string).collect(), from, renewals: false };
-        StateWatch::new(Arc::clone(&self.shared), &options)
+        StateWatch::new(Arc::clone(&self.context), &options)
     }
 }
 
@@ -188,7 +188,7 @@ fn offsets_and_watermarks_are_encoded_only_while_somebody_watches_them() {
         drop(watch);
         let _other = alone.watch(&["/pipelines/"], WatchFrom::State);
         alone.apply([offset("s", 2)]);
-        let feed = &alone.shared.feed;
+        let feed = &alone.context.feed;
         let mut cursor = feed.join(&topics::Filter::new(&[], false, &[]));
         let deferred = [0, 3].map(|after| match feed.replay(&mut cursor, &mut None, after) {
             feed::Next::Segment(segment) => segment.is_deferred(0),
@@ -221,7 +221,7 @@ fn watchers_of_other_keys_never_call_the_encoder() {
         changes.put(Cause::Command, format!("/a{number}"), |_| {});
     }
     changes.end();
-    alone.shared.feed.publish(&mut changes, 1, 1);
+    alone.context.feed.publish(&mut changes, 1, 1);
     assert_eq!(words(&mut watch), ["1: +/a0 +/a1"]);
 }
 
@@ -249,7 +249,7 @@ fn renewals_are_delivered_on_request() {
     let mut deaf = alone.watch(&[], WatchFrom::After(1));
     alone.apply([beat()]);
     let options = WatchOptions { renewals: true, from: WatchFrom::After(1), ..WatchOptions::default() };
-    let mut hears = StateWatch::new(Arc::clone(&alone.shared), &options).expect("a watch");
+    let mut hears = StateWatch::new(Arc::clone(&alone.context), &options).expect("a watch");
     alone.apply([beat(), offset("s", 1)]);
     assert_eq!(words(&mut deaf), ["4: +/offsets/source/s/0", "up to 4"]);
     // The renewal before the first request was not recorded.
@@ -288,9 +288,9 @@ fn the_history_is_limited_and_older_requests_are_refused() {
     }
     let resume_from = Some(oldest + 1);
     assert_eq!(words(&mut slow), [format!("{:?}", WatchEnded::Behind { resume_from })]);
-    assert_eq!(alone.shared.feed.watchers(), 2);
+    assert_eq!(alone.context.feed.watchers(), 2);
     drop((slow, watch));
-    assert_eq!(alone.shared.feed.watchers(), 0);
+    assert_eq!(alone.context.feed.watchers(), 0);
 }
 
 #[test]
@@ -397,7 +397,7 @@ fn prefixes_that_no_key_has_are_refused() {
     assert!(refused(&["sidecars/"]).contains("slash"));
     assert!(refused(&vec!["/"; 65]).contains("at most 64"));
     assert!(refused(&[&"/x".repeat(4000)]).contains("at most 4096"));
-    assert_eq!(alone.shared.feed.watchers(), 0);
+    assert_eq!(alone.context.feed.watchers(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -422,7 +422,7 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
     assert_eq!(told, "2: +/sidecars/a");
     assert_eq!(begun.elapsed(), Duration::from_secs(6));
 
-    alone.shared.stopped.send_replace(true);
+    alone.context.stopped.send_replace(true);
     let ended = watch.next().await.expect_err("it stops");
     let resume_from = Some(2);
     assert_eq!(ended, WatchEnded::Stopped { resume_from });
@@ -431,13 +431,13 @@ async fn a_watcher_sleeps_until_a_change_or_the_next_progress_report() {
 /// An entry that is applied between the two would be in neither the state nor the changes.
 #[test]
 fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
-    let shared = &Alone::new().shared;
+    let context = &Alone::new().context;
     // A reader now has to wait for the state.
-    let applying = shared.typed_view::<Router>().current();
-    let _driver_waits = shared.view.reached().raise(1, 1);
-    let watch = StateWatch::<Router>::new(Arc::clone(shared), &WatchOptions::default());
+    let applying = context.typed_view::<Router>().current();
+    let _driver_waits = context.view.reached().raise(1, 1);
+    let watch = StateWatch::<Router>::new(Arc::clone(context), &WatchOptions::default());
     let mut watch = watch.expect("it begins");
-    assert_eq!(shared.feed.watchers(), 1);
+    assert_eq!(context.feed.watchers(), 1);
     assert!(matches!(watch.next_if_ready(), Ok(None)));
     let begun = std::time::Instant::now();
     assert!(matches!(watch.try_next(), Ok(None)));
@@ -448,7 +448,7 @@ fn a_watch_joins_the_feed_and_only_its_first_try_waits_for_the_state() {
     assert!(begun.elapsed() < Duration::from_secs(10), "no later one does");
     assert_eq!(watch.resume_from(), None);
     drop(applying);
-    shared.typed_view::<Router>().release();
+    context.typed_view::<Router>().release();
     assert!(matches!(watch.try_next(), Ok(Some(WatchEvent::State(_)))));
 }
 
@@ -511,7 +511,7 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
         let (mut alone, mut leader) = (Alone::with_limits(history, behind), Alone::new());
         let (mut log, mut all, mut snapshot) = (Vec::new(), Vec::<Checked>::new(), 0);
         for _ in 0..250 {
-            let (nth, start) = (random.below(4) as usize, alone.shared.feed.start());
+            let (nth, start) = (random.below(4) as usize, alone.context.feed.start());
             if random.chance(200) {
                 let mut commands = Vec::new();
                 for _ in 0..=random.below(3) {
@@ -532,7 +532,7 @@ fn watchers_of_any_pace_miss_and_repeat_nothing_across_snapshots() {
             } else if random.chance(100) || !all[nth].step(&log, snapshot, seed % 3 > 0) {
                 all.remove(nth);
             }
-            assert_eq!(alone.shared.feed.watchers(), all.len());
+            assert_eq!(alone.context.feed.watchers(), all.len());
         }
     }
 }
@@ -581,32 +581,32 @@ struct Witness(Arc<NodeContext>, mpsc::Sender<Found>);
 
 impl Wake for Witness {
     fn wake(self: Arc<Self>) {
-        let Self(shared, found) = &*self;
-        let mut cursor = shared.feed.join(&topics::Filter::new(&[], false, &["/"]));
-        let feed::Next::Nothing(in_feed, _) = shared.feed.take(&mut cursor) else {
+        let Self(context, found) = &*self;
+        let mut cursor = context.feed.join(&topics::Filter::new(&[], false, &["/"]));
+        let feed::Next::Nothing(in_feed, _) = context.feed.take(&mut cursor) else {
             panic!("a new watcher has nothing to take");
         };
-        shared.feed.leave(&cursor);
-        let state = match pin!(shared.applied_async::<Router>()).poll(&mut Context::from_waker(Waker::noop())) {
+        context.feed.leave(&cursor);
+        let state = match pin!(context.applied_async::<Router>()).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(state) => Some(state.expect("a view").id.index),
             Poll::Pending => None,
         };
-        let time_us = shared.view.reached().time_us();
-        let _ = found.send((shared.applied_index(), time_us, state, in_feed));
+        let time_us = context.view.reached().time_us();
+        let _ = found.send((context.applied_index(), time_us, state, in_feed));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
     let (mut alone, other) = (Alone::new(), Alone::new());
-    let shared = Arc::clone(&alone.shared);
+    let context = Arc::clone(&alone.context);
     for (last, restores) in [(2, false), (4, false), (9, true), (11, false)] {
         let mut watch = alone.watch(&[], WatchFrom::State);
         assert_eq!(words(&mut watch).len(), 1);
-        let mut status = shared.watch_status();
+        let mut status = context.watch_status();
         status.current();
         let mut tasks: Vec<(_, Task<'_>)> = vec![
-            ("reader", Box::pin(shared.view.reached().reach(last))),
+            ("reader", Box::pin(context.view.reached().reach(last))),
             ("status", Box::pin(async { drop(status.changed().await) })),
             ("watcher", Box::pin(async { drop(watch.next().await) })),
         ];
@@ -619,15 +619,15 @@ async fn each_task_that_the_applier_wakes_finds_what_it_waited_for() {
             let mut proposal = PendingProposal::new(EntryKind::Command, Bytes::new(), reply, 1);
             proposal.id = LogId::new(1, index);
             match who {
-                "proposer" => shared.pending.add(std::iter::once(proposal)),
-                _ => (shared.forwarded).named(shared.forwarded.ticket(), proposal),
+                "proposer" => context.pending.add(std::iter::once(proposal)),
+                _ => (context.forwarded).named(context.forwarded.ticket(), proposal),
             }
             tasks.push((who, Box::pin(async { drop(answer.await) })));
         }
         let mut woken = Vec::new();
         for (who, task) in &mut tasks {
             let (found, finds) = mpsc::channel();
-            let waker = Waker::from(Arc::new(Witness(Arc::clone(&shared), found)));
+            let waker = Waker::from(Arc::new(Witness(Arc::clone(&context), found)));
             assert!(task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
             woken.push((*who, finds));
         }

@@ -257,7 +257,7 @@ fn a_run_that_is_not_linearizable_fails() {
 struct Rig {
     clients: Clients<RegisterWorkload>,
     invariants: Invariants,
-    shared: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     route: Route,
 }
 
@@ -272,7 +272,7 @@ impl Rig {
             clients: Clients::new(1, false),
             invariants: Invariants::new(false),
             route: Route::Direct,
-            shared: Arc::new(NodeContext::new(
+            context: Arc::new(NodeContext::new(
                 me,
                 cluster,
                 address,
@@ -286,10 +286,10 @@ impl Rig {
 
     fn propose(&mut self) -> PendingProposal {
         let (workload, invariants) = (&RegisterWorkload, &mut self.invariants);
-        let proposed = self.clients.propose(workload, invariants, &self.shared, 1, 5, self.route);
+        let proposed = self.clients.propose(workload, invariants, &self.context, 1, 5, self.route);
         proposed.expect("a valid command");
         let mut queues = Queues::default();
-        self.shared.inbox.take(&mut queues);
+        self.context.inbox.take(&mut queues);
         queues.proposals.pop().expect("what was proposed")
     }
 
@@ -307,7 +307,7 @@ impl Rig {
             command: Some(xxhash_rust::xxh3::xxh3_64(&proposal.payload)),
             session: crate::sim::invariants::sessions::SessionEffect::None,
         };
-        let committed = self.invariants.commit(self.shared.me, 1, at, &item);
+        let committed = self.invariants.commit(self.context.me, 1, at, &item);
         committed.expect("new and proposed");
     }
 }
