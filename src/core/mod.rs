@@ -129,7 +129,6 @@ use crate::types::random::Random;
 use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId};
 use bootstrap::Bootstrap;
 pub(crate) use bootstrap::LEFT_OUT;
-#[cfg(feature = "grpc")]
 pub(crate) use bootstrap::REMOVED;
 pub(crate) use configuration::{FEATURES, LARGE_COMMANDS_LEVEL, READ_LEVEL};
 use digests::Digests;
