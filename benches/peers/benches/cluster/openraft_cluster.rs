@@ -208,7 +208,7 @@ impl Keys for OpenraftCluster {
     }
 
     async fn read(&self, id: usize, nth: u64) {
-        let Member { node, machine, to_leader } = &self.members[id];
+        let Member { node, machine, to_leader, .. } = &self.members[id];
         if id == 0 {
             let confirmed = node.ensure_linearizable(ReadPolicy::ReadIndex).await;
             confirmed.expect("the leader keeps leading");
