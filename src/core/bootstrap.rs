@@ -129,7 +129,8 @@ impl RaftCore {
         let mut common = Versions::unpack(self.features.1);
         for member in &mut members {
             let newest = Versions::unpack(member.features.1);
-            (common, member.features.1) = (common.lowest(newest), newest.level);
+            common = common.lowest(newest);
+            member.features.1 = newest.level;
         }
         members.sort_by_key(|member| member.replica);
         let configuration =
@@ -137,7 +138,8 @@ impl RaftCore {
         self.genesis = self.me.incarnation;
         self.hard = HardState { term: BOOTSTRAP_TERM, voted_for: ReplicaId::default() };
         self.log.append(BOOTSTRAP_TERM, 1);
-        let (hard, genesis) = (self.hard, self.genesis);
+        let hard = self.hard;
+        let genesis = self.genesis;
         let source = AppendSource::Configuration { index: 1, configuration: Arc::clone(&configuration) };
         self.persist(out, |write| {
             write.hard_state = Some(hard);
@@ -275,7 +277,8 @@ impl RaftCore {
         self.genesis = found.founder;
         self.hard.term = BOOTSTRAP_TERM;
         self.log.append(BOOTSTRAP_TERM, 1);
-        let (hard, genesis) = (self.hard, self.genesis);
+        let hard = self.hard;
+        let genesis = self.genesis;
         self.persist(out, |write| {
             write.hard_state = Some(hard);
             write.genesis = Some(genesis);

@@ -161,8 +161,8 @@ impl RaftCore {
             .iter()
             .map(|(_, digest)| *digest)
             .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
-        let conflicts = |one| (known.iter()).any(|it| digests_conflict(one, it.1, self.digests.tag));
-        let differ = (known.iter()).any(|it| conflicts(it.1) && self.is_binding(index, it.1));
+        let conflicts = |one| known.iter().any(|it| digests_conflict(one, it.1, self.digests.tag));
+        let differ = known.iter().any(|it| conflicts(it.1) && self.is_binding(index, it.1));
         match right {
             Some(digest) => {
                 self.digests.agreed.add(index, digest);
@@ -214,7 +214,8 @@ impl RaftCore {
 
     /// Fails if the own digest differs from the quorum's.
     fn check_own_digest(&mut self, index: LogIndex, out: &mut Vec<Output>) {
-        let (own, agreed) = (self.digests.own.at(index), self.digests.agreed.at(index));
+        let own = self.digests.own.at(index);
+        let agreed = self.digests.agreed.at(index);
         let own = own.filter(|own| self.is_binding(index, *own));
         let (Some(own), Some(agreed)) = (own, agreed) else {
             return;

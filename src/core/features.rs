@@ -235,7 +235,7 @@ impl RaftCore {
 
     /// What the cluster can rise to now, and whether any member holds upgrades.
     fn proven_support(&self, now: Micros) -> Option<Support> {
-        (self.common_support()).filter(|_| self.unproven(now).next().is_none())
+        self.common_support().filter(|_| self.unproven(now).next().is_none())
     }
 
     /// Returns `current` at newer versions, if it can rise without an operator.
@@ -258,7 +258,7 @@ impl RaftCore {
             && self.is_voter()
             && self.may_change()
             && !self.lacks_reserve
-            && (self.proven_support(now)).is_some_and(|all| all.newest.covers(target))
+            && self.proven_support(now).is_some_and(|all| all.newest.covers(target))
             && let Some(next) = self.configuration().and_then(|it| raise(it, target))
         {
             self.append_configuration(next, out);

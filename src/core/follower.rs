@@ -121,7 +121,9 @@ impl RaftCore {
     }
 
     fn send_ack(&mut self, to: ReplicaId, append: &AppendEntries, status: AppendStatus, out: &mut Vec<Output>) {
-        let (prev, mut match_index, mut conflict) = (append.prev, 0, LogId::default());
+        let prev = append.prev;
+        let mut match_index = 0;
+        let mut conflict = LogId::default();
         match status {
             AppendStatus::Matched => match_index = prev.index + u64::from(append.count),
             AppendStatus::Conflict => conflict = self.log.agreement_below(prev.index, prev.term),

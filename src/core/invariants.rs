@@ -70,7 +70,8 @@ impl RaftCore {
 
 impl Peer {
     fn contradiction(&self, last: LogIndex) -> Option<String> {
-        let (matched, next) = (self.match_index, self.next);
+        let matched = self.match_index;
+        let next = self.next;
         if matched > last || next > last + 1 || self.sent_upto > last {
             return Some(format!("counts {matched} and sends {next} next, of {last} entries"));
         }

@@ -39,12 +39,14 @@ impl Latency {
     /// Times one entry after another. This is done at ticks, so that commands do not pay for it.
     pub(super) fn time_entries(&mut self, now: Micros, matched: LogIndex, last: LogIndex) {
         if self.lacks_since.is_none() && last > self.timed {
-            (self.timed, self.lacks_since) = (last, Some(now));
+            self.timed = last;
+            self.lacks_since = Some(now);
         }
         if let Some(since) = self.lacks_since.take_if(|_| matched >= self.timed) {
             let took = now - since;
             if took >= self.store_time || now > self.measured_at + PEAK_LASTS {
-                (self.store_time, self.measured_at) = (took, now);
+                self.store_time = took;
+                self.measured_at = now;
             }
             // An idle cluster would never replace the time of catching up.
             let caught_up = std::mem::take(&mut self.catches_up);

@@ -229,7 +229,8 @@ impl RaftCore {
             peer.lease_until = peer.lease_until.max(lease_until);
             peer.must_apply.get_or_insert(last);
             self.confirm_reads(out);
-            let (index, digest) = (reply.digest_index, reply.digest);
+            let index = reply.digest_index;
+            let digest = reply.digest;
             self.on_member_digest(now, from, index, digest, out);
             if self.importing().is_some() {
                 // Commands that are appended until the next tick would wait for the whole import.
@@ -264,7 +265,7 @@ impl RaftCore {
         let hint = self.log.agreement_below(ack.conflict.index, ack.conflict.term);
         // A peer with a full disk refuses each attempt, so a large entry is offered less often.
         let refusing = (ack.status == AppendStatus::Busy).then(|| self.peers.get(&from.node));
-        let weight = (refusing.flatten()).map_or(1, |peer| peer.window.weight_of_newest(&self.settings));
+        let weight = refusing.flatten().map_or(1, |peer| peer.window.weight_of_newest(&self.settings));
         let retry_at = now + weight * self.settings.heartbeat_interval;
         let start = self.log.snapshot();
         // `conflict` is the last entry at which the logs may match. Before our start, it needs a snapshot.
@@ -336,7 +337,8 @@ impl RaftCore {
     /// [`replicated`](Self::replicated) continues while the window has room.
     fn replicate(&mut self, now: Micros, member: ReplicaId, out: &mut Vec<Output>) {
         let last = self.log.last().index;
-        let (term, commit) = (self.hard.term, self.commit);
+        let term = self.hard.term;
+        let commit = self.commit;
         let Some(peer) = self.peers.get_mut(&member.node) else {
             return;
         };

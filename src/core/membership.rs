@@ -142,7 +142,8 @@ impl RaftCore {
                 return false;
             }
             let quick = peer.catch_up_goal > 0 && now - peer.catch_up_began <= timeout;
-            (peer.catch_up_goal, peer.catch_up_began) = (last, now);
+            peer.catch_up_goal = last;
+            peer.catch_up_began = now;
             quick
         };
         current.promotions.iter().find(done).copied()

@@ -543,7 +543,8 @@ impl RaftCore {
 
     /// Draws a new timeout for every attempt, so that two candidates do not split the vote again and again.
     fn restart_election_timer(&mut self, now: Micros) {
-        let (min, max) = (self.settings.election_timeout_min, self.settings.election_timeout_max);
+        let min = self.settings.election_timeout_min;
+        let max = self.settings.election_timeout_max;
         self.election_deadline = now + self.random.between(min, max) + self.campaign_delay();
     }
 

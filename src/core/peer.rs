@@ -176,7 +176,8 @@ impl Peer {
         self.lease_until = 0;
         self.catch_up_goal = 0;
         self.latency = Latency::default();
-        (self.told_commit, self.notice_at) = (0, None);
+        self.told_commit = 0;
+        self.notice_at = None;
         self.probe_at(next);
     }
 

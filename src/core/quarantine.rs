@@ -60,7 +60,7 @@ impl RaftCore {
         let Some(index) = self.quarantined.filter(|_| self.is_leader()) else {
             return false;
         };
-        let mut reachable = (self.others.iter()).filter_map(|who| self.active_peer(now, *who));
+        let mut reachable = self.others.iter().filter_map(|who| self.active_peer(now, *who));
         reachable.any(|peer| {
             peer.match_index >= index
                 && matches!(peer.applied, Some((applied, ReplicaState::Member)) if applied < index)

@@ -94,7 +94,7 @@ impl RaftCore {
     pub(crate) fn needs_repair_floor(&self) -> bool {
         self.repair.as_ref().is_some_and(|it| it.floor.index == 0 && it.contact.control && it.contact.data)
             && self.leader.is_some()
-            && (self.repair.as_ref()).is_some_and(|it| !it.began_here || it.contact.matched)
+            && self.repair.as_ref().is_some_and(|it| !it.began_here || it.contact.matched)
     }
 
     /// An append of the current leader continues the log.
@@ -150,7 +150,8 @@ impl RaftCore {
     fn persist_repair(&mut self, floor: Option<LogId>, out: &mut Vec<Output>) {
         let id = self.begin_write();
         if let Some(repair) = &mut self.repair {
-            (repair.write, repair.ends) = (Some(id), floor.is_none());
+            repair.write = Some(id);
+            repair.ends = floor.is_none();
         }
         out.push(Output::Repair { id, floor });
     }

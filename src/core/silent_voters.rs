@@ -79,7 +79,7 @@ impl RaftCore {
             let peer = self.counted_peer(who).filter(is_recent);
             !next.is_displaced(who) && (who == self.me || peer.is_some_and(&answered))
         };
-        let voters = || (next.incoming.iter().chain(&next.outgoing)).map(|it| it.replica);
+        let voters = || next.incoming.iter().chain(&next.outgoing).map(|it| it.replica);
         let was_displaced = |who| self.configuration().is_some_and(|it| it.is_displaced(who));
         let displaces = voters().any(|who| next.is_displaced(who) && !was_displaced(who));
         if next.outgoing.is_empty() && !displaces || next.is_quorum(is_heard) {

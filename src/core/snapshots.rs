@@ -222,7 +222,8 @@ impl RaftCore {
     }
 
     fn received(&mut self, install: Install, out: &mut Vec<Output>) {
-        let (from, mark) = (install.from, install.mark);
+        let from = install.from;
+        let mark = install.mark;
         let refuse = |core: &Self, status, out: &mut Vec<Output>| {
             let ack = core.snapshot_ack(mark.id, 0, status);
             core.reply(from.node, ack, out);

@@ -59,15 +59,18 @@ pub(super) struct Stretch {
 
 impl Stretch {
     pub(super) fn begin_round(&mut self, now: Micros) {
-        (self.asked_at, self.has_rival) = (now, false);
+        self.asked_at = now;
+        self.has_rival = false;
     }
 
     pub(super) fn note_vote(&mut self, now: Micros) {
         if self.votes > 0 && now > self.voted_at + FORGET_AFTER {
-            (self.votes, self.late) = (0, 0);
+            self.votes = 0;
+            self.late = 0;
         }
         self.votes = self.votes.saturating_add(1);
-        (self.voted_at, self.stores_vote) = (now, true);
+        self.voted_at = now;
+        self.stores_vote = true;
     }
 
     /// Another replica leads.
@@ -85,7 +88,8 @@ impl Stretch {
     /// Only a stretch that has doubled is reported again, which keeps the log short.
     pub(super) fn report(&mut self, by: Micros, cause: StretchCause) {
         if by > 0 && by >= 2 * self.reported {
-            (self.reported, self.report) = (by, Some((by, cause)));
+            self.reported = by;
+            self.report = Some((by, cause));
         }
     }
 }
@@ -117,7 +121,8 @@ impl RaftCore {
         if self.term_write.is_some() || !std::mem::take(&mut self.stretch.stores_vote) {
             return;
         }
-        let (seen, longest) = (&self.stretch, self.settings.election_timeout_max);
+        let seen = &self.stretch;
+        let longest = self.settings.election_timeout_max;
         // The voters' disks are taken to be like this one.
         let write = now.saturating_sub(seen.voted_at);
         let slower = if write > seen.answer_time {
@@ -170,7 +175,8 @@ impl RaftCore {
     /// campaigning: slow rounds overlap, so that random timeouts alone would let most votes split. It waits only once in
     /// a term, because the other one may be unable to win.
     pub(super) fn yields_to_rival(&mut self, now: Micros) -> bool {
-        let (seen, term) = (&mut self.stretch, self.hard.term);
+        let seen = &mut self.stretch;
+        let term = self.hard.term;
         let took = now.saturating_sub(seen.asked_at);
         seen.answer_time = took;
         let wait = self.settings.allowance(took);

@@ -133,7 +133,9 @@ impl Window {
     /// Drops all pending appends: no answer to them will come.
     pub(super) fn clear(&mut self) {
         self.appends.clear();
-        (self.bytes, self.cut, self.late) = (0, false, None);
+        self.bytes = 0;
+        self.cut = false;
+        self.late = None;
     }
 
     /// Times out all pending appends. They may still be answered.
