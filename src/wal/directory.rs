@@ -81,7 +81,8 @@ impl DirFiles {
 
     fn fill(&self, file: &File, len: u64) -> io::Result<()> {
         let zeros = vec![0; ZEROS];
-        let (mut at, mut pieces) = (0, 0);
+        let mut at = 0;
+        let mut pieces = 0;
         while at < len {
             if self.stopping.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "closing"));

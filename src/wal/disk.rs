@@ -28,7 +28,8 @@ impl<M: Medium> LogStorage<M> {
         if !M::Files::TELLS_ROOM || self.disk.looking || now < self.disk.next_look {
             return;
         }
-        (self.disk.looking, self.disk.next_look) = (true, now + EVERY);
+        self.disk.looking = true;
+        self.disk.next_look = now + EVERY;
         let files = self.files.clone();
         let segment = self.tails.back().map(|tail| tail.name.clone());
         // The lane also removes old segments, in order: this one is removed only later.

@@ -32,7 +32,8 @@ impl<M: Medium> LogStorage<M> {
         max_bytes: usize,
     ) -> Result<Option<Runs>, ReadError> {
         self.check_range(first, last)?;
-        let (files, segments) = (&*self.files, &self.segments);
+        let files = &*self.files;
+        let segments = &self.segments;
         let found = read_from(Source::Memory, files, segments, first, last, max_bytes)?;
         if found.bytes > 0 || first > last {
             return Ok(Some(found));
@@ -51,7 +52,8 @@ impl<M: Medium> LogStorage<M> {
         });
         match &found {
             Ok(found) if !rest.is_empty() => {
-                (fetch.first, fetch.unused_since) = (found.last + 1, None);
+                fetch.first = found.last + 1;
+                fetch.unused_since = None;
                 fetch.result.get_or_init(|| Ok(rest));
             }
             _ => drop(self.fetches.remove(&reader)),
@@ -79,7 +81,8 @@ impl<M: Medium> LogStorage<M> {
             result: Arc::default(),
             unused_since: None,
         };
-        let (files, wanted) = (Arc::clone(&self.files), Arc::downgrade(&fetch.result));
+        let files = Arc::clone(&self.files);
+        let wanted = Arc::downgrade(&fetch.result);
         self.fetches.insert(reader, fetch);
         self.medium.submit_read(Box::new(move || {
             if let Some(result) = wanted.upgrade() {
@@ -102,7 +105,8 @@ impl<M: Medium> LogStorage<M> {
         first: LogIndex,
         last: LogIndex,
     ) -> impl Iterator<Item = Result<Bytes, ReadError>> + Send + use<M> {
-        let (mut parts, mut next) = (Vec::<Part>::new(), first);
+        let mut parts = Vec::<Part>::new();
+        let mut next = first;
         while next <= last {
             match self.part_from(next, last) {
                 Ok((part, end)) => {
@@ -124,7 +128,8 @@ impl<M: Medium> LogStorage<M> {
     /// The first part of [`read_later`](Self::read_later), and its last entry.
     fn part_from(&self, first: LogIndex, last: LogIndex) -> Result<(Part, LogIndex), ReadError> {
         self.check_range(first, last)?;
-        let (files, segments) = (Arc::clone(&self.files), &self.segments);
+        let files = Arc::clone(&self.files);
+        let segments = &self.segments;
         let found = read_from(Source::Memory, &*files, segments, first, last, usize::MAX)?;
         if found.bytes > 0 {
             return Ok((Box::new(move || Ok(found.runs)), found.last));
@@ -138,7 +143,8 @@ impl<M: Medium> LogStorage<M> {
             if let Some(excerpt) = segments.front() {
                 read_ahead(&*files, excerpt, first, last);
             }
-            let (mut runs, mut next) = (Vec::new(), first);
+            let mut runs = Vec::new();
+            let mut next = first;
             // A read ends before a large entry.
             while next <= last {
                 let found = read(&*files, &segments, next, last, usize::MAX)?;
@@ -160,7 +166,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn segment_of(&self, index: LogIndex) -> Option<&Segment> {
-        (self.segments.iter()).rfind(|segment| segment.index.seek(index).is_some())
+        self.segments.iter().rfind(|segment| segment.index.seek(index).is_some())
     }
 
     pub(super) fn drop_unused_fetches(&mut self, now: Micros) {

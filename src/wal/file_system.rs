@@ -45,7 +45,7 @@ pub(super) fn risk(found: &str) -> &'static str {
     match found {
         VOLATILE => "which ignores syncs, so that a crash of the machine loses acknowledged commands",
         HIDDEN_OPTIONS => "which ignores syncs if one of them is volatile",
-        _ => (KNOWN.iter().find(|known| known.1 == found)).map_or(UNTESTED, |known| known.2),
+        _ => KNOWN.iter().find(|known| known.1 == found).map_or(UNTESTED, |known| known.2),
     }
 }
 

@@ -130,7 +130,8 @@ impl<M: Medium> LogStorage<M> {
             _ => (self.newest_write, self.last().index),
         };
         let mut flight = SyncInFlight { id, last, upto: None, bytes: 0, meta: meta.is_some(), outcome: Arc::default() };
-        let (mut range, mut seals) = (None, false);
+        let mut range = None;
+        let mut seals = false;
         if let Some(front) = self.tails.front_mut()
             && front.closed > front.synced
             && !only_meta
@@ -142,7 +143,9 @@ impl<M: Medium> LogStorage<M> {
             }
             let mut upto = front.closed;
             if let Some(end) = front.take_batches(self.job_bytes, awaited) {
-                (upto, flight.id, flight.last) = (end.at, end.id, end.last);
+                upto = end.at;
+                flight.id = end.id;
+                flight.last = end.last;
             }
             let span = from as usize..upto as usize;
             flight.upto = Some(Lsn::new(front.seq, upto));

@@ -287,7 +287,8 @@ impl<F: Files> Dump<'_, '_, F> {
             let Some(first) = scan::next_header(&mut reader, shape, 0, secret)? else {
                 return Ok(());
             };
-            (at, cursor) = (first.at, before(&first));
+            at = first.at;
+            cursor = before(&first);
         }
         loop {
             let what = match scan::read_batch(&mut reader, live, at, secret, &mut cursor)? {
@@ -316,13 +317,15 @@ impl<F: Files> Dump<'_, '_, F> {
                 return Ok(());
             };
             behind_damage = true;
-            (at, cursor) = (next.at, before(&next));
+            at = next.at;
+            cursor = before(&next);
         }
     }
 
     fn batch(&mut self, batch: &Batch, body: &[u8], behind_damage: bool) -> Result<(), Ended> {
         let header = &batch.header;
-        let (first, count) = (header.first_index.get(), header.entry_count.get());
+        let first = header.first_index.get();
+        let count = header.entry_count.get();
         let last = first.saturating_add(u64::from(count)).saturating_sub(1);
         let all = self.indexes == (0..=u64::MAX);
         if !all && (last < *self.indexes.start() || first > *self.indexes.end() || count == 0) {

@@ -179,7 +179,8 @@ impl Mapping {
         if !old.is_anonymous() {
             return Err(Arc::new(old));
         }
-        let (raw, touched) = (old.raw, old.touched.into_inner());
+        let raw = old.raw;
+        let touched = old.touched.into_inner();
         Ok(Pages { raw, touched })
     }
 
@@ -305,7 +306,7 @@ impl Mapping {
             return if os::is_fatal(&error) { Err(error) } else { Ok(()) };
         }
         let extend = |touched| (range.start <= touched).then_some(range.end.max(touched));
-        let _ = (self.touched).fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
+        let _ = self.touched.fetch_update(Ordering::Relaxed, Ordering::Relaxed, extend);
         Ok(())
     }
 
@@ -333,7 +334,7 @@ impl Mapping {
                 self.touched.store(0, Ordering::Relaxed);
                 // SAFETY: by the check in `set_durable` these are whole pages of the mapping that are never stored to
                 // again. The file has the same bytes, and is not reused while readers hold any, so no slice changes.
-                let _ = unsafe { (self.raw).unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
+                let _ = unsafe { self.raw.unchecked_advise_range(UncheckedAdvice::DontNeed, 0, end) };
             }
             Backing::Private(file) => {
                 let replace = |range| {
@@ -389,7 +390,8 @@ impl Mapping {
 /// # Safety
 /// The caller owns these pages and stores to them no more, and the file has the same bytes as any slice of them.
 unsafe fn map_over(at: *mut c_void, len: usize, file: &File, offset: u64) -> io::Result<()> {
-    let (read, private) = (ProtFlags::READ, MapFlags::PRIVATE);
+    let read = ProtFlags::READ;
+    let private = MapFlags::PRIVATE;
     // With `MAP_FIXED`, Linux removes the old pages before it asks the file system, which refuses once it has failed.
     #[cfg(target_os = "linux")]
     if !os::PORTABLE {

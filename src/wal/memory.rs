@@ -272,7 +272,9 @@ impl MemoryDisk {
             disk.late = false;
         }
         disk.drop_unnamed();
-        (disk.fuse, disk.fault, disk.read_fault) = (None, None, None);
+        disk.fuse = None;
+        disk.fault = None;
+        disk.read_fault = None;
     }
 
     /// Makes the `nth` sync from now (0 = the next) fail.
@@ -568,7 +570,8 @@ impl Files for MemoryDisk {
             return Err(io::ErrorKind::StorageFull.into());
         }
         // Two images of zeros take no memory until they are written, whereas a copy of one would.
-        let (inode, zeros) = (disk.create(name), || Arc::new(vec![0; len as usize]));
+        let inode = disk.create(name);
+        let zeros = || Arc::new(vec![0; len as usize]);
         *inode = Inode::durable(&zeros());
         inode.cache = zeros();
         Ok(())

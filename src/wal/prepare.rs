@@ -151,7 +151,8 @@ impl<M: Medium> LogStorage<M> {
         }
         match result {
             Ok(prepared) => {
-                (self.shortage, self.disk_full) = (false, false);
+                self.shortage = false;
+                self.disk_full = false;
                 self.counters.segments_prepared += 1;
                 self.counters.segments_recycled += u64::from(prepared.recycled);
                 self.next = Some(prepared);
@@ -161,7 +162,8 @@ impl<M: Medium> LogStorage<M> {
                 if !self.shortage {
                     tracing::warn!(%error, place = self.files.place(), "no new segment yet; retrying");
                 }
-                (self.shortage, self.disk_full) = (true, is_full(&error));
+                self.shortage = true;
+                self.disk_full = is_full(&error);
                 self.counters.disk_full += u64::from(self.disk_full);
                 if let Some(mut request) = request {
                     request.reuse = request.reuse.or_else(|| self.pool.pop());
@@ -186,7 +188,8 @@ impl<M: Medium> LogStorage<M> {
             return;
         }
         tail.warming = true;
-        let (from, seq) = (tail.warm.max(tail.at), tail.seq);
+        let from = tail.warm.max(tail.at);
+        let seq = tail.seq;
         let upto = (tail.at as usize + window).min(tail.end as usize) as u32;
         let map = Arc::clone(tail.writer.map());
         let files = Arc::clone(&self.files);

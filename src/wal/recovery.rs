@@ -50,7 +50,8 @@ impl<M: Medium> LogStorage<M> {
         let tail = recovery.settle_tail(&mut recovered)?;
         let told = recovery.finish_meta(&recovered)?;
         recovery.sweep(&listing, &recovered, &tail)?;
-        let (meta, pool) = (recovery.meta, recovery.pool);
+        let meta = recovery.meta;
+        let pool = recovery.pool;
         let mut log = Self::assemble(medium, options, meta, recovered, tail)?;
         log.pool = pool.into_iter().map(FreeSegment::unmapped).collect();
         log.told_timeout_ms = told;

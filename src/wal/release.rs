@@ -93,7 +93,8 @@ impl<M: Medium> LogStorage<M> {
         if (written - activity.written).saturating_mul(INTERVAL) / elapsed >= BUSY_BYTES {
             activity.busy_until = now + BUSY_FOR;
         }
-        (activity.measured_at, activity.written) = (now, written);
+        activity.measured_at = now;
+        activity.written = written;
         if self.poison.is_some() {
             return;
         }
@@ -128,7 +129,8 @@ impl<M: Medium> LogStorage<M> {
 
     /// Takes all durable and spare pages but `to_keep` bytes. The newest entries are the first to be kept.
     fn surplus_beyond(&mut self, mut to_keep: u64) -> Surplus {
-        let (durable, mut surplus) = (self.durable_upto, Surplus::default());
+        let durable = self.durable_upto;
+        let mut surplus = Surplus::default();
         let newest_first = self.segments.iter_mut().rev();
         for segment in newest_first.filter(|segment| segment.seq <= durable.segment()) {
             let in_file = if segment.seq == durable.segment() { durable.offset() } else { segment.size };
@@ -160,7 +162,8 @@ impl<M: Medium> LogStorage<M> {
 
     /// Takes the pages of a finished segment that would be released while the next one is filled.
     fn take_cooling_pages(&mut self) -> Option<Pages> {
-        let (size, oldest_tail) = (self.options.segment_bytes, self.tails.front()?.seq);
+        let size = self.options.segment_bytes;
+        let oldest_tail = self.tails.front()?.seq;
         let mut hot = size;
         for segment in self.segments.iter_mut().rev() {
             hot += u64::from(segment.size);

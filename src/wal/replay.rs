@@ -203,7 +203,8 @@ impl<'a, F: Files> Replayer<'a, F> {
                         continue;
                     }
                     None => {
-                        let (first, last) = (cursor.last.index + 1, next.header.prev_last_index);
+                        let first = cursor.last.index + 1;
+                        let last = next.header.prev_last_index;
                         let last = Some(last.get());
                         let damage = self.damage(live, at, first, last, what.to_string(), evidence());
                         return Err(OpenError::Corrupt(Box::new(damage)));
@@ -221,7 +222,8 @@ impl<'a, F: Files> Replayer<'a, F> {
             && cursor.crc == next.header.prev_batch_crc.get();
         if !same {
             let what = format!("it ends with {}, unlike its successor says", recovered.contents.last());
-            let (first, last) = (cursor.last.index + 1, next.header.prev_last_index.get());
+            let first = cursor.last.index + 1;
+            let last = next.header.prev_last_index.get();
             let damage = self.damage(live, at, first, Some(last), what, evidence());
             return Err(OpenError::Corrupt(Box::new(damage)));
         }
@@ -249,7 +251,8 @@ impl<'a, F: Files> Replayer<'a, F> {
     /// Reads batches up to the first invalid one, or to `until`. Returns why it stopped.
     fn read_batches(&self, live: &LiveSegment, until: u32, recovered: &mut Recovered) -> Result<String, OpenError> {
         let mut reader = Reader::new(self.files, &live.name, live.size);
-        let (mut at, mut cursor) = (recovered.end, recovered.cursor);
+        let mut at = recovered.end;
+        let mut cursor = recovered.cursor;
         let mut what = "the segment ends".to_owned();
         while at < until {
             match scan::read_batch(&mut reader, live, at, &self.meta.secret, &mut cursor)? {

@@ -74,7 +74,8 @@ impl<F: Files> Recovery<'_, F> {
         let failed = || io_error(self.files, "making a segment");
         let prepared = prepare(self.files, &request).map_err(failed())?;
         let header = SegmentHeader { first_batch_seq: 1.into(), ..self.header(&request).behind(LogId::default()) };
-        let (unit, data) = (header.unit.get(), header.data_start());
+        let unit = header.unit.get();
+        let data = header.data_start();
         Tail::new(prepared, unit, data, Some(header.sealed())).map_err(failed())
     }
 
@@ -131,7 +132,8 @@ impl<F: Files> Recovery<'_, F> {
     /// larger unit, in which the copy could be 16 times as large.
     fn move_unproven(&mut self, old: &LiveSegment, recovered: &mut Recovered) -> Result<(), OpenError> {
         let batches = std::mem::take(&mut recovered.pending);
-        let (old_unit, own_unit) = (old.header.unit.get(), self.files.unit());
+        let old_unit = old.header.unit.get();
+        let own_unit = self.files.unit();
         let proven = if recovered.poisoned || recovered.end < old.size / 2 && own_unit <= old_unit {
             Lsn::default()
         } else {

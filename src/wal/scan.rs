@@ -134,7 +134,8 @@ impl Listing {
 /// is preferred: a file that was used with a smaller unit before still has the copy from then.
 pub(crate) fn any_header<F: Files>(files: &F, name: &str, seq: u64) -> Result<Option<SegmentHeader>, OpenError> {
     let size = files.size(name).map_err(reading(files, name))?;
-    let (mut copy, mut other) = (0, None);
+    let mut copy = 0;
+    let mut other = None;
     while copy <= MAX_UNIT && u64::from(copy) + 128 <= size {
         let mut bytes = [0; 128];
         files.read(name, u64::from(copy), &mut bytes).map_err(reading(files, name))?;
@@ -253,7 +254,8 @@ pub(crate) fn read_batch<F: Files>(
 /// Checks a body against its header, and both against the batch before.
 fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result<(), BatchError> {
     if header.batch_seq.get() != cursor.next_seq {
-        let (found, expected) = (header.batch_seq.get(), cursor.next_seq);
+        let found = header.batch_seq.get();
+        let expected = cursor.next_seq;
         return Err(BatchError::Number { found, expected });
     }
     let Some(kind) = header.kind() else {
@@ -265,7 +267,8 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
         last = LogId::new(0, first - 1);
     }
     if first != last.index + 1 {
-        let (found, expected) = (first, last.index + 1);
+        let found = first;
+        let expected = last.index + 1;
         return Err(BatchError::FirstIndex { found, expected });
     }
     let mut crcs = crc32fast::Hasher::new();

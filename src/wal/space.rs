@@ -11,13 +11,14 @@ impl<M: Medium> LogStorage<M> {
     /// The bytes that the entries after `after`, up to `last`, take on the disk. The entries of a batch share its space
     /// evenly.
     pub(crate) fn stored_bytes(&self, after: LogIndex, last: LogIndex) -> u64 {
-        (self.stored_after(after)).saturating_sub(self.stored_after(last))
+        self.stored_after(after).saturating_sub(self.stored_after(last))
     }
 
     /// The lowest index, from the log start on, after which the entries up to `last` take at most `bytes` on the disk.
     pub(crate) fn start_within(&self, last: LogIndex, bytes: u64) -> LogIndex {
         let most = self.stored_after(last).saturating_add(bytes);
-        let (mut low, mut high) = (self.snapshot().index, last);
+        let mut low = self.snapshot().index;
+        let mut high = last;
         while low < high {
             let middle = low.midpoint(high);
             if self.stored_after(middle) <= most {

@@ -88,7 +88,8 @@ impl<M: Medium> LogStorage<M> {
     /// Appends one frame to the open batch. `fill` stores all of it at the offset it is called with.
     #[inline]
     pub(super) fn put_frame(&mut self, header: &EntryHeader, fill: impl FnOnce(&mut Writer, usize)) {
-        let (id, len) = (header.id(), header.frame_len() as u32);
+        let id = header.id();
+        let len = header.frame_len() as u32;
         let tail = self.tail();
         let at = tail.at;
         fill(&mut tail.writer, at as usize);
@@ -156,7 +157,8 @@ impl<M: Medium> LogStorage<M> {
             commit_hint: self.commit.into(),
             ..header
         };
-        let (secret, last) = (self.meta.secret, self.last().index);
+        let secret = self.meta.secret;
+        let last = self.last().index;
         // A write that is being applied is noted only at its end, since it may go on in the next batch.
         let id = self.newest_write;
         let tail = self.tail();
@@ -164,7 +166,9 @@ impl<M: Medium> LogStorage<M> {
         let end = tail.at.next_multiple_of(tail.unit);
         let padding = u64::from(end - tail.at);
         tail.writer.close_header(&zerocopy::transmute!(header), end as usize);
-        (tail.at, tail.closed, tail.last) = (end, end, last);
+        tail.at = end;
+        tail.closed = end;
+        tail.last = last;
         tail.batch_ends.push_back(BatchEnd { at: end, id, last });
         self.counters.batches += 1;
         self.counters.padding_bytes += padding;
@@ -223,7 +227,8 @@ impl<M: Medium> LogStorage<M> {
     /// Continues in a prepared segment, whose header has these links.
     pub(super) fn follow(&mut self, mut next: PreparedSegment, links: SegmentHeader) {
         self.reuse_pages(&mut next);
-        let (last, unit) = (self.last(), self.files.unit());
+        let last = self.last();
+        let unit = self.files.unit();
         let header = SegmentHeader {
             unit: unit.into(),
             log_id: self.meta.log_id,
@@ -243,7 +248,8 @@ impl<M: Medium> LogStorage<M> {
     /// Unmaps segments beyond the newest `hot_bytes`; bytes that readers hold stay. On a lane, since it
     /// takes milliseconds to free the pages of a segment.
     fn cool_down(&mut self) {
-        let (mut hot, mut cold) = (0, Vec::new());
+        let mut hot = 0;
+        let mut cold = Vec::new();
         let oldest_tail = self.tails.front().map_or(0, |tail| tail.seq);
         for segment in self.segments.iter_mut().rev() {
             if hot > self.options.hot_bytes && segment.seq < oldest_tail {

@@ -148,7 +148,8 @@ impl<M: Medium> LogStorage<M> {
         if self.trim.waiting.is_empty() || needed {
             return;
         }
-        let (mut reuse, mut remove) = (Vec::new(), Vec::new());
+        let mut reuse = Vec::new();
+        let mut remove = Vec::new();
         let limit = self.pool_limit();
         for mut segment in std::mem::take(&mut self.trim.waiting) {
             self.keep_or_release_pages(&mut segment);

@@ -104,7 +104,8 @@ impl<M: Medium> LogStorage<M> {
         }
         if let Some(genesis) = write.genesis {
             self.meta.genesis = genesis.0;
-            (self.meta_dirty, self.new_genesis) = (true, true);
+            self.meta_dirty = true;
+            self.new_genesis = true;
         }
         if let Some(from) = cut {
             self.reserve_truncation();

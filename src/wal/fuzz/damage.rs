@@ -32,7 +32,8 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
     }
     BatchHeader::parse(bytes, Lsn::new(1, 2 * UNIT), &SECRET);
     if let Ok(header) = entry::verify_frame(bytes, limit) {
-        let (len, whole) = (header.payload_len(), header.frame_len());
+        let len = header.payload_len();
+        let whole = header.frame_len();
         let payload = bytes.get(32..32 + len).ok_or("a frame ends beyond its bytes")?;
         let kind = header.kind().map_err(|error| error.to_string())?;
         let again = entry::frame(header.id(), kind, header.time_us(), payload);

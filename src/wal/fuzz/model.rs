@@ -204,7 +204,8 @@ impl Model<'_> {
     fn append(&mut self, rig: &mut Rig) -> Result<(), String> {
         let mut state = self.states.current();
         let first_write = state == State::default() && self.draw.one_in(2);
-        let (mut cut, mut room) = (None, state.entries.len());
+        let mut cut = None;
+        let mut room = state.entries.len();
         if self.draw.one_in(4) && !first_write {
             let least = self.states.commit.saturating_sub(state.start.index) as usize;
             let most = room.saturating_sub(least).min(8) as u64;

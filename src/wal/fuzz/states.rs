@@ -59,14 +59,16 @@ pub(super) struct Found(State);
 impl Found {
     pub(super) fn read(log: &LogStorage<Memory>) -> Result<Self, String> {
         let last = log.last().index;
-        let (mut entries, mut configurations) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut configurations = Vec::new();
         let mut next = log.first_index();
         while next <= last {
             let read = log.read(next, last, 20_000);
             let read = read.map_err(|error| format!("reading back {next}: {error}"))?;
             for found in read.runs.into_iter().flat_map(entry::entries) {
                 let found = found.map_err(|error| error.to_string())?;
-                let (id, len) = (found.id, found.payload.len());
+                let id = found.id;
+                let len = found.payload.len();
                 if id.index != next || found.payload != payload(id, len) {
                     return Err(format!("{id} at index {next} holds what was never written"));
                 }
@@ -129,7 +131,8 @@ impl States {
             let mut entries = newest.entries[..=nth].to_vec();
             state.kept += entries.len();
             entries.append(&mut state.entries);
-            (state.start, state.entries) = (newest.start, entries);
+            state.start = newest.start;
+            state.entries = entries;
         }
         self.list.push(State { id, ..state });
     }
@@ -174,7 +177,8 @@ impl States {
     pub(super) fn settle_on(&mut self, found: Found) -> Result<(), String> {
         let found = found.0;
         if !self.starts.iter().any(|start| start.1 == found.start) {
-            let (start, known) = (found.start, &self.starts);
+            let start = found.start;
+            let known = &self.starts;
             return Err(format!("log start {start} is none of {known:?}"));
         }
         let seen = |state: &State| state.from(found.start);
@@ -194,7 +198,9 @@ impl States {
                 pairs.take_while(|(a, b)| a == *b).count()
             };
             let known = self.list.iter().map(|state| {
-                let (start, last, same) = (state.start, state.last(), same(state));
+                let start = state.start;
+                let last = state.last();
+                let same = same(state);
                 format!("{start}..{last}, kept {}, {same} alike", seen(state).kept)
             });
             return Err(format!(
