@@ -76,7 +76,9 @@ impl Export {
         parts: ExportParts,
         pace: &mut BorrowingPace<'_>,
     ) -> Result<Self, StoreError> {
-        let (mut pieces, mut len, mut whole) = (Vec::new(), 0, Context::new(&SHA256));
+        let mut pieces = Vec::new();
+        let mut len = 0;
+        let mut whole = Context::new(&SHA256);
         let mut add = |bytes: Bytes, part: Option<Piece>| {
             if bytes.is_empty() {
                 return;

@@ -118,7 +118,8 @@ impl SnapshotHead {
         if fixed.crc.get() != crc_of(head) {
             return Err(FileError::HeadChecksum);
         }
-        let (mut configuration, mut session_bytes) = (None, 0);
+        let mut configuration = None;
+        let mut session_bytes = 0;
         for _ in 0..fixed.sections.get() {
             let (kind, rest) = sections.split_first_chunk().ok_or(HeadCutOff)?;
             let (len, rest) = rest.split_first_chunk().ok_or(HeadCutOff)?;
@@ -487,7 +488,8 @@ impl<F: Files> Read for SnapshotFile<F> {
         }
         let rest = self.body.get(self.given..).unwrap_or_default();
         let now = rest.len().min(out.len());
-        let (to, from) = (out.get_mut(..now), rest.get(..now));
+        let to = out.get_mut(..now);
+        let from = rest.get(..now);
         if let (Some(to), Some(from)) = (to, from) {
             to.copy_from_slice(from);
         }

@@ -208,7 +208,8 @@ impl<F: Files> SnapshotFolder<F> {
         fits: impl Fn(LogId) -> bool,
         mut restore: impl FnMut(SnapshotFile<F>) -> Result<(), Refusal>,
     ) -> Result<Option<StoredSnapshot>, ChooseError> {
-        let (mut troubles, mut intact) = (Vec::new(), false);
+        let mut troubles = Vec::new();
+        let mut intact = false;
         for last in self.list()? {
             if last.index < start.index || !fits(last) {
                 troubles.push(format!("{}: the log does not continue from it", name_of(last)));

@@ -80,7 +80,8 @@ impl<F: Files> Receiver<F> {
             std::mem::swap(&mut self.current, &mut self.other);
             return Ok(self.state());
         }
-        let (old, found) = (self.current.take(), self.found(offered)?);
+        let old = self.current.take();
+        let found = self.found(offered)?;
         if let Some(old) = old {
             let more = self.other.is_none_or(|other| other.len < old.len);
             let kept = if more { Some(old) } else { self.other };

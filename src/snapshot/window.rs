@@ -59,7 +59,8 @@ impl ChunkWindow {
         if self.has_begun() && offset <= self.needed {
             // Every chunk behind a missing one gets this answer. If it is missed again, the offer is repeated.
             if !std::mem::replace(&mut self.repeated, true) {
-                (self.needed, self.next) = (offset, offset);
+                self.needed = offset;
+                self.next = offset;
             }
             return;
         }
@@ -87,7 +88,8 @@ impl ChunkWindow {
     /// Takes the offset and length of the next chunk.
     pub(crate) fn take(&mut self) -> Option<(u64, usize)> {
         self.is_open().then(|| {
-            let (offset, len) = (self.next, self.chunk.min(self.len - self.next));
+            let offset = self.next;
+            let len = self.chunk.min(self.len - self.next);
             self.next += len;
             (offset, len as usize)
         })

@@ -207,7 +207,8 @@ impl Changes {
             if let Kind::Deferred(number) = record.kind {
                 change.clear();
                 change.extend_from_slice(&self.values[record.value()]);
-                (record.key, record.value) = (self.keys.len(), self.values.len());
+                record.key = self.keys.len();
+                record.value = self.values.len();
                 encoder.encode(number, &change, &mut self.keys, &mut self.values);
                 record.key_len = (self.keys.len() - record.key) as u32;
                 record.value_len = (self.values.len() - record.value) as u32;
@@ -218,7 +219,8 @@ impl Changes {
 
     /// No key and no value comes near 4 GiB.
     fn push(&mut self, cause: Cause, kind: Kind, key: impl Display, write: impl FnOnce(&mut Vec<u8>)) {
-        let (key_start, value_start) = (self.keys.len(), self.values.len());
+        let key_start = self.keys.len();
+        let value_start = self.values.len();
         if !matches!(kind, Kind::Deferred(_)) {
             // Writing to a `String` fails only if the key's `Display` does.
             let _ = write!(self.keys, "{key}");
@@ -292,12 +294,14 @@ impl Changes {
 
     fn change(&self, record: &Recorded) -> Change<'_> {
         let (index, time_us) = record.at;
-        let (key, value) = (&self.keys[record.key()], &self.values[record.value()]);
+        let key = &self.keys[record.key()];
+        let value = &self.values[record.value()];
         let (key, value) = match record.kind {
             Kind::Put => (key.into(), Some(value.into())),
             Kind::Delete => (key.into(), None),
             Kind::Deferred(number) => {
-                let (mut key, mut encoded) = (String::new(), Vec::new());
+                let mut key = String::new();
+                let mut encoded = Vec::new();
                 if let Some(encoder) = &self.encoder {
                     encoder.encode(number, value, &mut key, &mut encoded);
                 }

@@ -107,7 +107,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// It is called once for an export, and the bytes may differ between calls. The node keeps them in a file of its
     /// data directory, from which transfers resume. Writing to `out` or flushing it fails once the node shuts down.
     fn export_stream(view: &Self::View, out: &mut dyn Write) -> Result<(), StoreError> {
-        let (mut next, mut part) = (Some(Vec::new()), Vec::new());
+        let mut next = Some(Vec::new());
+        let mut part = Vec::new();
         while let Some(from) = next {
             part.clear();
             next = Self::export(view, &from, &mut part)?;
@@ -421,7 +422,8 @@ impl<D: DiskStateMachine> StoreControl for OnDisk<D> {
     }
 
     fn release(&mut self, is_last: Option<IsLast>) {
-        (self.last, self.is_last) = (None, is_last.map(AssertUnwindSafe));
+        self.last = None;
+        self.is_last = is_last.map(AssertUnwindSafe);
     }
 }
 
@@ -472,7 +474,8 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn apply_and_tell(&mut self, context: &ApplyContext, command: D::Command, changes: &mut Changes) -> D::Response {
-        let (mut command, mut response) = (Some(command), None);
+        let mut command = Some(command);
+        let mut response = None;
         let done = self.transact(&mut |apply| {
             response = command.take().map(|command| apply(context, command, changes)).transpose()?;
             Ok(vec![(PROGRESS, Some(Vec::new()))])

@@ -228,7 +228,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
             tracing::info!(fields = ?ignored.keys(), "empty stored fields are ignored");
         }
         ignored.retain(|_, had_values| *had_values);
-        (self.state, self.ignored) = (Arc::new(state), ignored.into_keys().collect());
+        self.state = Arc::new(state);
+        self.ignored = ignored.into_keys().collect();
         Ok(())
     }
 
@@ -237,7 +238,8 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     }
 
     fn digest(&self) -> u128 {
-        let (own, tag) = (self.state.digest(), u128::from(T::VERSIONS.end() - 1));
+        let own = self.state.digest();
+        let tag = u128::from(T::VERSIONS.end() - 1);
         ((own ^ (own >> DIGEST_BITS)) & !Self::DIGEST_TAG) | (tag << DIGEST_BITS)
     }
 }

@@ -17,7 +17,8 @@ pub(crate) struct PackedChanges {
 
 impl PackedChanges {
     pub(crate) fn new(changes: &Changes) -> Self {
-        let (mut bytes, mut before) = (Vec::with_capacity(changes.size()), (0, 0));
+        let mut bytes = Vec::with_capacity(changes.size());
+        let mut before = (0, 0);
         for record in &changes.recorded {
             let kind = match record.kind {
                 Kind::Put => 0,

@@ -150,7 +150,8 @@ impl Tracker {
     }
 
     fn note_ignored(&mut self) {
-        let (path, filled) = (self.path.trim_start_matches('.'), take(&mut self.sample) != 0);
+        let path = self.path.trim_start_matches('.');
+        let filled = take(&mut self.sample) != 0;
         if let Some(any) = self.ignored.get_mut(path) {
             *any |= filled;
         } else if self.ignored.len() < FIELDS {
@@ -407,7 +408,8 @@ impl<'de, X: MapAccess<'de>> MapAccess<'de> for Tracked<'_, X> {
         let sample = take(&mut self.tracker.sample);
         self.tracker.at_key = true;
         let key = self.inner.next_key_seed(self.tracker.follow(seed));
-        (self.tracker.at_key, self.tracker.sample) = (false, sample);
+        self.tracker.at_key = false;
+        self.tracker.sample = sample;
         key
     }
 

@@ -40,7 +40,7 @@ fn visit_fields<'a>(
         0xdd | 0xdf => body.split_at_checked(4)?,
         _ => return skip_value(rest),
     };
-    let length = (length.iter()).fold(0, |sum, byte| sum << 8 | u32::from(*byte));
+    let length = length.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
     let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
     *rest = items;
     for position in 0..length {
