@@ -268,7 +268,8 @@ impl EntryBatch {
         let mut batch =
             Self { bytes, first: after.ok_or(FrameError::Order)? - u64::from(count), count, ..Self::default() };
         let mut source = Chunks::new(&chunks);
-        let (mut last, mut left) = (prev, bytes);
+        let mut last = prev;
+        let mut left = bytes;
         for _ in 0..count {
             let (header, payload) = source.frame(&mut left, max_entry)?;
             let id = header.id();
@@ -293,7 +294,8 @@ impl EntryBatch {
         }
         self.last_time_us = header.time_us();
         if let Some(payload) = payload {
-            let (kind, time_us) = (header.kind()?, header.time_us());
+            let kind = header.kind()?;
+            let time_us = header.time_us();
             self.configurations.push(Entry { id, kind, time_us, payload });
         }
         Ok(())
@@ -409,7 +411,8 @@ impl<'a> Chunks<'a> {
             self.at += piece;
             len -= piece;
             if self.at == chunk.len() {
-                (self.chunks, self.at) = (rest, 0);
+                self.chunks = rest;
+                self.at = 0;
             }
         }
     }

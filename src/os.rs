@@ -245,7 +245,8 @@ mod linux {
     /// The process with a `flock` of this file in `/proc/locks`, which has lines such as
     /// `1: FLOCK  ADVISORY  WRITE 4711 08:01:131 0 EOF`.
     fn holder(locks: &str, device: u64, inode: u64) -> Option<u32> {
-        let (major, minor) = (major(device), minor(device));
+        let major = major(device);
+        let minor = minor(device);
         let file_id = format!("{major:02x}:{minor:02x}:{inode}");
         locks.lines().find_map(|line| {
             let mut words = line.split_whitespace().skip(1);

@@ -26,7 +26,7 @@ fn has_ipv4(routes: impl BufRead) -> io::Result<bool> {
         if let Some(address) = line.trim().strip_prefix("|-- ") {
             // Some clusters give a pod with only IPv6 a link-local address, for its own calls to the outside.
             is_reachable =
-                (address.parse::<Ipv4Addr>()).is_ok_and(|address| !address.is_loopback() && !address.is_link_local());
+                address.parse::<Ipv4Addr>().is_ok_and(|address| !address.is_loopback() && !address.is_link_local());
         } else if is_reachable && line.trim() == "/32 host LOCAL" {
             return Ok(true);
         }

@@ -34,7 +34,8 @@ impl Mount {
     fn find(table: &str, id: Option<&str>, device: &str) -> Option<Self> {
         table.lines().find_map(|line| {
             let (place, file_system) = line.split_once(" - ")?;
-            let (mut place, mut file_system) = (place.split(' '), file_system.split(' '));
+            let mut place = place.split(' ');
+            let mut file_system = file_system.split(' ');
             if place.next() != id && place.nth(1) != Some(device) {
                 return None;
             }
@@ -63,7 +64,8 @@ pub(crate) fn disk_sequence(dir: &File) -> Option<u64> {
 }
 
 fn sequence_of(device: u64) -> Option<u64> {
-    let (major, minor) = (major(device as _), minor(device as _));
+    let major = major(device as _);
+    let minor = minor(device as _);
     let device = format!("/sys/dev/block/{major}:{minor}");
     // A partition has none of its own; that of its disk is in the directory above.
     let read = |name| fs::read_to_string(Path::new(&device).join(name)).ok();

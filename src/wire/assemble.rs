@@ -136,7 +136,8 @@ impl<F: Fixed> FrameAssembler<F> {
             return Ok(());
         }
         self.fixed = Some((F::decode(&head, fixed, &self.limits)?, head.body_len));
-        (self.head, self.unpacked_limit) = (None, head.unpacked_limit);
+        self.head = None;
+        self.unpacked_limit = head.unpacked_limit;
         Ok(())
     }
 }
@@ -150,8 +151,10 @@ impl Assembler {
         let Some((message, len)) = self.take_fixed()? else {
             return Ok(None);
         };
-        let (chunks, limit) = (self.chunks.take(len), self.limits.entry);
-        let (mut entries, mut chunk) = (EntryBatch::default(), Vec::new());
+        let chunks = self.chunks.take(len);
+        let limit = self.limits.entry;
+        let mut entries = EntryBatch::default();
+        let mut chunk = Vec::new();
         match &message {
             Message::Append(append) => {
                 entries = EntryBatch::verify(chunks, append.prev, append.count, limit)?;

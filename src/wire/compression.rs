@@ -91,10 +91,12 @@ impl Compressor {
 
     fn entries(&mut self, append: &AppendEntries, body: &[Bytes]) -> Option<Vec<Bytes>> {
         if append.term != self.term {
-            (self.term, self.kept_bytes) = (append.term, 0);
+            self.term = append.term;
+            self.kept_bytes = 0;
             self.blocks.clear();
         }
-        let (mut rest, mut out) = (Chunks::default(), Vec::new());
+        let mut rest = Chunks::default();
+        let mut out = Vec::new();
         body.iter().for_each(|run| rest.feed(run.clone()));
         let mut index = append.prev.index + 1;
         while rest.len() > 0 {
@@ -149,7 +151,8 @@ impl Compressor {
 
 /// The number and the bytes of up to `most` entries that fill a block. `None` unless each run holds whole entries.
 fn next_block(runs: &Chunks, most: u64) -> Option<(u64, usize)> {
-    let (mut entries, mut len) = (0, 0);
+    let mut entries = 0;
+    let mut len = 0;
     for run in runs.iter() {
         let mut rest = &run[..];
         while !rest.is_empty() {
@@ -158,7 +161,8 @@ fn next_block(runs: &Chunks, most: u64) -> Option<(u64, usize)> {
             }
             let (header, _) = EntryHeader::read_from_prefix(rest).ok()?;
             rest = rest.get(header.frame_len()..)?;
-            (entries, len) = (entries + 1, len + header.frame_len());
+            entries += 1;
+            len += header.frame_len();
         }
     }
     Some((entries, len))
@@ -179,14 +183,16 @@ fn take_block<'a>(body: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Malformed> {
 
 /// Unpacks a body of at most `limit` plain bytes. All lengths are checked before anything is allocated.
 pub(super) fn decompress(mut body: &[u8], limit: usize) -> Result<Bytes, Malformed> {
-    let (mut unchecked, mut len) = (body, 0_usize);
+    let mut unchecked = body;
+    let mut len = 0_usize;
     while !unchecked.is_empty() {
         len = len.saturating_add(take_block(&mut unchecked)?.0);
     }
     if len > limit {
         return Err(Malformed::TooLarge { len, limit });
     }
-    let (mut plain, mut at) = (BytesMut::zeroed(len), 0);
+    let mut plain = BytesMut::zeroed(len);
+    let mut at = 0;
     while !body.is_empty() {
         let (plain_len, data) = take_block(&mut body)?;
         let out = &mut plain[at..at + plain_len];

@@ -100,7 +100,8 @@ impl BatchHead {
 
     fn decode(term: Term, raw: BatchPart) -> Result<Self, Malformed> {
         zero(&raw.zero)?;
-        let (first_id, count) = (index(raw.first_id)?, raw.count.get());
+        let first_id = index(raw.first_id)?;
+        let count = raw.count.get();
         if !(1..=MAX_FRAME_ENTRIES).contains(&count) {
             return Err(Malformed::Field("a count of commands out of range"));
         }
@@ -186,7 +187,8 @@ fn encode_outcome(outcome: &ForwardOutcome, limits: &FrameLimits, body: &mut Byt
             (status::OVERLOADED, 0, 0)
         }
         Of::Invalid { field, why } => {
-            let (field, why) = (short(field), short(why));
+            let field = short(field);
+            let why = short(why);
             body.put_u16_le(field.len() as u16);
             body.put_slice(field.as_bytes());
             body.put_slice(why.as_bytes());
@@ -298,7 +300,8 @@ fn sequenced(sequence: U64, sequence_number: U64) -> Result<Option<InLine>, Malf
 
 fn reply(term: Term, raw: ReplyPart) -> Result<ReplyHead, Malformed> {
     zero(&raw.zero)?;
-    let (status, index) = (raw.status, index(raw.index)?);
+    let status = raw.status;
+    let index = index(raw.index)?;
     if status > status::OVERTAKING {
         return Err(Malformed::Field("an unknown status of a proposal"));
     }

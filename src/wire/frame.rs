@@ -489,7 +489,8 @@ impl Fixed for Message {
         }
         if let Message::Append(append) = &message {
             if append.count > MAX_FRAME_ENTRIES {
-                let (len, limit) = (append.count as usize, MAX_FRAME_ENTRIES as usize);
+                let len = append.count as usize;
+                let limit = MAX_FRAME_ENTRIES as usize;
                 return Err(Malformed::TooLarge { len, limit });
             }
             if (append.count == 0) != (head.body_len == 0) {

@@ -81,7 +81,8 @@ pub fn stream(bytes: &[u8], limit: usize) -> Result<(), String> {
 
 /// Splits a stream into chunks, many of a single byte.
 fn pieces(stream: &Bytes, seed: u8) -> Vec<Bytes> {
-    let (mut rest, mut state) = (stream.clone(), u32::from(seed));
+    let mut rest = stream.clone();
+    let mut state = u32::from(seed);
     let mut pieces = Vec::new();
     while !rest.is_empty() {
         state = state.wrapping_mul(1_103_515_245).wrapping_add(12_345);
@@ -104,7 +105,8 @@ fn read<F: Fixed>(
     pieces: &[Bytes],
 ) -> Result<Came, String> {
     let mut came = Came { again: Vec::new(), frames: 0, end: None };
-    let (mut frames, mut fed) = (frames.with(extensions), 0);
+    let mut frames = frames.with(extensions);
+    let mut fed = 0;
     for piece in pieces {
         fed += piece.len();
         frames.feed(piece.clone());
@@ -149,7 +151,8 @@ fn next_forward(frames: &mut ForwardAssembler, again: &mut Vec<u8>) -> Result<bo
             again.extend_from_slice(&payload);
         }
         Some(ForwardFrame::Batch(commands)) => {
-            let (mut batch, mut out) = (ForwardBatch::default(), BytesMut::new());
+            let mut batch = ForwardBatch::default();
+            let mut out = BytesMut::new();
             for (request, payload) in &commands {
                 batch.push(request, payload);
             }
