@@ -252,7 +252,8 @@ impl RaftCore {
     /// Step 3, on the other members: store the entry, once.
     pub(super) fn on_found(&mut self, from: ReplicaId, found: Found, entries: EntrySummary, out: &mut Vec<Output>) {
         let named = |configuration: &Configuration| configuration.is_voter(self.me) && configuration.is_voter(from);
-        let first = entries.configurations.into_iter().find(|(index, c)| *index == 1 && named(c));
+        let first =
+            entries.configurations.into_iter().find(|(index, configuration)| *index == 1 && named(configuration));
         let ours = found.founder == from.incarnation && found.term == BOOTSTRAP_TERM;
         if let Some((_, configuration)) = first
             && entries.fits

@@ -215,7 +215,7 @@ impl Configuration {
                 return Err(ConfigurationError(TOO_MANY));
             }
             let long = |text: &str| text.len() > MAX_TEXT as usize;
-            if set.iter().any(|one| long(&one.peer_address) || long(&one.client_endpoint)) {
+            if set.iter().any(|member| long(&member.peer_address) || long(&member.client_endpoint)) {
                 return Err(ConfigurationError(TOO_LONG));
             }
             let invalid = |who: ReplicaId| who.node == 0 || who.incarnation.is_none();
@@ -223,8 +223,8 @@ impl Configuration {
                 return Err(ConfigurationError("a member without id or incarnation"));
             }
         }
-        let is = |set: &[MemberInfo], who: ReplicaId| set.iter().any(|one| one.replica == who);
-        if self.learners.iter().any(|one| is(&self.incoming, one.replica)) {
+        let is = |set: &[MemberInfo], who: ReplicaId| set.iter().any(|member| member.replica == who);
+        if self.learners.iter().any(|learner| is(&self.incoming, learner.replica)) {
             return Err(ConfigurationError("a learner that is a voter"));
         }
         if !self.skipped.is_sorted_by(|one, next| one < next) || self.skipped.first() == Some(&0) {

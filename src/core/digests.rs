@@ -144,7 +144,7 @@ impl RaftCore {
 
     /// The known digests of all members at `index`.
     fn digests_at(&self, index: LogIndex) -> Vec<(NodeId, u128)> {
-        let members = self.configuration().into_iter().flat_map(|c| c.members());
+        let members = self.configuration().into_iter().flat_map(|configuration| configuration.members());
         let known = members.filter_map(|member| {
             let digest = self.digest_of(member.replica, index)?;
             Some((member.replica.node, digest))
@@ -161,8 +161,8 @@ impl RaftCore {
             .iter()
             .map(|(_, digest)| *digest)
             .find(|digest| configuration.is_quorum(|who| self.digest_of(who, index) == Some(*digest)));
-        let conflicts = |one| known.iter().any(|it| digests_conflict(one, it.1, self.digests.tag));
-        let differ = known.iter().any(|it| conflicts(it.1) && self.is_binding(index, it.1));
+        let conflicts = |digest| known.iter().any(|&(_, other)| digests_conflict(digest, other, self.digests.tag));
+        let differ = known.iter().any(|&(_, digest)| conflicts(digest) && self.is_binding(index, digest));
         match right {
             Some(digest) => {
                 self.digests.agreed.add(index, digest);
@@ -178,8 +178,8 @@ impl RaftCore {
 
     /// The state machine's version at `index`, unless the log has dropped the configuration.
     fn version_at(&self, index: LogIndex) -> Option<u16> {
-        let in_force = self.configurations().iter().rfind(|it| it.0 <= index);
-        in_force.map(|(_, it)| it.versions().machine)
+        let in_force = self.configurations().iter().rfind(|(at, _)| *at <= index);
+        in_force.map(|(_, configuration)| configuration.versions().machine)
     }
 
     /// Whether the cluster had reached, at `index`, the version of the program that made this digest.
@@ -206,7 +206,7 @@ impl RaftCore {
         if !self.is_leader() {
             return self.differs_in_upgrade(|index| self.digests.agreed.at(index)).then(Vec::new);
         }
-        let members = self.configuration()?.members().map(|it| it.replica);
+        let members = self.configuration()?.members().map(|member| member.replica);
         let differing = members.filter(|who| self.differs_in_upgrade(|index| self.digest_of(*who, index)));
         let nodes: Vec<_> = differing.map(|who| who.node).collect();
         (!nodes.is_empty()).then_some(nodes)

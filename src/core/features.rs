@@ -175,7 +175,7 @@ impl RaftCore {
 
     /// The packed [`Versions`] of the configuration in force; 0 without one.
     pub(crate) fn feature_level(&self) -> u32 {
-        self.configuration().map_or(0, |c| c.feature_level)
+        self.configuration().map_or(0, |configuration| configuration.feature_level)
     }
 
     /// Sets the lowest feature level of this node, and its packed [`Support`].
@@ -185,7 +185,7 @@ impl RaftCore {
 
     /// What each member supports, if it is connected.
     pub(crate) fn support(&self) -> impl Iterator<Item = (NodeId, Option<Support>)> {
-        let members = self.configuration().into_iter().flat_map(|it| it.members());
+        let members = self.configuration().into_iter().flat_map(|configuration| configuration.members());
         members.map(|member| (member.replica.node, self.support_of(member.replica)))
     }
 
@@ -259,7 +259,7 @@ impl RaftCore {
             && self.may_change()
             && !self.lacks_reserve
             && self.proven_support(now).is_some_and(|all| all.newest.covers(target))
-            && let Some(next) = self.configuration().and_then(|it| raise(it, target))
+            && let Some(next) = self.configuration().and_then(|current| raise(current, target))
         {
             self.append_configuration(next, out);
         }

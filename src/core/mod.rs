@@ -338,7 +338,7 @@ impl RaftCore {
                 }
             }
             Input::Writable { node, epoch } => {
-                if let Some(peer) = self.peers.get_mut(&node).filter(|p| p.data == Some(epoch)) {
+                if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.data == Some(epoch)) {
                     peer.refused = false;
                 }
             }

@@ -64,8 +64,8 @@ impl RaftCore {
     /// Whether hellos are to say that the log is under repair. They make a leader forget the acknowledgements
     /// by which a loss is noticed, so they wait until the repair is durable.
     pub(crate) fn announces_repair(&self) -> bool {
-        let begins = |it: &Repair| it.survey.is_some() && it.write.is_some();
-        self.repair.as_ref().is_some_and(|it| !begins(it))
+        let begins = |repair: &Repair| repair.survey.is_some() && repair.write.is_some();
+        self.repair.as_ref().is_some_and(|repair| !begins(repair))
     }
 
     /// Enters a repair after a loss of entries, term and vote.
@@ -92,9 +92,11 @@ impl RaftCore {
 
     /// Whether the driver should request a read now, to learn the floor.
     pub(crate) fn needs_repair_floor(&self) -> bool {
-        self.repair.as_ref().is_some_and(|it| it.floor.index == 0 && it.contact.control && it.contact.data)
+        self.repair
+            .as_ref()
+            .is_some_and(|repair| repair.floor.index == 0 && repair.contact.control && repair.contact.data)
             && self.leader.is_some()
-            && self.repair.as_ref().is_some_and(|it| !it.began_here || it.contact.matched)
+            && self.repair.as_ref().is_some_and(|repair| !repair.began_here || repair.contact.matched)
     }
 
     /// An append of the current leader continues the log.

@@ -43,7 +43,7 @@ impl RaftCore {
 
     /// How long a change may wait for [silent voters](Self::silent_voters).
     pub(crate) fn time_for_voters(&self) -> Micros {
-        let slowest = self.peers.values().map(|it| self.allowance_for(it)).max();
+        let slowest = self.peers.values().map(|peer| self.allowance_for(peer)).max();
         ANSWER_TIME + 2 * self.settings.heartbeat_interval + slowest.unwrap_or(0)
     }
 
@@ -60,11 +60,11 @@ impl RaftCore {
             let answers = who == self.me || self.counted_peer(who).is_some_and(is_recent);
             answers && !failed.contains(&who.node)
         };
-        let stays = |who| next.incoming.iter().any(|it| it.replica == who);
+        let stays = |who| next.incoming.iter().any(|voter| voter.replica == who);
         let loses_vote = |who| !stays(who) || next.is_displaced(who);
         let counts = |who: ReplicaId| works(who) && !next.is_displaced(who) && !doubtful.contains(&who.node);
-        let mut voters = self.configuration().into_iter().flat_map(|it| &it.incoming);
-        voters.any(|it| works(it.replica) && loses_vote(it.replica)) && !next.is_quorum(counts)
+        let mut voters = self.configuration().into_iter().flat_map(|current| &current.incoming);
+        voters.any(|voter| works(voter.replica) && loses_vote(voter.replica)) && !next.is_quorum(counts)
     }
 
     fn has_answered_lately(&self, now: Micros, peer: &Peer) -> bool {
@@ -79,8 +79,8 @@ impl RaftCore {
             let peer = self.counted_peer(who).filter(is_recent);
             !next.is_displaced(who) && (who == self.me || peer.is_some_and(&answered))
         };
-        let voters = || next.incoming.iter().chain(&next.outgoing).map(|it| it.replica);
-        let was_displaced = |who| self.configuration().is_some_and(|it| it.is_displaced(who));
+        let voters = || next.incoming.iter().chain(&next.outgoing).map(|voter| voter.replica);
+        let was_displaced = |who| self.configuration().is_some_and(|current| current.is_displaced(who));
         let displaces = voters().any(|who| next.is_displaced(who) && !was_displaced(who));
         if next.outgoing.is_empty() && !displaces || next.is_quorum(is_heard) {
             return Vec::new();
@@ -96,7 +96,7 @@ impl RaftCore {
 impl Configuration {
     /// Whether a learner has the node id of this voter. Members then connect to the learner instead.
     fn is_displaced(&self, voter: ReplicaId) -> bool {
-        let displaces = |it: &MemberInfo| it.replica.node == voter.node && it.replica != voter;
+        let displaces = |learner: &MemberInfo| learner.replica.node == voter.node && learner.replica != voter;
         self.learners.iter().any(displaces)
     }
 }

@@ -243,7 +243,7 @@ impl RaftCore {
     }
 
     fn restored(&mut self, mark: SnapshotMark, done: bool, out: &mut Vec<Output>) {
-        let Some(install) = self.snapshots.install.take_if(|it| it.mark == mark) else {
+        let Some(install) = self.snapshots.install.take_if(|install| install.mark == mark) else {
             return;
         };
         if !done {

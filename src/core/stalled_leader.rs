@@ -49,7 +49,7 @@ impl RaftCore {
 
     /// The transport makes progress: another leader would wait as long for the answer.
     pub(super) fn on_transport_progress(&mut self, now: Micros, node: NodeId, epoch: u64) {
-        let peer = self.peers.get_mut(&node).filter(|p| p.data == Some(epoch));
+        let peer = self.peers.get_mut(&node).filter(|peer| peer.data == Some(epoch));
         if let Some(since) = peer.and_then(|peer| peer.unanswered_since.as_mut()) {
             *since = now;
         }

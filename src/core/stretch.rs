@@ -153,7 +153,7 @@ impl RaftCore {
     pub(super) fn note_late_pre_vote(&mut self, from: ReplicaId, reply: &VoteReply) {
         let rounds = self.campaign.round.saturating_sub(reply.round);
         let wanted = self.role == RaftRole::PreCandidate && reply.term == self.hard.term + 1;
-        let votes = self.configuration().is_some_and(|it| it.is_voter(from));
+        let votes = self.configuration().is_some_and(|configuration| configuration.is_voter(from));
         if rounds == 0 || !wanted || !votes || !reply.granted {
             return;
         }

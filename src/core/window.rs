@@ -117,7 +117,7 @@ impl Window {
         }
         let Some(append) = newest else { return false };
         let took = now.saturating_sub(append.sent_at);
-        self.least_answer_time = Some(self.least_answer_time.map_or(took, |it| it.min(took)));
+        self.least_answer_time = Some(self.least_answer_time.map_or(took, |least| least.min(took)));
         self.mean_answer_time = match self.mean_answer_time {
             0 => took,
             mean => (mean * (SMOOTHING - 1) + took) / SMOOTHING,
