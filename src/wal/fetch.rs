@@ -67,7 +67,7 @@ impl<M: Medium> LogStorage<M> {
         if self.is_fetching(reader, first) {
             return;
         }
-        let Some(excerpt) = self.segment_of(first).map(|it| excerpt(it, first)) else {
+        let Some(excerpt) = self.segment_of(first).map(|segment| excerpt(segment, first)) else {
             return;
         };
         let Some((_, last)) = excerpt.index.range() else {
@@ -134,8 +134,8 @@ impl<M: Medium> LogStorage<M> {
         if found.bytes > 0 {
             return Ok((Box::new(move || Ok(found.runs)), found.last));
         }
-        let excerpt = self.segment_of(first).map(|it| excerpt(it, first));
-        let end = excerpt.as_ref().and_then(|it| it.index.range());
+        let excerpt = self.segment_of(first).map(|segment| excerpt(segment, first));
+        let end = excerpt.as_ref().and_then(|excerpt| excerpt.index.range());
         // Without the entry in any segment, the read says so.
         let last = end.map_or(last, |(_, end)| end.clamp(first, last));
         let segments = VecDeque::from_iter(excerpt);
@@ -161,7 +161,7 @@ impl<M: Medium> LogStorage<M> {
         self.fetches.get(&reader).is_some_and(|fetch| {
             fetch.first == first
                 && self.term(fetch.last) == fetch.last_term
-                && self.segment_of(first).map(|it| it.seq) == Some(fetch.segment)
+                && self.segment_of(first).map(|segment| segment.seq) == Some(fetch.segment)
         })
     }
 

@@ -197,7 +197,7 @@ impl<M: Medium> LogStorage<M> {
     }
 
     fn flushed(&mut self, took: Duration, result: Result<(), FlushError>) -> Result<Option<WriteId>, LogFailure> {
-        let covers_log = self.flight.as_ref().is_some_and(|it| it.upto.is_some());
+        let covers_log = self.flight.as_ref().is_some_and(|flight| flight.upto.is_some());
         let synced = covers_log && self.options.sync == SyncPolicy::Sync && result.is_ok();
         self.disk.sync_took = synced.then_some(took);
         match result {

@@ -124,7 +124,7 @@ impl SegmentIndex {
     pub(crate) fn excerpt(&self, first: LogIndex, bytes: u32, wanted: impl Fn(u32) -> bool) -> Self {
         let after = self.batches.partition_point(|batch| batch.first <= first);
         let rest = &self.batches[after.saturating_sub(1)..];
-        let count = rest.partition_point(|it| it.start - rest[0].start < bytes && wanted(it.start));
+        let count = rest.partition_point(|batch| batch.start - rest[0].start < bytes && wanted(batch.start));
         Self { batches: rest[..count].to_vec(), mark_first: self.mark_first, marks: self.marks.clone() }
     }
 
@@ -153,7 +153,7 @@ impl SegmentIndex {
             UNKNOWN_END => end_of(batch.last()).map_or(0, |end| end - batch.start),
             end => end - batch.start,
         };
-        self.batches.iter().map(|it| u64::from(bytes(it))).sum()
+        self.batches.iter().map(|batch| u64::from(bytes(batch))).sum()
     }
 }
 

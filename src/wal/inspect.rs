@@ -311,7 +311,7 @@ impl<F: Files> Dump<'_, '_, F> {
                 at = next.at;
                 continue;
             }
-            let claims = here.map(|it| (it.header.first_index.get(), it.header.entry_count.get()));
+            let claims = here.map(|batch| (batch.header.first_index.get(), batch.header.entry_count.get()));
             self.stop(&live.name, at, what, claims, next.map(|next| next.at))?;
             let Some(next) = next else {
                 return Ok(());

@@ -46,7 +46,7 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
         let mut bytes = [0; META_SLOT];
         files.read(META_FILE, offset, &mut bytes).map_err(fail)?;
         match MetaSlot::parse(&bytes) {
-            Record::Valid(slot) if newest.is_none_or(|it| slot.seq.get() > it.0.seq.get()) => {
+            Record::Valid(slot) if newest.is_none_or(|(other, _)| slot.seq.get() > other.seq.get()) => {
                 newest = Some((slot, offset));
             }
             Record::Valid(_) => {}
@@ -56,7 +56,11 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
             }
         }
     }
-    Ok(MetaSlots { newest: newest.map(|it| it.0), offset: newest.map_or(0, |it| it.1), trouble: trouble.join("; ") })
+    Ok(MetaSlots {
+        newest: newest.map(|(slot, _)| slot),
+        offset: newest.map_or(0, |(_, offset)| offset),
+        trouble: trouble.join("; "),
+    })
 }
 
 /// The newest valid slot of META.

@@ -186,8 +186,8 @@ impl<'a, F: Files> BatchReader<'a, F> {
         let by_bytes = index.last_mark_below(&self.batch, cap);
         let by_index = index.seek(last.min(self.batch.last()));
         let by_index = by_index.map_or(by_bytes, |found| found.1);
-        let near = min_by_key(by_bytes, by_index, |it| it.index);
-        max_by_key(near, begin, |it| it.index)
+        let near = min_by_key(by_bytes, by_index, |position| position.index);
+        max_by_key(near, begin, |position| position.index)
     }
 
     /// Steps from frame to frame while `go(position, end of its frame)` is true, up to the end of the batch.

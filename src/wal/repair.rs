@@ -128,7 +128,7 @@ impl Damaged {
         let losses = Losses::count(files, &meta, &listing, &kept)?;
         let hinted = replayer.hinted_commit();
         let named = [damage.last.unwrap_or(0), hinted, losses.last, last.index];
-        let mut copied: Vec<String> = kept.chain.last().iter().map(|it| it.name.clone()).collect();
+        let mut copied: Vec<String> = kept.chain.last().iter().map(|live| live.name.clone()).collect();
         copied.push(META_FILE.to_owned());
         if files.size(HINT_FILE).is_ok() {
             copied.push(HINT_FILE.to_owned());
@@ -189,7 +189,7 @@ impl Damaged {
         let seen = self.plan.lost_terms.map_or(0, |terms| terms.1);
         self.meta.raise_term(seen);
         // A repair does not bring back a vote that was lost before.
-        let vote_lost = self.meta.repairing().filter(|it| *it == LogId::VOTE_LOST);
+        let vote_lost = self.meta.repairing().filter(|floor| *floor == LogId::VOTE_LOST);
         self.meta.set_repairing(Some(vote_lost.unwrap_or_default()));
         self.meta.clean_end = 0.into();
         self.meta.seq = (self.meta.seq.get() + 1).into();

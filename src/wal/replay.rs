@@ -368,7 +368,7 @@ impl<'a, F: Files> Replayer<'a, F> {
                 return Err(OpenError::Corrupt(Box::new(Damage {
                     file: format!("{name} in {}", self.files.place()),
                     offset: 0,
-                    first: ahead.valid.map_or(0, |it| it.header.first_index.get()),
+                    first: ahead.valid.map_or(0, |batch| batch.header.first_index.get()),
                     last: ahead.last,
                     what: "neither copy of its header is valid".to_owned(),
                     evidence: "a batch, HINT or META records that it was durable".to_owned(),

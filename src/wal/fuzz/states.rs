@@ -127,7 +127,7 @@ impl States {
     /// durable may come back, so it stays in the list.
     pub(super) fn push(&mut self, id: WriteId, mut state: State) {
         let newest = self.list.last().cloned().unwrap_or_default();
-        if let Some(nth) = newest.entries.iter().position(|it| it.0 == state.start) {
+        if let Some(nth) = newest.entries.iter().position(|entry| entry.0 == state.start) {
             let mut entries = newest.entries[..=nth].to_vec();
             state.kept += entries.len();
             entries.append(&mut state.entries);
