@@ -73,10 +73,10 @@ impl<F: Files> Receiver<F> {
     /// # Errors
     /// Those of the files.
     pub(crate) fn offer(&mut self, offered: Offered) -> io::Result<Taken> {
-        if self.current.is_some_and(|it| it.offered == offered) {
+        if self.current.is_some_and(|current| current.offered == offered) {
             return Ok(self.state());
         }
-        if self.other.is_some_and(|it| it.offered == offered) {
+        if self.other.is_some_and(|other| other.offered == offered) {
             std::mem::swap(&mut self.current, &mut self.other);
             return Ok(self.state());
         }
@@ -85,7 +85,7 @@ impl<F: Files> Receiver<F> {
         if let Some(old) = old {
             let more = self.other.is_none_or(|other| other.len < old.len);
             let kept = if more { Some(old) } else { self.other };
-            self.other = kept.filter(|it| it.len > 0);
+            self.other = kept.filter(|kept| kept.len > 0);
         }
         self.current = Some(Partial { offered, len: found });
         self.forget_others()?;
@@ -110,8 +110,8 @@ impl<F: Files> Receiver<F> {
 
     fn state(&self) -> Taken {
         match self.current {
-            Some(it) if it.len == it.offered.sum.len => Taken::Whole,
-            Some(it) => Taken::Next(it.len),
+            Some(current) if current.len == current.offered.sum.len => Taken::Whole,
+            Some(current) => Taken::Next(current.len),
             None => Taken::Next(0),
         }
     }
@@ -122,19 +122,19 @@ impl<F: Files> Receiver<F> {
     /// # Errors
     /// Those of the files.
     pub(crate) fn chunk(&mut self, id: u128, offset: u64, crc: u32, bytes: &[u8]) -> io::Result<Option<Taken>> {
-        let Some(mut it) = self.current.filter(|it| it.offered.sum.id() == id) else {
+        let Some(mut current) = self.current.filter(|current| current.offered.sum.id() == id) else {
             return Ok(None);
         };
         let end = offset.saturating_add(bytes.len() as u64);
-        let next = offset == it.len && end <= it.offered.sum.len && !bytes.is_empty();
+        let next = offset == current.len && end <= current.offered.sum.len && !bytes.is_empty();
         if next && crc32fast::hash(bytes) == crc {
             self.files().write(&partial_of(id), offset, bytes)?;
-            it.len = end;
-            self.current = Some(it);
+            current.len = end;
+            self.current = Some(current);
             if offset / SYNC_EVERY < end / SYNC_EVERY {
                 self.sync()?;
             }
-            if self.other.is_some_and(|other| other.len <= it.len) {
+            if self.other.is_some_and(|other| other.len <= current.len) {
                 self.other = None;
                 self.forget_others()?;
             }
@@ -191,8 +191,8 @@ impl<F: Files> Receiver<F> {
 
     /// Whether all bytes of snapshot `id` before `end` were received.
     pub(crate) fn holds(&self, id: u128, end: u64) -> bool {
-        let current = self.current.filter(|it| it.offered.sum.id() == id);
-        current.is_some_and(|it| it.len >= end)
+        let current = self.current.filter(|current| current.offered.sum.id() == id);
+        current.is_some_and(|current| current.len >= end)
     }
 
     /// Step 1 after the last chunk: compares the file with the offer, and discards it if they differ.
@@ -200,15 +200,15 @@ impl<F: Files> Receiver<F> {
     /// # Errors
     /// Those of the files.
     pub(crate) fn check(&mut self, pace: &mut Pace) -> io::Result<Option<(StoredSnapshot, SnapshotHead)>> {
-        let Some(it) = self.current else {
+        let Some(current) = self.current else {
             return Ok(None);
         };
-        let name = partial_of(it.offered.sum.id());
+        let name = partial_of(current.offered.sum.id());
         let sum = file::paced_sum(self.files(), &name, pace)?;
         let opened = SnapshotFile::open(self.folder.files(), &name);
         match opened {
-            Ok(file) if sum == it.offered.sum && file.head.last == it.offered.last => {
-                let stored = StoredSnapshot { last: it.offered.last, time_us: file.head.time_us, sum };
+            Ok(file) if sum == current.offered.sum && file.head.last == current.offered.last => {
+                let stored = StoredSnapshot { last: current.offered.last, time_us: file.head.time_us, sum };
                 Ok(Some((stored, file.head)))
             }
             _ => {
@@ -221,10 +221,10 @@ impl<F: Files> Receiver<F> {
     /// Step 2: syncs the file, or discards it: after a failed sync the data may be lost, and a second sync would not
     /// report that.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
-        let Some(it) = self.current else {
+        let Some(current) = self.current else {
             return Ok(());
         };
-        let synced = self.files().sync(&partial_of(it.offered.sum.id()));
+        let synced = self.files().sync(&partial_of(current.offered.sum.id()));
         synced.or_else(|error| self.discard().and(Err(error)))
     }
 
@@ -234,7 +234,7 @@ impl<F: Files> Receiver<F> {
     /// Those of the files.
     fn discard(&mut self) -> io::Result<()> {
         match self.current.take() {
-            Some(it) => self.files().remove(&partial_of(it.offered.sum.id())),
+            Some(current) => self.files().remove(&partial_of(current.offered.sum.id())),
             None => Ok(()),
         }
     }
@@ -244,17 +244,17 @@ impl<F: Files> Receiver<F> {
         if self.other.take().is_some() {
             self.forget_others()?;
         }
-        let Some(it) = self.current.take() else {
+        let Some(current) = self.current.take() else {
             return Ok(());
         };
-        let partial = partial_of(it.offered.sum.id());
-        self.files().rename(&partial, &name_of(it.offered.last))
+        let partial = partial_of(current.offered.sum.id());
+        self.files().rename(&partial, &name_of(current.offered.last))
     }
 
     /// Removes the files of all other transfers.
     fn forget_others(&self) -> io::Result<()> {
         let kept = self.current.iter().chain(&self.other);
-        let kept: Vec<_> = kept.map(|it| partial_of(it.offered.sum.id())).collect();
+        let kept: Vec<_> = kept.map(|partial| partial_of(partial.offered.sum.id())).collect();
         for name in self.files().list()? {
             if name.starts_with(super::folder::RECEIVING) && !kept.contains(&name) {
                 self.files().remove(&name)?;

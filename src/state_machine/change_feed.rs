@@ -136,7 +136,7 @@ impl Changes {
             return;
         }
         let each = own.iter().enumerate();
-        let last: BTreeMap<_, usize> = each.map(|(nth, it)| (self.identity(it), nth)).collect();
+        let last: BTreeMap<_, usize> = each.map(|(nth, record)| (self.identity(record), nth)).collect();
         if last.len() < own.len() {
             let kept: BTreeSet<usize> = last.into_values().collect();
             let own = self.recorded.split_off(self.first).into_iter().enumerate();

@@ -94,7 +94,7 @@ impl Tracker {
     /// No decoder sees what serde drops from its buffer. Such a field counts as ignored if the state has neither its
     /// name nor its sample. With an `alias` it has the sample.
     pub(super) fn ignored_by(mut self, state: &impl Serialize) -> BTreeMap<String, bool> {
-        let sought = self.buffered.iter().flat_map(|(name, it)| [*name, it.1]);
+        let sought = self.buffered.iter().flat_map(|(name, (_, sample))| [*name, *sample]);
         let mut absent: BTreeSet<u64> = sought.collect();
         let mut observer = |hash| {
             absent.remove(&hash);
