@@ -143,7 +143,7 @@ impl LeaderLimit {
             Self::STORE,
             Self::SESSIONS,
         ];
-        match all.iter().find(|it| it.retry_after_ms == retry_after_ms) {
+        match all.iter().find(|budget| budget.retry_after_ms == retry_after_ms) {
             Some(budget) => budget.name_at_follower,
             // This delay varies, and is always odd.
             None if retry_after_ms % 2 == 1 => "the time that the leader's state machine has for commands",

@@ -56,7 +56,7 @@ impl InUse {
     /// Creates a semaphore and registers it. A permit that is released twice counts as in use.
     pub(crate) fn semaphore(&self, what: &'static str, permits: usize) -> Arc<Semaphore> {
         let semaphore = Arc::new(Semaphore::new(permits));
-        self.declare_budget(what, &semaphore, move |it| permits.abs_diff(it.available_permits()));
+        self.declare_budget(what, &semaphore, move |semaphore| permits.abs_diff(semaphore.available_permits()));
         semaphore
     }
 

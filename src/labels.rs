@@ -17,7 +17,7 @@ static NAMES: Mutex<BTreeMap<ClusterId, (String, Span)>> = Mutex::new(BTreeMap::
 /// Call it before the first of these nodes starts. [`Credentials::cluster`](crate::Credentials::cluster) has the ID.
 pub fn label_cluster(cluster: ClusterId, name: impl Into<String>) {
     let (name, mut names) = (name.into(), lock(&NAMES));
-    if names.get(&cluster).is_none_or(|it| it.0 != name) {
+    if names.get(&cluster).is_none_or(|(known, _)| *known != name) {
         names.insert(cluster, (name, Span::none()));
     }
 }
@@ -58,7 +58,7 @@ impl NodeLabels {
     pub(crate) fn with(self, more: &[(&'static str, &str)]) -> Labels {
         let names = lock(&NAMES);
         let mut labels = Labels::new();
-        labels.extend(names.get(&self.cluster).map(|it| ("cluster", it.0.clone())));
+        labels.extend(names.get(&self.cluster).map(|(name, _)| ("cluster", name.clone())));
         labels.push(("node", self.node.to_string()));
         labels.extend(more.iter().map(|&(key, value)| (key, value.to_owned())));
         labels

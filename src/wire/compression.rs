@@ -121,7 +121,7 @@ impl Compressor {
     fn keep(&mut self, first: LogIndex, block: Block) {
         self.kept_bytes += block.encoded.len();
         let replaced = self.blocks.insert(first, block);
-        self.kept_bytes -= replaced.map_or(0, |it| it.encoded.len());
+        self.kept_bytes -= replaced.map_or(0, |replaced| replaced.encoded.len());
         while (self.kept_bytes > MAX_INFLIGHT || self.blocks.len() > KEPT_BLOCKS)
             && let Some((_, oldest)) = self.blocks.pop_first()
         {
@@ -172,7 +172,8 @@ fn next_block(runs: &Chunks, most: u64) -> Option<(u64, usize)> {
 fn take_block<'a>(body: &mut &'a [u8]) -> Result<(usize, &'a [u8]), Malformed> {
     const CUT: Malformed = Malformed::Field("a block is cut short");
     let (part, rest) = BlockPart::read_from_prefix(body).map_err(|_| CUT)?;
-    let [plain_len, stored_len] = [part.plain_len, part.stored_len].map(|it| it.get() as usize);
+    let plain_len = part.plain_len.get() as usize;
+    let stored_len = part.stored_len.get() as usize;
     if !(1..=plain_len).contains(&stored_len) {
         return Err(Malformed::Field("the lengths of a block do not fit"));
     }

@@ -37,7 +37,7 @@ pub(crate) enum ForwardFrame {
 impl ForwardRequest {
     /// Writes header and fixed part; `payload_len` bytes follow.
     pub(crate) fn encode(&self, payload_len: usize, out: &mut BytesMut) {
-        let (sequence, sequence_number) = self.sequenced.map_or((0, 0), |it| (it.number, it.place));
+        let (sequence, sequence_number) = self.sequenced.map_or((0, 0), |in_line| (in_line.number, in_line.place));
         let part = RequestPart {
             id: U64::new(self.id),
             sequence: U64::new(sequence),
@@ -64,7 +64,7 @@ impl ForwardBatch {
         let head = self.head.get_or_insert(BatchHead { term: request.term, first_id: request.id, count: 0 });
         debug_assert_eq!(request.id, head.first_id + u64::from(head.count));
         head.count += 1;
-        let (sequence, number) = request.sequenced.map_or((0, 0), |it| (it.number, it.place));
+        let (sequence, number) = request.sequenced.map_or((0, 0), |in_line| (in_line.number, in_line.place));
         let part = BatchedPart {
             sequence: U64::new(sequence),
             sequence_number: U64::new(number),
