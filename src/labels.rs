@@ -16,7 +16,8 @@ static NAMES: Mutex<BTreeMap<ClusterId, (String, Span)>> = Mutex::new(BTreeMap::
 ///
 /// Call it before the first of these nodes starts. [`Credentials::cluster`](crate::Credentials::cluster) has the ID.
 pub fn label_cluster(cluster: ClusterId, name: impl Into<String>) {
-    let (name, mut names) = (name.into(), lock(&NAMES));
+    let name = name.into();
+    let mut names = lock(&NAMES);
     if names.get(&cluster).is_none_or(|(known, _)| *known != name) {
         names.insert(cluster, (name, Span::none()));
     }

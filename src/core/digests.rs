@@ -214,9 +214,8 @@ impl RaftCore {
 
     /// Fails if the own digest differs from the quorum's.
     fn check_own_digest(&mut self, index: LogIndex, out: &mut Vec<Output>) {
-        let own = self.digests.own.at(index);
+        let own = self.digests.own.at(index).filter(|own| self.is_binding(index, *own));
         let agreed = self.digests.agreed.at(index);
-        let own = own.filter(|own| self.is_binding(index, *own));
         let (Some(own), Some(agreed)) = (own, agreed) else {
             return;
         };

@@ -229,9 +229,7 @@ impl RaftCore {
             peer.lease_until = peer.lease_until.max(lease_until);
             peer.must_apply.get_or_insert(last);
             self.confirm_reads(out);
-            let index = reply.digest_index;
-            let digest = reply.digest;
-            self.on_member_digest(now, from, index, digest, out);
+            self.on_member_digest(now, from, reply.digest_index, reply.digest, out);
             if self.importing().is_some() {
                 // Commands that are appended until the next tick would wait for the whole import.
                 self.decide_handover(now, out);

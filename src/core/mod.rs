@@ -39,9 +39,11 @@
 //! let mut core = RaftCore::new(me, settings, Recovered::default(), members, 0);
 //!
 //! // A cluster of one: entry 1 is its configuration, entry 2 opens the term, entry 3 is ours.
-//! let (mut log, mut committed) = (Vec::new(), 0);
+//! let mut log = Vec::new();
+//! let mut committed = 0;
 //! while committed < 3 {
-//!     let (now, mut outputs) = (core.deadline(), Vec::new());
+//!     let now = core.deadline();
+//!     let mut outputs = Vec::new();
 //!     core.step(now, Input::Tick, &mut outputs);
 //!     if core.is_leader() && core.last().index == 2 {
 //!         core.step(now, Input::Propose { count: 1 }, &mut outputs);

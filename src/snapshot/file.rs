@@ -488,9 +488,7 @@ impl<F: Files> Read for SnapshotFile<F> {
         }
         let rest = self.body.get(self.given..).unwrap_or_default();
         let now = rest.len().min(out.len());
-        let to = out.get_mut(..now);
-        let from = rest.get(..now);
-        if let (Some(to), Some(from)) = (to, from) {
+        if let (Some(to), Some(from)) = (out.get_mut(..now), rest.get(..now)) {
             to.copy_from_slice(from);
         }
         self.given += now;

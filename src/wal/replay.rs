@@ -204,8 +204,7 @@ impl<'a, F: Files> Replayer<'a, F> {
                     }
                     None => {
                         let first = cursor.last.index + 1;
-                        let last = next.header.prev_last_index;
-                        let last = Some(last.get());
+                        let last = Some(next.header.prev_last_index.get());
                         let damage = self.damage(live, at, first, last, what.to_string(), evidence());
                         return Err(OpenError::Corrupt(Box::new(damage)));
                     }

@@ -254,9 +254,7 @@ pub(crate) fn read_batch<F: Files>(
 /// Checks a body against its header, and both against the batch before.
 fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result<(), BatchError> {
     if header.batch_seq.get() != cursor.next_seq {
-        let found = header.batch_seq.get();
-        let expected = cursor.next_seq;
-        return Err(BatchError::Number { found, expected });
+        return Err(BatchError::Number { found: header.batch_seq.get(), expected: cursor.next_seq });
     }
     let Some(kind) = header.kind() else {
         return Err(BatchError::Kind(header.kind));
@@ -267,9 +265,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
         last = LogId::new(0, first - 1);
     }
     if first != last.index + 1 {
-        let found = first;
-        let expected = last.index + 1;
-        return Err(BatchError::FirstIndex { found, expected });
+        return Err(BatchError::FirstIndex { found: first, expected: last.index + 1 });
     }
     let mut crcs = crc32fast::Hasher::new();
     let mut rest = body;

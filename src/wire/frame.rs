@@ -489,9 +489,7 @@ impl Fixed for Message {
         }
         if let Message::Append(append) = &message {
             if append.count > MAX_FRAME_ENTRIES {
-                let len = append.count as usize;
-                let limit = MAX_FRAME_ENTRIES as usize;
-                return Err(Malformed::TooLarge { len, limit });
+                return Err(Malformed::TooLarge { len: append.count as usize, limit: MAX_FRAME_ENTRIES as usize });
             }
             if (append.count == 0) != (head.body_len == 0) {
                 return Err(Malformed::Field("the count does not fit the body"));
