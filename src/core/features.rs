@@ -208,7 +208,8 @@ impl RaftCore {
         Some(all)
     }
 
-    /// The members whose state machines keep the versions from rising. A follower knows only whether its own has stopped.
+    /// The members whose state machines keep the versions from rising. A follower knows only whether its own has
+    /// stopped.
     pub(crate) fn unproven(&self, now: Micros) -> impl Iterator<Item = (NodeId, Unproven)> {
         let peers = self.others.iter().filter(|_| self.is_leader());
         let peers = peers.filter_map(move |who| Some((who.node, self.unproven_peer(now, *who)?)));

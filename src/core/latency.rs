@@ -4,8 +4,8 @@ use crate::types::{LogIndex, Micros, Timeouts};
 
 /// A slow write is remembered for this long, since a throttled disk is fast now and then.
 const PEAK_LASTS: Micros = 10_000_000;
-/// The most timeouts that an append waits longer for a slow disk. A peer whose disk then hangs must be probed, and say so,
-/// well before its leader takes the silence for a broken link.
+/// The most timeouts that an append waits longer for a slow disk. A peer whose disk then hangs must be probed, and say
+/// so, well before its leader takes the silence for a broken link.
 const DISK_TIMEOUTS: Timeouts = Timeouts(3);
 
 /// The measurements of one peer in one term.
@@ -20,7 +20,8 @@ pub(super) struct Latency {
     lacks_since: Option<Micros>,
     /// How long the last acknowledged one of those entries took.
     took: Micros,
-    /// The peer has connected anew or lacks earlier entries, so the next of those entries waits behind all that it has missed.
+    /// The peer has connected anew or lacks earlier entries, so the next of those entries waits behind all that it has
+    /// missed.
     pub(super) catches_up: bool,
     /// The longest recent time until an entry was acknowledged, and when that was measured.
     pub(super) store_time: Micros,

@@ -2,14 +2,14 @@
 //!
 //! A heartbeat's commit index is at most what the follower has acknowledged to that leader. A follower whose log ends
 //! before it, or conflicts with an append at or below it, has therefore lost data, and durably enters a
-//! [repair](super::repair). A later leader knows nothing of the acknowledgements, so it cannot reveal the loss.
-//! The follower tells the leader only once the repair is durable. A snapshot would fill the gap unnoticed, so a follower
+//! [repair](super::repair). A later leader knows nothing of the acknowledgements, so it cannot reveal the loss. The
+//! follower tells the leader only once the repair is durable. A snapshot would fill the gap unnoticed, so a follower
 //! accepts one only after the leader's first heartbeat.
 //!
 //! Unlike a repaired log, this replica has also lost its term and vote. A candidate makes its term durable before it
-//! asks for a vote, so no forgotten vote is of a higher term than the other voters report. The replica asks all of them,
-//! enters the highest term and treats its vote in it as spent. Only then is the floor stored: after a crash the replica
-//! finds [`LogId::VOTE_LOST`] in its place, and asks again.
+//! asks for a vote, so no forgotten vote is of a higher term than the other voters report. The replica asks all of
+//! them, enters the highest term and treats its vote in it as spent. Only then is the floor stored: after a crash the
+//! replica finds [`LogId::VOTE_LOST`] in its place, and asks again.
 
 use super::message::{Message, VoteReply, VoteRequest};
 use super::{Event, Output, RaftCore};

@@ -177,7 +177,8 @@ pub struct PeerProgress {
     pub snapshot: Option<LogIndex>,
 }
 
-/// The Raft protocol of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) drives it.
+/// The Raft protocol of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) drives
+/// it.
 ///
 /// It is a pure state machine without clock, file or socket. Its inputs and outputs are in the
 /// module `conveyor_raft::core`, which is left out of the documentation; its source explains how to drive it.

@@ -69,7 +69,8 @@ pub(super) struct Peer {
     pub(super) state: Option<ReplicaState>,
     /// Its applied index, and its state at that time, from the last answer to a heartbeat in this term.
     pub(super) applied: Option<(LogIndex, ReplicaState)>,
-    /// The leader's last index at the first such answer on this stream. No version rises before the peer has applied it.
+    /// The leader's last index at the first such answer on this stream. No version rises before the peer has applied
+    /// it.
     pub(super) must_apply: Option<LogIndex>,
     /// Since when it has lacked entries and answered only heartbeats.
     pub(super) unanswered_since: Option<Micros>,
@@ -227,8 +228,8 @@ impl Peer {
         self.sent_upto = 0;
     }
 
-    /// As [`probe_at`](Self::probe_at). If the probe was behind appends that had timed out or were refused, the peer may hold
-    /// the first of them, and will acknowledge those once they are durable.
+    /// As [`probe_at`](Self::probe_at). If the probe was behind appends that had timed out or were refused, the peer
+    /// may hold the first of them, and will acknowledge those once they are durable.
     pub(super) fn probe_after_conflict(&mut self, next: LogIndex) {
         let earlier = (self.sent_upto > 0).then(|| self.window.clone());
         self.probe_at(next);
@@ -251,7 +252,8 @@ impl Peer {
         self.window.sent(append, last < end);
     }
 
-    /// A probe with a large entry usually times out. The next one then asks for that entry, so that it is not sent twice.
+    /// A probe with a large entry usually times out. The next one then asks for that entry, so that it is not sent
+    /// twice.
     pub(super) fn note_large_append(&mut self, last: LogIndex) {
         if matches!(self.progress, Progress::Probe { .. }) {
             self.sent_upto = last;

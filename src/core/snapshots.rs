@@ -93,8 +93,8 @@ impl RaftCore {
         }
     }
 
-    /// The stored snapshot cannot be sent any more. Its receivers get the next one at once, and the failed transfer does
-    /// not lengthen their timeouts.
+    /// The stored snapshot cannot be sent any more. Its receivers get the next one at once, and the failed transfer
+    /// does not lengthen their timeouts.
     fn withdraw_snapshot(&mut self) {
         let Some(mark) = self.snapshots.stored.take() else {
             return;

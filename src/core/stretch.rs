@@ -172,8 +172,8 @@ impl RaftCore {
     }
 
     /// A quorum has granted its pre-votes. Returns whether this replica waits for another candidate instead of
-    /// campaigning: slow rounds overlap, so that random timeouts alone would let most votes split. It waits only once in
-    /// a term, because the other one may be unable to win.
+    /// campaigning: slow rounds overlap, so that random timeouts alone would let most votes split. It waits only once
+    /// in a term, because the other one may be unable to win.
     pub(super) fn yields_to_rival(&mut self, now: Micros) -> bool {
         let seen = &mut self.stretch;
         let term = self.hard.term;
