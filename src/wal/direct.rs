@@ -1,7 +1,8 @@
 //! Writes the bodies of large batches past the page cache (`O_DIRECT`), which saves a copy.
 //!
-//! The order of writes and the sync stay as they are. Only the sync lane writes to a live segment, and it waits for each write.
-//! That must stay so: if a page of the cache is dirtied during a direct write, the kernel fails the next sync.
+//! The order of writes and the sync stay as they are. Only the sync lane writes to a live segment, and it waits for
+//! each write. That must stay so: if a page of the cache is dirtied during a direct write, the kernel fails the next
+//! sync.
 
 use std::fs::File;
 use std::io;

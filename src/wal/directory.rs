@@ -99,8 +99,8 @@ impl DirFiles {
     }
 }
 
-/// The error of a sync of a new segment's zeros. NFS and FUSE may report a full disk only then. That file holds nothing yet,
-/// so another one can take its place.
+/// The error of a sync of a new segment's zeros. NFS and FUSE may report a full disk only then. That file holds nothing
+/// yet, so another one can take its place.
 fn failed_fill(error: io::Error) -> io::Error {
     if lacked_room(&error) { error } else { failed_sync(error) }
 }
@@ -170,7 +170,8 @@ impl Files for DirFiles {
         if let Err(error) = self.fill(&file, len) {
             // Gives the space back.
             let _ = fs::remove_file(self.path(name));
-            // Only the last sync leaves a file of this length. If that stays, the next attempt would take it for finished.
+            // Only the last sync leaves a file of this length. If that stays, the next attempt would take it for
+            // finished.
             let stays = self.size(name).is_ok_and(|size| size == len);
             return Err(if stays { failed_sync(error) } else { error });
         }

@@ -51,7 +51,9 @@ pub enum OpenError {
     },
     /// The directory holds the log of another program.
     #[error(
-        "{directory} is a RocksDB database, which Conveyor's former node uses for its log: this program does not read or change it; give this node an empty data_dir of its own, and see docs/conveyor/moving.md for how to move the state"
+        "{directory} is a RocksDB database, which Conveyor's former node uses for its log: this program does not \
+         read or change it; give this node an empty data_dir of its own, and see docs/conveyor/moving.md for how to \
+         move the state"
     )]
     FormerNode {
         /// The database's directory.
@@ -65,7 +67,8 @@ pub enum OpenError {
     },
     /// There are segments, but neither slot of META is valid. Term and vote are lost, and peers do not know them.
     #[error(
-        "{file} is damaged ({why}): this replica's term and vote cannot be repaired from its peers; move the directory away, start the node with an empty one and let the leader `replace` it"
+        "{file} is damaged ({why}): this replica's term and vote cannot be repaired from its peers; move the \
+         directory away, start the node with an empty one and let the leader `replace` it"
     )]
     MetaDamaged {
         /// The file.
@@ -263,8 +266,8 @@ impl FlushError {
     }
 }
 
-/// The error of a sync. It hides the kind of its cause: a failed sync is final, so nothing may take it for a shortage that
-/// goes away.
+/// The error of a sync. It hides the kind of its cause: a failed sync is final, so nothing may take it for a shortage
+/// that goes away.
 #[derive(Debug, thiserror::Error)]
 #[error("sync failed: {0}")]
 struct FailedSync(io::Error);

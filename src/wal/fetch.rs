@@ -13,7 +13,8 @@ use super::read::{RUN_BYTES, Runs, Source, read, read_from};
 use crate::entry::EntryHeader;
 use crate::types::{LogIndex, Micros};
 
-/// The part of a file that one fetch covers. Small batches lie far apart, so their bytes alone would not bound its time.
+/// The part of a file that one fetch covers. Small batches lie far apart, so their bytes alone would not bound its
+/// time.
 const FETCH_BYTES: u32 = 2 << 20;
 /// How long fetched entries are kept for a reader that does not take them.
 const KEPT_FOR: Micros = 5_000_000;
@@ -22,8 +23,8 @@ const KEPT_FOR: Micros = 5_000_000;
 type Part = Box<dyn FnOnce() -> Result<Vec<Bytes>, ReadError> + Send>;
 
 impl<M: Medium> LogStorage<M> {
-    /// As [`read`](Self::read), for entries that are in memory or were fetched for `reader`, which is any number. Returns
-    /// `None` if `first` needs a [`fetch`](Self::fetch).
+    /// As [`read`](Self::read), for entries that are in memory or were fetched for `reader`, which is any number.
+    /// Returns `None` if `first` needs a [`fetch`](Self::fetch).
     pub(crate) fn try_read(
         &mut self,
         reader: u64,
@@ -61,8 +62,8 @@ impl<M: Medium> LogStorage<M> {
         found.map(Some)
     }
 
-    /// Begins to read from `first` on, unless that is under way for `reader`. At the end it calls `done`, and the medium
-    /// reports an event.
+    /// Begins to read from `first` on, unless that is under way for `reader`. At the end it calls `done`, and the
+    /// medium reports an event.
     pub(crate) fn fetch(&mut self, reader: u64, first: LogIndex, done: impl FnOnce() + Send + 'static) {
         if self.is_fetching(reader, first) {
             return;

@@ -83,7 +83,8 @@ impl FileSystem {
             tracing::warn!(place, "this portable build is for development; use Linux in production");
             return Ok(());
         };
-        // A write of a private mapping's bytes reports a full disk as an error, whereas a store into a shared one cannot.
+        // A write of a private mapping's bytes reports a full disk as an error, whereas a store into a shared one
+        // cannot.
         let is_private = options.write_mode.is_through(self.is_ram(), options.sync);
         let found = match (kind, self.is_volatile) {
             (EXT4 | XFS | TMPFS, _) => return Ok(()),

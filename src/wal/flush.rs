@@ -17,7 +17,8 @@ use crate::types::{LogIndex, WriteId};
 
 /// Synced bytes after which HINT is refreshed. A mark and a rotation refresh it in any case.
 const HINT_EVERY: u64 = 1 << 20;
-/// The size at which a job ends. A disk that works through a backlog thus keeps answering, and does not count as stalled.
+/// The size at which a job ends. A disk that works through a backlog thus keeps answering, and does not count as
+/// stalled.
 pub(super) const JOB_BYTES: u32 = 8 << 20;
 
 /// One job: META first, so that no entry is durable before its term, then the log.
@@ -60,8 +61,8 @@ impl<F: Files> SyncJob<F> {
 }
 
 impl Tail {
-    /// Takes the batches for a job of about `bytes`, or of more to reach the entry `awaited`. Returns the end of the last one,
-    /// unless they are all that is closed.
+    /// Takes the batches for a job of about `bytes`, or of more to reach the entry `awaited`. Returns the end of the
+    /// last one, unless they are all that is closed.
     fn take_batches(&mut self, bytes: u32, awaited: impl Fn() -> LogIndex) -> Option<BatchEnd> {
         while let Some(end) = self.batch_ends.pop_front() {
             if end.at - self.synced >= bytes && end.at < self.closed && end.last >= awaited() {
@@ -85,8 +86,8 @@ impl<M: Medium> LogStorage<M> {
         self.pump_awaited(|| 0);
     }
 
-    /// As [`pump`](Self::pump), but a job is not shortened below the entry `awaited`. Short jobs would limit a disk with slow
-    /// flushes to [`JOB_BYTES`] for each, and so hold up what waits for it alone.
+    /// As [`pump`](Self::pump), but a job is not shortened below the entry `awaited`. Short jobs would limit a disk
+    /// with slow flushes to [`JOB_BYTES`] for each, and so hold up what waits for it alone.
     pub(crate) fn pump_awaited(&mut self, awaited: impl Fn() -> LogIndex) {
         if self.poison.is_some() {
             return;

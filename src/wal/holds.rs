@@ -1,7 +1,8 @@
 //! Which parts of a mapping its readers hold.
 //!
-//! The page cache lacks what was written directly. If the file replaced the pages under a reader, such as a network thread,
-//! that would wait for the disk, and get SIGBUS if the disk has failed. So those pages stay, and only the others are released.
+//! The page cache lacks what was written directly. If the file replaced the pages under a reader, such as a network
+//! thread, that would wait for the disk, and get SIGBUS if the disk has failed. So those pages stay, and only the
+//! others are released.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,8 +12,8 @@ pub(super) const STEP: u32 = 1 << 20;
 /// Marks a step that was released.
 const TAKEN: u32 = 1 << 31;
 
-/// The number of readers of each step. The log hands out no bytes below an offset once it has ordered their release, so a
-/// step there gains no reader.
+/// The number of readers of each step. The log hands out no bytes below an offset once it has ordered their release, so
+/// a step there gains no reader.
 #[derive(Debug)]
 pub(super) struct Holds(Box<[AtomicU32]>);
 

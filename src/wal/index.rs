@@ -92,8 +92,8 @@ impl SegmentIndex {
         Some((batch, Position { index, at }))
     }
 
-    /// The bytes from entry `index` up to the offset `end`, if the entries of each batch shared the space up to the next
-    /// batch evenly. `None` if all entries here are later ones.
+    /// The bytes from entry `index` up to the offset `end`, if the entries of each batch shared the space up to the
+    /// next batch evenly. `None` if all entries here are later ones.
     pub(crate) fn space_from(&self, index: LogIndex, end: u32) -> Option<u32> {
         if self.batches.first()?.first > index {
             return None;

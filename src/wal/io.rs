@@ -52,7 +52,8 @@ pub trait Files: Send + Sync + 'static {
     fn sync_dir(&self) -> io::Result<()>;
     /// Maps a whole file.
     fn map(&self, name: &str) -> io::Result<Arc<Mapping>>;
-    /// Maps a file to append to it at `written`, a multiple of the unit. The mapping need not show the old bytes from there on.
+    /// Maps a file to append to it at `written`, a multiple of the unit. The mapping need not show the old bytes from
+    /// there on.
     fn map_to_append(&self, name: &str, _written: usize) -> io::Result<Arc<Mapping>> {
         self.map(name)
     }

@@ -145,7 +145,8 @@ pub(crate) struct MetaSlot {
     pub(crate) flags: U32,
     disk_sequence: U64,
     pub(crate) reset_key: [u8; 32],
-    /// The boot in which the device had that number. Releases before 0.1.10 keep both fields while they renew `boot_id`.
+    /// The boot in which the device had that number. Releases before 0.1.10 keep both fields while they renew
+    /// `boot_id`.
     disk_sequence_boot: [u8; 16],
 }
 
@@ -183,8 +184,8 @@ impl MetaSlot {
         self.voted_incarnation = state.voted_for.incarnation.0;
     }
 
-    /// An entry proves its term. Its vote was not durable if META has an older term, so no peer knows of it. Returns whether
-    /// the term is new.
+    /// An entry proves its term. Its vote was not durable if META has an older term, so no peer knows of it. Returns
+    /// whether the term is new.
     pub(crate) fn raise_term(&mut self, term: Term) -> bool {
         let is_newer = term > self.term.get();
         if is_newer {

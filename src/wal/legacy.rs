@@ -10,8 +10,8 @@ use super::layout::META_FILE;
 /// The former node's database is in `raft-log-ID` under its data directory.
 const BELOW: &str = "raft-log-";
 
-/// Refuses a directory with a RocksDB database, unless it also has a log of this program. Ignores a directory that cannot
-/// be read.
+/// Refuses a directory with a RocksDB database, unless it also has a log of this program. Ignores a directory that
+/// cannot be read.
 pub(super) fn refuse(path: &Path) -> Result<(), OpenError> {
     if path.join(META_FILE).exists() {
         return Ok(());

@@ -127,8 +127,8 @@ impl Tail {
         })
     }
 
-    /// Where the log ends if this is the newest segment. One whose header is not written has no batch and is not part of
-    /// the log yet.
+    /// Where the log ends if this is the newest segment. One whose header is not written has no batch and is not part
+    /// of the log yet.
     pub(super) fn end_of_log(&self) -> Lsn {
         match self.head {
             Some(_) => Lsn::default(),

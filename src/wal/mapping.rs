@@ -6,13 +6,14 @@
 //!   stores into that range again, and everything in it was stored before `readable` was raised;
 //! * the writer stores through raw pointers, so that no `&mut [u8]` overlaps a reader's slice.
 //!
-//! A private mapping has anonymous pages for the part of its file that is still to be written, so that nothing is read in
-//! order to be overwritten. These rules keep it sound:
+//! A private mapping has anonymous pages for the part of its file that is still to be written, so that nothing is read
+//! in order to be overwritten. These rules keep it sound:
 //! * only pages that are final and durable are released, so the file has the same bytes;
 //! * the file's pages replace them read-only and in one call, so a reader never finds them missing;
 //! * pages go to another mapping only from a sole holder, and only if none of them is the file's.
 //!
-//! The log does not reuse a file while readers hold its bytes. A mapping keeps its file open, so that is not truncated either.
+//! The log does not reuse a file while readers hold its bytes. A mapping keeps its file open, so that is not truncated
+//! either.
 //!
 //! Another process that changed a mapped file would break these rules. The directory's lock file prevents that.
 #![allow(unsafe_code)]
@@ -49,8 +50,8 @@ pub struct Mapping {
     touched: AtomicUsize,
     /// The file has all bytes below this, durably.
     durable: AtomicUsize,
-    /// The pages below this are the file's and read-only, except for those that `direct` has kept for readers. It stays 0
-    /// unless the mapping is private.
+    /// The pages below this are the file's and read-only, except for those that `direct` has kept for readers. It stays
+    /// 0 unless the mapping is private.
     read_only: AtomicUsize,
     /// Present if the file is written past the page cache.
     direct: Option<DirectSegment>,
@@ -140,7 +141,8 @@ impl Mapping {
     pub(super) fn with_direct(mut self: Arc<Self>, direct: Option<DirectSegment>) -> Arc<Self> {
         let map = Arc::get_mut(&mut self).expect("the mapping is new");
         if direct.is_some() {
-            // The device gets each run of adjacent pages as a piece of its own, and scattered ones make a write much slower.
+            // The device gets each run of adjacent pages as a piece of its own, and scattered ones make a write much
+            // slower.
             let anonymous = *map.read_only.get_mut()..map.len();
             os::prefer_huge_pages(&map.raw, &anonymous);
         }
@@ -358,16 +360,16 @@ impl Mapping {
     /// Replaces the anonymous pages of a range by those of `file`, read-only.
     ///
     /// # Safety
-    /// These are whole pages of this mapping and of the file. Nothing is stored below their end any more, and the file has
-    /// the same bytes as any slice of them.
+    /// These are whole pages of this mapping and of the file. Nothing is stored below their end any more, and the file
+    /// has the same bytes as any slice of them.
     unsafe fn map_file(&self, file: &File, Range { start, end }: Range<usize>) -> io::Result<()> {
         if end <= start {
             return Ok(());
         }
         let at = self.raw.as_mut_ptr().wrapping_add(start).cast();
-        // SAFETY: the range lies within this mapping, which unmaps it at its end. The kernel replaces the pages under the
-        // lock of the address space, for which a reader's fault waits, and the caller vouches that no byte changes. So it
-        // does no harm either if two threads replace the same pages.
+        // SAFETY: the range lies within this mapping, which unmaps it at its end. The kernel replaces the pages under
+        // the lock of the address space, for which a reader's fault waits, and the caller vouches that no byte changes.
+        // So it does no harm either if two threads replace the same pages.
         unsafe { map_over(at, end - start, file, start as u64)? };
         self.read_only.fetch_max(end, Ordering::Relaxed);
         Ok(())
@@ -385,7 +387,8 @@ impl Mapping {
     }
 }
 
-/// Replaces the `len` bytes of pages at `at` by those of `file` from `offset` on, read-only. After an error they are unchanged.
+/// Replaces the `len` bytes of pages at `at` by those of `file` from `offset` on, read-only. After an error they are
+/// unchanged.
 ///
 /// # Safety
 /// The caller owns these pages and stores to them no more, and the file has the same bytes as any slice of them.
@@ -423,8 +426,8 @@ fn check_failed_move(error: rustix::io::Errno, at: *mut c_void, len: usize) {
     }
 }
 
-/// Ends the process if a failed call has left a hole, in which readers would get whatever is mapped next. The kernel checks
-/// its limits before it removes the old pages, but may run out of memory after that.
+/// Ends the process if a failed call has left a hole, in which readers would get whatever is mapped next. The kernel
+/// checks its limits before it removes the old pages, but may run out of memory after that.
 fn abort_if_unmapped(at: *mut c_void, len: usize) {
     // SAFETY: this changes no memory. It fails if a part of the range is not mapped, see msync(2).
     if unsafe { rustix::mm::msync(at, len, MsyncFlags::ASYNC) }.is_err() {

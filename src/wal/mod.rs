@@ -21,15 +21,15 @@
 //! `docs/wal-format.md` describes the files.
 //!
 //! # Where things are
-//! * Writing: `log` is an open log. `write` and `tail` append to it, `flush` and `write_back` make that durable, and `meta`
-//!   stores term and vote. `direct` writes past the page cache, and `holds` then keeps the pages of readers.
+//! * Writing: `log` is an open log. `write` and `tail` append to it, `flush` and `write_back` make that durable, and
+//!   `meta` stores term and vote. `direct` writes past the page cache, and `holds` then keeps the pages of readers.
 //! * Space: `prepare` makes pages writable in advance, `trim` removes old segments, `pool` keeps some for reuse, and
 //!   `release` bounds the memory. `disk` watches the free space.
 //! * Reading: `read` finds entries through `index`, and `fetch` loads those that are not in memory.
 //! * Opening: `recovery` runs `scan` and `replay`, and `rewrite` makes the new tail. `repair` cuts off damage.
 //! * Without opening: `offline`, `inspect`, `survey`, `verify` and `preflight`.
-//! * I/O: `layout` has the bytes and `io` the traits. `directory`, `mapping` and `worker` implement those on real files,
-//!   and `memory` on a simulated disk.
+//! * I/O: `layout` has the bytes and `io` the traits. `directory`, `mapping` and `worker` implement those on real
+//!   files, and `memory` on a simulated disk.
 
 mod direct;
 mod directory;

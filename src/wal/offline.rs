@@ -64,8 +64,8 @@ impl DirReader {
     pub(crate) fn lock_within(&self, timeout: Duration) -> Result<File, OpenError> {
         let path = self.path.join(LOCK_FILE);
         let failed = OpenError::io(format!("locking {}", path.display()));
-        // NFS gives an exclusive lock only to a descriptor that can write, see flock(2). On a read-only copy, a shared lock
-        // keeps nodes out just as well.
+        // NFS gives an exclusive lock only to a descriptor that can write, see flock(2). On a read-only copy, a shared
+        // lock keeps nodes out just as well.
         let (file, how) = match File::options().write(true).open(&path) {
             Ok(file) => (file, FlockOperation::NonBlockingLockExclusive),
             Err(_) => {

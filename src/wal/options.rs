@@ -73,10 +73,10 @@ pub struct LogOptions {
     pub early_close_bytes: usize,
     /// Memory made writable ahead of the append position, bytes. At least twice the largest entry. Default 8 MiB.
     pub ready_window_bytes: usize,
-    /// Memory for the newest durable entries, and for pages that wait to be reused, while the log grows by 16 MiB a second
-    /// or more. A quieter log keeps about 4 MiB of entries, but may keep the pages of a whole segment for those to come.
-    /// Older entries are read with `pread`. Below twice `segment_bytes`, few pages are reused, which costs processor time.
-    /// Default 128 MiB.
+    /// Memory for the newest durable entries, and for pages that wait to be reused, while the log grows by 16 MiB a
+    /// second or more. A quieter log keeps about 4 MiB of entries, but may keep the pages of a whole segment for those
+    /// to come. Older entries are read with `pread`. Below twice `segment_bytes`, few pages are reused, which costs
+    /// processor time. Default 128 MiB.
     pub hot_bytes: u64,
     /// Segment files kept for reuse. Default 2. With the default, a node's log keeps as many more as it will fill
     /// before the next snapshot, while the disk has room. Any other value is a fixed limit.
@@ -84,8 +84,9 @@ pub struct LogOptions {
     /// The election timeout that this node announces to peers, milliseconds. META keeps the largest one ever
     /// announced. Default 0: none.
     pub election_timeout_min_ms: u32,
-    /// Allows any file system. Without it, the log needs ext4, XFS or tmpfs, or else [`WriteMode::Through`], which is the
-    /// default on a disk, on btrfs, ZFS or an overlayfs that is not `volatile`. A refusal names its risk. Default false.
+    /// Allows any file system. Without it, the log needs ext4, XFS or tmpfs, or else [`WriteMode::Through`], which is
+    /// the default on a disk, on btrfs, ZFS or an overlayfs that is not `volatile`. A refusal names its risk. Default
+    /// false.
     pub allow_unsupported_fs: bool,
     /// Treats a damaged tail as torn if the only evidence against that is that the machine was not restarted, so that
     /// the page cache should be intact. Set it for one start after a disk error. Default false.
@@ -148,8 +149,8 @@ impl LogOptions {
         if self.segment_bytes < limits::TWO_LARGE_FRAMES as u64 {
             return Err(ConfigError::below_two_large_entries("segment_bytes"));
         }
-        // Pages are prepared once half of the window is used, so each half must hold the largest entry. `validate` names
-        // the setting that leaves no such window.
+        // Pages are prepared once half of the window is used, so each half must hold the largest entry. `validate`
+        // names the setting that leaves no such window.
         let entry = self.max_entry_bytes.min(1 << 30);
         let least = 2 * (frame_len(entry) + RESERVE);
         let window_for = |unit| {

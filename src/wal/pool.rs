@@ -1,8 +1,8 @@
 //! How many free segment files the log keeps for reuse.
 //!
 //! A new file is first filled with zeros, which doubles what the disk has to write. A snapshot of a large state frees
-//! many segments at once, and the log needs as many again before the next one, however slowly it grows. So it keeps them
-//! while the disk has room.
+//! many segments at once, and the log needs as many again before the next one, however slowly it grows. So it keeps
+//! them while the disk has room.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +14,8 @@ use super::log::{LogStorage, SpaceBudget};
 const PARTLY_USED: u64 = 2;
 
 impl<M: Medium> LogStorage<M> {
-    /// Lets the log keep the free files for entries of up to `log_bytes`, while the disk has room for two more snapshots
-    /// of `snapshot_bytes`. With 0, it keeps only `pool_segments`.
+    /// Lets the log keep the free files for entries of up to `log_bytes`, while the disk has room for two more
+    /// snapshots of `snapshot_bytes`. With 0, it keeps only `pool_segments`.
     pub(crate) fn set_space_budget(&mut self, log_bytes: u64, snapshot_bytes: u64) {
         let snapshot_and_segment = snapshot_bytes.saturating_add(self.options.segment_bytes);
         self.budget = SpaceBudget { log_bytes, free_bytes: snapshot_and_segment.saturating_mul(2) };

@@ -76,7 +76,8 @@ impl<M: Medium> LogStorage<M> {
         }
         if let Some(newest) = segments.back_mut() {
             newest.set_map(tail.writer.map());
-            // A direct write can drop the earlier pages from the cache too, and their readers would then fault from the disk.
+            // A direct write can drop the earlier pages from the cache too, and their readers would then fault from the
+            // disk.
             if tail.writer.map().direct().is_some() {
                 newest.released = tail.end_of_log().offset();
             }

@@ -1,8 +1,9 @@
 //! Bounds the memory of the log, and reuses it.
 //!
-//! Beside the window ahead and what is not yet durable, a busy log holds at most `hot_bytes` of private pages. A new page
-//! costs more than the entries that are copied into it, so a new segment takes over the pages of an old one. A quiet log
-//! saves next to nothing by that, but would come to hold as much memory, since each sync takes at least one page.
+//! Beside the window ahead and what is not yet durable, a busy log holds at most `hot_bytes` of private pages. A new
+//! page costs more than the entries that are copied into it, so a new segment takes over the pages of an old one. A
+//! quiet log saves next to nothing by that, but would come to hold as much memory, since each sync takes at least one
+//! page.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -189,7 +190,8 @@ impl<M: Medium> LogStorage<M> {
         surplus.give_back(&mut self.medium, Lane::Warm);
     }
 
-    /// Unmaps all that the log does not write to, before the next attempt to map a segment. Returns whether there was any.
+    /// Unmaps all that the log does not write to, before the next attempt to map a segment. Returns whether there was
+    /// any.
     pub(super) fn unmap_finished(&mut self) -> bool {
         let oldest_tail = self.tails.front().map_or(0, |tail| tail.seq);
         let mut surplus = Surplus {

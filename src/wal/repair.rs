@@ -66,8 +66,8 @@ pub fn plan_repair<F: Files>(files: &F) -> Result<RepairPlan, RepairError> {
 /// holds the directory's lock.
 ///
 /// # Errors
-/// Those of [`plan_repair`]; also if the log has changed since the plan, or on an error of the operating system. The log
-/// is then refused as before, or under repair.
+/// Those of [`plan_repair`]; also if the log has changed since the plan, or on an error of the operating system. The
+/// log is then refused as before, or under repair.
 pub fn repair<F: Files>(files: &F, plan: &RepairPlan, stamp: &str) -> Result<(), RepairError> {
     let damaged = Damaged::find(files)?;
     let prefix = format!("repair-{stamp}-");
@@ -276,8 +276,8 @@ impl Losses {
 }
 
 impl<M: Medium> LogStorage<M> {
-    /// The repair floor, if the log lost entries and was repaired: the replica may vote and count again once the log holds
-    /// everything up to it. Its index is 0 while it is unknown.
+    /// The repair floor, if the log lost entries and was repaired: the replica may vote and count again once the log
+    /// holds everything up to it. Its index is 0 while it is unknown.
     pub fn repairing(&self) -> Option<LogId> {
         self.meta.repairing()
     }

@@ -48,7 +48,8 @@ pub(super) struct TornTail {
     pub(super) what: String,
 }
 
-/// Whether the device is known to be another than at the last open, or to have been attached again. Its page cache is gone then.
+/// Whether the device is known to be another than at the last open, or to have been attached again. Its page cache is
+/// gone then.
 fn is_on_another_device<F: Files>(files: &F, meta: &MetaSlot) -> bool {
     let known = meta.disk_sequence().zip(files.disk_sequence());
     known.is_some_and(|(before, now)| before != now)

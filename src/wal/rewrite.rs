@@ -101,7 +101,8 @@ impl<F: Files> Recovery<'_, F> {
         }
     }
 
-    /// Moves what is not proven durable to a new segment. Begins the log anew if it does not fit the snapshot at its start.
+    /// Moves what is not proven durable to a new segment. Begins the log anew if it does not fit the snapshot at its
+    /// start.
     pub(super) fn rewrite_tail(&mut self, recovered: &mut Recovered) -> Result<(), OpenError> {
         if let Some(last) = recovered.chain.last().cloned() {
             self.move_unproven(&last, recovered)?;

@@ -130,8 +130,8 @@ impl Listing {
     }
 }
 
-/// The valid header of a segment file, from either copy, of any log and number. Among second copies, that of number `seq`
-/// is preferred: a file that was used with a smaller unit before still has the copy from then.
+/// The valid header of a segment file, from either copy, of any log and number. Among second copies, that of number
+/// `seq` is preferred: a file that was used with a smaller unit before still has the copy from then.
 pub(crate) fn any_header<F: Files>(files: &F, name: &str, seq: u64) -> Result<Option<SegmentHeader>, OpenError> {
     let size = files.size(name).map_err(reading(files, name))?;
     let mut copy = 0;
