@@ -6,7 +6,8 @@ use crate::types::{Backoff, Micros};
 const FIRST_PAUSE: Micros = 10_000_000;
 /// The longest pause, which bounds the delay after a repair that the free space does not show.
 const LONGEST_PAUSE: Micros = 600_000_000;
-/// Free space always varies a little. A gain counts from the earlier free space divided by this, within the bounds below.
+/// Free space always varies a little. A gain counts from the earlier free space divided by this, within the bounds
+/// below.
 const GAIN_DIVISOR: u64 = 16;
 const MIN_GAIN: u64 = 1 << 20;
 const MAX_GAIN: u64 = 64 << 20;

@@ -1,8 +1,8 @@
 //! A view of a store, presented as a snapshot file.
 //!
 //! An offer names length and hash, so the view is read once in advance. If the store exports parts, that pass notes
-//! where each begins, and no file is written. If it exports a stream, that pass writes the file, and the view is closed.
-//! Either way a transfer can then start or resume at any offset.
+//! where each begins, and no file is written. If it exports a stream, that pass writes the file, and the view is
+//! closed. Either way a transfer can then start or resume at any offset.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -18,9 +18,9 @@
 //!          the state, in chunks: bytes u32 (1 to 64 KiB), crc-32 of them u32, the bytes
 //!          end: 0 u32, crc-32 of all chunks' bytes u32
 //! ```
-//! Integers are little-endian. Section 1 is the configuration, as in its log entry. Section 2 is a u64, the length of the
-//! client sessions at the beginning of the state; it is missing if there are none. Peers name a snapshot by the first
-//! half of the SHA-256 of its file, so the same state written twice is the same snapshot.
+//! Integers are little-endian. Section 1 is the configuration, as in its log entry. Section 2 is a u64, the length of
+//! the client sessions at the beginning of the state; it is missing if there are none. Peers name a snapshot by the
+//! first half of the SHA-256 of its file, so the same state written twice is the same snapshot.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! The snapshots in a log's directory: how they are written, and which one a node starts from.
 //!
-//! A snapshot gets its name only when it is complete and synced. The name is synced before the log drops the entries that
-//! the snapshot replaces, and before the leader is told of it. So a crash never leaves an incomplete file of that name.
+//! A snapshot gets its name only when it is complete and synced. The name is synced before the log drops the entries
+//! that the snapshot replaces, and before the leader is told of it. So a crash never leaves an incomplete file of that
+//! name.
 
 use std::io;
 use std::sync::Arc;
@@ -58,9 +59,12 @@ pub(crate) struct Intact(pub(crate) Refusal);
 pub(crate) enum ChooseError {
     #[error("reading the snapshots: {0}")]
     Io(#[from] io::Error),
-    #[error("the log in {place} begins after entry {start}, and no snapshot that covers it can be used ({}): \
+    #[error(
+        "the log in {place} begins after entry {start}, and no snapshot that covers it can be used ({}): \
          the state cannot be rebuilt here. If another version of the program wrote the snapshot, start that \
-         one. If the file is damaged or lost, put it back, or move this directory away and replace the node", troubles.join("; "))]
+         one. If the file is damaged or lost, put it back, or move this directory away and replace the node",
+        troubles.join("; ")
+    )]
     NoneUsable { place: String, start: LogIndex, troubles: Vec<String> },
     #[error("the snapshot in {place} is intact, but this program cannot restore it ({}): correct the state's type or \
          its `restore`, for example with `#[serde(default)]` on a missing field, or start the version of the program \
@@ -99,7 +103,8 @@ impl<F: Files> SnapshotFolder<F> {
         Ok(all)
     }
 
-    /// Removes a snapshot that a crash left incomplete. One that was being received stays, so that the transfer resumes.
+    /// Removes a snapshot that a crash left incomplete. One that was being received stays, so that the transfer
+    /// resumes.
     pub(crate) fn sweep(&self) -> io::Result<()> {
         match self.files.remove(WRITING) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

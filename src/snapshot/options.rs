@@ -19,22 +19,22 @@ pub struct SnapshotOptions {
     pub every_entries: u64,
     /// Takes a snapshot after this many bytes of applied entries. 0: not by bytes. Default 64 MiB.
     pub every_bytes: u64,
-    /// Delays a snapshot until the entries since the last one take this many times the bytes of its file, so that a large
-    /// state is not written too often. The log grows accordingly. 0: no delay. Default 4.
+    /// Delays a snapshot until the entries since the last one take this many times the bytes of its file, so that a
+    /// large state is not written too often. The log grows accordingly. 0: no delay. Default 4.
     ///
-    /// After a snapshot of 8 MiB or more, each node shortens this delay by up to a fifth, so that the nodes do not write
-    /// their snapshots at the same time.
+    /// After a snapshot of 8 MiB or more, each node shortens this delay by up to a fifth, so that the nodes do not
+    /// write their snapshots at the same time.
     pub times_last: u32,
     /// Entries that the log keeps before the newest snapshot, for peers that are a little behind. Default 10,000.
     ///
     /// At this default, a node with a store on disk keeps more for a member that is absent or behind: its whole log may
-    /// then take `every_bytes` plus `keep_tail_bytes`, unless the disk is nearly full. If you change `keep_tail_bytes` or
-    /// `keep_for_peers_entries`, they limit that tail too.
+    /// then take `every_bytes` plus `keep_tail_bytes`, unless the disk is nearly full. If you change `keep_tail_bytes`
+    /// or `keep_for_peers_entries`, they limit that tail too.
     pub keep_tail_entries: u64,
     /// Limit of their bytes. Default 16 MiB.
     pub keep_tail_bytes: u64,
-    /// Entries that the log keeps at most before the newest snapshot for a reachable peer that is further behind, or that
-    /// is receiving a snapshot. Default 400,000.
+    /// Entries that the log keeps at most before the newest snapshot for a reachable peer that is further behind, or
+    /// that is receiving a snapshot. Default 400,000.
     ///
     /// They are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
     /// `keep_tail_bytes` or the size of the snapshot, whichever is larger.
@@ -87,7 +87,8 @@ impl SnapshotOptions {
 
     /// The bytes of entries for which `node` waits after its snapshot at `index`, which has `snapshot_bytes`.
     ///
-    /// All nodes apply the same entries. With equal waits they would all be slow at once, and no quorum could hide that.
+    /// All nodes apply the same entries. With equal waits they would all be slow at once, and no quorum could hide
+    /// that.
     pub(crate) fn wait_bytes(&self, snapshot_bytes: u64, node: NodeId, index: LogIndex) -> u64 {
         let longest = snapshot_bytes.saturating_mul(self.times_last.into());
         if snapshot_bytes < LARGE {
@@ -99,7 +100,8 @@ impl SnapshotOptions {
     /// The bytes of entries up to which the log may grow for a peer, beside a snapshot of this size.
     ///
     /// A snapshot may be a whole interval old when its transfer begins. If the peer's link is faster than the log
-    /// grows, the entries that arrive during the transfer take less than the snapshot. Such a peer therefore catches up.
+    /// grows, the entries that arrive during the transfer take less than the snapshot. Such a peer therefore catches
+    /// up.
     pub(crate) fn max_log_bytes(&self, snapshot_bytes: u64) -> u64 {
         let every_bytes = match self.every_bytes {
             0 => Self::default().every_bytes,

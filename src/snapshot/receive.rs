@@ -1,5 +1,5 @@
-//! Receives snapshots from peers: chunks are written in order, an interrupted transfer resumes, and only a file with the
-//! right hash gets the name of a snapshot.
+//! Receives snapshots from peers: chunks are written in order, an interrupted transfer resumes, and only a file with
+//! the right hash gets the name of a snapshot.
 
 use std::io;
 
@@ -116,8 +116,8 @@ impl<F: Files> Receiver<F> {
         }
     }
 
-    /// Writes a chunk of snapshot `id`. Ignores one that is duplicate, too early or damaged. `None` if another snapshot is
-    /// being received.
+    /// Writes a chunk of snapshot `id`. Ignores one that is duplicate, too early or damaged. `None` if another snapshot
+    /// is being received.
     ///
     /// # Errors
     /// Those of the files.
@@ -145,8 +145,8 @@ impl<F: Files> Receiver<F> {
     /// As [`chunk`](Self::chunk), for the export of a store, which may have to leave the disk's reserve. The snapshot
     /// of a state in memory need not, since it frees the log.
     ///
-    /// This node gets no entries meanwhile, so only the import could need the reserve. A store may import in place or on
-    /// another disk, so an export that fits goes on unless the `import_needs_room`.
+    /// This node gets no entries meanwhile, so only the import could need the reserve. A store may import in place or
+    /// on another disk, so an export that fits goes on unless the `import_needs_room`.
     ///
     /// # Errors
     /// Those of the files. If the disk is too full, the error holds a [`NoRoom`].

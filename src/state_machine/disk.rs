@@ -30,8 +30,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     type Command: Send + 'static;
     /// The result of a command. A refusal by the state machine is a response, not a [`StoreError`].
     type Response: Send + 'static;
-    /// A read transaction or snapshot of the store: later changes must not show in it. Readers of a node that has stopped
-    /// use it after the store is dropped, so it should own what it needs, such as an `Arc` of the database.
+    /// A read transaction or snapshot of the store: later changes must not show in it. Readers of a node that has
+    /// stopped use it after the store is dropped, so it should own what it needs, such as an `Arc` of the database.
     type View: Send + Sync + 'static;
 
     /// Whether readers of the same state share one view. Set it to `false` if a view serves one thread at a time, as
@@ -286,7 +286,8 @@ impl<D: DiskStateMachine> OnDisk<D> {
         Self { reopen, ..self }
     }
 
-    /// A view of the closed store. The store is open only during this call, so that the host can open it at any other time.
+    /// A view of the closed store. The store is open only during this call, so that the host can open it at any other
+    /// time.
     fn late_view(&self) -> Result<Arc<D::View>, StoreError> {
         if let Some(view) = self.last.clone().or_else(|| lock(&self.held).upgrade()) {
             return Ok(view);

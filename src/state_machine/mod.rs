@@ -139,8 +139,8 @@ pub enum ResponseKind {
 ///
 /// A [watch](crate::RaftNode::watch) sees the state as records with string keys. To support watches, set
 /// [`TELLS_CHANGES`](Self::TELLS_CHANGES), report each changed record in [`apply_and_tell`](Self::apply_and_tell), and
-/// list the existing records in [`scan`](Self::scan). [`DEFERRED_PREFIXES`](Self::DEFERRED_PREFIXES) matters only if you
-/// encode records lazily.
+/// list the existing records in [`scan`](Self::scan). [`DEFERRED_PREFIXES`](Self::DEFERRED_PREFIXES) matters only if
+/// you encode records lazily.
 ///
 /// # Leases and timers
 ///
@@ -187,8 +187,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// It must be deterministic: take the time and random seeds from `context`. To refuse a command, return a response
     /// that says so. A panic stops the state machine of every node at this entry, until the program is mended or an
-    /// operator [skips](crate::RaftNode::skip_entry) the entry. To rebuild the state for readers, the node may then call
-    /// `apply` again for earlier commands.
+    /// operator [skips](crate::RaftNode::skip_entry) the entry. To rebuild the state for readers, the node may then
+    /// call `apply` again for earlier commands.
     ///
     /// Do not wait here for a task that reads the state. That read waits for this command unless the node has kept a
     /// view, which it does only while the copies for it are cheap. `docs/state-machines.md` has the rules.
@@ -214,8 +214,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a hash of the state. Equal states must have equal digests, however they were reached.
     ///
-    /// The nodes compare their digests, and a node that differs from the majority stops. It is called often, so update the
-    /// hash in `apply` instead of computing it here. Returning a constant turns the comparison off.
+    /// The nodes compare their digests, and a node that differs from the majority stops. It is called often, so update
+    /// the hash in `apply` instead of computing it here. Returning a constant turns the comparison off.
     fn digest(&self) -> u128;
 
     // Sessions and forwarding.
@@ -417,7 +417,8 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     const ALWAYS_DECODES: bool = false;
 
-    /// Whether `payload` is known to decode to a command of version 1, so that a leader need not decode it for its check.
+    /// Whether `payload` is known to decode to a command of version 1, so that a leader need not decode it for its
+    /// check.
     #[doc(hidden)]
     fn is_known_to_decode(_payload: &[u8]) -> bool {
         false

@@ -8,8 +8,8 @@ use serde::de::DeserializeOwned;
 use super::in_memory::{read_response, write};
 
 /// Returns the function that writes `value` for [`Changes::put`](super::Changes::put) and for the visitor of
-/// [`scan`](super::SerdeStateMachine::scan). The value travels as MessagePack with named fields, so watchers read it with
-/// [`decode_value`], and `conveyor-raft watch` prints it as JSON.
+/// [`scan`](super::SerdeStateMachine::scan). The value travels as MessagePack with named fields, so watchers read it
+/// with [`decode_value`], and `conveyor-raft watch` prints it as JSON.
 ///
 /// If `Serialize` fails, the node logs the error and reports an empty value, which `decode_value` refuses.
 ///

@@ -1,4 +1,5 @@
-//! Times the copies of a serde state, and notices when commands spend most of their time copying a state that readers hold.
+//! Times the copies of a serde state, and notices when commands spend most of their time copying a state that readers
+//! hold.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -48,7 +49,8 @@ impl Copies {
                 state = std::any::type_name::<T>(),
                 copy_ms = each.as_millis(),
                 "copying the state limits the rate of commands, because readers hold on to it while commands come: \
-                 drop the result of a read sooner, or keep large collections in persistent ones, such as those of the crate `imbl`"
+                 drop the result of a read sooner, or keep large collections in persistent ones, such as those of the \
+                 crate `imbl`"
             );
         }
         Arc::make_mut(state)

@@ -3,9 +3,9 @@
 //! A type writes some fields that it never reads: the `tag` of a struct, and those with `skip_deserializing`. Encoding
 //! the decoded command again shows which these are.
 //!
-//! A [`Tracker`] sees an ignored field unless serde first reads it into a buffer, as for `flatten`, `tag` and `untagged`.
-//! In that case a field is suspect if it is missing once the command is encoded again. That also happens to known
-//! fields, as by `alias`. So a suspect gets another value, and is unknown if that changes nothing.
+//! A [`Tracker`] sees an ignored field unless serde first reads it into a buffer, as for `flatten`, `tag` and
+//! `untagged`. In that case a field is suspect if it is missing once the command is encoded again. That also happens to
+//! known fields, as by `alias`. So a suspect gets another value, and is unknown if that changes nothing.
 
 use std::collections::HashSet;
 
@@ -79,8 +79,8 @@ impl OwnFields {
         self.written.contains(&place) || self.skipped.contains(&place)
     }
 
-    /// Whether the ignored fields at `path` are such as the type only leaves out. A path does not tell the items of a list
-    /// apart, so no field of that name may be foreign.
+    /// Whether the ignored fields at `path` are such as the type only leaves out. A path does not tell the items of a
+    /// list apart, so no field of that name may be foreign.
     fn are_skipped(&self, sent: &[u8], path: &str) -> bool {
         let mut places = Vec::new();
         each_field(sent, |field| {
