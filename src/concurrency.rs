@@ -1,5 +1,5 @@
-//! Synchronization primitives. Modules whose interleavings are model-checked import them from here, so that their models
-//! can compile the same file with loom's primitives ([`modelled`]).
+//! Synchronization primitives. Modules whose interleavings are model-checked import them from here, so that their
+//! models can compile the same file with loom's primitives ([`modelled`]).
 
 pub(crate) use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 pub(crate) use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, TryLockError};

@@ -363,7 +363,8 @@ pub mod limits {
     pub const MAX_QUESTIONS: usize = 32;
     /// Largest encoded command by default, bytes.
     pub const MAX_COMMAND: usize = 2 << 20;
-    /// Largest encoded command with [`large_commands`](crate::NodeBuilder::large_commands), bytes, without its envelope.
+    /// Largest encoded command with [`large_commands`](crate::NodeBuilder::large_commands), bytes, without its
+    /// envelope.
     pub const MAX_LARGE_COMMAND: usize = 16 << 20;
     /// What takes the place of [`MAX_ENTRY`] then.
     pub(crate) const MAX_LARGE_ENTRY: usize = MAX_LARGE_COMMAND + (64 << 10);

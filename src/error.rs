@@ -84,7 +84,8 @@ pub enum ProposeError {
     /// The replica failed (disk, log, state machine) and takes nothing more until it is restarted.
     #[error("the replica has failed: {0}")]
     Failed(String),
-    /// An earlier command of the same pipeline did not enter the log, or its outcome is unknown. Nothing entered the log.
+    /// An earlier command of the same pipeline did not enter the log, or its outcome is unknown. Nothing entered the
+    /// log.
     #[error(
         "an earlier command of the same batch or stream did not enter the log, or its outcome is \
          unknown"
@@ -157,7 +158,8 @@ impl LeaderLimit {
 /// Why a session refuses a command. The replicated state decides that, so every node gives the same answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SessionRefusal {
-    /// The session has expired, was closed, or never existed. The outcomes of its earlier commands are not known any more.
+    /// The session has expired, was closed, or never existed. The outcomes of its earlier commands are not known any
+    /// more.
     #[error("the session has expired, was closed or never existed: open another")]
     Expired,
     /// The client has acknowledged all commands below `floor`, so it is not known whether this one was applied before.
@@ -177,9 +179,9 @@ pub enum SessionRefusal {
         /// How many numbers it accepts from there on.
         window: u64,
     },
-    /// An earlier attempt was applied, exactly once, and its response was not kept: it was too large, or the state machine
-    /// does not encode responses. Also outside a session, a follower reports this for a forwarded command that the leader
-    /// has applied and it has not.
+    /// An earlier attempt was applied, exactly once, and its response was not kept: it was too large, or the state
+    /// machine does not encode responses. Also outside a session, a follower reports this for a forwarded command that
+    /// the leader has applied and it has not.
     #[error("the command was applied, but this node does not have its response")]
     AnswerNotKept,
 }
@@ -190,7 +192,8 @@ impl ProposeError {
         matches!(self, Self::Session(_))
     }
 
-    /// Whether the command may have taken effect. In a session this is about the failed attempt, not about earlier ones.
+    /// Whether the command may have taken effect. In a session this is about the failed attempt, not about earlier
+    /// ones.
     pub fn certainty(&self) -> Certainty {
         match self {
             Self::Unknown { .. } => Certainty::Unknown,

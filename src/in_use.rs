@@ -1,8 +1,9 @@
 //! A registry of everything that is acquired and released: permits, windows, queues, subscriptions.
 //!
 //! On an idle node nothing is in use. Tests check that after each run (`tests/common/rest.rs`), and the simulator after
-//! each seed, which finds leaks. A semaphore is registered by `InUse::semaphore`, anything else by `InUse::declare_budget`.
-//! `Driver::in_use` covers the driver's own fields, and does not compile until a new field is considered there.
+//! each seed, which finds leaks. A semaphore is registered by `InUse::semaphore`, anything else by
+//! `InUse::declare_budget`. `Driver::in_use` covers the driver's own fields, and does not compile until a new field is
+//! considered there.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

@@ -68,8 +68,8 @@
 //! | back up and restore the state | the module `backup` |
 //!
 //! Conveyor's control plane is one application of the crate. Its state machine is in [`router`], and its gRPC services
-//! are in the module `conveyor`. You need neither for a state machine of your own. The router's types are at the root because
-//! Conveyor imports them there, as it does [`RaftCore`], [`LogStorage`] and the types of the transport.
+//! are in the module `conveyor`. You need neither for a state machine of your own. The router's types are at the root
+//! because Conveyor imports them there, as it does [`RaftCore`], [`LogStorage`] and the types of the transport.
 //!
 //! # Limits
 //!

@@ -129,7 +129,8 @@ pub(crate) fn keep_access_time(file: &File) {
     either! { linux: linux::keep_access_time(file), portable: {} }
 }
 
-/// Opens `file` again by its `path`, for writes past the page cache whose addresses, offsets and lengths are multiples of `unit`.
+/// Opens `file` again by its `path`, for writes past the page cache whose addresses, offsets and lengths are multiples
+/// of `unit`.
 #[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
 pub(crate) fn open_direct(path: &std::path::Path, file: &File, unit: u32) -> io::Result<File> {
     either! {
@@ -203,7 +204,8 @@ mod linux {
     }
 
     pub(super) fn read_ahead(file: &File, range: Range<u64>) {
-        // The kernel cuts each call to the device's largest request or to its readahead, which by default is at least this.
+        // The kernel cuts each call to the device's largest request or to its readahead, which by default is at least
+        // this.
         const PIECE: u64 = 128 << 10;
         for at in (range.start / PIECE * PIECE..range.end).step_by(PIECE as usize) {
             let _ = rustix::fs::fadvise(file, at, NonZero::new(PIECE), rustix::fs::Advice::WillNeed);

@@ -21,7 +21,8 @@ pub(crate) fn is_open_elsewhere(file: &File) -> Option<bool> {
         fn fcntl(descriptor: c_int, command: c_int, ...) -> c_int;
     }
     let control = |command: c_int, argument: c_int| {
-        // SAFETY: this is the signature of fcntl(2), both commands take an integer, and `file` keeps the descriptor open.
+        // SAFETY: this is the signature of fcntl(2), both commands take an integer, and `file` keeps the descriptor
+        // open.
         match unsafe { fcntl(file.as_raw_fd(), command, argument) } {
             -1 => Err(io::Error::last_os_error()),
             _ => Ok(()),

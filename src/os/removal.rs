@@ -50,8 +50,8 @@ impl LargeFile {
         matches!(file_system(&file), Ok(Some(EXT4 | XFS))).then_some(Self { file, len })
     }
 
-    /// Frees the blocks in steps, and the rest at once after an error or when `is_stopping`. A file that still has a name,
-    /// or is open or mapped anywhere, stays whole.
+    /// Frees the blocks in steps, and the rest at once after an error or when `is_stopping`. A file that still has a
+    /// name, or is open or mapped anywhere, stays whole.
     pub(crate) fn free(self, is_stopping: impl Fn() -> bool) -> io::Result<()> {
         let Self { file, mut len } = self;
         if file.metadata()?.nlink() > 0 {

@@ -15,8 +15,8 @@ const WINDOW: usize = 16;
 /// The steps of each window that end with their first write. Their syncs show the latency alone, whereas even
 /// [`MIN_STEP`] takes mostly transfer time on a narrow volume.
 const PROBES: usize = 2;
-/// A step is written for this many times the latency, so that slow syncs add at most half to its time. It is also no larger
-/// than what the disk transfers in that time.
+/// A step is written for this many times the latency, so that slow syncs add at most half to its time. It is also no
+/// larger than what the disk transfers in that time.
 const WRITING_FACTOR: u32 = 2;
 
 /// Decides when one file is synced, and remembers if that has failed.

@@ -29,8 +29,8 @@ part!(BlockPart, 8 {
 
 /// Compresses the bodies that a node sends.
 ///
-/// Followers get the same entries, but in appends that begin and end at different places. So the newest blocks are kept by
-/// their first index, and the append for a second follower is put together from them.
+/// Followers get the same entries, but in appends that begin and end at different places. So the newest blocks are kept
+/// by their first index, and the append for a second follower is put together from them.
 #[derive(Debug, Default)]
 pub(crate) struct Compressor {
     /// Within its term, a leader never replaces an entry.
