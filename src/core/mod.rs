@@ -185,64 +185,99 @@ pub struct PeerProgress {
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone))]
 pub struct RaftCore {
+    /// This replica's id, which never changes.
     me: ReplicaId,
+    /// The timeouts and limits, which are fixed at the start.
     settings: Settings,
+    /// The only source of randomness. It is seeded from `settings`, so equal inputs give equal outputs.
     random: Random,
+    /// The term never falls, and has at most one vote. Both may be ahead of the disk while `term_write` is set.
     hard: HardState,
+    /// The incarnation that created the cluster. It is none until the first entry or snapshot arrives, and then stays.
     genesis: Incarnation,
+    /// The terms of the entries, including those that are not durable yet. A leader never truncates it.
     log: TermRuns,
-    /// Configurations in the log, oldest first. The last one is in force.
+    /// The configurations by rising index: the one in force at the log's start, and those in the log. The last one is
+    /// in force, committed or not. Each change of the last one is followed by `configuration_changed`.
     configurations: Vec<(LogIndex, Arc<Configuration>)>,
-    /// The other members of the configuration in force.
+    /// The other members of the configuration in force, learners included. Only `configuration_changed` sets it.
     others: Arc<[ReplicaId]>,
+    /// It is `Leader` only after a quorum has voted for this replica in the current term.
     role: RaftRole,
+    /// The leader of the current term, if it is known. It is this node while it leads, and none while it campaigns.
     leader: Option<NodeId>,
+    /// The last round of requests for pre-votes or votes. Only replies to that round count.
     campaign: Campaign,
+    /// The evidence for longer election timeouts. A new collection begins whenever a leader is known.
     stretch: Stretch,
+    /// The progress of creating the cluster, and the last advice to the operator. None of it is stored.
     bootstrap: Bootstrap,
+    /// The nodes that have connected or were led, members or not; none is ever removed. A leader has one for each of
+    /// `others`, whose `match_index` lies within its log. In other roles only what concerns the streams is current.
     peers: BTreeMap<NodeId, Peer>,
+    /// The reads that wait for a quorum. Only a leader accepts any, and it drops them when it steps down.
     reads: Reads,
+    /// The transfers of leadership in this term. It is reset when this replica begins to lead and when it steps down.
     transfer: Transfer,
+    /// What decides whether a leader hands over. Its cooldowns outlast the term, and the voters' reports do not.
     handover: Handover,
+    /// The attempts of voters with a higher priority to take the lead. The counts outlast the term.
     takeovers: Takeovers,
+    /// The snapshot that can be sent, and at most one that is being installed. Appends are refused during an install.
     snapshots: Snapshots,
+    /// The recent digests of the own state and of a quorum's. A binding conflict between the two fails this replica.
     digests: Digests,
-    /// Set while the log lacks entries after a repair: until then this replica does not count.
+    /// Set until the end of a repair is durable. Meanwhile this replica does not vote, campaign or count for a quorum.
     repair: Option<Repair>,
-    /// The highest index that the leader of that term is known to count this replica for.
+    /// The highest index that the leader of that term is known to count this replica for. It never falls. While that
+    /// term is current, a log that lacks an entry up to it has lost data.
     acknowledged: LogId,
+    /// The highest index known to be committed. It never falls, and no entry up to it is truncated. A leader raises it
+    /// only to an entry of its own term, and a follower only up to `verified`.
     commit: LogIndex,
+    /// What the driver has reported as applied, or the end of a later snapshot that was installed. It never falls.
     applied: LogIndex,
-    /// Whether the store is importing the snapshot that ends at `applied`.
+    /// Whether the store is importing the snapshot that ends at `applied`. A report of at least that index ends it.
     is_importing: bool,
-    /// Own entries that are durable.
+    /// The log is durable up to here, which is at most its last index. A leader counts itself only this far. It falls
+    /// only when entries are truncated or a snapshot replaces the log.
     durable: LogIndex,
-    /// The log equals the current leader's up to here, as checked in this term.
+    /// The log equals the current leader's up to here, which is at most its last index. Each term begins with 0.
     verified: LogIndex,
-    /// Writes that are not durable yet, with the log's last index after each.
+    /// The writes that are not durable yet, by rising id, with the log's last index after each. That index is lowered
+    /// when entries are dropped, so that an old write never makes their replacements count as durable.
     writes: VecDeque<(WriteId, LogIndex)>,
+    /// The id of the next write, which is above all earlier ones.
     next_write: WriteId,
-    /// The pending write of the current term and vote.
+    /// The newest of `writes` that stores term and vote, or the start of a repair. Requests for votes and replies wait
+    /// for it.
     term_write: Option<WriteId>,
+    /// When the election timer runs out. It has no meaning while this replica leads, and is drawn anew at a step down.
     election_deadline: Micros,
+    /// When a leader sends its next heartbeats, or the founder repeats its step of the bootstrap. A leader that misses
+    /// it by more than the longest election timeout was paused, and steps down.
     heartbeat_due: Micros,
-    /// Votes are refused until then: a leader was heard from, or may exist after a restart.
+    /// Votes are refused until then, except in a transfer: a leader was heard from, or may exist after a restart. It
+    /// never falls, since leases rest on it.
     sticky_until: Micros,
     /// A promise from before the start may last until then. It is longer than a timeout if the settings have changed.
+    /// No earlier timeout begins a campaign, unless this replica is a quorum alone.
     promised_until: Micros,
-    /// Heartbeats sent until then grant no lease.
+    /// When the clock was last found to have missed some time. Heartbeats sent until then grant no lease.
     clock_jumped_at: Option<Micros>,
-    /// The disk has not answered for an election timeout, and when that was reported.
+    /// The disk has not answered for an election timeout. Meanwhile no timeout or transfer begins a campaign.
     disk_stalls: bool,
+    /// When `disk_stalls` was last reported. It is used only during a stall.
     stall_reported_at: Micros,
-    /// The log has no room for an entry that the core itself appends.
+    /// The log has no room for an entry that the core itself appends, so the core appends none and wins no election.
     lacks_reserve: bool,
     /// The log cannot take the commands of clients, so this replica accepts no transfer of leadership.
     out_of_room: bool,
-    /// The state machine stopped at this entry.
+    /// The state machine stopped at this entry. It is never cleared, and the replica still votes and stores entries.
     quarantined: Option<LogIndex>,
-    /// The lowest feature level of this release, and the packed [`Support`] of this node.
+    /// The lowest feature level of this release, and the packed [`Support`] of this node. It is set at the start.
     features: (u32, u32),
+    /// Once it is set it stays so, and `step` ignores every input.
     failed: bool,
 }
 
