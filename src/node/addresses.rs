@@ -73,7 +73,7 @@ impl Addresses {
     }
 
     fn others(&self) -> impl Iterator<Item = &Member> {
-        (self.listed.iter()).filter(|member| member.node != self.me.node)
+        self.listed.iter().filter(|member| member.node != self.me.node)
     }
 
     /// A sentence about each mistake that the settings and the stored `members` show.
@@ -95,7 +95,8 @@ impl Addresses {
     }
 
     fn own_address(&self, stored: Option<&MemberInfo>) -> Option<String> {
-        let (node, advertised) = (self.me.node, &self.advertised);
+        let node = self.me.node;
+        let advertised = &self.advertised;
         // The driver reports such an address if it differs from the stored one.
         if is_peer_address(advertised) && !self.advertises_listed {
             return None;
@@ -124,7 +125,9 @@ impl Addresses {
     }
 
     fn client_endpoint(&self, stored: &MemberInfo) -> Option<String> {
-        let (node, own, stored) = (self.me.node, &self.client_endpoint, &stored.client_endpoint);
+        let node = self.me.node;
+        let own = &self.client_endpoint;
+        let stored = &stored.client_endpoint;
         (!own.is_empty() && own != stored).then(|| {
             format!(
                 "this node has the client endpoint {own}, but clients are sent to the stored one, {stored:?}: correct \

@@ -68,7 +68,8 @@ const STEP: Micros = 1_000;
 
 impl LogTime {
     pub(super) fn begin_term(&mut self, last: Micros, now: Now) -> Micros {
-        (self.base, self.since) = (now.wall.max(last + 1), now.mono);
+        self.base = now.wall.max(last + 1);
+        self.since = now.mono;
         self.paused_at = None;
         self.base
     }

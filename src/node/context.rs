@@ -136,8 +136,10 @@ impl NodeContext {
         view: Arc<dyn DynView>,
         applied: (LogId, Micros),
     ) -> Self {
-        let ((id, time_us), machine) = (applied, view.machine());
-        let (in_use, labels) = (InUse::default(), NodeLabels::new(cluster, me.node));
+        let (id, time_us) = applied;
+        let machine = view.machine();
+        let in_use = InUse::default();
+        let labels = NodeLabels::new(cluster, me.node);
         Self {
             machine,
             me,
@@ -208,7 +210,8 @@ impl NodeContext {
     /// Sets the budgets, before the driver starts. `applied` as for [`Self::new`].
     pub(super) fn limit(&mut self, budgets: Budgets, applied: (LogId, Micros)) {
         self.budgets = budgets;
-        let (history, behind) = (budgets.watch_history_bytes, budgets.watch_behind_bytes);
+        let history = budgets.watch_history_bytes;
+        let behind = budgets.watch_behind_bytes;
         self.feed = Feed::with_limits(applied.0.index, applied.1, history, behind);
     }
 
@@ -349,7 +352,8 @@ impl NodeContext {
             let expired = guarded("expired", || S::expired(response.typed()));
             metrics.count(&expired.unwrap_or_default());
         };
-        let (kind, reply) = (EntryKind::Command, Reply::Callback(Box::new(count)));
+        let kind = EntryKind::Command;
+        let reply = Reply::Callback(Box::new(count));
         self.inbox.propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
         Ok(())
     }

@@ -78,7 +78,8 @@ pub(super) fn stop<M: Medium, N: RaftNetwork>(
     if driver.is_none() {
         {
             let mut published = context.published();
-            (published.failure, published.stopped_at) = (Some(PANICKED.to_owned()), None);
+            published.failure = Some(PANICKED.to_owned());
+            published.stopped_at = None;
         }
         context.metrics.failed.set(1.0);
         context.publish_stop();

@@ -79,7 +79,8 @@ impl Footprint {
 /// The size of a directory of plain files and further directories.
 fn size_of_files(dir: PathBuf) -> Option<u64> {
     let mut dirs = vec![dir];
-    let (mut files, mut bytes) = (0, 0);
+    let mut files = 0;
+    let mut bytes = 0;
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).ok()?.flatten() {
             files += 1;

@@ -171,7 +171,7 @@ impl<S> RaftNode<S> {
     #[cfg(feature = "conveyor")]
     pub(crate) fn advise_of_limits(&self, advice: Option<String>) {
         use super::findings::{Check, Finding};
-        (self.context()).advise(Check::Limits, advice.map(Finding::NearLimits));
+        self.context().advise(Check::Limits, advice.map(Finding::NearLimits));
     }
 
     pub(crate) fn transport(&self) -> Option<&TransportObserver> {
@@ -275,7 +275,8 @@ impl<S> RaftNode<S> {
     /// node open.
     #[doc(hidden)]
     pub fn in_use(&self) -> impl Fn() -> Vec<(&'static str, usize)> + Send + Sync + use<S> {
-        let (context, transport) = (self.context_handle(), self.transport().cloned());
+        let context = self.context_handle();
+        let transport = self.transport().cloned();
         move || {
             let (reply, answer) = mpsc::channel();
             context.inbox.request(Request::InUse(reply));

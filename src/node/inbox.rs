@@ -177,7 +177,7 @@ impl Inbox {
     fn wake(&self) {
         let order = Ordering::SeqCst;
         if self.sleeping.load(order)
-            && (self.sleeping.compare_exchange(true, false, order, order)).is_ok()
+            && self.sleeping.compare_exchange(true, false, order, order).is_ok()
             && let Some(driver) = self.driver.get()
         {
             driver.wake_by_ref();

@@ -225,7 +225,8 @@ fn resume_store<F: Files>(
     let Some(head) = head.map_err(|why| RecoverError::State(why.to_string()))? else {
         return Ok(None);
     };
-    let (last, found) = (head.last, &log.verified);
+    let last = head.last;
+    let found = &log.verified;
     let why = if state.progress.owner != (found.cluster, ReplicaId::new(found.node, found.incarnation)) {
         "the store belongs to another replica than the log".to_owned()
     } else if last.index < found.start.index {

@@ -36,7 +36,7 @@ fn name(nodes: impl Iterator<Item = NodeId>, [one, many]: [&str; 2]) -> Option<S
 }
 
 fn joined(reasons: impl IntoIterator<Item = Option<String>>) -> Option<String> {
-    (reasons.into_iter().flatten()).reduce(|all, next| all + "; " + &next)
+    reasons.into_iter().flatten().reduce(|all, next| all + "; " + &next)
 }
 
 /// What this node knows about the members' readiness for an upgrade.
@@ -52,7 +52,7 @@ impl MemberSupport {
         self.members.clear();
         self.members.extend(core.support());
         self.unproven.clear();
-        let connected = (core.unproven(now)).filter(|it| !self.members.contains(&(it.0, None)));
+        let connected = core.unproven(now).filter(|it| !self.members.contains(&(it.0, None)));
         self.unproven.extend(connected);
         self.unproven.sort_by_key(|it| it.0);
     }
@@ -65,9 +65,11 @@ impl MemberSupport {
 
     /// Names the members that do not support `wanted`.
     pub(crate) fn behind(&self, wanted: Versions) -> Option<String> {
-        let (mut of_program, mut lacking) = (wanted, None);
+        let mut of_program = wanted;
+        let mut lacking = None;
         if wanted.level == LARGE_COMMANDS_LEVEL {
-            (of_program.level, lacking) = (FEATURES.1, self.without_large_commands());
+            of_program.level = FEATURES.1;
+            lacking = self.without_large_commands();
         }
         let older =
             self.name(["runs", "run"], |support| support.is_some_and(|support| !support.newest.covers(of_program)));

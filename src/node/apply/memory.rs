@@ -37,7 +37,8 @@ impl Memory {
             let own = groups.lines().find_map(|line| line.split_once(&separator));
             let room = |group: &Path| {
                 let file = |name| read(&Path::new(mount).join(group).join(name));
-                let (limit, usage) = (number(&file(limit), "")?, number(&file(usage), "")?);
+                let limit = number(&file(limit), "")?;
+                let usage = number(&file(usage), "")?;
                 // The kernel gives cached pages back, and the log has many.
                 let stat = file("memory.stat");
                 let cached = ["active_file", "inactive_file"].map(|it| number(&stat, &format!("{prefix}{it}")));

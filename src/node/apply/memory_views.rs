@@ -258,7 +258,7 @@ impl<V> MemoryViews<V> {
         let mut readers = self.readers();
         // After a failure, the view may be all that is left.
         let is_sound = readers.failure.is_none();
-        (readers.newest).take_if(|view| is_sound && view.index() < index && !view.is_detached)
+        readers.newest.take_if(|view| is_sound && view.index() < index && !view.is_detached)
     }
 
     /// The summary of the last view. It waits for a reader that makes a view.
@@ -288,7 +288,7 @@ impl<V> MemoryViews<V> {
     }
 
     pub(crate) fn is_rebuilding(&self) -> bool {
-        (self.readers().failure.as_ref()).is_some_and(|failure| failure.is_rebuilding)
+        self.readers().failure.as_ref().is_some_and(|failure| failure.is_rebuilding)
     }
 
     /// Answers the readers of entry `index` with the `rebuilt` view, or with an error if that is older. A view that is
@@ -300,7 +300,7 @@ impl<V> MemoryViews<V> {
             readers.replace(view);
         }
         let is_lost = readers.newest.is_none();
-        let current = (readers.at_least(index)).map(|view| Arc::clone(&view.applied));
+        let current = readers.at_least(index).map(|view| Arc::clone(&view.applied));
         let Some(failure) = &mut readers.failure else {
             return;
         };

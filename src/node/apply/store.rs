@@ -79,7 +79,8 @@ impl ReplicaState<dyn DynMachine> {
                 None => {}
             }
         }
-        let ((cluster, replica), last) = (self.progress.owner, self.progress.last);
+        let (cluster, replica) = self.progress.owner;
+        let last = self.progress.last;
         if (cluster, replica) != owner {
             let why = format!("it belongs to replica {replica} of cluster {cluster}");
             return Err(refused(&why));
@@ -116,7 +117,7 @@ impl ReplicaState<dyn DynMachine> {
         }
         let records = with_store(self.machine.store(), |store| store.records())?;
         let found = Progress::decode(records.into_iter().collect(), self.sessions.limits);
-        Ok((found.ok().flatten()).map(|(progress, _)| versions_in(&progress.configuration.1).machine))
+        Ok(found.ok().flatten().map(|(progress, _)| versions_in(&progress.configuration.1).machine))
     }
 
     /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
@@ -165,7 +166,8 @@ impl ReplicaState<dyn DynMachine> {
     /// Drops the last view of a closed store. If it `stays_readable`, each later read opens the store again.
     #[cfg(feature = "server")]
     pub(crate) fn release_store(&mut self, stays_readable: bool) {
-        let (left, limits) = ((self.progress.owner, self.progress.last), self.sessions.limits);
+        let left = (self.progress.owner, self.progress.last);
+        let limits = self.sessions.limits;
         let is_last = move |records: Vec<(u64, Vec<u8>)>| {
             if records.is_empty() {
                 return left.1.index == 0;
@@ -244,7 +246,8 @@ impl<S: StateMachine> ReplicaState<S> {
                     if entry.kind == EntryKind::Configuration {
                         progress.configuration = (index, entry.payload.to_vec());
                     }
-                    (progress.last, progress.time_us) = (entry.id, entry.time_us);
+                    progress.last = entry.id;
+                    progress.time_us = entry.time_us;
                     if enough() {
                         break;
                     }

@@ -49,7 +49,8 @@ pub(crate) struct Progress {
 impl Progress {
     /// The changes from the records of `before` to those of this progress with `sessions`.
     pub(crate) fn changes(&self, sessions: &Sessions, before: (&Self, &Sessions)) -> Vec<RecordChange> {
-        let ((cluster, replica), (index, payload)) = (self.owner, &self.configuration);
+        let (cluster, replica) = self.owner;
+        let (index, payload) = &self.configuration;
         let fixed = Fixed {
             version: VERSION,
             cluster: cluster.0,

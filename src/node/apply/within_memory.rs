@@ -51,7 +51,8 @@ impl<R> WithinMemory<R> {
         let to_come = (4 * self.largest_step).min(2 * copy);
         // The copy is no larger than the original, so a table that is as large will not double.
         let peak = (copy + to_come).min(self.heap / 2 * 3).max(copy);
-        let (needed, free) = (peak + RESERVE, now.free.saturating_add(copy));
+        let needed = peak + RESERVE;
+        let free = now.free.saturating_add(copy);
         (free < needed).then_some((needed, free))
     }
 }

@@ -55,7 +55,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             && self.failure.is_none()
             && !self.core.is_installing()
         {
-            let (me, first) = (self.context.me.node, self.applying.dispatched + 1);
+            let me = self.context.me.node;
+            let first = self.applying.dispatched + 1;
             match self.log.try_read(me, first, end, APPLY_PIECE) {
                 Ok(None) => {
                     // The log's event causes the next turn.
@@ -77,7 +78,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let behind = self.applying.dispatched < self.core.commit() || self.readiness.is_catching_up(&self.core);
         let held_at = self.proposals.admission.held_at();
-        (self.context).set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
+        self.context.set_apply_is_behind(behind || held_at.is_some(), held_at.unwrap_or(applied));
     }
 
     /// Asks the state machine, once a second on the leader, for a command that log time makes due.

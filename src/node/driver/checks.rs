@@ -60,7 +60,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.health.idle_digest.check(&facts) {
             (self.apply)(ApplyJob::Digest);
         }
-        let work = (self.health.fingerprints).check(&facts, self.snapshots.is_taking());
+        let work = self.health.fingerprints.check(&facts, self.snapshots.is_taking());
         if work.takes_own {
             (self.apply)(ApplyJob::Fingerprint);
         }
@@ -87,7 +87,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     fn check_progress(&mut self, now: Now, elapsed: Micros) {
-        let contact = (self.health.progress).follow_leader(&self.core, now.mono, elapsed);
+        let contact = self.health.progress.follow_leader(&self.core, now.mono, elapsed);
         if contact.is_leaderless {
             // No successor has come to commit the last proposals of this node.
             self.context.pending.abandon_after(self.core.commit());
@@ -96,7 +96,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.context.clear_failure(Retried::Timers);
         }
         if contact.was_away {
-            (self.readiness).start_over(&mut self.context.published().standing);
+            self.readiness.start_over(&mut self.context.published().standing);
         }
         if contact.asks_for_commit {
             let id = self.reads.next_attempt();
@@ -107,12 +107,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         let chunks = self.snapshots.counters().chunks_sent;
         let recipients = self.snapshots.export_recipients();
-        (self.health.progress).report(&facts!(self, now), elapsed, chunks, &recipients);
+        self.health.progress.report(&facts!(self, now), elapsed, chunks, &recipients);
     }
 
     fn check_pause(&mut self, now: Now, elapsed: Micros) {
         let is_paused = self.log_time.is_paused();
-        match (self.health.pause).check(&facts!(self, now), elapsed, is_paused) {
+        match self.health.pause.check(&facts!(self, now), elapsed, is_paused) {
             Some(PauseChange::Begin) => {
                 self.log_time.pause(now);
                 tracing::warn!(

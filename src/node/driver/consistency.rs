@@ -23,7 +23,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// The first subject on which the parts of a driver that has not failed disagree.
     pub(super) fn inconsistency(&self) -> Option<&'static str> {
-        let (core, log) = (&self.core, &self.log);
+        let core = &self.core;
+        let log = &self.log;
         let in_log = (log.snapshot(), log.last());
         let in_core = (core.log_start(), core.last());
         let snapshot = self.snapshots.newest().map_or(0, |last| last.index);
@@ -32,7 +33,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let uncommitted = batches().all(|batch| batch.bytes > 0 && open.contains(&batch.last))
             && batches().map(|batch| batch.bytes).sum::<usize>() == self.proposals.uncommitted_bytes;
         let dispatched = (snapshot..=core.commit()).contains(&self.applying.dispatched)
-            && (self.applying.backlog.back()).is_none_or(|(last, _)| *last == self.applying.dispatched);
+            && self.applying.backlog.back().is_none_or(|(last, _)| *last == self.applying.dispatched);
         first_false([
             ("its log", in_log == in_core),
             ("its log's start", core.log_start().index <= snapshot),

@@ -133,7 +133,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.context.leader_changed.notify_waiters();
             if let Some(leader) = self.core.leader() {
                 self.network.set_leader(leader);
-                (self.readiness).note_leader(self.core.term(), &mut published.standing);
+                self.readiness.note_leader(self.core.term(), &mut published.standing);
             }
         }
         published.genesis = self.core.genesis();
@@ -183,11 +183,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             let proposals = &mut self.proposals;
             let queued = std::mem::take(&mut proposals.most_queued);
             node.proposals_queued.set(queued as f64);
-            (node.uncommitted_bytes).set(proposals.uncommitted_bytes as f64);
+            node.uncommitted_bytes.set(proposals.uncommitted_bytes as f64);
             node.snapshot_bytes.set(self.snapshots.newest_bytes() as f64);
             let leads = published.role == RaftRole::Leader;
             let stalled_for = |node| self.health.progress.follower_stalled_for(node);
-            (self.metrics.peers).show(leads, &published.peers, now.mono, stalled_for);
+            self.metrics.peers.show(leads, &published.peers, now.mono, stalled_for);
             let skew_us = if leads { self.log_time.skew(now) } else { 0 };
             node.log_time_skew.set(skew_us as f64 / 1e6);
             node.failed.set(f64::from(published.failure.is_some()));
@@ -197,7 +197,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
 fn report_divergence(context: &NodeContext, index: LogIndex, own: u128, agreed: u128) {
     context.metrics.digest_mismatches.increment(1);
-    let (own, agreed) = (format!("{own:032x}"), format!("{agreed:032x}"));
+    let own = format!("{own:032x}");
+    let agreed = format!("{agreed:032x}");
     let node = context.me.node;
     tracing::error!(node, index, own, agreed, "state digest differs from the quorum's");
 }

@@ -105,9 +105,10 @@ impl DriverObserver {
         let wrong = driver.wrong_status().or(stale);
         let mut wrong = wrong.or_else(|| self.wrong_events(driver));
         if !driver.core.failed() {
-            let (core, applied) = (&driver.core, driver.context.applied_index());
+            let core = &driver.core;
+            let applied = driver.context.applied_index();
             let wrong_snapshots = first_false(self.snapshots.check(&driver.snapshots, core, applied, now));
-            wrong = (wrong.or(wrong_snapshots)).or_else(|| driver.wrong_memory(now, deadline));
+            wrong = wrong.or(wrong_snapshots).or_else(|| driver.wrong_memory(now, deadline));
         }
         self.repairing = driver.core.is_repairing();
         self.before = (driver.core.last(), driver.snapshots.counters());
@@ -135,8 +136,10 @@ impl DriverObserver {
     }
 
     fn wrong_events<M: Medium, N: RaftNetwork>(&self, driver: &Driver<M, N>) -> Option<&'static str> {
-        let (heard, core) = (&self.heard, &driver.core);
-        let (counters, (last, before)) = (driver.snapshots.counters(), self.before);
+        let heard = &self.heard;
+        let core = &driver.core;
+        let counters = driver.snapshots.counters();
+        let (last, before) = self.before;
         let leads = core.is_leader().then(|| core.term());
         let leading = *driver.context.leading.borrow();
         let configured = core.is_blank() || heard.configured == core.configured_at();
@@ -182,7 +185,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// The part of the status that every turn publishes.
     fn wrong_status(&self) -> Option<&'static str> {
-        let (core, context) = (&self.core, &self.context);
+        let core = &self.core;
+        let context = &self.context;
         let shown = context.published();
         let committed = core.committed_configuration().map(|it| it.0);
         let serves = self.failure.is_none();
@@ -211,14 +215,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// The part of the status that may lag by [`STATUS_INTERVAL`].
     fn stale_status(&self) -> Option<&'static str> {
-        let (core, shown) = (&self.core, self.context.published());
+        let core = &self.core;
+        let shown = self.context.published();
         let members = core.configuration().into_iter().flat_map(|c| c.members());
         let nodes = members.map(|member| member.replica.node);
         let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
-        let listed = (self.membership.listed.iter()).filter(|_| core.configuration().is_none());
+        let listed = self.membership.listed.iter().filter(|_| core.configuration().is_none());
         let connected = |node| core.peer(node).is_some_and(|peer| peer.connected);
         let listed = listed.map(|it| (it.node, &it.address, connected(it.node)));
-        let awaited = (shown.awaited.iter()).map(|it| (it.node, &it.address, it.connected));
+        let awaited = shown.awaited.iter().map(|it| (it.node, &it.address, it.connected));
         let stopped_at = core.quarantined().filter(|_| !core.failed());
         first_false([
             ("its peers", peers.eq(shown.peers.iter().copied())),

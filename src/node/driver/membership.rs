@@ -158,7 +158,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Takes a forwarded change from a voter only: a certificate alone must not let a node add itself.
     pub(super) fn receive_change(&mut self, now: Now, from: ReplicaId, query: Forward) {
         let caller = ChangeCaller::Peer(query.reply);
-        let from_voter = (self.core.configuration()).is_some_and(|it| it.is_voter(from));
+        let from_voter = self.core.configuration().is_some_and(|it| it.is_voter(from));
         match forwarded_change::decode(&query.payload) {
             Some((expected, changes)) if from_voter && self.core.is_leader() => {
                 tracing::info!(%from, ?changes, "a voter forwards a change of members");
@@ -205,8 +205,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.membership.held = Some(request);
             return;
         }
-        let (at, expected) = (request.at, request.expected);
-        let (changes, reports) = (&request.changes, &mut request.reports);
+        let at = request.at;
+        let expected = request.expected;
+        let changes = &request.changes;
+        let reports = &mut request.reports;
         let silent = self.core.silent_voters(now.mono, at, expected, changes);
         let failed = self.needed_failed_disks(now, at, expected, changes, reports);
         let awaits_answers = now.mono < at + self.core.time_for_voters();

@@ -69,10 +69,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Has the entries of an append read from the disk. The core waits for them as it does for room in the peer's queue.
     fn fetch_for(&mut self, now: Now, to: NodeId, append: &AppendEntries) {
-        let (inbox, epoch) = (Arc::clone(&self.context.inbox), append.epoch);
+        let inbox = Arc::clone(&self.context.inbox);
+        let epoch = append.epoch;
         let resume = move || inbox.deliver(&mut vec![NetworkEvent::Writable { node: to, epoch }]);
         self.log.fetch(to, append.prev.index + 1, resume);
-        let (seq, sent) = (append.seq, None);
+        let seq = append.seq;
+        let sent = None;
         self.feed(now, Input::Replicated { to, seq, sent });
     }
 
@@ -180,7 +182,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         let known = self.core.packed_support();
         // A leader may repeat entries of a version that a snapshot has replaced here.
-        let mut new = (configurations.iter()).filter(|(index, _)| *index > self.core.commit());
+        let mut new = configurations.iter().filter(|(index, _)| *index > self.core.commit());
         if let Some(why) = new.find_map(|(_, read)| self.context.machine.check_versions(read.versions(), known).err()) {
             return self.step(now, Input::Fail { reason: why.to_string() }, Cause::Other);
         }

@@ -211,7 +211,8 @@ impl Proposals {
 impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn propose(&mut self, now: Now, proposals: &mut Vec<PendingProposal>) {
         let applied = self.context.applied_index();
-        let (work, idle) = (self.context.apply_time.take(), applied >= self.core.commit());
+        let work = self.context.apply_time.take();
+        let idle = applied >= self.core.commit();
         self.proposals.admission.measure(now.mono, work, idle);
         if let Some(work) = work {
             self.snapshots.note_apply_time(work.took, applied);
@@ -244,14 +245,14 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let unapplied = self.core.last().index.saturating_sub(applied);
         if self.proposals.queued.is_empty()
             && self.all_fit(proposals)
-            && (self.proposals.admission).admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
+            && self.proposals.admission.admitted(now.mono, unapplied, proposals.iter()) == proposals.len()
         {
             self.append(now, proposals);
             return false;
         }
         self.proposals.queue_all(proposals);
-        (self.proposals.admission).check_late(now.mono, unapplied, &mut self.proposals.queued);
-        let admitted = (self.proposals.admission).admitted(now.mono, unapplied, self.proposals.queued.iter());
+        self.proposals.admission.check_late(now.mono, unapplied, &mut self.proposals.queued);
+        let admitted = self.proposals.admission.admitted(now.mono, unapplied, self.proposals.queued.iter());
         let fitting = self.proposals.fitting(admitted + 1, self.room());
         proposals.extend(self.proposals.queued.drain(..admitted.min(fitting)));
         self.append(now, proposals);
@@ -290,7 +291,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn room(&self) -> usize {
-        let budget = (self.context.budgets.uncommitted_bytes).saturating_sub(self.proposals.uncommitted_bytes);
+        let budget = self.context.budgets.uncommitted_bytes.saturating_sub(self.proposals.uncommitted_bytes);
         self.log.ready_bytes().min(budget)
     }
 
@@ -303,7 +304,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// uncommitted and they seem to exceed the rest of that budget, they are refused instead, so that they do not pile up
     /// in memory.
     pub(super) fn shed_proposals(&mut self) {
-        let (used, limit) = (self.proposals.uncommitted_bytes, self.context.budgets.uncommitted_bytes);
+        let used = self.proposals.uncommitted_bytes;
+        let limit = self.context.budgets.uncommitted_bytes;
         let much = used >= limit / 2;
         // The first stands for all, since a sum over a long queue would slow down every turn.
         let queued = &self.proposals.queued;

@@ -37,7 +37,8 @@ impl Readiness {
 
     /// The cluster may have gone on without this node, which has to catch up as it does after a start.
     pub(super) fn start_over(&mut self, standing: &mut Standing) {
-        (self.first_read, self.confirmed_at) = (None, None);
+        self.first_read = None;
+        self.confirmed_at = None;
         self.caught_up = false;
         standing.caught_up = false;
         standing.log_is_current = false;

@@ -104,7 +104,7 @@ impl Reads {
         let oldest = self.attempts.front();
         let again = has_leader && oldest.is_some_and(|oldest| oldest.at < horizon);
         if again {
-            (self.attempts.iter_mut()).for_each(|attempt| attempt.at = now);
+            self.attempts.iter_mut().for_each(|attempt| attempt.at = now);
         }
         let idle = self.queued.is_empty() && self.attempts.is_empty();
         self.next_look = if idle { Micros::MAX } else { now + self.heartbeat };

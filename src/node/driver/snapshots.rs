@@ -80,7 +80,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     pub(super) fn request_rebuild(&mut self) {
-        let job = (self.snapshots).rebuild(&self.log, &self.context, self.applying.dispatched);
+        let job = self.snapshots.rebuild(&self.log, &self.context, self.applying.dispatched);
         (self.apply)(job);
     }
 
@@ -131,7 +131,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Raises the log's start.
     fn compact(&mut self, now: Now) {
         if let Some(log_bytes) = self.snapshots.log_budget(&self.log) {
-            (self.log).set_space_budget(log_bytes, self.snapshots.newest_bytes());
+            self.log.set_space_budget(log_bytes, self.snapshots.newest_bytes());
         }
         let Some(start) = self.snapshots.next_log_start(&facts!(self, now)) else {
             return;

@@ -141,7 +141,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             _ => false,
         };
         let why = "its program does not support the cluster's version; use a newer one";
-        (changes.iter().any(adds_older)).then_some(ChangeError::Invalid(why))
+        changes.iter().any(adds_older).then_some(ChangeError::Invalid(why))
     }
 
     /// Shows in the status that this node refuses its peers because it is too old for their cluster.

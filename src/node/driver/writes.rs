@@ -95,8 +95,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             AppendSource::None | AppendSource::Message { .. } => return None,
             AppendSource::Proposals { first, .. } => {
                 if let Cause::Proposals(taken) = cause {
-                    let (id, time_us) = (LogId::new(persist.term, *first), self.log_time.at(now));
-                    (self.proposals).take_appended(&self.context, now, id, time_us, taken, entries);
+                    let id = LogId::new(persist.term, *first);
+                    let time_us = self.log_time.at(now);
+                    self.proposals.take_appended(&self.context, now, id, time_us, taken, entries);
                 }
                 return Some(*first);
             }
@@ -123,7 +124,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Tells the client edge how many commands may wait for a sync that takes this long.
     fn publish_commands_per_sync(&mut self, took: Duration) {
-        let (applied, last) = (self.context.applied_index(), self.core.last().index);
+        let applied = self.context.applied_index();
+        let last = self.core.last().index;
         let unapplied = last.saturating_sub(applied);
         let mut commands = self.proposals.admission.per_sync(took, unapplied);
         if commands > 0 {

@@ -179,7 +179,7 @@ impl<S: 'static> Intake<S> {
             self.gather(now, proposal);
             Ok(())
         };
-        let outcome = (self.node.propose_payload(timer, payload, options, queue)).await;
+        let outcome = self.node.propose_payload(timer, payload, options, queue).await;
         if admitted.flatten().is_some() {
             lock(&self.answered).add(Instant::now(), 1);
         }

@@ -41,7 +41,7 @@ impl NodeContext {
             UNPROVEN_QUERY => ForwardOutcome::Applied {
                 index: 0,
                 term: 0,
-                response: (self.published().support.unproven()).unwrap_or_default().into(),
+                response: self.published().support.unproven().unwrap_or_default().into(),
             },
             _ => ForwardOutcome::Invalid { field: "question".to_owned(), why: "of a newer release".to_owned() },
         }

@@ -208,7 +208,8 @@ impl UntypedPipeline {
         let metrics = Arc::clone(&context.proposal_metrics);
         let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
         let deadline = self.node.deadline(options);
-        let (kind, reply) = (EntryKind::Command, Reply::Pipeline(reply));
+        let kind = EntryKind::Command;
+        let reply = Reply::Pipeline(reply);
         let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
         proposal.proposer = self.proposer;
         proposal.forward = options.forward;

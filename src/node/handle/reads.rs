@@ -92,7 +92,7 @@ impl<S: StateMachine> RaftNode<S> {
 impl<S> RaftNode<S> {
     /// Counts reads that have shared the wait of another.
     pub(crate) fn count_reads(&self, consistency: ReadConsistency, reads: usize) {
-        (self.context().read_metrics).count(consistency.metric(), reads as u64);
+        self.context().read_metrics.count(consistency.metric(), reads as u64);
     }
 
     /// The applied state, for a read that has [reached](Self::reach) its index.

@@ -66,7 +66,8 @@ impl<S> RaftNode<S> {
         let metrics = Arc::clone(&self.context().proposal_metrics);
         let timer = metrics.start_system(&entry);
         let (reply, answer) = oneshot::channel();
-        let (payload, reply) = (entry.encode(), Reply::System(reply));
+        let payload = entry.encode();
+        let reply = Reply::System(reply);
         let deadline = self.deadline(options);
         let mut proposal = PendingProposal::new(EntryKind::System, payload, reply, deadline);
         proposal.forward = options.forward;
@@ -171,7 +172,8 @@ impl<S> RaftNode<S> {
         S: StateMachine,
     {
         loop {
-            let (known, timer) = (self.term_and_leader(), self.context().time_proposal(kind));
+            let known = self.term_and_leader();
+            let timer = self.context().time_proposal(kind);
             let attempt = self.propose_encoded(timer, Ok(payload.clone()), attempts.options());
             let error = match self.unless_leader_is_replaced(known, attempt).await {
                 Ok(response) => return Ok(response),

@@ -102,7 +102,9 @@ impl SessionPool {
                 session = self.next_idle() => return Ok(session),
                 Ok(room) = Arc::clone(&self.room).acquire_owned() => room,
             };
-            let (pool, opening, begun) = (Arc::clone(self), open(), Instant::now());
+            let pool = Arc::clone(self);
+            let opening = open();
+            let begun = Instant::now();
             // In a task, so that the session reaches the pool even if this call is cancelled.
             let opened = tokio::spawn(async move {
                 opening.await.map(|id| pool.lend(OpenSession::new(id.into(), begun, room), begun))

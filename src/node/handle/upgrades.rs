@@ -32,7 +32,7 @@ impl<S> RaftNode<S> {
     pub fn max_command_bytes(&self) -> usize {
         let context = self.context();
         let (header, limit) = envelope::measure(0, context.large_commands);
-        let in_log = (context.max_entry_bytes).saturating_sub(envelope::LEN + envelope::SESSION_LEN);
+        let in_log = context.max_entry_bytes.saturating_sub(envelope::LEN + envelope::SESSION_LEN);
         in_log.min(limit - header)
     }
 
@@ -47,7 +47,9 @@ impl<S> RaftNode<S> {
     /// member's state machine is stopped or has not applied what was committed when that member connected.
     pub async fn finalize_upgrade(&self, timeout: Duration) -> Result<UpgradeStatus, UpgradeError> {
         let end = Instant::now() + timeout.min(FOREVER);
-        let (mut asked, mut unproven, begun) = (false, None, Instant::now());
+        let mut asked = false;
+        let mut unproven = None;
+        let begun = Instant::now();
         loop {
             let (members, committed, stopping) = {
                 let published = self.context().published();

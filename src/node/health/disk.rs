@@ -92,7 +92,8 @@ impl Disk {
 
     /// Finds and reports when the disk stalls, and when it answers again.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>) -> DiskCheck {
-        let (silent, limit) = (self.silent_for(facts), facts.core.stall_limit());
+        let silent = self.silent_for(facts);
+        let limit = facts.core.stall_limit();
         // The jobs of a sole voter are never shortened. It has no successor, so it can give a large one more time.
         let is_excused = || facts.core.is_quorum_alone() && silent <= limit * facts.log.job_units();
         let stalls = silent > limit && !is_excused();

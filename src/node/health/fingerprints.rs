@@ -143,7 +143,9 @@ pub(crate) struct FingerprintWork {
 impl Fingerprints {
     /// Makes the comparisons of a serde state that lead to advice.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>, is_taking_snapshot: bool) -> FingerprintWork {
-        let (now, core, context) = (facts.now, facts.core, facts.context);
+        let now = facts.now;
+        let core = facts.core;
+        let context = facts.context;
         let mut work = FingerprintWork::default();
         if context.machine.digest_tag == 0 {
             return work;

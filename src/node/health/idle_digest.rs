@@ -21,7 +21,8 @@ pub(crate) struct IdleDigest {
 impl IdleDigest {
     /// Whether the applier is to make a digest now.
     pub(crate) fn check(&mut self, facts: &Facts<'_, impl Medium>) -> bool {
-        let (applied, took) = (facts.context.applied_index(), facts.context.digests.took());
+        let applied = facts.context.applied_index();
+        let took = facts.context.digests.took();
         rests_among_others(facts, applied) && self.is_due(facts.now, applied, took)
     }
 
@@ -48,7 +49,7 @@ impl IdleDigest {
 pub(super) fn rests_among_others(facts: &Facts<'_, impl Medium>, applied: LogIndex) -> bool {
     applied == facts.core.last().index
         && !facts.has_failed
-        && (facts.core.configuration()).is_some_and(|configuration| configuration.members().nth(1).is_some())
+        && facts.core.configuration().is_some_and(|configuration| configuration.members().nth(1).is_some())
 }
 
 #[cfg(test)]

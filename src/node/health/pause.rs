@@ -39,7 +39,8 @@ impl Pause {
         elapsed: Micros,
         is_paused: bool,
     ) -> Option<PauseChange> {
-        let (core, commit) = (facts.core, facts.core.commit());
+        let core = facts.core;
+        let commit = facts.core.commit();
         let advanced = std::mem::replace(&mut self.commit, commit) != commit;
         if !core.is_leader() {
             self.blocked_for = 0;

@@ -98,8 +98,9 @@ impl Progress {
         now: Micros,
         elapsed: Micros,
     ) -> Vec<String> {
-        let (node, last, limit) =
-            (core.me().node, core.last().index, MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit()));
+        let node = core.me().node;
+        let last = core.last().index;
+        let limit = MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit());
         let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;
         let before = std::mem::take(&mut self.followers);
         let mut stalls = Vec::new();
@@ -171,7 +172,8 @@ impl Progress {
 
     /// Measures the lag of this node. Returns a query for that of its leader, if one is due.
     pub(crate) fn measure_lag(&mut self, facts: &Facts<'_, impl Medium>, elapsed: Micros) -> Option<(NodeId, Forward)> {
-        let (core, applied) = (facts.core, facts.context.applied_index());
+        let core = facts.core;
+        let applied = facts.context.applied_index();
         if applied != self.lag.applied() {
             facts.context.clear_failure(Retried::Restore);
         }
@@ -200,13 +202,17 @@ impl Progress {
         chunks: u64,
         recipients: &[NodeId],
     ) {
-        let (core, context, node) = (facts.core, facts.context, facts.context.me.node);
+        let core = facts.core;
+        let context = facts.context;
+        let node = facts.context.me.node;
         let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
         let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
         let failed = facts.has_failed.then_some(Stale::Failed);
         let stale = failed.or(self.staleness(core, is_behind));
-        let (lag, commit) = (&self.lag, self.known_commit);
-        let (applied, lag_seconds) = (lag.applied(), lag.own() / 1_000_000);
+        let lag = &self.lag;
+        let commit = self.known_commit;
+        let applied = lag.applied();
+        let lag_seconds = lag.own() / 1_000_000;
         context.metrics.lag.set(lag.own() as f64 / 1e6);
         if stale == Some(Stale::Behind) {
             stalls.push(format!(

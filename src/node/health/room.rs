@@ -60,7 +60,8 @@ impl Room {
     /// Publishes whether the clients of a follower with a full disk would find room at the leader. Returns the query to
     /// send, if one is due.
     pub(crate) fn ask_leader(&mut self, facts: &Facts<'_, impl Medium>) -> Option<(NodeId, Forward)> {
-        let (core, context) = (facts.core, facts.context);
+        let core = facts.core;
+        let context = facts.context;
         let response = self.of_leader.take_response();
         let is_full = facts.log.refuses_entries() || context.store_is_failing();
         let Some(leader) = core.leader().filter(|_| is_full && !core.is_leader()) else {

@@ -27,7 +27,8 @@ impl LeaseMetrics {
             listed.push(format!("{kind} {count}"));
         }
         if !listed.is_empty() {
-            let (node, expired) = (self.node.node, listed.join(", "));
+            let node = self.node.node;
+            let expired = listed.join(", ");
             tracing::info!(node, expired, "leases ran out");
         }
     }

@@ -162,7 +162,8 @@ impl ForwardedProposals {
         }
         self.change(|inner| {
             if now >= inner.next_deadline {
-                (inner.next_deadline, inner.response_bytes) = (Micros::MAX, 0);
+                inner.next_deadline = Micros::MAX;
+                inner.response_bytes = 0;
                 for (proposal, response) in std::mem::take(&mut inner.waiting) {
                     if proposal.deadline > now {
                         inner.wait(proposal, response)
@@ -179,7 +180,8 @@ impl ForwardedProposals {
 impl Inner {
     /// Answers the proposal or lets it wait for the applier. Returns its entry if the leader has applied it.
     fn take_answer(&mut self, answer: LeaderAnswer) -> Option<LogId> {
-        let (ticket, mut proposal) = (answer.ticket, answer.proposal);
+        let ticket = answer.ticket;
+        let mut proposal = answer.proposal;
         match self.sent.get_mut(&ticket.after) {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(self.sent.remove(&ticket.after)),

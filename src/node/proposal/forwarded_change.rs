@@ -75,7 +75,8 @@ impl Step {
     }
 
     fn into_change(self) -> Option<Change> {
-        let (kind, number) = (self.kind, self.number);
+        let kind = self.kind;
+        let number = self.number;
         let member = move || {
             let incarnation = Incarnation(self.incarnation.try_into().ok()?);
             Some(MemberInfo {

@@ -35,7 +35,9 @@ impl Snapshots {
 
     /// The entry after which the log is to start, if that is worth a compaction.
     pub(crate) fn next_log_start(&self, facts: &Facts<'_, impl Medium>) -> Option<LogId> {
-        let (core, log, snapshot) = (facts.core, facts.log, self.newest()?.index);
+        let core = facts.core;
+        let log = facts.log;
+        let snapshot = self.newest()?.index;
         if facts.has_failed || core.is_installing() {
             return None;
         }
@@ -121,7 +123,7 @@ fn last_upgrade(facts: &Facts<'_, impl Medium>, covered: LogIndex) -> LogIndex {
     let known = facts.core.configurations();
     let mut earlier = facts.log.configurations();
     earlier.retain(|entry| known.first().is_some_and(|(first, _)| entry.id.index < *first));
-    let earlier = (earlier.iter()).map(|entry| (entry.id.index, versions_in(&entry.payload)));
+    let earlier = earlier.iter().map(|entry| (entry.id.index, versions_in(&entry.payload)));
     let all = earlier.chain(known.iter().map(|(index, known)| (*index, known.versions())));
     let all: Vec<_> = all.filter(|(index, _)| *index <= covered).collect();
     let rise = all.windows(2).rfind(|pair| pair[0].1.machine < pair[1].1.machine);

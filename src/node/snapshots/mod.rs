@@ -280,7 +280,8 @@ impl Snapshots {
     }
 
     fn is_due(&self, facts: &Facts<'_, impl Medium>) -> bool {
-        let (options, applied) = (&self.options, facts.context.applied_index());
+        let options = &self.options;
+        let applied = facts.context.applied_index();
         let new = applied.saturating_sub(self.cut_at);
         let due = || {
             let stored = facts.log.stored_bytes(self.cut_at, applied);
@@ -335,7 +336,8 @@ impl Snapshots {
     }
 
     fn written(&mut self, facts: &Facts<'_, impl Medium>, written: io::Result<StoredSnapshot>) {
-        let (now, context) = (facts.now, facts.context);
+        let now = facts.now;
+        let context = facts.context;
         match written {
             Ok(stored) => {
                 context.clear_failure(Retried::Snapshot);

@@ -104,8 +104,9 @@ impl Snapshots {
         stored: StoredSnapshot,
         head: &SnapshotHead,
     ) {
-        let ((index, payload), context) = (&head.configuration, facts.context);
-        let supported = (context.machine).check_versions(versions_in(payload), facts.core.packed_support());
+        let (index, payload) = &head.configuration;
+        let context = facts.context;
+        let supported = context.machine.check_versions(versions_in(payload), facts.core.packed_support());
         if let Err(why) = supported {
             context.show_failure(Retried::Restore, &why.to_string());
         }
@@ -146,7 +147,8 @@ impl Snapshots {
 
     /// Puts the snapshot of `last` into a state, unless the node halts while it is read.
     pub(super) fn put_snapshot(&self, log: &LogStorage<impl Medium>, context: &Arc<NodeContext>, last: LogId) -> Put {
-        let (folder, context) = (SnapshotFolder::new(log.files()), Arc::clone(context));
+        let folder = SnapshotFolder::new(log.files());
+        let context = Arc::clone(context);
         let cancels = move || context.is_halted();
         let store = self.backing.store();
         let progress = store.map_or_else(Arc::default, |store| Arc::clone(&store.imported_bytes));
@@ -219,16 +221,18 @@ impl Snapshots {
 
     /// The log starts after the received snapshot once `write` is durable.
     pub(crate) fn install(&mut self, context: &NodeContext, write: WriteId, last: LogId) {
-        (self.cut_at, self.bytes_since) = (last.index, 0);
+        self.cut_at = last.index;
+        self.bytes_since = 0;
         self.counters.installed += 1;
         if let Some(whole) = self.receiving.whole {
-            (self.backing).install(context, write, whole, &mut self.actions);
+            self.backing.install(context, write, whole, &mut self.actions);
         }
     }
 
     /// The core has installed the received snapshot, or has given it up.
     pub(crate) fn end_install(&mut self) {
-        (self.receiving.whole, self.receiving.restored) = (None, false);
+        self.receiving.whole = None;
+        self.receiving.restored = false;
     }
 
     /// Continues the installs that have waited for the log's writes up to `durable`.

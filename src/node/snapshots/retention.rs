@@ -91,7 +91,8 @@ impl Retention {
     /// Where the log is to start. `within(last, bytes)` is the index after which the entries up to `last` take at most
     /// `bytes`.
     pub(super) fn start(&self, situation: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Start {
-        let (options, snapshot) = (&self.options, situation.snapshot);
+        let options = &self.options;
+        let snapshot = situation.snapshot;
         let covered = (snapshot, Bound::Snapshot);
         let tail = later(
             (snapshot.saturating_sub(options.keep_tail_entries), Bound::TailEntries),
@@ -119,7 +120,7 @@ impl Retention {
             limit = earlier(limit, (within(situation.snapshot, situation.export_bytes), Bound::StoreSize));
         }
         // A peer that is slower than the writes must not fill this node's disk.
-        let most = (self.options).max_log_bytes(situation.snapshot_bytes.max(situation.export_bytes));
+        let most = self.options.max_log_bytes(situation.snapshot_bytes.max(situation.export_bytes));
         limit = later(limit, (within(situation.last, most), Bound::LogBytes));
         later((needed, Bound::Peer), limit)
     }
@@ -127,7 +128,8 @@ impl Retention {
     /// The start for members that are absent or behind. A store is synced often and is costly to copy, so the log may use
     /// its whole share of the disk for them.
     fn for_absent(&self, situation: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Option<Start> {
-        let (limits, absent) = (self.for_absent.as_ref()?, situation.absent?);
+        let limits = self.for_absent.as_ref()?;
+        let absent = situation.absent?;
         let of_log = |bytes| within(situation.last, bytes);
         // It is quicker to copy a small store than to apply a longer log, and a store of unknown size may be small.
         let worthwhile = match absent.store_bytes {
@@ -135,9 +137,9 @@ impl Retention {
             None => of_log(situation.export_bytes).min(absent.quick_replay),
         };
         let limits = [
-            (limits.bytes).map(|bytes| (within(situation.snapshot, bytes), Bound::TailBytes)),
-            (limits.entries).map(|entries| (situation.snapshot.saturating_sub(entries), Bound::PeerEntries)),
-            (absent.free_bytes).map(|free| (of_log(free / FREE_DIVISOR), Bound::FreeSpace)),
+            limits.bytes.map(|bytes| (within(situation.snapshot, bytes), Bound::TailBytes)),
+            limits.entries.map(|entries| (situation.snapshot.saturating_sub(entries), Bound::PeerEntries)),
+            absent.free_bytes.map(|free| (of_log(free / FREE_DIVISOR), Bound::FreeSpace)),
             Some((of_log(self.options.max_log_bytes(0)), Bound::LogBytes)),
             Some((worthwhile, Bound::StoreSize)),
         ];

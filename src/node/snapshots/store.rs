@@ -97,7 +97,8 @@ impl Store {
             return;
         };
         cut.head.genesis = core.genesis();
-        let (node, last) = (core.me().node, cut.head.last);
+        let node = core.me().node;
+        let last = cut.head.last;
         tracing::info!(node, %last, "reading the store for a peer that needs a snapshot");
         actions.push(Action::Job(SnapshotJob::Export(cut, Arc::clone(&exporting.read))));
     }
@@ -109,10 +110,11 @@ impl Store {
         options: &SnapshotOptions,
         actions: &mut Vec<Action>,
     ) -> bool {
-        let (now, core) = (facts.now, facts.core);
+        let now = facts.now;
+        let core = facts.core;
         let queries = self.recipients.update(core, now).into_iter();
         actions.extend(queries.map(|(node, query)| Action::Query(node, query)));
-        (facts.context.footprint).set_exporting(self.exporting.is_some());
+        facts.context.footprint.set_exporting(self.exporting.is_some());
         let needed = live_peers(core, now).any(|(node, _)| core.needs_snapshot(node));
         if !needed {
             self.failures = CopyAttempts::default();
@@ -126,7 +128,8 @@ impl Store {
     }
 
     fn begin_export_if_due(&mut self, facts: &Facts<'_, impl Medium>, actions: &mut Vec<Action>) -> bool {
-        let (now, applied) = (facts.now, facts.context.applied_index());
+        let now = facts.now;
+        let applied = facts.context.applied_index();
         let free = facts.log.usable_room().map(|room| room.free);
         let is_due = self.recipients.any_ready(now)
             && self.failures.is_due(now, free)
@@ -155,7 +158,9 @@ impl Store {
         needed: bool,
         actions: &mut Vec<Action>,
     ) {
-        let (now, core, log) = (facts.now, facts.core, facts.log);
+        let now = facts.now;
+        let core = facts.core;
+        let log = facts.log;
         let Some(exporting) = &mut self.exporting else {
             return;
         };

@@ -284,7 +284,8 @@ impl NodeBuilder {
         let threads = self.network_threads.unwrap_or_else(default_threads);
         Box::pin(self.start_bound(replica, cluster, move |options, sink| {
             let transport = RaftTransport::bind_on_threads(options, congestion, threads, sink)?;
-            let (address, observer) = (transport.local_addr(), transport.observer());
+            let address = transport.local_addr();
+            let observer = transport.observer();
             Ok((transport, address, observer))
         }))
     }
@@ -314,7 +315,8 @@ impl NodeBuilder {
             observer.set_compression(compression);
             Ok(Attached { network, listening, transport: Some(observer), hub: None })
         };
-        let (dir, direct) = (cluster.data_dir.clone(), self.direct_writes);
+        let dir = cluster.data_dir.clone();
+        let direct = self.direct_writes;
         let node = self.config.node_id;
         let has_store = replica.state().machine.info().on_disk;
         let open = move |sink, options: &LogOptions| {
@@ -416,7 +418,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
     let identity = LogIdentity { cluster: cluster.credentials.cluster(), node: config.node_id };
     let log = open_log(identity, open, options, Arc::clone(&inbox))?;
     let support = Support {
-        newest: (replica.state().machine.info()).offered(builder.large_commands),
+        newest: replica.state().machine.info().offered(builder.large_commands),
         holds: builder.hold_upgrades,
     };
     let restored = restore_replica(&log, replica.state(), identity, support.pack());
@@ -441,7 +443,8 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
         Arc::new(move |events: &mut Vec<NetworkEvent>| inbox.deliver(events))
     };
     let network = attach(transport, sink).map_err(|error| StartError::Transport(error.to_string()))?;
-    let (files, transport) = (&**log.files(), network.transport.as_ref());
+    let files = &**log.files();
+    let transport = network.transport.as_ref();
     if let Some(transport) = transport {
         let inbox = Arc::clone(&inbox);
         transport.on_failure(move |why| inbox.request(Request::Fail(why)));
@@ -487,7 +490,8 @@ fn launch<M: Medium, N: RaftNetwork>(
     attached: Attached<N>,
     inbox: Arc<Inbox>,
 ) -> Result<AnyNode, StartError> {
-    let (network, listening) = (attached.network, attached.listening);
+    let network = attached.network;
+    let listening = attached.listening;
     let mut facts = cluster.facts(&log, &restored);
     if facts.peer_address.is_empty() {
         facts.peer_address = listening.to_string();
@@ -509,7 +513,8 @@ fn launch<M: Medium, N: RaftNetwork>(
     context.limit(builder.budgets, applied);
     let on_disk = context.machine.on_disk;
     context.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
-    (context.transport, context.hub) = (attached.transport, attached.hub);
+    context.transport = attached.transport;
+    context.hub = attached.hub;
     // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
     // a member that has lost its volume.
     let is_intact = log.repairing().is_none();
@@ -529,7 +534,8 @@ fn launch<M: Medium, N: RaftNetwork>(
     let founding = cluster.founding(&listed, &facts);
     let mut core = restored.core(me, settings, founding, clock.now());
     core.set_hand_over_when_slow(builder.hand_over_when_slow);
-    let (replayed, to_applier) = (replay_end(&core), jobs.clone());
+    let replayed = replay_end(&core);
+    let to_applier = jobs.clone();
     let parts = Parts {
         core,
         log,

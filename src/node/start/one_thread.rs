@@ -78,7 +78,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         let mut context = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
         context.max_entry_bytes = log.max_entry_bytes();
         context.large_commands = large_commands;
-        let (context, jobs) = (Arc::new(context), Jobs::default());
+        let context = Arc::new(context);
+        let jobs = Jobs::default();
         let listed = listed(node, nodes);
         let founding = BootstrapMembers {
             single: listed.is_empty(),

@@ -46,7 +46,8 @@ pub(crate) fn restore_replica<M: Medium>(
 ) -> Result<Restored, ReplicaRestoreError> {
     let folder = SnapshotFolder::new(log.files());
     let fits = |last: LogId| log.term(last.index) == Some(last.term);
-    let (owner, machine) = ((cluster, log.genesis()), state.machine.info());
+    let owner = (cluster, log.genesis());
+    let machine = state.machine.info();
     let (stored, head) = if machine.on_disk {
         let me = ReplicaId::new(node, log.incarnation());
         (None, state.open_store(log, (cluster, me))?)
@@ -96,7 +97,8 @@ pub(crate) fn restore_snapshot<F: Files>(
     place: &str,
     choose: impl FnOnce(Take<'_, F>) -> Result<Option<StoredSnapshot>, ChooseError>,
 ) -> Result<(Option<StoredSnapshot>, SnapshotHead), ReplicaRestoreError> {
-    let (mut head, mut incomplete) = (SnapshotHead::default(), None);
+    let mut head = SnapshotHead::default();
+    let mut incomplete = None;
     let stored = choose(&mut |mut file| {
         if (file.head.cluster, file.head.genesis) != owner {
             return Err(LoadError::OtherCluster.into());

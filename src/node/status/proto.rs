@@ -21,7 +21,8 @@ impl NodeContext {
         let mut status = self.status();
         if let Some(state) = state {
             // Equal indexes must come with equal digests.
-            (status.applied_index, status.log_time_us) = (state.id.index, state.time_us);
+            status.applied_index = state.id.index;
+            status.log_time_us = state.time_us;
         }
         StatusResponse {
             digest: state.map_or_else(String::new, |state| format!("{:032x}", state.digest)),
@@ -32,8 +33,10 @@ impl NodeContext {
 
     pub(crate) fn status(&self) -> NodeStatus {
         // The applied index first, so that it is never above the commit index.
-        let (applied_index, log_time_us) = (self.applied_index(), self.view.reached().time_us());
-        let (commit_index, transport) = (self.commit_index(), self.transport.as_ref());
+        let applied_index = self.applied_index();
+        let log_time_us = self.view.reached().time_us();
+        let commit_index = self.commit_index();
+        let transport = self.transport.as_ref();
         let published: PublishedStatus = self.published().clone();
         let advice = published.all_advice().into_iter();
         let advice = advice.chain(self.other_addresses(&published));
@@ -124,7 +127,8 @@ impl NodeContext {
     fn other_addresses(&self, published: &PublishedStatus) -> Vec<String> {
         let members = published.configuration.iter().flat_map(|it| it.members());
         let sentences = members.filter_map(|member| {
-            let (node, listed) = (member.replica.node, &member.peer_address);
+            let node = member.replica.node;
+            let listed = &member.peer_address;
             let reached = self.transport.as_ref()?.reached_elsewhere(node)?;
             (reached.to_string() != *listed)
                 .then(|| format!("node {node} is listed at {listed}, but this node reaches it at {reached}"))
@@ -271,7 +275,8 @@ fn wanted(row: &mut proto::PeerLink, of: &DialledClass) {
     row.class = of.class.name().to_owned();
     row.dialled = true;
     row.state = state as i32;
-    (row.connects, row.stalls) = (of.connects, of.stalls);
+    row.connects = of.connects;
+    row.stalls = of.stalls;
     row.downs = reasons(&of.downs);
 }
 

@@ -37,7 +37,8 @@ impl MachineInfo {
     #[inline]
     pub(crate) fn of<S: StateMachine>() -> &'static Self {
         &const {
-            let (oldest_version, newest_version) = (*S::VERSIONS.start(), *S::VERSIONS.end());
+            let oldest_version = *S::VERSIONS.start();
+            let newest_version = *S::VERSIONS.end();
             assert!(
                 1 <= oldest_version && oldest_version <= newest_version,
                 "`VERSIONS` count from 1, and must not be empty"

@@ -81,7 +81,8 @@ impl Feed {
     pub(crate) fn publish(&self, changes: &mut Changes, index: LogIndex, time_us: Micros) {
         let woken = {
             let mut state = self.state();
-            (state.index, state.time_us) = (index, time_us);
+            state.index = index;
+            state.time_us = time_us;
             if changes.is_empty() {
                 return;
             }
@@ -98,7 +99,8 @@ impl Feed {
     pub(crate) fn restored(&self, index: LogIndex, time_us: Micros) {
         let woken = {
             let mut state = self.state();
-            (state.index, state.time_us) = (index, time_us);
+            state.index = index;
+            state.time_us = time_us;
             state.restored += 1;
             state.history.clear(index);
             state.topics.clear()

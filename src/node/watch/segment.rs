@@ -50,13 +50,15 @@ impl History {
         self.start = start;
         self.first = self.next();
         self.segments.clear();
-        (self.bytes, self.aged) = (0, 0);
+        self.bytes = 0;
+        self.aged = 0;
     }
 
     /// Adds a segment and returns its number.
     pub(super) fn push(&mut self, changes: Changes) -> u64 {
         let number = self.next();
-        let (bytes, now) = (changes.size(), changes.last_time_us().unwrap_or_default());
+        let bytes = changes.size();
+        let now = changes.last_time_us().unwrap_or_default();
         self.bytes += bytes;
         self.segments.push_back(Kept { last_index: changes.last_index(), form: Form::Whole(Arc::new(changes)), bytes });
         while self.bytes > self.limit

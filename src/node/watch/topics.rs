@@ -30,7 +30,7 @@ impl Filter {
         prefixes.sort_unstable();
         // After sorting, the strings that start with a prefix follow it directly.
         prefixes.dedup_by(|next, kept| next.starts_with(*kept));
-        let overlaps = |own: &&str| (deferred.iter()).any(|other| own.starts_with(other) || other.starts_with(own));
+        let overlaps = |own: &&str| deferred.iter().any(|other| own.starts_with(other) || other.starts_with(own));
         Self {
             deferred: prefixes.iter().any(overlaps),
             prefixes: prefixes.into_iter().map(Box::from).collect(),
@@ -43,7 +43,7 @@ impl Filter {
             return false;
         }
         // Only the last prefix that is not above the key can match.
-        let nth = (self.prefixes).partition_point(|prefix| **prefix <= *change.key);
+        let nth = self.prefixes.partition_point(|prefix| **prefix <= *change.key);
         let before = nth.checked_sub(1).and_then(|nth| self.prefixes.get(nth));
         before.is_some_and(|prefix| change.key.starts_with(&**prefix))
     }

@@ -482,12 +482,14 @@ impl<S: StateMachine> StateWatch<S> {
             Phase::Reading { .. } => self.read_some().map_or(Step::Again, Step::Event),
             Phase::Opening(_) | Phase::Failed => Step::Again,
             Phase::Replaying(_) => {
-                (self.seen, self.time_us) = (self.seen.max(index), time_us);
+                self.seen = self.seen.max(index);
+                self.time_us = time_us;
                 self.phase = Phase::Following;
                 Step::Event(self.progress())
             }
             Phase::Following => {
-                (self.seen, self.time_us) = (self.seen.max(index), time_us);
+                self.seen = self.seen.max(index);
+                self.time_us = time_us;
                 Step::Idle
             }
         }
@@ -544,7 +546,8 @@ impl<S: StateMachine> StateWatch<S> {
         let Phase::Reading { state, prefix, after } = &mut self.phase else {
             return None;
         };
-        let (index, time_us) = (state.id.index, state.time_us);
+        let index = state.id.index;
+        let time_us = state.time_us;
         let mut records = Changes::recording(false);
         records.begin(index, time_us);
         let mut bytes = 0;
@@ -577,7 +580,8 @@ impl<S: StateMachine> StateWatch<S> {
         }
         let complete = *prefix == self.filter.prefixes.len();
         if complete {
-            (self.seen, self.time_us) = (index, time_us);
+            self.seen = index;
+            self.time_us = time_us;
             self.phase = Phase::Following;
         }
         self.progress_due = Instant::now() + PROGRESS_INTERVAL;

@@ -38,7 +38,7 @@ impl<S: StateMachine> Applier<S> {
         // A retry begins with one entry and doubles that. So it finds the entry that does not fit, even if only the
         // commit fails, and all nodes give up at the same one.
         let mut max_entries = if is_retry { 1 } else { usize::MAX };
-        while let Some(batch) = (rest.split_inclusive(|entry| digests.wants(entry.id.index))).next() {
+        while let Some(batch) = rest.split_inclusive(|entry| digests.wants(entry.id.index)).next() {
             let before = current.at.index;
             let took_long = match self.transact(current, &batch[..batch.len().min(max_entries)]) {
                 Ok(took_long) => took_long,

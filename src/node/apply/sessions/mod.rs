@@ -190,7 +190,8 @@ impl Sessions {
         apply: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
     ) -> Result<Verdict, E> {
         self.expire(time_us);
-        let (active, limits) = (self.active(time_us), self.limits);
+        let active = self.active(time_us);
+        let limits = self.limits;
         let verdict = self.change(at.session, is_compared, |client| {
             client.used_us = active;
             let verdict = client.check(at, limits.window);
@@ -232,7 +233,8 @@ impl Sessions {
     }
 
     fn expire(&mut self, time_us: Micros) {
-        let (active, idle_us) = (self.active(time_us), self.limits.idle_us);
+        let active = self.active(time_us);
+        let idle_us = self.limits.idle_us;
         let is_over = |used_us: Micros| active.saturating_sub(used_us) > idle_us;
         while let Some((noted_us, session)) = self.quiet.get_min().copied()
             && is_over(noted_us)

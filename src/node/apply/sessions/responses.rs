@@ -25,7 +25,8 @@ pub(super) struct Responses {
 impl Responses {
     /// Takes `count` responses from the front of `rest`; `None` if they are cut off.
     pub(super) fn decode(rest: &mut &[u8], count: u32) -> Option<Self> {
-        let (all, mut highest) = (*rest, 0);
+        let all = *rest;
+        let mut highest = 0;
         for _ in 0..count {
             highest = take(rest)?.0;
         }
@@ -78,10 +79,12 @@ impl Responses {
         if seq > self.highest {
             return (&[], 0);
         }
-        let (mut from, mut count) = (self.stored(), self.count);
+        let mut from = self.stored();
+        let mut count = self.count;
         let mut rest = from;
         while take(&mut rest).is_some_and(|(found, _)| found < seq) {
-            (from, count) = (rest, count - 1);
+            from = rest;
+            count -= 1;
         }
         (from, count)
     }

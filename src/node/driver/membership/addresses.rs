@@ -74,9 +74,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(mine) = self.own_entry() else {
             return;
         };
-        let (advertised, configured) = (&self.local_facts.peer_address, &mine.peer_address);
+        let advertised = &self.local_facts.peer_address;
+        let configured = &mine.peer_address;
         // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
-        let is_alone = (self.core.configuration()).is_some_and(|it| it.members().count() == 1);
+        let is_alone = self.core.configuration().is_some_and(|it| it.members().count() == 1);
         // Only the status mentions an address from the list: the host may have stored another one on purpose.
         let addresses = self.context.addresses.as_ref();
         let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
@@ -137,7 +138,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return;
         };
         self.membership.auto_join.next_look = now.mono + QUERY_TIMEOUT;
-        let (to, context) = (new.replica.node, Arc::clone(&self.context));
+        let to = new.replica.node;
+        let context = Arc::clone(&self.context);
         let change = move |answer| {
             if let Ok(ForwardOutcome::Applied { index, response, .. }) = answer
                 && response == new.peer_address

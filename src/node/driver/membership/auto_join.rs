@@ -91,7 +91,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     fn add_learner(&mut self, now: Now, new: MemberInfo) {
         let before = self.core.configured_at();
-        let (who, address) = (new.replica, new.peer_address.clone());
+        let who = new.replica;
+        let address = new.peer_address.clone();
         let change = Input::Change { expected: Some(before), changes: vec![Change::AddLearner(new)] };
         self.step(now, change, Cause::Other);
         if self.core.configured_at() > before {

@@ -95,7 +95,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(in crate::node::driver) fn discovered(&mut self, peers: Vec<PeerAddress>) {
         if self.core.is_blank() {
             let others = peers.into_iter().filter(|it| it.node != self.context.me.node);
-            (self.membership.discovery).add(others, &mut self.membership.listed);
+            self.membership.discovery.add(others, &mut self.membership.listed);
             self.dial();
         }
     }

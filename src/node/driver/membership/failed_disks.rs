@@ -57,12 +57,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return Some(Vec::new());
         };
         reports.collect();
-        let (me, waited) = (self.context.me.node, now.mono.saturating_sub(at));
-        let (answer_time, limit) = (self.core.time_for_voters(), self.core.time_to_store(now.mono));
+        let me = self.context.me.node;
+        let waited = now.mono.saturating_sub(at);
+        let answer_time = self.core.time_for_voters();
+        let limit = self.core.time_to_store(now.mono);
         let voters = self.core.configuration().into_iter();
         let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
         let voters: Vec<_> = voters.collect();
-        let (mut failed, mut doubtful) = (Vec::new(), Vec::new());
+        let mut failed = Vec::new();
+        let mut doubtful = Vec::new();
         for &node in &voters {
             let (full, stalled_for) = if node == me {
                 let facts = facts!(self, now);

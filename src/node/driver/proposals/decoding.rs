@@ -39,14 +39,16 @@ struct Job {
 impl Decoder {
     pub(crate) fn start(context: &NodeContext) -> std::io::Result<Self> {
         let (jobs, queue) = mpsc::channel::<Weak<Job>>();
-        let (inbox, span) = (Arc::clone(&context.inbox), context.labels().span());
-        let (machine, large) = (context.machine, context.large_commands);
+        let inbox = Arc::clone(&context.inbox);
+        let span = context.labels().span();
+        let machine = context.machine;
+        let large = context.large_commands;
         let name = format!("raft-{}-decode", context.me.node);
         std::thread::Builder::new().name(name).spawn(move || {
             let _cluster = span.entered();
             // The job of a proposal that was refused meanwhile is gone.
             for job in queue.iter().filter_map(|job| job.upgrade()) {
-                (job.verdict).get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
+                job.verdict.get_or_init(|| check(machine, large, EntryKind::Command, &job.payload));
                 inbox.request_turn();
             }
         })?;
@@ -126,7 +128,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
         }
         if self.stopping {
-            (self.proposals.decoding).refuse_until(Micros::MAX, &ProposeError::ShuttingDown);
+            self.proposals.decoding.refuse_until(Micros::MAX, &ProposeError::ShuttingDown);
         }
     }
 
@@ -137,11 +139,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         proposal: PendingProposal,
         from: Option<ReplicaId>,
     ) -> Option<PendingProposal> {
-        let (decoding, len) = (&mut self.proposals.decoding, proposal.payload.len());
+        let decoding = &mut self.proposals.decoding;
+        let len = proposal.payload.len();
         let decoder = decoding.decoder.as_ref().filter(|_| {
             proposal.kind == EntryKind::Command && (len > SMALL || self.context.clock.now() > now.mono + EARLY)
         });
-        let (machine, large) = (self.context.machine, self.context.large_commands);
+        let machine = self.context.machine;
+        let large = self.context.large_commands;
         let check_here = || check(machine, large, proposal.kind, &proposal.payload);
         if decoder.is_none() && decoding.waiting.is_empty() {
             let verdict = check_here();

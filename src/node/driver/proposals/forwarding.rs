@@ -63,7 +63,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.proposals.labels.answered(answer.sent, &answer.proposal);
         }
         if !queues.leader_answers.is_empty()
-            && let Some(last) = (self.context.forwarded).answered(queues.leader_answers.drain(..))
+            && let Some(last) = self.context.forwarded.answered(queues.leader_answers.drain(..))
             && last.index > self.proposals.leader_applied.index
         {
             self.proposals.leader_applied = last;

@@ -135,7 +135,8 @@ impl Call {
             return Ok(false);
         };
         let (index, members) = members?;
-        let (waiting, votes) = (self.waiting(), members.is_voter(self.node.context().me));
+        let waiting = self.waiting();
+        let votes = members.is_voter(self.node.context().me);
         let seen = self.seen.get_or_insert_with(|| Incarnations::new(&members));
         match seen.step(&self.goal, &members, &waiting) {
             Ok(Step::Done) => return Ok(true),
@@ -160,7 +161,7 @@ impl Call {
         {
             // No leader answers a removed node. What it knows counts only if that is newer than the start of the call.
             let is_new = self.seen.is_some();
-            return (is_new.then_some((index, members))).ok_or(MembersError::NotVoter);
+            return is_new.then_some((index, members)).ok_or(MembersError::NotVoter);
         }
         let confirmed = loop {
             match self.node.read_index(DEFAULT_DEADLINE).await {
@@ -279,7 +280,8 @@ impl Call {
             .all(|change| matches!(change, Change::AddLearner(_) | Change::Demote(_) | Change::Remove(_)));
         let options = ChangeOptions { expected: Some(index), deadline: None };
         self.obstacle = MembersError::Unknown;
-        let (mut status, term) = (self.node.watch_status(), self.node.current_term());
+        let mut status = self.node.watch_status();
+        let term = self.node.current_term();
         let outcome = tokio::select! {
             biased;
             outcome = self.node.change_members(changes, options) => outcome,

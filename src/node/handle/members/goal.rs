@@ -66,7 +66,8 @@ impl Incarnations {
 
     fn set_voters(&mut self, ids: &BTreeSet<NodeId>, members: &Configuration, waiting: &[Waiting]) -> Outcome<Step> {
         for promotion in &members.promotions {
-            let (node, replaced) = (promotion.learner.node, promotion.replaces.node);
+            let node = promotion.learner.node;
+            let replaced = promotion.replaces.node;
             if replaced != 0 {
                 return Err(MembersError::ReplacementPending(replaced));
             } else if !ids.contains(&node) {
@@ -191,7 +192,7 @@ impl Incarnations {
 
     fn keep_to(&mut self, replica: ReplicaId) -> Outcome<()> {
         let is_same = *self.chosen.entry(replica.node).or_insert(replica) == replica;
-        (is_same.then_some(())).ok_or(MembersError::Changed(replica.node))
+        is_same.then_some(()).ok_or(MembersError::Changed(replica.node))
     }
 
     fn check_not_removed(&self, node: NodeId, members: &Configuration) -> Outcome<()> {
