@@ -80,7 +80,7 @@ impl Addresses {
     pub(super) fn mistakes(&self, members: Option<&Configuration>) -> Vec<String> {
         let stored = own_entry(self.me, members);
         // No peer dials a cluster of one.
-        let is_alone = members.map_or(self.single, |all| all.members().all(|member| member.replica == self.me));
+        let is_alone = members.map_or(self.single, |members| members.members().all(|member| member.replica == self.me));
         let mut advice = Vec::from_iter(self.own_address(stored).filter(|_| !is_alone));
         for Member { node, address } in self.others() {
             if !is_peer_address(address) {

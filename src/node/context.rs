@@ -200,11 +200,11 @@ impl NodeContext {
     /// Declares the budgets that are kept here, for tests of what is given back.
     pub(super) fn declare_budgets(self: &Arc<Self>) {
         let declare = |what, used: fn(&Self) -> usize| self.in_use.declare_budget(what, self, used);
-        declare("what waits for the driver", |it| it.inbox.len());
-        declare("proposals that wait to be applied", |it| it.pending.len());
-        declare("forwarded proposals", |it| it.forwarded.any().into());
-        declare("readers that wait for the applier", |it| it.view.waiting());
-        declare("watchers and their topics", |it| it.feed.held());
+        declare("what waits for the driver", |context| context.inbox.len());
+        declare("proposals that wait to be applied", |context| context.pending.len());
+        declare("forwarded proposals", |context| context.forwarded.any().into());
+        declare("readers that wait for the applier", |context| context.view.waiting());
+        declare("watchers and their topics", |context| context.feed.held());
     }
 
     /// Sets the budgets, before the driver starts. `applied` as for [`Self::new`].
@@ -328,7 +328,7 @@ impl NodeContext {
 
     /// Shows the latest result of a check in the status. A new finding is also logged, counted and sent as an event.
     pub(super) fn advise(&self, check: Check, finding: Option<Finding>) {
-        let Some(text) = finding.map(|it| it.to_string()) else {
+        let Some(text) = finding.map(|finding| finding.to_string()) else {
             self.published().findings.remove(&check);
             return;
         };
@@ -417,7 +417,7 @@ impl NodeContext {
             return summary;
         }
         let applied = applied.await;
-        applied.map_or_else(|_| self.view.last_summary(), |it| it.summary())
+        applied.map_or_else(|_| self.view.last_summary(), |applied| applied.summary())
     }
 
     /// Tells the driver if the state machine has panicked in a reader's call.

@@ -232,7 +232,7 @@ pub(crate) struct PublishedStatus {
 impl PublishedStatus {
     /// The versions that are known to be committed.
     pub(crate) fn versions(&self) -> Option<Versions> {
-        self.committed.as_ref().map(|(_, it)| it.versions())
+        self.committed.as_ref().map(|(_, configuration)| configuration.versions())
     }
 
     pub(crate) fn upgrade(&self) -> UpgradeStatus {

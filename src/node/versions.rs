@@ -28,7 +28,7 @@ fn refusal(why: String) -> CommandError {
 
 /// The nodes, followed by a verb in the singular or the plural.
 fn name(nodes: impl Iterator<Item = NodeId>, [one, many]: [&str; 2]) -> Option<String> {
-    match &nodes.map(|it| it.to_string()).collect::<Vec<_>>()[..] {
+    match &nodes.map(|node| node.to_string()).collect::<Vec<_>>()[..] {
         [] => None,
         [node] => Some(format!("node {node} {one}")),
         nodes => Some(format!("nodes {} {many}", nodes.join(", "))),
@@ -52,15 +52,15 @@ impl MemberSupport {
         self.members.clear();
         self.members.extend(core.support());
         self.unproven.clear();
-        let connected = core.unproven(now).filter(|it| !self.members.contains(&(it.0, None)));
+        let connected = core.unproven(now).filter(|(node, _)| !self.members.contains(&(*node, None)));
         self.unproven.extend(connected);
-        self.unproven.sort_by_key(|it| it.0);
+        self.unproven.sort_by_key(|(node, _)| *node);
     }
 
     /// The newest versions that any member supports.
     pub(crate) fn newest(&self) -> Option<Versions> {
-        let known = self.members.iter().filter_map(|(_, it)| *it);
-        known.map(|it| it.newest).reduce(Versions::highest)
+        let known = self.members.iter().filter_map(|(_, support)| *support);
+        known.map(|support| support.newest).reduce(Versions::highest)
     }
 
     /// Names the members that do not support `wanted`.
@@ -93,7 +93,7 @@ impl MemberSupport {
 
     /// Names the members that are not connected.
     pub(crate) fn absent(&self) -> Option<String> {
-        Some(self.name(["is", "are"], |it| it.is_none())? + " not connected or under repair")
+        Some(self.name(["is", "are"], |support| support.is_none())? + " not connected or under repair")
     }
 
     /// Names the members whose state machines keep the versions from rising.
@@ -104,14 +104,14 @@ impl MemberSupport {
             (Unproven::CatchingUp, " not applied the log yet"),
         ];
         joined(reasons.map(|(why, text)| {
-            let nodes = self.unproven.iter().filter(|it| it.1 == why);
-            Some(name(nodes.map(|it| it.0), ["has", "have"])? + text)
+            let nodes = self.unproven.iter().filter(|(_, reason)| *reason == why);
+            Some(name(nodes.map(|(node, _)| *node), ["has", "have"])? + text)
         }))
     }
 
     /// Says why the cluster has not risen to `wanted`.
     fn obstacles(&self, wanted: Versions) -> String {
-        let holders = self.name(["holds", "hold"], |it| it.is_some_and(|it| it.holds));
+        let holders = self.name(["holds", "hold"], |support| support.is_some_and(|support| support.holds));
         let held = holders.map(|named| named + " the upgrade until an operator finalises it");
         let unknown =
             "this node has not seen a leader commit the upgrade yet; if that lasts, the leader's status says why";
@@ -119,8 +119,8 @@ impl MemberSupport {
     }
 
     fn name(&self, verb: [&str; 2], chosen: impl Fn(Option<Support>) -> bool) -> Option<String> {
-        let nodes = self.members.iter().filter(|(_, it)| chosen(*it));
-        name(nodes.map(|it| it.0), verb)
+        let nodes = self.members.iter().filter(|(_, support)| chosen(*support));
+        name(nodes.map(|(node, _)| *node), verb)
     }
 
     /// The error for a command that needs more than the `current` versions.
@@ -135,19 +135,19 @@ impl MemberSupport {
     }
 
     pub(crate) fn status(&self, committed: Option<Versions>) -> UpgradeStatus {
-        let members = self.members.iter().map(|(node_id, it)| MemberVersions {
+        let members = self.members.iter().map(|(node_id, support)| MemberVersions {
             node_id: *node_id,
-            feature_level: it.map_or(0, |it| it.newest.level),
-            machine_version: it.map_or(0, |it| it.newest.machine.into()),
-            holds_upgrades: it.is_some_and(|it| it.holds),
+            feature_level: support.map_or(0, |support| support.newest.level),
+            machine_version: support.map_or(0, |support| support.newest.machine.into()),
+            holds_upgrades: support.is_some_and(|support| support.holds),
         });
-        let is_newer = |newest: &Versions| committed.is_some_and(|it| !it.covers(*newest));
+        let is_newer = |newest: &Versions| committed.is_some_and(|versions| !versions.covers(*newest));
         let pending = self.newest().filter(is_newer);
         UpgradeStatus {
-            feature_level: committed.map_or(0, |it| it.level),
-            machine_version: committed.map_or(0, |it| it.machine.into()),
+            feature_level: committed.map_or(0, |versions| versions.level),
+            machine_version: committed.map_or(0, |versions| versions.machine.into()),
             members: members.collect(),
-            pending: pending.map(|it| format!("{it} is pending: {}", self.obstacles(it))),
+            pending: pending.map(|newest| format!("{newest} is pending: {}", self.obstacles(newest))),
         }
     }
 }

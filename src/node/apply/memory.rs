@@ -41,7 +41,7 @@ impl Memory {
                 let usage = number(&file(usage), "")?;
                 // The kernel gives cached pages back, and the log has many.
                 let stat = file("memory.stat");
-                let cached = ["active_file", "inactive_file"].map(|it| number(&stat, &format!("{prefix}{it}")));
+                let cached = ["active_file", "inactive_file"].map(|list| number(&stat, &format!("{prefix}{list}")));
                 Some(limit.saturating_sub(usage.saturating_sub(cached.iter().flatten().sum())))
             };
             let all = Path::new(own.unwrap_or_default().1).ancestors();

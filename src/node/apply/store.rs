@@ -104,7 +104,7 @@ impl ReplicaState<dyn DynMachine> {
         }
         // The store needs none of them, and each is as large as it.
         let all = folder.list();
-        let removed = all.and_then(|all| all.into_iter().try_for_each(|last| folder.remove(last)));
+        let removed = all.and_then(|snapshots| snapshots.into_iter().try_for_each(|last| folder.remove(last)));
         let removed = removed.and_then(|()| folder.sweep_exports());
         removed.map_err(ReplicaRestoreError::RemoveSnapshot)?;
         Ok(self.head())

@@ -28,7 +28,7 @@ pub(crate) struct WithinMemory<R> {
 
 impl<R> WithinMemory<R> {
     pub(crate) fn new(input: R, memory: fn() -> Option<Memory>) -> Self {
-        let (heap, free) = memory().map_or((0, 0), |it| (it.heap, it.free));
+        let (heap, free) = memory().map_or((0, 0), |now| (now.heap, now.free));
         Self { input, memory, heap, free, largest_step: 0, unchecked: 0, shortage: None }
     }
 

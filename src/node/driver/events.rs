@@ -154,7 +154,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         published.commit = self.core.commit();
         let committed = self.core.committed_configuration();
-        if published.committed.as_ref().map(|it| it.0) != committed.map(|it| it.0) {
+        if published.committed.as_ref().map(|(index, _)| *index) != committed.map(|(index, _)| *index) {
             published.committed = committed.cloned();
         }
         let ended = published.failure != self.failure || published.stopping != self.stopping;

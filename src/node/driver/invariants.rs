@@ -188,7 +188,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let core = &self.core;
         let context = &self.context;
         let shown = context.published();
-        let committed = core.committed_configuration().map(|it| it.0);
+        let committed = core.committed_configuration().map(|(index, _)| *index);
         let serves = self.failure.is_none();
         let lease = core.lease().filter(|_| serves).unwrap_or(0);
         let holds = |at: Micros| context.lease_index(|| at).is_some();
@@ -205,7 +205,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its durable index", shown.durable == core.durable()),
             ("its commit index", context.commit_index() == core.commit()),
             ("its configuration", members && configured),
-            ("its committed configuration", shown.committed.as_ref().map(|it| it.0) == committed),
+            ("its committed configuration", shown.committed.as_ref().map(|(index, _)| *index) == committed),
             ("its failure", shown.failure == self.failure),
             ("its shutdown", shown.stopping == self.stopping),
             ("its lease", !holds(lease) && (lease == 0 || holds(lease - 1))),
@@ -217,13 +217,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     fn stale_status(&self) -> Option<&'static str> {
         let core = &self.core;
         let shown = self.context.published();
-        let members = core.configuration().into_iter().flat_map(|c| c.members());
+        let members = core.configuration().into_iter().flat_map(|configuration| configuration.members());
         let nodes = members.map(|member| member.replica.node);
         let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
         let listed = self.membership.listed.iter().filter(|_| core.configuration().is_none());
         let connected = |node| core.peer(node).is_some_and(|peer| peer.connected);
-        let listed = listed.map(|it| (it.node, &it.address, connected(it.node)));
-        let awaited = shown.awaited.iter().map(|it| (it.node, &it.address, it.connected));
+        let listed = listed.map(|peer| (peer.node, &peer.address, connected(peer.node)));
+        let awaited = shown.awaited.iter().map(|peer| (peer.node, &peer.address, peer.connected));
         let stopped_at = core.quarantined().filter(|_| !core.failed());
         first_false([
             ("its peers", peers.eq(shown.peers.iter().copied())),

@@ -97,7 +97,7 @@ impl Membership {
         let awaited = listed.map(|peer| PeerStatus {
             node: peer.node,
             address: peer.address.clone(),
-            connected: core.peer(peer.node).is_some_and(|it| it.connected),
+            connected: core.peer(peer.node).is_some_and(|known| known.connected),
             ..PeerStatus::default()
         });
         awaited.collect()
@@ -158,7 +158,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Takes a forwarded change from a voter only: a certificate alone must not let a node add itself.
     pub(super) fn receive_change(&mut self, now: Now, from: ReplicaId, query: Forward) {
         let caller = ChangeCaller::Peer(query.reply);
-        let from_voter = self.core.configuration().is_some_and(|it| it.is_voter(from));
+        let from_voter = self.core.configuration().is_some_and(|current| current.is_voter(from));
         match forwarded_change::decode(&query.payload) {
             Some((expected, changes)) if from_voter && self.core.is_leader() => {
                 tracing::info!(%from, ?changes, "a voter forwards a change of members");

@@ -116,16 +116,17 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.message(now, from, message, &entries, &chunk);
             }
             NetworkEvent::Up { peer, class, epoch, facts } => {
-                if !facts.facts.blank {
+                let stated = facts.facts;
+                if !stated.blank {
                     self.membership.discovery.met_member(now, peer.node);
                 }
                 let hello = PeerHello {
-                    blank: facts.facts.blank,
-                    repairing: facts.facts.repairing,
-                    genesis: facts.facts.genesis,
-                    knows_level: facts.facts.knows_level,
-                    peer_address: facts.facts.peer_address,
-                    client_endpoint: facts.facts.client_endpoint,
+                    blank: stated.blank,
+                    repairing: stated.repairing,
+                    genesis: stated.genesis,
+                    knows_level: stated.knows_level,
+                    peer_address: stated.peer_address,
+                    client_endpoint: stated.client_endpoint,
                 };
                 let up = Input::PeerUp { peer, class, epoch, hello };
                 self.stream_changed(now, peer.node, up);

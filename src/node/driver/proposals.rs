@@ -158,7 +158,7 @@ impl Proposals {
 
     /// Removes the oldest batch if it is committed at `commit`, and returns when it was appended.
     fn pop_committed(&mut self, commit: LogIndex) -> Option<Micros> {
-        let batch = self.uncommitted.pop_front_if(|it| it.last <= commit)?;
+        let batch = self.uncommitted.pop_front_if(|batch| batch.last <= commit)?;
         self.uncommitted_bytes -= batch.bytes;
         Some(batch.appended)
     }

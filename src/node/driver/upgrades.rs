@@ -34,8 +34,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return Ok(());
         }
         // A node that has just started or joined may not know the cluster's version, so its caller should try again.
-        let in_force = self.core.configuration().map(|it| it.versions().machine);
-        if self.core.leader().is_none() || in_force.is_none_or(|it| it >= machine) {
+        let in_force = self.core.configuration().map(|current| current.versions().machine);
+        if self.core.leader().is_none() || in_force.is_none_or(|version| version >= machine) {
             return Err(self.refusal());
         }
         let members = self.member_support();
@@ -99,7 +99,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Answers a [`FINALIZE_QUERY`]. The member that sent it sees the outcome in its own log.
     pub(super) fn receive_finalize(&mut self, now: Now, from: ReplicaId, query: &[u8]) -> ForwardOutcome {
         let led = self.core.configuration().filter(|_| self.core.is_leader());
-        if led.is_some_and(|it| it.members().any(|member| member.replica == from))
+        if led.is_some_and(|current| current.members().any(|member| member.replica == from))
             && let Some(Ok(word)) = query.strip_prefix(FINALIZE_QUERY).map(TryInto::try_into)
         {
             self.finalize_upgrade(now, Versions::unpack(u32::from_le_bytes(word)));
@@ -161,7 +161,7 @@ fn usable_versions(core: &RaftCore) -> Versions {
     let usable = if core.is_leader() || core.configured_at() == 1 {
         core.configuration()
     } else {
-        core.committed_configuration().map(|(_, it)| it)
+        core.committed_configuration().map(|(_, committed)| committed)
     };
-    Versions::unpack(usable.map_or(0, |it| it.feature_level))
+    Versions::unpack(usable.map_or(0, |configuration| configuration.feature_level))
 }

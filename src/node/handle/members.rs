@@ -84,11 +84,11 @@ impl<S> RaftNode<S> {
         let current = self.membership().map(|(_, current)| current);
         let known = |who: ReplicaId| {
             current.as_ref().is_some_and(|current| {
-                let mut members = current.members().map(|one| one.replica);
-                members.any(|one| one == who) || current.tombstones.contains(&who)
+                let mut members = current.members().map(|member| member.replica);
+                members.any(|member| member == who) || current.tombstones.contains(&who)
             })
         };
-        let over_quic = self.transport().into_iter().flat_map(|it| it.blank_nodes());
+        let over_quic = self.transport().into_iter().flat_map(|transport| transport.blank_nodes());
         let in_process = self.context().hub.iter();
         let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
         let waiting = blank.filter(|(replica, _)| !known(*replica));
@@ -176,7 +176,7 @@ impl<S> RaftNode<S> {
         let result = answer.map_or(Err(ChangeError::Unknown), forwarded_change::result);
         let me = self.context().me;
         // A removed member is not sent the configuration that removes it.
-        let is_member = |it: &Configuration| it.members().any(|one| one.replica == me);
+        let is_member = |configuration: &Configuration| configuration.members().any(|member| member.replica == me);
         match result {
             _ if wanted.as_ref().is_some_and(|wanted| !is_member(wanted)) => result,
             Ok(index) => {

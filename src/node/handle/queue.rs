@@ -120,7 +120,7 @@ impl<S> RaftNode<S> {
             return;
         }
         let context = self.context();
-        if self.check_leader(proposals.iter().all(|it| it.forward)).is_ok() {
+        if self.check_leader(proposals.iter().all(|proposal| proposal.forward)).is_ok() {
             context.inbox.enqueue(|queues| {
                 if queues.proposals.len() + proposals.len() <= context.budgets.queued {
                     queues.proposals.append(proposals);

@@ -196,7 +196,7 @@ impl SessionPool {
     /// The idle sessions, each with a time at which the cluster had it.
     pub(crate) fn idle_sessions(&self) -> Vec<(SessionId, Instant)> {
         let idle = lock(&self.idle);
-        idle.iter().map(|it| (it.id, it.renewed)).collect()
+        idle.iter().map(|session| (session.id, session.renewed)).collect()
     }
 }
 

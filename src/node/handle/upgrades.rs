@@ -57,7 +57,7 @@ impl<S> RaftNode<S> {
             };
             let waits_for = match members.newest() {
                 None => Some("this node is not a member".to_owned()),
-                Some(target) if committed.is_some_and(|it| it.covers(target)) => break,
+                Some(target) if committed.is_some_and(|versions| versions.covers(target)) => break,
                 Some(target) => match (members.behind(target), members.absent()) {
                     (Some(why), _) if !asked && begun.elapsed() >= SPREAD => {
                         return Err(UpgradeError::NotReady(why));
@@ -65,7 +65,7 @@ impl<S> RaftNode<S> {
                     (None, None) => {
                         // A query that the deadline cuts short must not pass for consent.
                         if let Some(answer) = self.unproven_members(end).await {
-                            unproven = Some(answer).filter(|it| !it.is_empty());
+                            unproven = Some(answer).filter(|why| !why.is_empty());
                         }
                         let unproven = unproven.clone().or_else(|| members.unproven());
                         if unproven.is_none() {
@@ -107,7 +107,7 @@ impl<S> RaftNode<S> {
     /// Waits for the members that answer, since the caller may send a new command to any of them next.
     async fn await_spread(&self, end: Instant) {
         let lags = |member: &MemberStatus| match &member.answer {
-            Some(Answer::Status(status)) => status.upgrade.iter().any(|it| it.pending.is_some()),
+            Some(Answer::Status(status)) => status.upgrade.iter().any(|upgrade| upgrade.pending.is_some()),
             _ => false,
         };
         while let Some(left) = end.checked_duration_since(Instant::now() + POLL)
@@ -120,7 +120,7 @@ impl<S> RaftNode<S> {
     /// The feature level that this node knows to be committed; 0 without a configuration.
     pub(crate) fn committed_level(&self) -> u32 {
         let committed = self.context().published().versions();
-        committed.map_or(0, |it| it.level)
+        committed.map_or(0, |versions| versions.level)
     }
 
     /// Refuses a command whose `needed` feature level would stop the members which still run an older release.
@@ -143,7 +143,7 @@ impl<S> RaftNode<S> {
         use crate::error::ProposeError;
 
         let published = self.context().published();
-        let in_force = published.configuration.as_ref().map(|it| it.versions());
+        let in_force = published.configuration.as_ref().map(|configuration| configuration.versions());
         match (published.versions(), in_force, &published.failure) {
             (Some(committed), ..) if committed.machine >= machine => Ok(()),
             (.., Some(why)) => Err(ProposeError::Failed(why.clone())),

@@ -198,7 +198,7 @@ impl Speed {
 fn report(core: &RaftCore, cause: Option<SlowCause>) -> Option<String> {
     let node = core.me().node;
     let members = core.configuration();
-    let leadership = if members.is_none_or(|all| all.incoming.len() < 2) {
+    let leadership = if members.is_none_or(|members| members.incoming.len() < 2) {
         ""
     } else if core.hands_over_when_slow() {
         ". As `node.hand_over_when_slow` is on, it gives the lead to a faster voter, at most once in ten minutes"

@@ -196,7 +196,7 @@ impl NodeMetrics {
         let in_force = published.configuration.as_ref();
         let members = in_force.map_or(0, |configuration| configuration.members().count());
         let versions = in_force.map(|configuration| configuration.versions());
-        self.feature_level.set(versions.map_or(0, |it| it.level));
+        self.feature_level.set(versions.map_or(0, |versions| versions.level));
         self.is_leader.set(f64::from(u8::from(leads)));
         self.leader.set(published.leader.unwrap_or_default() as f64);
         self.slow.set(f64::from(published.slow.is_some()));

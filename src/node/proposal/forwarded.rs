@@ -145,7 +145,7 @@ impl ForwardedProposals {
     pub(crate) fn applied(&self, last: LogIndex, outcomes: impl IntoIterator<Item = (LogId, Outcome)>) {
         self.change(|inner| {
             inner.applied = inner.applied.max(last);
-            let outcomes = outcomes.into_iter().map(|(id, it)| (id.index, Some(it)));
+            let outcomes = outcomes.into_iter().map(|(id, outcome)| (id.index, Some(outcome)));
             inner.outcomes.extend(outcomes);
         });
     }
@@ -244,7 +244,7 @@ impl Inner {
 
     fn answer_applied(&mut self) {
         let applied = self.applied;
-        let is_applied = |(it, _): &mut (Box<PendingProposal>, Bytes)| it.id.index <= applied;
+        let is_applied = |(proposal, _): &mut (Box<PendingProposal>, Bytes)| proposal.id.index <= applied;
         while let Some((proposal, response)) = self.waiting.pop_front_if(is_applied) {
             self.response_bytes -= response.len();
             let own = self.take_outcome(proposal.id.index);

@@ -148,7 +148,7 @@ impl PendingProposal {
             position.settle(outcome.as_ref().err().is_none_or(ProposeError::keeps_order));
         }
         let id = self.id;
-        let response = |outcome: Outcome| outcome.and_then(|it| it.ok_or_else(|| unknown(id)));
+        let response = |outcome: Outcome| outcome.and_then(|response| response.ok_or_else(|| unknown(id)));
         match self.reply {
             Reply::Command(mut caller) => caller.send(response(outcome)),
             Reply::Indexed(caller) => {

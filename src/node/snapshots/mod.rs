@@ -262,7 +262,7 @@ impl Snapshots {
             }
             SnapshotEvent::NoRoom(no_room) => self.refuse_exports(facts.now, no_room),
             SnapshotEvent::Written(written) => self.written(facts, written),
-            SnapshotEvent::Removed(last) => self.removing.retain(|one| *one != last),
+            SnapshotEvent::Removed(last) => self.removing.retain(|id| *id != last),
             SnapshotEvent::Read { to, id, offset, bytes } => self.send_chunk(facts.core, to, id, offset, bytes),
             SnapshotEvent::Checked { last, sum } => self.checked(last, sum),
             SnapshotEvent::Took { from, id, next_offset, status } => {

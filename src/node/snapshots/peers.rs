@@ -9,7 +9,7 @@ const SILENT_TIMEOUTS: Timeouts = Timeouts(10);
 /// The other members.
 pub(super) fn peers(core: &RaftCore) -> impl Iterator<Item = (NodeId, PeerProgress)> {
     let members = core.configuration().into_iter();
-    let nodes = members.flat_map(|all| all.members()).map(|member| member.replica.node);
+    let nodes = members.flat_map(|configuration| configuration.members()).map(|member| member.replica.node);
     nodes.filter_map(|node| Some((node, core.peer(node)?)))
 }
 

@@ -25,7 +25,7 @@ const POLL: Duration = Duration::from_millis(10);
 /// Whether this replica has founded a cluster that has never grown. Any other cluster may be the real one.
 fn is_lone_founder(me: ReplicaId, genesis: Incarnation, members: &Configuration) -> bool {
     let mut voters = members.incoming.iter().chain(&members.outgoing);
-    genesis == me.incarnation && members.tombstones.is_empty() && voters.all(|it| it.replica == me)
+    genesis == me.incarnation && members.tombstones.is_empty() && voters.all(|voter| voter.replica == me)
 }
 
 /// Raises the term of a replica that is about to start, so that it leads in a term above `seen`.
@@ -36,7 +36,7 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
         return;
     }
     // The new term is not durable before the node campaigns. That is safe only if no other node can lead meanwhile.
-    if !members.is_some_and(|(_, it)| is_lone_founder(me, recovered.genesis, it)) {
+    if !members.is_some_and(|(_, members)| is_lone_founder(me, recovered.genesis, members)) {
         return tracing::warn!(
             node = me.node,
             term = recovered.hard_state.term,
@@ -46,7 +46,7 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
     }
     // Of the seeded nodes of a founding list, the core lets only the lowest lead. It knows them by their first term.
     let is_seeded = recovered.last == LogId::new(1, 1) && recovered.hard_state.term == 1;
-    if is_seeded && !cluster.joins && cluster.members.iter().any(|it| it.node < me.node) {
+    if is_seeded && !cluster.joins && cluster.members.iter().any(|member| member.node < me.node) {
         return;
     }
     if recovered.hard_state.term < seen {
@@ -59,12 +59,12 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
 pub(crate) fn yields_to_claims(core: &RaftCore, files: &impl Files) -> bool {
     let members = core.configuration();
     !core.failed()
-        && members.is_some_and(|it| is_lone_founder(core.me(), core.genesis(), it))
+        && members.is_some_and(|members| is_lone_founder(core.me(), core.genesis(), members))
         && has_mark(files, RECOVERED).is_ok_and(|recovered| !recovered)
 }
 
 pub(crate) fn has_mark(files: &impl Files, name: &str) -> io::Result<bool> {
-    Ok(files.list()?.iter().any(|it| it == name))
+    Ok(files.list()?.iter().any(|file| file == name))
 }
 
 /// Creates a mark. Only its name counts, and the text is for operators.

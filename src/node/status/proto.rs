@@ -125,7 +125,7 @@ impl NodeContext {
 
     /// A sentence about each member that this node reaches at another address than the configured one.
     fn other_addresses(&self, published: &PublishedStatus) -> Vec<String> {
-        let members = published.configuration.iter().flat_map(|it| it.members());
+        let members = published.configuration.iter().flat_map(|configuration| configuration.members());
         let sentences = members.filter_map(|member| {
             let node = member.replica.node;
             let listed = &member.peer_address;
@@ -142,7 +142,7 @@ impl NodeContext {
         let members = configuration.flat_map(|configuration| configuration.members());
         let (leading, now) = (published.role == RaftRole::Leader, self.clock.now());
         let transport = self.transport.as_ref();
-        let links = |node| transport.map_or_else(Default::default, |it| it.peer(node));
+        let links = |node| transport.map_or_else(Default::default, |transport| transport.peer(node));
         members
             .filter(|member| member.replica != self.me)
             .map(|member| {

@@ -127,7 +127,7 @@ impl Sessions {
         if !self.unhashed.is_empty() {
             return self.open.iter().map(hash).fold(clock, u128::wrapping_add);
         }
-        let current = self.current.and_then(|it| self.open.get_key_value(&it));
+        let current = self.current.and_then(|id| self.open.get_key_value(&id));
         let current = current.map_or(0, hash);
         self.records.wrapping_add(current).wrapping_add(clock)
     }
@@ -198,7 +198,7 @@ impl Sessions {
             if verdict == Verdict::Apply {
                 // The response is kept only if there is room.
                 let kept = client.responses.kept_bytes();
-                let answer = apply()?.filter(|it| kept + it.len() <= limits.answer_bytes);
+                let answer = apply()?.filter(|response| kept + response.len() <= limits.answer_bytes);
                 client.responses.insert(at.seq, answer.as_deref());
             }
             Ok(verdict)

@@ -42,7 +42,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             }
             let differs = |listed: &&PeerAddress| {
                 let mut known = addresses.iter();
-                known.any(|it| it.node == listed.node && it.address != listed.address)
+                known.any(|peer| peer.node == listed.node && peer.address != listed.address)
             };
             moved = self.membership.listed.iter().filter(differs).cloned().collect();
             addresses
@@ -57,15 +57,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// The learners that await promotion, or the listed nodes while they may be about to found the cluster.
     fn future_voters(&self) -> Vec<NodeId> {
         match self.core.configuration() {
-            Some(current) => current.promotions.iter().map(|it| it.learner.node).collect(),
-            None => self.membership.listed.iter().map(|it| it.node).collect(),
+            Some(current) => current.promotions.iter().map(|promotion| promotion.learner.node).collect(),
+            None => self.membership.listed.iter().map(|peer| peer.node).collect(),
         }
     }
 
     /// This node as the configuration in force has it.
     pub(in crate::node::driver) fn own_entry(&self) -> Option<&MemberInfo> {
         let mut members = self.core.configuration()?.members();
-        members.find(|one| one.replica == self.context.me)
+        members.find(|member| member.replica == self.context.me)
     }
 
     /// At the start and after each change of the configuration: ends the offer once an operator or the leader changed
@@ -77,7 +77,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let advertised = &self.local_facts.peer_address;
         let configured = &mine.peer_address;
         // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
-        let is_alone = self.core.configuration().is_some_and(|it| it.members().count() == 1);
+        let is_alone = self.core.configuration().is_some_and(|current| current.members().count() == 1);
         // Only the status mentions an address from the list: the host may have stored another one on purpose.
         let addresses = self.context.addresses.as_ref();
         let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
@@ -128,7 +128,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         let moved = self.network.moved_peers().into_iter();
         let moved = moved.filter_map(|(who, facts)| {
-            let member = current.members().find(|one| one.replica == who)?;
+            let member = current.members().find(|member| member.replica == who)?;
             (member.peer_address != facts.peer_address).then(|| at_new_address(member, facts))
         });
         let moved: Vec<_> = moved.collect();

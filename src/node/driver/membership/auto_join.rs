@@ -121,7 +121,7 @@ fn fate(current: &Configuration, waiting: &[(ReplicaId, LocalFacts)], who: Repli
     if !can_be_dialled(&facts.peer_address) {
         return Fate::LeftOut("it advertises no address that others can dial: set its `advertise`");
     }
-    if current.members().any(|one| one.peer_address == facts.peer_address) {
+    if current.members().any(|member| member.peer_address == facts.peer_address) {
         return Fate::LeftOut("it advertises the address of another member: correct its `advertise`");
     }
     let offered = Versions::unpack(facts.knows_level);

@@ -50,14 +50,14 @@ impl Discovery {
         }
         self.next_query = Some(now.mono + QUERY_INTERVAL);
         self.members.rotate_left(1);
-        let connected = |node: &NodeId| core.peer(*node).is_some_and(|it| it.connected);
+        let connected = |node: &NodeId| core.peer(*node).is_some_and(|peer| peer.connected);
         self.members.iter().copied().find(connected)
     }
 
     /// Adds reported peers to the listed ones. An address in the settings stands.
     fn add(&self, peers: impl Iterator<Item = PeerAddress>, listed: &mut Vec<PeerAddress>) {
         for peer in peers {
-            match listed.iter().position(|it| it.node == peer.node) {
+            match listed.iter().position(|known| known.node == peer.node) {
                 Some(at) if at >= self.configured => listed[at] = peer,
                 Some(_) => {}
                 None => listed.push(peer),
@@ -94,7 +94,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Dials the peers of a member too.
     pub(in crate::node::driver) fn discovered(&mut self, peers: Vec<PeerAddress>) {
         if self.core.is_blank() {
-            let others = peers.into_iter().filter(|it| it.node != self.context.me.node);
+            let others = peers.into_iter().filter(|peer| peer.node != self.context.me.node);
             self.membership.discovery.add(others, &mut self.membership.listed);
             self.dial();
         }

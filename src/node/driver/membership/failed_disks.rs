@@ -62,7 +62,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let answer_time = self.core.time_for_voters();
         let limit = self.core.time_to_store(now.mono);
         let voters = self.core.configuration().into_iter();
-        let voters = voters.flat_map(|it| &it.incoming).map(|it| it.replica.node);
+        let voters = voters.flat_map(|current| &current.incoming).map(|voter| voter.replica.node);
         let voters: Vec<_> = voters.collect();
         let mut failed = Vec::new();
         let mut doubtful = Vec::new();

@@ -122,7 +122,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         // An upgrade may end while this node's own proposals wait, and later ones must not overtake them.
         let mut waiting = self.proposals.decoding.waiting.iter();
-        if !proposals.is_empty() && (self.is_ahead() || waiting.any(|it| it.from.is_none())) {
+        if !proposals.is_empty() && (self.is_ahead() || waiting.any(|earlier| earlier.from.is_none())) {
             for proposal in std::mem::take(proposals) {
                 proposals.extend(self.decode(now, proposal, None));
             }
@@ -157,7 +157,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             return None;
         }
         let job = Arc::new(Job { payload: proposal.payload.clone(), verdict: OnceLock::new() });
-        if decoder.is_none_or(|it| it.0.send(Arc::downgrade(&job)).is_err()) {
+        if decoder.is_none_or(|decoder| decoder.0.send(Arc::downgrade(&job)).is_err()) {
             job.verdict.get_or_init(check_here);
         }
         self.proposals.queued_deadline = self.proposals.queued_deadline.min(proposal.deadline);

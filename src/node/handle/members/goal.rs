@@ -80,7 +80,7 @@ impl Incarnations {
         // A node that is absent must not keep the call from noting the directories of the others.
         let look = |node: &NodeId| self.missing(*node, members, waiting);
         let found: Vec<_> = ids.iter().map(look).collect();
-        let mut promoted = members.promotions.iter().map(|one| one.learner.node);
+        let mut promoted = members.promotions.iter().map(|promotion| promotion.learner.node);
         let mut additions = Vec::new();
         for (&node, new) in ids.iter().zip(found) {
             let is_learner = find(&members.learners, node).is_some();
@@ -115,7 +115,7 @@ impl Incarnations {
         };
         let voter = old.replica;
         let mut promotions = members.promotions.iter();
-        if promotions.any(|one| one.replaces == voter && one.learner.node != node) {
+        if promotions.any(|promotion| promotion.replaces == voter && promotion.learner.node != node) {
             return Err(MembersError::ReplacementPending(node));
         }
         let successor = find(&members.learners, node);
@@ -149,7 +149,7 @@ impl Incarnations {
     fn remove(&self, node: NodeId, members: &Configuration) -> Outcome<Step> {
         let mut removals = Vec::new();
         // During a replacement, two members have the ID.
-        for member in members.members().filter(|one| one.replica.node == node) {
+        for member in members.members().filter(|member| member.replica.node == node) {
             if !self.first.contains(&member.replica) {
                 return Err(MembersError::Changed(node));
             }
