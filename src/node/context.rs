@@ -210,9 +210,8 @@ impl NodeContext {
     /// Sets the budgets, before the driver starts. `applied` as for [`Self::new`].
     pub(super) fn limit(&mut self, budgets: Budgets, applied: (LogId, Micros)) {
         self.budgets = budgets;
-        let history = budgets.watch_history_bytes;
-        let behind = budgets.watch_behind_bytes;
-        self.feed = Feed::with_limits(applied.0.index, applied.1, history, behind);
+        self.feed =
+            Feed::with_limits(applied.0.index, applied.1, budgets.watch_history_bytes, budgets.watch_behind_bytes);
     }
 
     /// Starts the timer of a command of this kind that is proposed here.
@@ -352,9 +351,8 @@ impl NodeContext {
             let expired = guarded("expired", || S::expired(response.typed()));
             metrics.count(&expired.unwrap_or_default());
         };
-        let kind = EntryKind::Command;
         let reply = Reply::Callback(Box::new(count));
-        self.inbox.propose(PendingProposal::new(kind, payload, reply, Micros::MAX));
+        self.inbox.propose(PendingProposal::new(EntryKind::Command, payload, reply, Micros::MAX));
         Ok(())
     }
 

@@ -60,7 +60,8 @@ impl<R> WithinMemory<R> {
 impl<R: Read> Read for WithinMemory<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.unchecked >= STRIDE {
-            (self.unchecked, self.shortage) = (0, self.find_shortage());
+            self.shortage = self.find_shortage();
+            self.unchecked = 0;
         }
         self.had_enough()?;
         let len = out.len().min(STRIDE);

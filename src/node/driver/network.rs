@@ -73,9 +73,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let epoch = append.epoch;
         let resume = move || inbox.deliver(&mut vec![NetworkEvent::Writable { node: to, epoch }]);
         self.log.fetch(to, append.prev.index + 1, resume);
-        let seq = append.seq;
-        let sent = None;
-        self.feed(now, Input::Replicated { to, seq, sent });
+        self.feed(now, Input::Replicated { to, seq: append.seq, sent: None });
     }
 
     /// Handles an event, unless it is an append that has to wait for room. Refusing that would make the leader send a

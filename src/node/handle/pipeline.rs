@@ -208,9 +208,8 @@ impl UntypedPipeline {
         let metrics = Arc::clone(&context.proposal_metrics);
         let reply = PipelineReply::new(at.ticket, outcomes, Some((metrics, timer)), permit);
         let deadline = self.node.deadline(options);
-        let kind = EntryKind::Command;
         let reply = Reply::Pipeline(reply);
-        let mut proposal = PendingProposal::new(kind, payload, reply, deadline);
+        let mut proposal = PendingProposal::new(EntryKind::Command, payload, reply, deadline);
         proposal.proposer = self.proposer;
         proposal.forward = options.forward;
         proposal.awaits_local_apply = awaits_local_apply;

@@ -139,7 +139,8 @@ impl SessionPool {
     /// Takes the session that `permit` stands for, and drops it if it is too old or its numbers are used up.
     fn lend_idle(self: &Arc<Self>, permit: SemaphorePermit<'_>) -> Option<PooledSession> {
         permit.forget();
-        let (session, now) = (lock(&self.idle).pop()?, Instant::now());
+        let session = lock(&self.idle).pop()?;
+        let now = Instant::now();
         let is_usable = now - session.renewed < MAX_IDLE && session.seq < u64::MAX / 2;
         is_usable.then(|| self.lend(session, now))
     }

@@ -33,7 +33,8 @@ impl Lag {
     pub(super) fn observe(&mut self, elapsed: Micros, commit: LogIndex, applied: LogIndex) {
         self.clock += elapsed;
         if applied != self.applied || self.unapplied.is_empty() {
-            (self.applied, self.advanced_at) = (applied, self.clock);
+            self.applied = applied;
+            self.advanced_at = self.clock;
         }
         self.unapplied.retain(|(index, _)| *index > applied);
         let spacing = self.own() / RESOLUTION;

@@ -40,7 +40,7 @@ impl Pause {
         is_paused: bool,
     ) -> Option<PauseChange> {
         let core = facts.core;
-        let commit = facts.core.commit();
+        let commit = core.commit();
         let advanced = std::mem::replace(&mut self.commit, commit) != commit;
         if !core.is_leader() {
             self.blocked_for = 0;

@@ -204,7 +204,7 @@ impl Progress {
     ) {
         let core = facts.core;
         let context = facts.context;
-        let node = facts.context.me.node;
+        let node = context.me.node;
         let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
         let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
         let failed = facts.has_failed.then_some(Stale::Failed);

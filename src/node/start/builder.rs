@@ -497,7 +497,8 @@ fn launch<M: Medium, N: RaftNetwork>(
         facts.peer_address = listening.to_string();
     }
     let me = ReplicaId::new(builder.config.node_id, log.incarnation());
-    let (clock, applied) = (Clock::start(), restored.applied);
+    let clock = Clock::start();
+    let applied = restored.applied;
     let cluster_id = cluster.credentials.cluster();
     let (view, new_applier) = replica.into_view(applied);
     let mut context = NodeContext::new(me, cluster_id, listening, clock, inbox, view, applied);

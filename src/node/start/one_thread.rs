@@ -73,7 +73,8 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
             Arc::new(move |events| inbox.deliver(events))
         };
         let network = plug_in(me, &facts, sink);
-        let (listen, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
+        let listen = ([127, 0, 0, 1], 1).into();
+        let clock = Clock::start();
         let view = Arc::new(StateView::new(state, restored.applied));
         let mut context = NodeContext::new(me, CLUSTER, listen, clock, inbox, view, restored.applied);
         context.max_entry_bytes = log.max_entry_bytes();

@@ -140,7 +140,8 @@ impl NodeContext {
     fn peers(&self, published: &PublishedStatus) -> Vec<PeerStatus> {
         let configuration = published.configuration.iter();
         let members = configuration.flat_map(|configuration| configuration.members());
-        let (leading, now) = (published.role == RaftRole::Leader, self.clock.now());
+        let leading = published.role == RaftRole::Leader;
+        let now = self.clock.now();
         let transport = self.transport.as_ref();
         let links = |node| transport.map_or_else(Default::default, |transport| transport.peer(node));
         members
