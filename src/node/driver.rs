@@ -4,8 +4,8 @@
 //! time is an argument: the event loop around it has the clock, and a simulation runs the same code.
 //!
 //! # Where things are
-//! * A command: `proposals` admits or forwards it, `writes` stores it, `network` replicates it, and `apply` hands it to the
-//!   applier.
+//! * A command: `proposals` admits or forwards it, `writes` stores it, `network` replicates it, and `apply` hands it
+//!   to the applier.
 //! * Reads: `reads` waits for a confirmed index, and `readiness` says when the state has caught up.
 //! * Changes of the cluster: `membership`, `transfer` and `upgrades`.
 //! * The log's ends: `snapshots` and `repair`.
@@ -13,7 +13,8 @@
 //!   `protocol_log` writes the lines for debugging.
 //! * For tests and debug builds: `consistency`, `invariants` and `resources`.
 
-/// The [`Facts`](super::facts::Facts) of a driver. A method would borrow all of it, and so also the part that takes them.
+/// The [`Facts`](super::facts::Facts) of a driver. A method would borrow all of it,
+/// and so also the part that takes them.
 macro_rules! facts {
     ($driver:ident, $now:ident) => {
         crate::node::facts::Facts {

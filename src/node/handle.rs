@@ -73,9 +73,9 @@ pub struct ProposeOptions {
     /// its order on the way.
     ///
     /// The call returns once this node has applied the command too, so [`RaftNode::state`] has it. If the deadline or a
-    /// shutdown comes before that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept), whose certainty
-    /// is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send its response
-    /// ([`StateMachine::response_to_peer`]).
+    /// shutdown comes before that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept), whose
+    /// certainty is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send
+    /// its response ([`StateMachine::response_to_peer`]).
     pub forward: bool,
 }
 
@@ -264,8 +264,8 @@ impl<S> RaftNode<S> {
         self.context().status()
     }
 
-    /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an operator.
-    /// Like the [status](Self::status), it never waits.
+    /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an
+    /// operator. Like the [status](Self::status), it never waits.
     pub fn copy_progress(&self) -> Option<String> {
         self.context().published().copy_progress.clone()
     }
@@ -458,12 +458,13 @@ impl<S: StateMachine> RaftNode<S> {
     /// restart, and may be stale without a bound on a node that is cut off. After a crash, the last entries are applied
     /// once a leader confirms them.
     ///
-    /// Drop the result soon. It never changes and cannot block commands, but they must copy what it shares with the state.
+    /// Drop the result soon. It never changes and cannot block commands,
+    /// but they must copy what it shares with the state.
     ///
-    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last change. If the
-    /// node has no current view, it waits for about 1 ms of commands or for one slow command, and for a copy that another
-    /// reader causes. With a store on disk it waits for the running transaction or sync, and opens a view unless it can
-    /// share that of another reader.
+    /// Costs an `Arc` clone, and a new view of the state machine if this is the first read since the last change. If
+    /// the node has no current view, it waits for about 1 ms of commands or for one slow command, and for a copy that
+    /// another reader causes. With a store on disk it waits for the running transaction or sync, and opens a view
+    /// unless it can share that of another reader.
     ///
     /// After a panic of the state machine, this is never older than a state that was returned before. If `read` returns
     /// an error, it may include a part of the failed command.
@@ -478,7 +479,8 @@ impl<S: StateMachine> RaftNode<S> {
     /// ```
     ///
     /// # Panics
-    /// If there is no view at all, as when a store on disk cannot open one. [`read`](Self::read) returns an error instead.
+    /// If there is no view at all, as when a store on disk cannot open one.
+    /// [`read`](Self::read) returns an error instead.
     pub async fn state(&self) -> Arc<S::View> {
         let applied = self.context().applied_or_older::<S>().await;
         Arc::clone(&applied.unwrap_or_else(|why| panic!("{why}")).view)
@@ -611,8 +613,8 @@ impl<S> RaftNode<S> {
     /// Transfers leadership to member `to`, or to the voter that is furthest along, and returns the new leader. New
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
     ///
-    /// If the target's store is importing a snapshot, this first waits up to 5 s for that, while commands go on. A member
-    /// that still imports then takes the lead, but passes it on to a voter that can answer commands.
+    /// If the target's store is importing a snapshot, this first waits up to 5 s for that, while commands go on. A
+    /// member that still imports then takes the lead, but passes it on to a voter that can answer commands.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {

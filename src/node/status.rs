@@ -82,7 +82,8 @@ pub struct NodeStatus {
     pub syncs: u64,
     /// The log begins after this entry.
     pub log_start: LogId,
-    /// The log was damaged and repaired, or found to have lost entries: until it is complete again, the replica neither votes nor counts.
+    /// The log was damaged and repaired, or found to have lost entries: until it is complete again,
+    /// the replica neither votes nor counts.
     pub repairing: bool,
     /// The entry that the state machine could not apply, if it stopped at one: [`failure`](Self::failure) says why.
     /// The node still replicates and votes. `None` if the whole replica has failed.
@@ -146,8 +147,8 @@ pub struct SnapshotCounters {
     pub chunks_sent: u64,
 }
 
-/// The advice of a node whose last attempt at a snapshot has failed. It is public for the `conveyor-raft` program, and is no
-/// part of the API.
+/// The advice of a node whose last attempt at a snapshot has failed.
+/// It is public for the `conveyor-raft` program, and is no part of the API.
 pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
 
 /// Part of the advice of a node that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a

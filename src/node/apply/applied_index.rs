@@ -7,8 +7,8 @@ use crate::types::{LogIndex, Micros};
 
 /// Publishes the applied index and wakes the tasks that wait for it. Only the applier raises the index.
 ///
-/// A waiter announces itself before it reads the index, and the applier raises the index before it checks for waiters. A
-/// fence between the two steps on each side makes one of them see the other.
+/// A waiter announces itself before it reads the index, and the applier raises the index before it checks for waiters.
+/// A fence between the two steps on each side makes one of them see the other.
 pub(crate) struct AppliedIndex {
     index: AtomicU64,
     /// Log time there.
@@ -85,8 +85,8 @@ impl AppliedIndex {
         }
     }
 
-    /// Sets whether the driver waits for the index to rise above `seen`. Returns whether it need not wait, since the index
-    /// has risen meanwhile.
+    /// Sets whether the driver waits for the index to rise above `seen`. Returns whether it need not wait, since the
+    /// index has risen meanwhile.
     #[must_use = "the applier may not have noticed"]
     pub(crate) fn set_driver_waits(&self, waits: bool, seen: LogIndex) -> bool {
         self.driver_waits.store(waits, Ordering::Relaxed);

@@ -98,7 +98,8 @@ pub(crate) struct Applier<S: StateMachine> {
     skips: BTreeSet<LogIndex>,
     /// With `None` the applier shares its thread with readers, and nothing depends on the time that work takes.
     policy: Option<CopyPolicy>,
-    /// A view from before the entries that were just applied. Freeing it may take long, so that waits for their answers.
+    /// A view from before the entries that were just applied.
+    /// Freeing it may take long, so that waits for their answers.
     outdated: Option<View<S::View>>,
     /// Cancels the fingerprint that shares the state, and is alive as long as it does.
     fingerprint: Weak<AtomicBool>,

@@ -1,7 +1,8 @@
 //! Decides whether readers keep their view of a state in memory while commands change that state.
 //!
-//! A command must copy whatever a view shares with the state, which for a std collection is all of it. A copy is *cheap*
-//! if it takes at most [`CHEAP_COPY`]. Before it applies commands, the applier treats the current view as follows:
+//! A command must copy whatever a view shares with the state, which for a std collection is all of it. A copy is
+//! *cheap* if it takes at most [`CHEAP_COPY`]. Before it applies commands,
+//! the applier treats the current view as follows:
 //!
 //! | a copy is | commands | the view is | the applier waits for its readers |
 //! |---|---|---|---|
@@ -94,8 +95,8 @@ impl MinOfLastTwo {
 
 /// Limits the time that queues of commands spend on views which the node has kept.
 ///
-/// Even if `clone` is cheap, commands copy each part of a persistent collection that they change. Freeing the view frees
-/// as many parts, so its time is the measure. It may be `1 / TIME_DIVISOR` of all time, and `BURST` beyond that.
+/// Even if `clone` is cheap, commands copy each part of a persistent collection that they change. Freeing the view
+/// frees as many parts, so its time is the measure. It may be `1 / TIME_DIVISOR` of all time, and `BURST` beyond that.
 #[derive(Debug)]
 struct KeptViewBudget {
     /// The time from which the whole burst is available again.
@@ -244,7 +245,8 @@ impl CopyPolicy {
         self.drops_view = queued >= QUEUE_LENGTH && self.kept_views.is_used_up(Instant::now());
     }
 
-    /// Whether readers should get a view after the `work` of a slice, so that they need not wait for a next slow command.
+    /// Whether readers should get a view after the `work` of a slice,
+    /// so that they need not wait for a next slow command.
     pub(crate) fn is_slow(work: Work) -> bool {
         work.entries > 0 && work.mean() >= SLOW_COMMAND
     }

@@ -1,13 +1,13 @@
 //! Notices that commands copy much of a serde state although its `clone` is cheap.
 //!
-//! That happens to a std collection within an `Arc` or a persistent map: `apply` makes the copy. The time of `apply` does
-//! not show it, since a command may be slow by itself. But a view that outlasts the command owns the old collection, so
-//! freeing the view takes far longer than small commands can explain.
+//! That happens to a std collection within an `Arc` or a persistent map: `apply` makes the copy. The time of `apply`
+//! does not show it, since a command may be slow by itself. But a view that outlasts the command owns the old
+//! collection, so freeing the view takes far longer than small commands can explain.
 //!
 //! A wrong verdict does more harm than a missed one, because readers then wait for commands, and `apply` may wait for a
-//! reader. So a verdict needs repeated evidence, and it expires. It usually comes after three copies, and then holds for ever
-//! longer periods. It misses a collection that is quick to free, such as a `HashMap` of numbers or of a few large values, and
-//! copies by commands of several KB.
+//! reader. So a verdict needs repeated evidence, and it expires. It usually comes after three copies, and then holds
+//! for ever longer periods. It misses a collection that is quick to free, such as a `HashMap` of numbers or of a few
+//! large values, and copies by commands of several KB.
 
 use std::time::Duration;
 
@@ -21,12 +21,13 @@ const PER_ENTRY: Duration = Duration::from_micros(200);
 const SMALL_ENTRY: u64 = 512;
 /// The time for freeing that each further byte can cause. An import may name another key every few bytes.
 const PER_BYTE: Duration = Duration::from_micros(5);
-/// A collection takes about as long to free as to copy. Commands that work this many times as long have mostly done something
-/// else, or have copied a few large values of a persistent map.
+/// A collection takes about as long to free as to copy. Commands that work this many times as long have mostly done
+/// something else, or have copied a few large values of a persistent map.
 const MOST_WORK_PER_FREEING: u32 = 5;
 /// The slow freeings that make a verdict.
 const REPEATS: u32 = 3;
-/// This many fast freeings in a row refute the slow ones. Fewer do not, since only some commands may touch the large part.
+/// This many fast freeings in a row refute the slow ones. Fewer do not,
+/// since only some commands may touch the large part.
 const REFUTING: u32 = 16;
 /// The first verdict expires after this many views were withdrawn.
 const FIRST_VERDICT_LENGTH: u32 = 32;
@@ -38,8 +39,8 @@ const VERDICT_GROWTH: u32 = 4;
 pub(super) struct HiddenCopies {
     /// The longest freeing that the entries of the current job can cause in a persistent collection.
     explained: Duration,
-    /// The processor time at which commands began to change a state that a view shares. It takes a system call, so it is
-    /// read only once a freeing has been slow.
+    /// The processor time at which commands began to change a state that a view shares. It takes a system call, so it
+    /// is read only once a freeing has been slow.
     shared_at: Option<Duration>,
     /// The slow freeings that have not been refuted.
     slow: u32,
@@ -98,7 +99,8 @@ impl HiddenCopies {
         // What took less time to make than to free was removed and not copied, as by a `clear`.
         let freeing = clock().saturating_sub(begun).min(elapsed).min(work);
         if work > self.explained && work > freeing * MOST_WORK_PER_FREEING {
-            // Large values are slow to free only when the allocator returns them to the system, so one such case refutes.
+            // Large values are slow to free only when the allocator returns them to the system,
+            // so one such case refutes.
             self.forget();
         } else if freeing > self.explained {
             self.note_slow(freeing);

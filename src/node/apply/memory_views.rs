@@ -25,8 +25,8 @@ use crate::types::LogIndex;
 /// A view as the node holds it.
 pub(crate) struct View<V> {
     applied: Arc<Applied<V>>,
-    /// The state machine has built it and keeps no reference, so its count does not tell what a command would copy. Such
-    /// a view stays until the next one, which the state machine may fail to build.
+    /// The state machine has built it and keeps no reference, so its count does not tell what a command would copy.
+    /// Such a view stays until the next one, which the state machine may fail to build.
     is_detached: bool,
 }
 
@@ -134,8 +134,8 @@ impl<V> MemoryViews<V> {
 
     /// Returns a view of entry `index` at least, or lets `reader` wait for one.
     ///
-    /// `make` returns `None` while the applier holds the state. It runs under the lock that [`serve`](Self::serve) takes,
-    /// so the applier cannot miss the reader.
+    /// `make` returns `None` while the applier holds the state. It runs under the lock that [`serve`](Self::serve)
+    /// takes, so the applier cannot miss the reader.
     pub(crate) fn request(
         &self,
         index: LogIndex,
@@ -214,8 +214,8 @@ impl<V> MemoryViews<V> {
         }
     }
 
-    /// Whether to make a view before a reader asks: not if the last such view went unread, or if it would cause a costly
-    /// copy.
+    /// Whether to make a view before a reader asks: not if the last such view went unread,
+    /// or if it would cause a costly copy.
     pub(crate) fn is_offer_due(&self, is_copy_cheap: bool) -> bool {
         let mut readers = self.readers();
         let is_detached = readers.newest.as_ref().is_some_and(|view| view.is_detached);

@@ -70,8 +70,8 @@ pub(crate) enum SnapshotJob {
 }
 
 impl SnapshotJob {
-    /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals are
-    /// done there in order, since a refused snapshot may be received again under the same name.
+    /// Whether it belongs on the thread for transfers, where it does not wait until a whole state is written. Removals
+    /// are done there in order, since a refused snapshot may be received again under the same name.
     pub(crate) fn is_transfer(&self) -> bool {
         !matches!(self, Self::Write(_) | Self::Fingerprint(_) | Self::Export(..) | Self::Discard(_))
     }

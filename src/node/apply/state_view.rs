@@ -1,6 +1,7 @@
 //! The state as the applier changes it, and as readers see it.
 //!
-//! Views of a [state in memory](super::memory_views) and of a [store on disk](super::store_views) follow different rules.
+//! Views of a [state in memory](super::memory_views) and of a
+//! [store on disk](super::store_views) follow different rules.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, mpsc};

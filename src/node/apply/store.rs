@@ -120,7 +120,8 @@ impl ReplicaState<dyn DynMachine> {
         Ok(found.ok().flatten().map(|(progress, _)| versions_in(&progress.configuration.1).machine))
     }
 
-    /// Continues from the records of a store without a node, if it has belonged to a replica. Returns where the state is.
+    /// Continues from the records of a store without a node, if it has belonged to a replica.
+    /// Returns where the state is.
     pub(in crate::node) fn resume_store(&mut self) -> Result<Option<SnapshotHead>, StoreFailure> {
         if !self.machine.info().on_disk {
             return Ok(None);

@@ -1,8 +1,8 @@
 //! Views of a store on disk, which are opened only for readers.
 //!
-//! An open view keeps a store from reusing space: SQLite cannot reset its WAL, and redb frees no page. So the node holds
-//! no view itself. Each view is opened between two transactions, by its reader if the applier is idle, and otherwise by
-//! the applier when its transaction ends.
+//! An open view keeps a store from reusing space: SQLite cannot reset its WAL, and redb frees no page. So the node
+//! holds no view itself. Each view is opened between two transactions, by its reader if the applier is idle, and
+//! otherwise by the applier when its transaction ends.
 
 use std::sync::{Arc, Mutex, Weak, mpsc};
 
@@ -25,8 +25,8 @@ impl<T> Reader<T> {
         matches!(self, Self::Task(reply) if reply.is_closed())
     }
 
-    /// Adds this reader to those that wait. A state machine that hangs must not make the list grow with readers that have
-    /// given up.
+    /// Adds this reader to those that wait. A state machine that hangs must not make the list grow with
+    /// readers that have given up.
     pub(crate) fn join(self, waiting: &mut Vec<Self>) {
         if waiting.len() == waiting.capacity() {
             waiting.retain(|reader| !reader.has_left());

@@ -14,8 +14,8 @@ use crate::node::proposal::trace;
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wal::Medium;
 
-/// The entries that a follower keeps while its disk stalls, as they are stored: a leader's whole window with its padding,
-/// and that of the next leader.
+/// The entries that a follower keeps while its disk stalls, as they are stored: a leader's whole window with its
+/// padding, and that of the next leader.
 const KEPT_IN_STALL: u64 = 2 * limits::MAX_INFLIGHT as u64;
 /// The same with large commands, since a window may end with one.
 const LARGE_KEPT_IN_STALL: u64 = KEPT_IN_STALL + 2 * limits::MAX_LARGE_FRAME as u64;
@@ -67,7 +67,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.feed(now, Input::Replicated { to, seq, sent });
     }
 
-    /// Has the entries of an append read from the disk. The core waits for them as it does for room in the peer's queue.
+    /// Has the entries of an append read from the disk. The core waits for them as it does for
+    /// room in the peer's queue.
     fn fetch_for(&mut self, now: Now, to: NodeId, append: &AppendEntries) {
         let inbox = Arc::clone(&self.context.inbox);
         let epoch = append.epoch;

@@ -301,8 +301,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     }
 
     /// Proposals that do not fit wait until the log has prepared more room. If the disk is full, or much is
-    /// uncommitted and they seem to exceed the rest of that budget, they are refused instead, so that they do not pile up
-    /// in memory.
+    /// uncommitted and they seem to exceed the rest of that budget, they are refused instead,
+    /// so that they do not pile up in memory.
     pub(super) fn shed_proposals(&mut self) {
         let used = self.proposals.uncommitted_bytes;
         let limit = self.context.budgets.uncommitted_bytes;

@@ -32,8 +32,8 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// `life` differs for each start of the node, so that no answer to an attempt of an earlier process is taken for one of
-    /// this process.
+    /// `life` differs for each start of the node, so that no answer to an attempt of an earlier process is
+    /// taken for one of this process.
     pub(super) fn new(life: u64, heartbeat: Micros) -> Self {
         Self { next_id: life << 32, queued: Vec::new(), attempts: VecDeque::new(), next_look: Micros::MAX, heartbeat }
     }
@@ -87,8 +87,8 @@ impl Reads {
         }
     }
 
-    /// Answers callers whose deadline is over. Returns whether to ask the leader again, since its answer may be lost: one
-    /// request for all attempts, whose own answers still count if they arrive late.
+    /// Answers callers whose deadline is over. Returns whether to ask the leader again, since its answer may be lost:
+    /// one request for all attempts, whose own answers still count if they arrive late.
     fn look(&mut self, now: Micros, has_leader: bool) -> bool {
         let expire = |readers: &mut Vec<ReadWaiter>| {
             for reader in readers.extract_if(.., |reader| reader.deadline <= now) {

@@ -42,8 +42,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         Err(members.refusal(Versions { machine, ..current }, current).into())
     }
 
-    /// Whether this node may neither append nor forward a large command now. Ask at the last moment, since a rise that is not
-    /// committed may be truncated while a command waits.
+    /// Whether this node may neither append nor forward a large command now. Ask at the last moment, since a rise that
+    /// is not committed may be truncated while a command waits.
     #[inline]
     pub(super) fn bars_large_commands(&self) -> bool {
         !usable_versions(&self.core).has_large_commands()

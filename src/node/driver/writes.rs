@@ -58,8 +58,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    /// The first configuration is announced to the peers once it is durable. The genesis may be there before: a crash can
-    /// leave it without the entry that was written with it.
+    /// The first configuration is announced to the peers once it is durable. The genesis may be there before: a crash
+    /// can leave it without the entry that was written with it.
     pub(super) fn note_first_configuration(&mut self, write: WriteId) {
         let announced = !self.local_facts.blank && self.local_facts.genesis == self.core.genesis();
         if !announced && !self.core.is_blank() {

@@ -160,7 +160,8 @@ impl<S: 'static> Intake<S> {
         })
     }
 
-    /// Proposes an encoded command of this [kind](crate::StateMachine::command_kind), and returns its index and response.
+    /// Proposes an encoded command of this [kind](crate::StateMachine::command_kind),
+    /// and returns its index and response.
     pub(crate) async fn propose(
         self: &Arc<Self>,
         (kind, payload): Encoded,

@@ -97,12 +97,12 @@ impl<S> RaftNode<S> {
 
     /// Makes every state machine skip the committed entry `index`: a command that the state machines of a majority,
     /// including the leader's, cannot apply, so that they stopped there
-    /// ([`NodeStatus::failure`](crate::node::NodeStatus::failure) names it). It is refused if a reachable member has applied
-    /// the entry. Call it on the leader, then restart the
-    /// stopped nodes: their state is that without the command.
+    /// ([`NodeStatus::failure`](crate::node::NodeStatus::failure) names it). It is refused if a reachable member has
+    /// applied the entry. Call it on the leader, then restart the stopped nodes:
+    /// their state is that without the command.
     ///
-    /// **This may undo an acknowledged command**, if a node applied it before it was rolled back or lost. If any version
-    /// of the program can apply the entry, start the nodes with that one instead.
+    /// **This may undo an acknowledged command**, if a node applied it before it was rolled back or lost. If any
+    /// version of the program can apply the entry, start the nodes with that one instead.
     ///
     /// # Errors
     /// See [`ChangeError`]. After `Unknown` it may still take effect.

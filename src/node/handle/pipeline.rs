@@ -89,9 +89,9 @@ impl<S: StateMachine> RaftNode<S> {
     /// Opens a pipeline into this node. Its commands enter the log in the order in which they are submitted; after
     /// one that did not, the rest are refused ([`ProposeError::Overtaking`]).
     ///
-    /// That order holds only within the pipeline. At an overloaded leader, a later `propose` or `submit` may pass commands
-    /// of the pipeline that have longer deadlines. To keep a command behind them, submit it to the same pipeline, or
-    /// receive their outcomes first.
+    /// That order holds only within the pipeline. At an overloaded leader, a later `propose` or `submit` may pass
+    /// commands of the pipeline that have longer deadlines. To keep a command behind them, submit it to the same
+    /// pipeline, or receive their outcomes first.
     ///
     /// The caller bounds how many are in flight: each takes memory until its outcome is received.
     ///
@@ -162,8 +162,9 @@ impl UntypedPipeline {
         (Self::new(node, Arc::new(IndexedSink(sender)), proposer), outcomes)
     }
 
-    /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind). Without
-    /// `awaits_local_apply`, a follower passes on the leader's response at once, and its own state may lack the command.
+    /// As [`Pipeline::submit_when_room`], for the payload of a command of this [kind](StateMachine::command_kind).
+    /// Without `awaits_local_apply`, a follower passes on the leader's response at once,
+    /// and its own state may lack the command.
     pub(crate) async fn submit(
         &self,
         at: PipelineTicket,

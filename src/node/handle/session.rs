@@ -353,8 +353,8 @@ impl<S: StateMachine> Session<S> {
     }
 }
 
-/// The certainty of a command whose last attempt failed. `unknown`: whether an earlier attempt had an unknown outcome, of
-/// which a refusal tells nothing.
+/// The certainty of a command whose last attempt failed. `unknown`: whether an earlier attempt had an unknown outcome,
+/// of which a refusal tells nothing.
 fn certainty(last: &ProposeError, unknown: bool) -> Certainty {
     match last {
         ProposeError::Session(SessionRefusal::AnswerNotKept) => Certainty::Applied,

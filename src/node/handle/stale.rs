@@ -23,8 +23,8 @@ impl<S> RaftNode<S> {
 
     /// Completes once this node is [`stale`](Self::stale). It does not keep the node alive.
     ///
-    /// A [`StateWatch`](crate::node::StateWatch) stays open on such a node and continues when the node does. A server that
-    /// passes changes on to its clients should end their streams instead, so that they ask another node.
+    /// A [`StateWatch`](crate::node::StateWatch) stays open on such a node and continues when the node does. A server
+    /// that passes changes on to its clients should end their streams instead, so that they ask another node.
     pub fn until_stale(&self) -> impl Future<Output = Stale> + Send + use<S> {
         let mut stale = self.context().stale.subscribe();
         let mut stopped = self.context().stopped.subscribe();

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::RaftNode;
 
-/// Drops the last view of a store, which a closed node keeps for its readers and which may hold the store's lock. It may
-/// block, and does not keep the node in memory.
+/// Drops the last view of a store, which a closed node keeps for its readers and which may hold the store's lock. It
+/// may block, and does not keep the node in memory.
 pub(crate) type ReleaseStore = Arc<dyn Fn() + Send + Sync>;
 
 impl<S> RaftNode<S> {

@@ -1,8 +1,8 @@
 //! The lag of a node: how long a commit index that it knows has stayed unapplied, by its own clock.
 //!
-//! A node that lags is out of service only if its clients would be better off elsewhere. So a follower subtracts the lag
-//! of its leader, and a leader that of its most advanced follower. The node that has applied most is then never behind,
-//! unless its state machine hangs.
+//! A node that lags is out of service only if its clients would be better off elsewhere. So a follower subtracts the
+//! lag of its leader, and a leader that of its most advanced follower. The node that has applied most is then never
+//! behind, unless its state machine hangs.
 
 use std::collections::VecDeque;
 

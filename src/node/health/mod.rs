@@ -1,7 +1,8 @@
 //! Trouble that counts only if it lasts: a log without room, a member without progress, a leader without commits,
 //! a node that is slow.
 //!
-//! Each part owns its state, takes [facts](super::facts::Facts) and returns a decision. The driver's `checks` carry it out.
+//! Each part owns its state, takes [facts](super::facts::Facts) and returns a decision.
+//! The driver's `checks` carry it out.
 
 mod apply_race;
 mod disk;

@@ -18,7 +18,8 @@ use crate::wire::query::STATUS_QUERY;
 /// Election timeouts without a leader after which the node is stale, and the shortest such time.
 const LEADERLESS_TIMEOUTS: Timeouts = Timeouts(5);
 const MIN_LEADERLESS: Micros = 3_000_000;
-/// Election timeouts after which a member that is silent, or lacks entries and gets none, has stalled, and the shortest such time.
+/// Election timeouts after which a member that is silent, or lacks entries and gets none, has stalled,
+/// and the shortest such time.
 const STALL_TIMEOUTS: Timeouts = Timeouts(10);
 const MIN_STALL: Micros = 5_000_000;
 /// The [lag](Lag) at which a node is behind, unless an election timeout is longer.
@@ -124,7 +125,8 @@ impl Progress {
                     )
                 } else {
                     format!(
-                        "node {follower} makes no progress: it does not answer, so check that it runs and can be reached"
+                        "node {follower} makes no progress: it does not answer, \
+                         so check that it runs and can be reached"
                     )
                 };
                 if known.stalled_for < limit {
@@ -193,8 +195,8 @@ impl Progress {
         Some((leader, self.leader_status.due(facts.now, STATUS_QUERY)?))
     }
 
-    /// Publishes whether this node is stale, and which of its followers stall. It has sent `chunks` of snapshots so far,
-    /// and `recipients` need an export of its store.
+    /// Publishes whether this node is stale, and which of its followers stall. It has sent `chunks` of snapshots so
+    /// far, and `recipients` need an export of its store.
     pub(crate) fn report(
         &mut self,
         facts: &Facts<'_, impl Medium>,

@@ -1,4 +1,5 @@
-//! A log that has run out of room: its leader transfers leadership to a voter that reports room, and otherwise stays and refuses.
+//! A log that has run out of room: its leader transfers leadership to a voter that reports room,
+//! and otherwise stays and refuses.
 //!
 //! Under overload the log keeps preparing room and proposals use it up at once. Another leader would do no better, so
 //! only a log that prepares no more room counts. A store that keeps returning temporary errors counts as well.

@@ -111,8 +111,8 @@ impl PendingProposal {
         self.deadline.saturating_sub(now)
     }
 
-    /// How long it may wait for the state machine. A quarter of its time is left for the commit and for an estimate that
-    /// is too low.
+    /// How long it may wait for the state machine. A quarter of its time is left for the commit and for an
+    /// estimate that is too low.
     pub(crate) fn time_to_apply(&self, now: Micros) -> Micros {
         self.time_left(now) / 4 * 3
     }

@@ -185,7 +185,8 @@ impl SavedState<()> {
 /// `cluster` is the [`Cluster::single`] that the first node then starts with, with an address that other nodes can
 /// reach. The directory gets a snapshot of the state. At its first start the node restores its state machine from that,
 /// or imports it into its store, which may be a new one or the one that `machine` had. Nodes that join get the state
-/// from the leader. The state counts as one of the oldest [version](StateMachine::VERSIONS), and is upgraded from there.
+/// from the leader. The state counts as one of the oldest [version](StateMachine::VERSIONS),
+/// and is upgraded from there.
 ///
 /// **Seed one node only.** Each call makes a cluster of its own, even from the same state and with the same name. A
 /// seeded node that starts with [`Cluster::single`] or [`Cluster::joining`] leads and takes commands by itself, and the

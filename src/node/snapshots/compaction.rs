@@ -18,8 +18,8 @@ use crate::wal::{LogStorage, Medium};
 const STEP_BYTES: u64 = 8 << 20;
 
 impl Snapshots {
-    /// The bytes that the log will fill until the next snapshot is written, for which it may keep files. `None` before the
-    /// first snapshot.
+    /// The bytes that the log will fill until the next snapshot is written, for which it may keep files.
+    /// `None` before the first snapshot.
     pub(crate) fn log_budget(&mut self, log: &LogStorage<impl Medium>) -> Option<u64> {
         let newest = self.newest()?.index;
         if self.arrived.0 != newest {

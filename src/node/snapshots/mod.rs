@@ -59,8 +59,8 @@ pub(super) struct Snapshots {
     backing: Backing,
     /// What the driver has yet to carry out, in this order.
     actions: Vec<Action>,
-    /// The newest snapshot that the start could not use, as after a crash during its install. It stays until the state has
-    /// passed it: after a loss of quorum it may be the best copy.
+    /// The newest snapshot that the start could not use, as after a crash during its install. It stays until the state
+    /// has passed it: after a loss of quorum it may be the best copy.
     unused: Option<LogId>,
     taking: Taking,
     unreadable: UnreadableSnapshots,
@@ -88,8 +88,8 @@ enum Taking {
     Not(Micros),
     /// The applier was asked for a frozen state, or to sync its store.
     Cutting,
-    /// The frozen state has entries that are not durable on this node. After a power cut the log would not continue from
-    /// its snapshot.
+    /// The frozen state has entries that are not durable on this node.
+    /// After a power cut the log would not continue from its snapshot.
     WaitsForTheLog(Box<FrozenState>),
     /// The snapshotter writes it, since this time.
     Writing(LogId, Micros),

@@ -76,7 +76,8 @@ pub(super) struct Absent {
 }
 
 impl Retention {
-    /// The options are public and cannot tell a default from a choice, so a value that equals its default counts as unset.
+    /// The options are public and cannot tell a default from a choice,
+    /// so a value that equals its default counts as unset.
     pub(super) fn new(options: &SnapshotOptions) -> Self {
         let defaults = SnapshotOptions::default();
         let chosen = |value, default| (value != default).then_some(value);
@@ -125,8 +126,8 @@ impl Retention {
         later((needed, Bound::Peer), limit)
     }
 
-    /// The start for members that are absent or behind. A store is synced often and is costly to copy, so the log may use
-    /// its whole share of the disk for them.
+    /// The start for members that are absent or behind. A store is synced often and is costly to copy, so the log may
+    /// use its whole share of the disk for them.
     fn for_absent(&self, situation: &Situation, within: impl Fn(LogIndex, u64) -> LogIndex) -> Option<Start> {
         let limits = self.for_absent.as_ref()?;
         let absent = situation.absent?;

@@ -83,12 +83,12 @@ impl NodeBuilder {
         &mut self.log
     }
 
-    /// Writes batches of 64 KiB or more past the page cache (`O_DIRECT`), which saves processor time under a heavy load of
-    /// large commands. Off by default, since a restart and a lagging follower then read the log from the disk.
+    /// Writes batches of 64 KiB or more past the page cache (`O_DIRECT`), which saves processor time under a heavy load
+    /// of large commands. Off by default, since a restart and a lagging follower then read the log from the disk.
     ///
-    /// It needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or XFS, and pages of
-    /// 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs are the same either
-    /// way, so it may differ between members and between starts.
+    /// It needs [`WriteMode::Through`](wal::WriteMode::Through), which is the default on a disk, ext4 or XFS, and pages
+    /// of 4 KiB. Elsewhere the node warns once, and writes through the cache. The files and their syncs are the same
+    /// either way, so it may differ between members and between starts.
     ///
     /// The log's memory then asks for transparent huge pages, since a direct write from scattered pages is slower.
     pub fn direct_writes(mut self, wanted: bool) -> Self {
@@ -103,15 +103,15 @@ impl NodeBuilder {
         self
     }
 
-    /// Enables leases for [`ReadConsistency::Lease`](crate::node::ReadConsistency::Lease) (off by default): a leader that heard
-    /// from a quorum within an election timeout reads without contacting it. `drift_ppm` is the most, in millionths, by
-    /// which one member's clock may run faster than another's; that includes corrections of the time. chrony slews a clock
-    /// by up to 83,333 ppm either way, so give 200,000 unless you have lowered its `maxslewrate`. If clocks drift more, lease
-    /// reads can be stale; nothing else depends on it.
+    /// Enables leases for [`ReadConsistency::Lease`](crate::node::ReadConsistency::Lease) (off by default): a leader
+    /// that heard from a quorum within an election timeout reads without contacting it. `drift_ppm` is the most, in
+    /// millionths, by which one member's clock may run faster than another's; that includes corrections of the time.
+    /// chrony slews a clock by up to 83,333 ppm either way, so give 200,000 unless you have lowered its `maxslewrate`.
+    /// If clocks drift more, lease reads can be stale; nothing else depends on it.
     ///
-    /// The clock has to count the time that a machine is suspended. After a virtual machine was paused or migrated it may
-    /// not, and lease reads can then be stale until the wall clock is corrected: a leader that sees it jump ends its
-    /// lease.
+    /// The clock has to count the time that a machine is suspended. After a virtual machine was paused or migrated it
+    /// may not, and lease reads can then be stale until the wall clock is corrected:
+    /// a leader that sees it jump ends its lease.
     ///
     /// Set it on every member or on none: each tells the others how long it refuses votes.
     pub fn lease_reads(mut self, drift_ppm: u32) -> Self {
@@ -145,7 +145,8 @@ impl NodeBuilder {
     /// Compares a hash of a [`SerdeStateMachine`](crate::SerdeStateMachine)'s whole state with those of the voters when
     /// writes pause. On by default. A difference is advice in the status.
     ///
-    /// The order of maps and sequences does not count. Turn it off if equal states serialise differently in another way.
+    /// The order of maps and sequences does not count. Turn it off if equal states serialise
+    /// differently in another way.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
@@ -156,12 +157,12 @@ impl NodeBuilder {
         self
     }
 
-    /// While it leads, this node adds waiting nodes ([`RaftNode::waiting_nodes`]) as learners: at most one a second, and
-    /// none during a change of members. Off by default. The leader's setting counts, so set it to the same value on every
-    /// member.
+    /// While it leads, this node adds waiting nodes ([`RaftNode::waiting_nodes`]) as learners: at most one a second,
+    /// and none during a change of members. Off by default.
+    /// The leader's setting counts, so set it to the same value on every member.
     ///
-    /// Any holder of a peer certificate of this cluster then gets a copy of the state. No member is replaced, no voter is
-    /// added, and a removed node is not added again.
+    /// Any holder of a peer certificate of this cluster then gets a copy of the state. No member is replaced, no voter
+    /// is added, and a removed node is not added again.
     pub fn auto_join(mut self, wanted: bool) -> Self {
         self.auto_join = wanted;
         self
@@ -195,8 +196,8 @@ impl NodeBuilder {
     /// Large commands are invalid until all members have this option and the cluster has risen to feature level 4.
     /// **There is no way back:** from then on, a node without it can neither start nor join.
     ///
-    /// The start fails if [`LogOptions::segment_bytes`] or [`Budgets::uncommitted_bytes`] cannot hold two such commands,
-    /// if [`LogOptions::max_entry_bytes`] was changed and is too low for one, and for Conveyor's router.
+    /// The start fails if [`LogOptions::segment_bytes`] or [`Budgets::uncommitted_bytes`] cannot hold two such
+    /// commands, if [`LogOptions::max_entry_bytes`] was changed and is too low for one, and for Conveyor's router.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
@@ -210,8 +211,8 @@ impl NodeBuilder {
     /// Makes a restored, recovered or seeded cluster lead in terms above `term`, which may be at most 2^47.
     ///
     /// Such a cluster continues from the term of its backup or directory, so it may repeat terms of the old cluster. If
-    /// other systems use [terms](crate::Leadership::term) as fencing tokens, pass the highest that they have seen. Set it
-    /// on the first node, before that has other voters. It does nothing once the term is higher, so it can stay.
+    /// other systems use [terms](crate::Leadership::term) as fencing tokens, pass the highest that they have seen. Set
+    /// it on the first node, before that has other voters. It does nothing once the term is higher, so it can stay.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
@@ -237,15 +238,15 @@ impl NodeBuilder {
         Ok(())
     }
 
-    /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then changes
-    /// threads four times. It may help on machines with many cores if one thread is busy all the time.
+    /// Runs the driver on a thread of its own instead of the network's first. Off by default, since each command then
+    /// changes threads four times. It may help on machines with many cores if one thread is busy all the time.
     pub fn separate_driver(mut self, wanted: bool) -> Self {
         self.separate_driver = wanted;
         self
     }
 
-    /// Sets the number of threads for the connections to peers, from 1 to 32. By default a node has one for each core that
-    /// it may use, up to 8, but only one if it has fewer than 4 cores.
+    /// Sets the number of threads for the connections to peers, from 1 to 32. By default a node has one for each core
+    /// that it may use, up to 8, but only one if it has fewer than 4 cores.
     ///
     /// The first thread reads the socket and runs the driver. The others decrypt, encrypt and compress, so a leader is
     /// fastest with two, and one more for each follower. At a light load they cost processor time and gain nothing.

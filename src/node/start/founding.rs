@@ -54,8 +54,8 @@ pub(super) fn raise_term(cluster: &Cluster, me: ReplicaId, recovered: &mut Recov
     }
 }
 
-/// Whether a running node has to [give way](give_way) to a claim. If its directory cannot be listed now, the peer's next
-/// hello decides.
+/// Whether a running node has to [give way](give_way) to a claim.
+/// If its directory cannot be listed now, the peer's next hello decides.
 pub(crate) fn yields_to_claims(core: &RaftCore, files: &impl Files) -> bool {
     let members = core.configuration();
     !core.failed()

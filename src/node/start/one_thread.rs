@@ -128,7 +128,7 @@ impl<S: StateMachine, M: Medium, N: RaftNetwork> OneThread<S, M, N> {
         for job in left {
             let _ = self.applier.run(job);
         }
-        // Handles keep what is shared, so a caller that has no answer here would wait for ever.
+        // Handles keep the context, so a caller that has no answer here would wait for ever.
         assert!(self.context.pending.is_empty(), "a caller has no answer");
         closed
     }

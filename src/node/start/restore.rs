@@ -66,12 +66,12 @@ pub(crate) fn restore_replica<M: Medium>(
     })
 }
 
-/// The file by which a node marks that its state is in memory. It is public for the `conveyor-raft` program, and is no part
-/// of the API.
+/// The file by which a node marks that its state is in memory.
+/// It is public for the `conveyor-raft` program, and is no part of the API.
 pub const IN_MEMORY_FILE: &str = "IN-MEMORY";
 
-/// Records whether the state depends on the directory's snapshot. Nothing else tells `wal verify` whether a missing snapshot
-/// is lost, or is replaced by a store on disk.
+/// Records whether the state depends on the directory's snapshot. Nothing else tells `wal verify` whether a missing
+/// snapshot is lost, or is replaced by a store on disk.
 ///
 /// The mark is not synced here, since a snapshot syncs the directory before the log is first compacted.
 pub(super) fn mark_state_in_memory(files: &impl Files, is_in_memory: bool) {
@@ -82,7 +82,10 @@ pub(super) fn mark_state_in_memory(files: &impl Files, is_in_memory: bool) {
     };
     // The node does not need the mark, so a full disk must not prevent its start.
     if let Err(error) = changed {
-        tracing::warn!(%error, "cannot update the file {IN_MEMORY_FILE}, so `wal verify` may misjudge a missing snapshot");
+        tracing::warn!(
+            %error,
+            "cannot update the file {IN_MEMORY_FILE}, so `wal verify` may misjudge a missing snapshot"
+        );
     }
 }
 

@@ -36,8 +36,9 @@ use crate::wal::{Crash, Lane, LogOptions, LogStorage, Medium, Memory, MemoryDisk
 pub(super) static BEGUN: AtomicBool = AtomicBool::new(false);
 pub(super) static LET_GO: AtomicBool = AtomicBool::new(false);
 
-/// Remembers every command, for "nap N" only after N milliseconds. Refuses none; panics at "panic", having changed nothing, at "half" half
-/// way, and at "blind" only when it is looked at. After "due" another such command is always due.
+/// Remembers every command, for "nap N" only after N milliseconds. Refuses none; panics at "panic", having changed
+/// nothing, at "half" half way, and at "blind" only when it is looked at.
+/// After "due" another such command is always due.
 #[derive(Clone, Default)]
 pub(super) struct Journal(Vec<String>);
 

@@ -70,8 +70,8 @@ impl Drivers {
     }
 }
 
-/// Commands of 10,000 bytes are at indexes 3 to 16. Each takes three pages, and so do the first two entries together with
-/// the mark of an idle log.
+/// Commands of 10,000 bytes are at indexes 3 to 16. Each takes three pages, and so do the first two entries together
+/// with the mark of an idle log.
 #[test]
 fn snapshots_follow_the_thresholds_and_leave_a_tail() {
     for (entries, bytes, times_last, expected) in [

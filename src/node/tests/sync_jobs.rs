@@ -6,8 +6,8 @@ use crate::wal::{Lane, LogOptions};
 
 const COMMANDS: LogIndex = 20;
 
-/// A leader with a backlog of 20 MB, whose next sync has just begun. Its disk and those of so many followers only sync when
-/// told to.
+/// A leader with a backlog of 20 MB, whose next sync has just begun.
+/// Its disk and those of so many followers only sync when told to.
 fn backlog(nodes: usize, waiting_followers: u64) -> (Drivers, NodeId) {
     let options = LogOptions { segment_bytes: 32 << 20, ..LogOptions::default() };
     let (mut drivers, leader) = with_leader(Drivers::with_options(nodes, options));

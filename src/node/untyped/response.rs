@@ -7,7 +7,8 @@ use smallbox::{SmallBox, smallbox};
 
 const OTHER_TYPE: &str = "a node has one type of response";
 
-/// A response of any state machine. One of up to 128 bytes needs no allocation, which another thread would have to free.
+/// A response of any state machine. One of up to 128 bytes needs no allocation,
+/// which another thread would have to free.
 pub(crate) struct AnyResponse(SmallBox<dyn Any + Send, S16>);
 
 impl AnyResponse {

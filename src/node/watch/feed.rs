@@ -76,8 +76,8 @@ impl Feed {
 
     /// Publishes the changes up to `index`.
     ///
-    /// To be called once readers can see them: a watcher joins its topic, then reads the state, then takes newer changes,
-    /// and must not miss any that were published before it joined.
+    /// To be called once readers can see them: a watcher joins its topic, then reads the state, then takes newer
+    /// changes, and must not miss any that were published before it joined.
     pub(crate) fn publish(&self, changes: &mut Changes, index: LogIndex, time_us: Micros) {
         let woken = {
             let mut state = self.state();

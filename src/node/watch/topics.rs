@@ -1,7 +1,7 @@
 //! Topics: which watchers receive which changes.
 //!
-//! Watchers with the same prefixes share a topic. A change finds its topics by the prefixes of its key, so that its cost
-//! does not depend on the number of other topics.
+//! Watchers with the same prefixes share a topic. A change finds its topics by the prefixes of its key, so that its
+//! cost does not depend on the number of other topics.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;

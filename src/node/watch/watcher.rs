@@ -155,8 +155,8 @@ impl ChangedEntry {
 
 /// Reports changes in parts of the state. See [`RaftNode::watch`].
 ///
-/// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view of
-/// that state, so drop a watch that you no longer read.
+/// It does not keep the node alive. Dropping it ends the watch. Until it has delivered the whole state, it holds a view
+/// of that state, so drop a watch that you no longer read.
 pub struct StateWatch<S: StateMachine = DefaultStateMachine> {
     context: Arc<NodeContext>,
     stopped: watch::Receiver<bool>,
@@ -208,8 +208,8 @@ impl<S: StateMachine> Drop for StateWatch<S> {
 
 /// # Watches
 impl<S> RaftNode<S> {
-    /// Watches the records whose keys start with one of `prefixes` (all if empty), on any node. Delivers every change once
-    /// and in order, or ends with an error.
+    /// Watches the records whose keys start with one of `prefixes` (all if empty), on any node. Delivers every change
+    /// once and in order, or ends with an error.
     ///
     /// The state machine has to [report its changes](StateMachine#watches).
     ///

@@ -3,8 +3,8 @@
 //! The state is unlocked between two attempts, so readers are served. Later jobs wait.
 //!
 //! An attempt must not apply an entry that the cluster skips. A node that still tries does not count as stopped, and
-//! a leader that has given up refuses the skip while it hears such a node. After a start or a time without a leader, that
-//! node makes no attempt until its log is current. It gives up if it finds a skip there.
+//! a leader that has given up refuses the skip while it hears such a node. After a start or a time without a leader,
+//! that node makes no attempt until its log is current. It gives up if it finds a skip there.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! The table of client sessions, by which a command that is sent more than once is applied once (section 6.3 of the Raft
-//! thesis).
+//! The table of client sessions, by which a command that is sent more than once is applied once
+//! (section 6.3 of the Raft thesis).
 //!
 //! The table is replicated state: only log entries change it, it is part of snapshots and digests, and its clock is log
 //! time. Idle sessions expire. Time without a leader does not count, since no client can reach its session then.
@@ -74,8 +74,8 @@ pub(crate) struct Sessions {
     current: Option<LogIndex>,
     /// The sum of the hashes of all other records, modulo 2^128.
     records: u128,
-    /// The records that commands have changed, if the digest is not compared. They replace those in `open`, whose hashes
-    /// and cheap clones only a compared table needs.
+    /// The records that commands have changed, if the digest is not compared. They replace those in `open`, whose
+    /// hashes and cheap clones only a compared table needs.
     unhashed: HashMap<LogIndex, Client>,
     /// Bytes of all records in a snapshot.
     bytes: u64,
@@ -148,8 +148,8 @@ impl Sessions {
         time_us.saturating_sub(self.leaderless_us)
     }
 
-    /// Opens a session at entry `index`. Returns false if the limit is reached: no other session is closed for it, since its
-    /// client may still have to learn an outcome.
+    /// Opens a session at entry `index`. Returns false if the limit is reached: no other session is closed for it,
+    /// since its client may still have to learn an outcome.
     pub(crate) fn open(&mut self, index: LogIndex, time_us: Micros) -> bool {
         self.expire(time_us);
         if self.open.len() >= self.limits.most {
@@ -176,8 +176,8 @@ impl Sessions {
         kept.is_some()
     }
 
-    /// Decides about a command, which counts as a use of the session in any case. If it is to take effect, calls `apply`
-    /// and keeps the response that this returns. Records are hashed only if the table's digest `is_compared`.
+    /// Decides about a command, which counts as a use of the session in any case. If it is to take effect, calls
+    /// `apply` and keeps the response that this returns. Records are hashed only if the table's digest `is_compared`.
     ///
     /// # Errors
     /// That of `apply`.

@@ -1,8 +1,8 @@
 //! The addresses of the members: which are dialled, and how the configuration follows a node that has moved.
 //!
-//! A node offers the address that it advertises until its entry in the configuration has changed since its start, so that
-//! a later `members update` stands. The leader asks for the offer once it has reached a member at that address while
-//! nothing answered at the old one, and changes the configuration as `members update` does.
+//! A node offers the address that it advertises until its entry in the configuration has changed since its start, so
+//! that a later `members update` stands. The leader asks for the offer once it has reached a member at that address
+//! while nothing answered at the old one, and changes the configuration as `members update` does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -144,7 +144,12 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             if let Ok(ForwardOutcome::Applied { index, response, .. }) = answer
                 && response == new.peer_address
             {
-                tracing::info!(node = context.me.node, who = %new.replica, address = new.peer_address, "a member has moved");
+                tracing::info!(
+                    node = context.me.node,
+                    who = %new.replica,
+                    address = new.peer_address,
+                    "a member has moved"
+                );
                 let (reply, _) = oneshot::channel();
                 context.inbox.request(Request::Change {
                     expected: Some(index),

@@ -101,7 +101,8 @@ impl Admission {
         (unapplied..).zip(proposals).take_while(passes).count()
     }
 
-    /// The commands that may wait for one sync that `took` this long, and that the state machine can then apply in time.
+    /// The commands that may wait for one sync that `took` this long,
+    /// and that the state machine can then apply in time.
     pub(in crate::node::driver) fn per_sync(&mut self, took: Duration, unapplied: u64) -> u64 {
         self.sync_ms = (took.as_millis() as u64).min(16 * (self.sync_ms + 1));
         // The cost is that of a burst's own commands only once the burst is beyond its first window.
@@ -133,7 +134,8 @@ impl Admission {
 
 /// The commands of this size that the edge of each node can have in flight before the leader's budgets refuse any.
 pub(in crate::node::driver) fn share_of_budgets(budgets: &Budgets, entry_bytes: u64, nodes: usize) -> u64 {
-    // The leader may shed commands from half of its uncommitted bytes on, and a window grows from this room with its answers.
+    // The leader may shed commands from half of its uncommitted bytes on,
+    // and a window grows from this room with its answers.
     let by_bytes = budgets.uncommitted_bytes as u64 / 8 / entry_bytes.max(1);
     // Even a single edge leaves half, since new senders may overdraw its window.
     by_bytes.min(budgets.queued as u64) / nodes.max(2) as u64

@@ -1,7 +1,7 @@
 //! Commands that are decoded before they enter the log: forwarded ones, and during an upgrade this node's own.
 //!
-//! Decoding is the user's code, and may take long enough to delay heartbeats. So the driver decodes only small commands,
-//! and only early in a turn. Another thread decodes the rest, and the proposals keep their order meanwhile.
+//! Decoding is the user's code, and may take long enough to delay heartbeats. So the driver decodes only small
+//! commands, and only early in a turn. Another thread decodes the rest, and the proposals keep their order meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak, mpsc};

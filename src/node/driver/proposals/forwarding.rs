@@ -76,8 +76,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
     }
 
-    /// Sends a query to a member if it is connected. Otherwise dialling it would count as a failed attempt, and delay the
-    /// next proposals.
+    /// Sends a query to a member if it is connected. Otherwise dialling it would count as a failed attempt,
+    /// and delay the next proposals.
     pub(in crate::node::driver) fn query(&mut self, to: NodeId, query: Forward) {
         if self.core.peer(to).is_some_and(|peer| peer.connected) {
             self.network.forward(to, query)

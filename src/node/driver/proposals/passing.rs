@@ -1,8 +1,9 @@
-//! What becomes of queued commands that would be applied too late: they pass commands with time to spare, or are refused.
+//! What becomes of queued commands that would be applied too late:
+//! they pass commands with time to spare, or are refused.
 //!
 //! * A command passes only commands that came with a longer deadline, and that have time to spare afterwards.
-//! * A few commands may pass even if no time is spare, since a queue that is filled to its deadlines never has any. They
-//!   use the margin that each queued command has for its commit.
+//! * A few commands may pass even if no time is spare, since a queue that is filled to its deadlines never has any.
+//!   They use the margin that each queued command has for its commit.
 //! * It passes none of its own [`Proposer`] or session.
 //! * At most half of the applied entries have passed others, so a patient caller waits about twice as long at most.
 //! * Other commands never change their order. The command of `due` is never late, so it passes nothing.

@@ -21,12 +21,14 @@ const COMMIT_POLL: Duration = Duration::from_millis(5);
 
 /// # Members by their IDs
 ///
-/// These four calls name a result, so you can repeat them. Each succeeds if its result is committed already, and carries
-/// on through elections and lost answers until its `deadline`. A quorum confirms the members that it goes by. It keeps
-/// to the data directories that it first saw, so it never adds or removes a node that takes over an ID meanwhile.
+/// These four calls name a result, so you can repeat them. Each succeeds if its result is committed already,
+/// and carries on through elections and lost answers until its `deadline`. A quorum confirms the members that
+/// it goes by. It keeps to the data directories that it first saw, so it never adds or removes a node that
+/// takes over an ID meanwhile.
 ///
 /// Call them at any voter. Other nodes can change nothing. **A call that takes the vote of its own node may end as
-/// [`Unknown`](MembersError::Unknown)**, since the others may stop talking to that node. Repeat it at a remaining voter.
+/// [`Unknown`](MembersError::Unknown)**, since the others may stop talking to that node.
+/// Repeat it at a remaining voter.
 ///
 /// If a call fails or you drop its future, the steps that it has made remain, and the leader completes the promotions
 /// that it has begun.
@@ -70,8 +72,8 @@ impl<S> RaftNode<S> {
 
     /// Adds the [waiting node](Self::waiting_nodes) `id` as a learner, unless it is a learner or a voter already.
     ///
-    /// The call waits for the node to appear, but not for it to catch up. A linearizable [`read`](Self::read) at the new
-    /// node does that.
+    /// The call waits for the node to appear, but not for it to catch up.
+    /// A linearizable [`read`](Self::read) at the new node does that.
     ///
     /// # Errors
     /// See [`MembersError`] and the [common rules](#members-by-their-ids).
@@ -88,14 +90,14 @@ impl<S> RaftNode<S> {
     /// succeed while they do.
     ///
     /// # Errors
-    /// See [`MembersError`] and the [common rules](#members-by-their-ids). A learner has no vote to take over, so remove
-    /// it and add it again.
+    /// See [`MembersError`] and the [common rules](#members-by-their-ids). A learner has no vote to take over, so
+    /// remove it and add it again.
     pub async fn replace_member(&self, id: NodeId, deadline: Duration) -> Result<(), MembersError> {
         pursue(self.untyped(), Goal::Replaced(id), deadline).await
     }
 
-    /// Removes the voter or learner `id`, and returns once no member has that ID. Stop the node afterwards. It can return
-    /// only with an empty data directory.
+    /// Removes the voter or learner `id`, and returns once no member has that ID. Stop the node afterwards. It can
+    /// return only with an empty data directory.
     ///
     /// # Errors
     /// See [`MembersError`] and the [common rules](#members-by-their-ids).

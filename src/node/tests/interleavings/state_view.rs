@@ -41,7 +41,8 @@ impl SerdeStateMachine for Count {
 }
 
 /// loom takes a thread that is about to try a lock for blocked when another one takes that lock. So the applier does
-/// not lock the state during a reader's request, which loses no case: the request ends the same if the lock comes first.
+/// not lock the state during a reader's request, which loses no case:
+/// the request ends the same if the lock comes first.
 struct State {
     view: StateView<InMemory<Count>>,
     request: sync::Mutex<()>,
