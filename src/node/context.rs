@@ -47,81 +47,116 @@ use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Ter
 const OTHER_MACHINE: &str = "a node has one type of state machine";
 
 /// Shared by the driver, the applier and every handle.
+///
+/// Each field names its writer. "The driver" includes the parts for health and snapshots, which run within its turns.
+/// A *fixed* field is set at the start, before the context is shared.
 pub(crate) struct NodeContext {
+    /// What is known of the state machine's type. Fixed.
     pub(crate) machine: &'static MachineInfo,
+    /// This replica. Fixed.
     pub(crate) me: ReplicaId,
+    /// The cluster that this node belongs to. Fixed.
     pub(crate) cluster: ClusterId,
+    /// Where this node listens for peers, which may differ from the address that it advertises. Fixed.
     pub(crate) peer_address: SocketAddr,
-    /// The addresses in the settings, which a simulated node lacks.
+    /// The addresses in the settings, which a simulated node lacks. Fixed.
     pub(super) addresses: Option<Addresses>,
+    /// The monotonic clock by which the node measures its deadlines. Fixed.
     pub(crate) clock: Clock,
+    /// What waits for the driver's next turn. Any thread adds to it, and the event loop takes it.
     pub(crate) inbox: Arc<Inbox>,
-    /// Appended proposals.
+    /// The appended proposals. The driver adds, expires and abandons them, and the applier answers them.
     pub(crate) pending: PendingProposals,
+    /// The proposals that this node has passed on to the leader.
+    /// The driver adds them and the leader's answers, and the applier adds its outcomes.
     pub(super) forwarded: ForwardedProposals,
     /// What pipelines may have on the way to the leader while this node does not lead.
+    /// A pipeline takes the permits, and its proposal holds them.
     pub(super) forward_permits: Arc<Semaphore>,
+    /// How long entries took to apply. The applier adds its work, and the driver takes it to decide what to admit.
     pub(crate) apply_time: ApplyTime,
     /// The commands that may wait for one sync of the log without holding each other up.
+    /// The driver writes it for the client edge.
     pub(super) commands_per_sync: Arc<AtomicU64>,
+    /// What is in use of each budget, for tests of what is given back. Each part declares its own here.
     pub(crate) in_use: InUse,
+    /// Digests of the state at certain indexes. The applier notes them, and the driver takes them.
     pub(crate) digests: StateDigests,
+    /// Which checks of a serde state are turned on. Fixed.
     pub(super) serde_checks: SerdeChecks,
+    /// The node's memory budgets. Fixed.
     pub(super) budgets: Budgets,
-    /// The log's limit, by which handles and timers refuse a command at once.
+    /// The log's limit, by which handles and timers refuse a command at once. Fixed.
     pub(crate) max_entry_bytes: usize,
-    /// This node has that setting. The cluster's feature level says whether all members do.
+    /// This node has that setting. The cluster's feature level says whether all members do. Fixed.
     pub(crate) large_commands: bool,
+    /// The data directory, and what decides its size.
+    /// The applier measures the store, and the driver notes whether it is being exported.
     pub(super) footprint: super::footprint::Footprint,
-    /// Statistics of the connections; none over a network without them.
+    /// Statistics of the connections, which the transport keeps; none over a network without them. Fixed.
     pub(crate) transport: Option<TransportObserver>,
-    /// The network of a test cluster.
+    /// The network of a test cluster. Fixed.
     pub(super) hub: Option<InProcessHub>,
+    /// The status, which the driver writes. The applier adds its findings and the failures that it retries, and a
+    /// handle adds advice about limits.
     published: Mutex<PublishedStatus>,
+    /// The applied state and its index, which the applier writes. Readers make views in it, and they and the driver
+    /// note there what they wait for.
     pub(crate) view: Arc<dyn DynView>,
-    /// Sessions that are open in the applied state.
+    /// Sessions that are open in the applied state. The applier writes it.
     sessions: AtomicU64,
-    /// Turns that the event loop has finished. A count and not a time: neither a clock that jumps nor a machine
-    /// that slept may look like a driver that hangs.
+    /// Turns that the event loop has finished, which only it writes. A count and not a time: neither a clock that jumps
+    /// nor a machine that slept may look like a driver that hangs.
     turns: AtomicU64,
-    /// The node is about to be shut down.
+    /// The node is about to be shut down. The caller of `leave` sets it.
     pub(super) leaving: AtomicBool,
-    /// When the applier of a node that stops gives up, by `clock`; 0 while the node runs.
+    /// When the applier of a node that stops gives up, by `clock`; 0 while the node runs. The driver's thread sets it
+    /// once the event loop has ended.
     halt_at: AtomicU64,
-    /// A test has killed the node: it stops at once, and leaves log and store as a crash does.
+    /// The node stops at once, and leaves log and store as a crash does. A test sets it to kill the node.
     pub(super) killed: AtomicBool,
     /// The state has everything that this node answered before its last start, even with a directory that it has lost.
+    /// It begins true only after a clean shutdown, and otherwise the driver sets it. The driver clears it on finding
+    /// that data was lost, and so does the event loop of a killed node.
     pub(super) confirmed: AtomicBool,
-    /// The log was empty at the start.
+    /// The log was empty at the start, and not under repair. Fixed.
     pub(super) began_empty: bool,
     /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
+    /// The start sets it, and the driver clears it.
     pub(super) may_found: watch::Sender<bool>,
-    /// No other leader can have been elected before, by `clock`; 0: there is no lease.
+    /// No other leader can have been elected before, by `clock`; 0: there is no lease. The driver writes it.
     lease: AtomicU64,
-    /// The entry at which the state machine stopped; 0 while it runs.
+    /// The entry at which the state machine stopped; 0 while it runs. The applier writes it after its two causes below.
     stopped_at: AtomicU64,
-    /// That entry could not be decoded.
+    /// That entry could not be decoded, or is not supported. The applier writes it.
     pub(super) stopped_unread: AtomicBool,
-    /// The applier has given up that entry after temporary errors, so other nodes may still be trying it.
+    /// The applier sets it if it gave up that entry after temporary errors, so other nodes may still be trying it.
     pub(super) stopped_retrying: AtomicBool,
-    /// The store keeps returning temporary errors, and the applier keeps trying.
+    /// The store keeps returning temporary errors, and the applier keeps trying. The applier sets and clears it.
     pub(super) store_is_failing: AtomicBool,
-    /// The highest index known committed. Raised before any peer hears of it.
+    /// The highest index known committed. The driver raises it before any peer hears of it.
     commit: AtomicU64,
+    /// The node has stopped. The applier's thread sets it as its last step, after it has dropped the context.
     pub(crate) stopped: watch::Sender<bool>,
-    /// The term, while this node leads and has applied its first entry.
+    /// The term, while this node leads and has applied its first entry. The driver writes it.
     pub(super) leading: watch::Sender<Option<Term>>,
-    /// Signals that the published leader or term has changed.
+    /// The driver signals here that the published leader or term has changed.
     pub(super) leader_changed: Notify,
-    /// Why the node cannot keep its state current, while that is so.
+    /// Why the node cannot keep its state current, while that is so. The driver writes it when it checks progress.
     pub(super) stale: watch::Sender<Option<Stale>>,
+    /// The events for the node's listeners. Any thread sends them, and the driver closes the sink when it stops.
     pub(crate) events: EventSink,
+    /// What the watchers of the status see. The driver, the applier and each new watcher refresh it.
     pub(super) views: watch::Sender<NodeView>,
-    /// Changes of the state, for watchers.
+    /// Changes of the state, for watchers. The applier publishes them, and each watcher keeps its own place here.
     pub(super) feed: Feed,
+    /// The metrics that have no label but the node. Any thread updates them.
     pub(super) metrics: NodeMetrics,
+    /// The reads by their consistency. The callers count them.
     pub(super) read_metrics: ReadMetrics,
+    /// The outcomes and durations of the proposals made here. Whoever sees a proposal end records it.
     pub(super) proposal_metrics: Arc<ProposalMetrics>,
+    /// The state machine's leases that have run out. The applier counts them when it answers a command that was due.
     lease_metrics: Arc<LeaseMetrics>,
 }
 
