@@ -116,7 +116,8 @@ pub(crate) fn is_unprocessed(status: &Status) -> bool {
 
 /// The same error with the certainty `Unknown`, for a call of which an earlier request may have taken effect.
 pub(crate) fn made_uncertain(status: &Status) -> Status {
-    let (code, message) = (status.code(), status.message());
+    let code = status.code();
+    let message = status.message();
     if status.details().is_empty() && !is_final(status) {
         // Callers know an error of the connection by its lack of details. Its certainty was in its source.
         return Status::new(code, message);

@@ -59,7 +59,8 @@ impl Frames {
         if self.rest > 0 {
             let at = Some(take(self.rest)).filter(|at| !at.is_empty())?;
             self.rest -= at.len();
-            let (kind, ends) = (self.head[3], self.rest == 0);
+            let kind = self.head[3];
+            let ends = self.rest == 0;
             return Some(Piece::Payload { kind, at, ends });
         }
         let part = &bytes[take(HEAD - self.have)];

@@ -156,7 +156,7 @@ impl Edge {
             accepting.abort();
             let _ = accepting.await;
         }
-        if (tokio::time::timeout(DRAIN, self.serving.closed()).await).is_err() {
+        if tokio::time::timeout(DRAIN, self.serving.closed()).await.is_err() {
             tracing::info!("calls still in progress are cut off");
         }
     }
@@ -429,7 +429,9 @@ impl EdgeBuilder {
             handlers.open_watch = Watches::not_served;
         }
         // By name, since the descriptors have `Router` too.
-        let reflection = (self.hosted.listed())
+        let reflection = self
+            .hosted
+            .listed()
             .register_encoded_file_descriptor_set(MACHINE_DESCRIPTOR_SET)
             .with_service_name(machine_server::SERVICE_NAME)
             .with_service_name(machine_commands_server::SERVICE_NAME)
@@ -468,7 +470,8 @@ impl EdgeBuilder {
         let address = listener.address().map_err(EdgeError::Listener)?;
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
-        let (trust, mut limits) = (security.trust(), self.options.limits);
+        let trust = security.trust();
+        let mut limits = self.options.limits;
         let has_large_commands = node.max_command_bytes() > MAX_COMMAND;
         if has_large_commands && limits.max_message_bytes == EdgeLimits::default().max_message_bytes {
             limits.max_message_bytes = MAX_LARGE_MESSAGE;
@@ -487,7 +490,7 @@ impl EdgeBuilder {
         let cluster = Arc::new(ClusterService {
             node: node.clone(),
             roles: roles.clone(),
-            questions: (node.budgets_in_use()).semaphore("questions to all members", MAX_QUESTIONS),
+            questions: node.budgets_in_use().semaphore("questions to all members", MAX_QUESTIONS),
         });
         let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
         routes = routes.add_service(accepting!(upgrade, limits.max_message_bytes));
@@ -557,7 +560,8 @@ impl EdgeBuilder {
         let elsewhere = || address.clone();
         match (&self.options.security, address) {
             (EdgeSecurity::Tls(identity), EdgeAddress::Tcp(_)) => {
-                let (roles, connections) = (self.company_roles.clone(), Arc::clone(connections));
+                let roles = self.company_roles.clone();
+                let connections = Arc::clone(connections);
                 let transport = node.transport().cloned();
                 let peers = Box::new(move || transport.as_ref()?.peer_name());
                 let cluster = node.status().cluster;

@@ -96,7 +96,9 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
             refusals.log(from, "too many connections; raise [edge] max_connections if this is wanted");
             continue;
         };
-        let (security, refusals, serve) = (security.clone(), refusals.clone(), serve.clone());
+        let security = security.clone();
+        let refusals = refusals.clone();
+        let serve = serve.clone();
         let connections = connections.clone();
         let meter = &overload.meter;
         // It counts until the timeout of the preface is dropped.

@@ -161,7 +161,7 @@ impl CallStreams {
     ) -> Self {
         let limit = limits.max_propose_streams.min(Semaphore::MAX_PERMITS);
         Self {
-            permits: (node.budgets_in_use()).semaphore("streams of proposals", limit),
+            permits: node.budgets_in_use().semaphore("streams of proposals", limit),
             window: CommandWindow::new(node.commands_per_sync()),
             node,
             closing,
@@ -299,7 +299,7 @@ impl Starter {
 
     /// Notes how many calls are in flight, and returns whether the window allows no more.
     fn is_held(&mut self, calls: &impl Calls) -> bool {
-        (self.window.as_mut()).is_some_and(|window| window.note(calls.in_window()) == 0)
+        self.window.as_mut().is_some_and(|window| window.note(calls.in_window()) == 0)
     }
 
     /// Waits for a turn, and returns how many items it allows. Without an overload there is no limit.

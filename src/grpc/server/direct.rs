@@ -160,10 +160,11 @@ impl Method {
         routed: &RoutedCalls,
     ) {
         let info = &connection.info;
-        let (mut read, expiry) = (Bytes::new(), deadline::expiry(request.headers()));
+        let mut read = Bytes::new();
+        let expiry = deadline::expiry(request.headers());
         let reading = read_message(request.body_mut(), &mut read, self.max_message);
         let answer = match within(MESSAGE_TIMEOUT, reading).await {
-            Some(true) => (self.handler).begin(request.headers_mut(), info, &read[PREFIX..]),
+            Some(true) => self.handler.begin(request.headers_mut(), info, &read[PREFIX..]),
             _ => None,
         };
         let Some(answer) = answer else {
@@ -222,7 +223,7 @@ fn send(respond: &mut SendResponse<Bytes>, answer: Result<Response<Bytes>, Statu
     };
     let mut response = http::Response::new(());
     *response.headers_mut() = metadata.into_headers();
-    (response.headers_mut()).insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let mut stream = respond.send_response(response, false)?;
     stream.send_data(message, false)?;
     let mut trailers = HeaderMap::with_capacity(1);

@@ -29,7 +29,8 @@ impl Farewell {
 
     /// Follows written bytes. Returns the reason if they end the connection for a fault of the client.
     pub(crate) fn sent(&mut self, bytes: &[u8]) -> Option<String> {
-        let (mut at, mut why) = (0, None);
+        let mut at = 0;
+        let mut why = None;
         while let Some(piece) = self.frames.next(bytes, &mut at) {
             match piece {
                 Piece::Head { kind: PING, flags } if flags & ACK == 0 => self.awaits_answer = true,

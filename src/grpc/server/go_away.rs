@@ -147,7 +147,8 @@ impl Table {
             Outage { first: now, latest: now }
         });
         outage.latest = now;
-        let (first, mut newcomers) = (outage.first, 0..NEWCOMERS_PER_SWEEP);
+        let first = outage.first;
+        let mut newcomers = 0..NEWCOMERS_PER_SWEEP;
         let due = self.staying.extract_if(.., |_, it| {
             let since = it.opened.max(first);
             let stay = (since - first).clamp(SHORTEST_STAY, LONGEST_STAY);

@@ -55,7 +55,8 @@ impl Lifetime {
     }
 
     fn advance(&mut self) {
-        let (now, next) = (since_epoch(), [self.ending, self.expired]);
+        let now = since_epoch();
+        let next = [self.ending, self.expired];
         self.stage = match next.map(|time| now >= time) {
             [_, true] => Stage::Expired,
             [true, _] => Stage::Ending,

@@ -22,7 +22,7 @@ pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<()>> {
     let why = "this port serves only gRPC: send POST with the content type application/grpc";
     let mut response = Status::invalid_argument(why).into_http();
     *response.status_mut() = code;
-    (response.headers_mut()).insert(ALLOW, HeaderValue::from_static("POST"));
+    response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
     Some(response)
 }
 

@@ -87,7 +87,7 @@ impl Trust {
         peers: NameOfPeers,
         connections: Arc<Connections>,
     ) -> Result<Self, EdgeTlsError> {
-        (identity.check_company_certificate()).map_err(EdgeTlsError::Mismatch)?;
+        identity.check_company_certificate().map_err(EdgeTlsError::Mismatch)?;
         check_company_roles(&company_roles, peers().as_ref()).map_err(EdgeTlsError::Mismatch)?;
         Ok(Self {
             peers,
@@ -120,7 +120,8 @@ impl Trust {
             let Err(why) = state.reverify(client) else {
                 return true;
             };
-            let (name, from) = (&client.name, client.from);
+            let name = &client.name;
+            let from = client.from;
             tracing::warn!(%name, %from, why, "client connection closed");
             false
         });

@@ -131,7 +131,7 @@ impl Backlog {
         let mut state = lock(&self.0);
         let mut query = None;
         while query.is_none() && state.has_work() {
-            query = (state.queries.pop_front()).filter(|query| !query.has_expired(now));
+            query = state.queries.pop_front().filter(|query| !query.has_expired(now));
         }
         state.is_queued = state.has_work();
         Taken { query, has_more: state.is_queued, stream: state.take_waker_if_due() }

@@ -33,7 +33,7 @@ impl CatchingUp {
         if self.is_over(Instant::now(), caught_up) {
             return false;
         }
-        node.leader_id().is_some() || (node.status_of_all(PEER_TIMEOUT).await.iter()).any(knows_leader)
+        node.leader_id().is_some() || node.status_of_all(PEER_TIMEOUT).await.iter().any(knows_leader)
     }
 
     fn is_over(&mut self, now: Instant, caught_up: impl FnOnce() -> bool) -> bool {

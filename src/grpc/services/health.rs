@@ -100,7 +100,7 @@ pub(crate) fn start(
 ) -> (HealthServer<HealthService>, AbortHandle) {
     let mut probe = Probe::new(trust);
     let (sender, health) = watch::channel(probe.verdict(node));
-    let start = (names.itself_is_liveness).then(|| CatchingUp::since(Instant::now()));
+    let start = names.itself_is_liveness.then(|| CatchingUp::since(Instant::now()));
     let closing = closing.subscribe();
     let reporting = report(node.clone(), probe, start, sender, go_away, closing);
     let reporting = tokio::spawn(reporting.instrument(node.labels().span()));
@@ -110,7 +110,8 @@ pub(crate) fn start(
 
 /// The status of a service; none if it is unknown.
 fn serving(service: &str, names: &Names, verdict: Verdict) -> Option<ServingStatus> {
-    let (live, ready) = (verdict.live, verdict.why_not.is_none());
+    let live = verdict.live;
+    let ready = verdict.why_not.is_none();
     let healthy = match service {
         LIVE => live,
         ITSELF if names.itself_is_liveness => live && !verdict.catches_up,
@@ -146,7 +147,8 @@ impl Health for HealthService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (service, names) = (request.into_inner().service, self.names.clone());
+        let service = request.into_inner().service;
+        let names = self.names.clone();
         let mut last = None;
         let changes = WatchStream::new(self.health.clone()).filter_map(move |health| {
             let status = serving(&service, &names, health);
@@ -214,8 +216,11 @@ impl Probe {
     pub fn look<S>(&mut self, node: &RaftNode<S>, now: Instant) -> (bool, bool) {
         let edge = self.edge.as_ref().and_then(|trust| trust.own_end());
         // In this order, a node that has just found its leader again is seen to catch up.
-        let (status, stale, standing) = (node.status(), node.stale(), node.standing());
-        (self.starts, self.leader_has_room) = (!standing.caught_up, standing.leader_has_room);
+        let status = node.status();
+        let stale = node.stale();
+        let standing = node.standing();
+        self.starts = !standing.caught_up;
+        self.leader_has_room = standing.leader_has_room;
         self.stale = stale;
         self.store_is_failing = node.store_is_failing();
         self.judge(&status, edge, now, UnixTime::now().as_secs())
@@ -260,7 +265,7 @@ impl Probe {
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
-            ((status.advice.as_ref()).is_some_and(|it| it.contains(REMOVED)), REMOVED),
+            (status.advice.as_ref().is_some_and(|it| it.contains(REMOVED)), REMOVED),
             (stopped, "the state machine has stopped at a command: see the status"),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),

@@ -124,7 +124,7 @@ impl Queries {
             let queue = lock(&queries.queue);
             queue.workers + queue.waiting.len()
         };
-        (queries.node.budgets_in_use()).declare_budget("queries", &queries, in_use);
+        queries.node.budgets_in_use().declare_budget("queries", &queries, in_use);
         queries
     }
 

@@ -92,7 +92,8 @@ pub(crate) fn position(at: Option<proto::InSession>) -> Result<Option<InSession>
             return Ok(Some(InSession { session, seq, floor }));
         }
     };
-    let (field, why) = (field.to_owned(), why.to_owned());
+    let field = field.to_owned();
+    let why = why.to_owned();
     Err(CommandError { field, why })
 }
 

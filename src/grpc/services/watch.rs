@@ -254,7 +254,8 @@ pub(crate) async fn reserve<T>(
 /// Ends a stream that had no room. Its caller finds the status behind the queued messages, if it reads again. That waits
 /// in a task of its own, so that everything else of the stream can be dropped.
 pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Status>>) {
-    let (send, status) = (send.clone(), overloaded("the memory for a client that does not read", 1000));
+    let send = send.clone();
+    let status = overloaded("the memory for a client that does not read", 1000);
     tokio::spawn(async move { send.send(Err(status)).await.is_ok() });
 }
 

@@ -59,7 +59,8 @@ impl EdgeIdentity {
     /// A client also needs [`expecting_server`](Self::expecting_server). A node gives roles by
     /// `EdgeBuilder::company_roles`.
     pub fn from_company(certificate: CompanyCertificate, cas: CaBundle) -> Self {
-        let (chain, key) = (certificate.chain().to_vec(), certificate.key());
+        let chain = certificate.chain().to_vec();
+        let key = certificate.key();
         let mut identity = Self::new(chain, key, Vec::new(), Vec::new());
         identity.company.cas = Some(cas);
         identity.with_company_certificate(certificate)
@@ -125,7 +126,7 @@ impl EdgeIdentity {
         builder: ConfigBuilder<ClientConfig, WantsVerifier>,
     ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, EdgeTlsError> {
         let unstated = "a client that trusts a company's CAs must state which name it expects of a node";
-        let expected = (self.company.server.clone()).ok_or_else(|| mismatch(unstated))?;
+        let expected = self.company.server.clone().ok_or_else(|| mismatch(unstated))?;
         let own = match self.ca.is_empty() {
             true => None,
             false => Some((self.own_server_verifier()?, self.own_cluster()?)),
@@ -196,7 +197,8 @@ impl ClientTrust {
         match self {
             Self::Own(own) => Arc::clone(own),
             Self::Company(cas, own) => {
-                let (mut hints, trust) = (cas.subjects(), self.clone());
+                let mut hints = cas.subjects();
+                let trust = self.clone();
                 hints.extend(own.iter().flat_map(|own| own.root_hint_subjects().to_vec()));
                 client_verifier(hints, false, move |chain, now| trust.verify(chain, now).map(drop))
             }

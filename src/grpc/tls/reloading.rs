@@ -76,7 +76,8 @@ impl EdgeIdentity {
 
 impl State {
     fn renew(&mut self, now: UnixTime) -> Result<ClientTls, String> {
-        let (mut new, old) = ((self.load)()?, &self.previous);
+        let mut new = (self.load)()?;
+        let old = &self.previous;
         let mut tls = new.client().map_err(|error| error.to_string())?;
         self.begins = new.begins();
         // The issuer's clock may be ahead. But this one may be behind, and the old certificate revoked, so the server decides.

@@ -112,7 +112,7 @@ struct Lane<'a> {
 impl Lane<'_> {
     fn push(&mut self, call: NewCall) {
         // A client replaces the calls that it gives up, which must not pile up until the next turn.
-        while (self.calls.front_mut()).is_some_and(|(oldest, ..)| oldest.is_cancelled()) {
+        while self.calls.front_mut().is_some_and(|(oldest, ..)| oldest.is_cancelled()) {
             let (cancelled, _) = self.pop().expect("it was just seen");
             self.refuse(cancelled, Status::cancelled(""));
         }

@@ -259,10 +259,15 @@ impl<S: 'static> BackupServiceImpl<S> {
         attempt: Arc<Attempt>,
     ) -> Result<Listed, Status> {
         // The feature level never falls, so the current one covers the frozen state.
-        let (level, machine) = (self.node.status().feature_level, cut.version);
+        let level = self.node.status().feature_level;
+        let machine = cut.version;
         let feature_level = Versions { level, machine }.pack();
-        let (disk, empty) = (self.disk(), Arc::clone(&self.empty));
-        let (cluster, applied, time_us, digest) = (disk.cluster, cut.id, cut.time_us, cut.digest);
+        let disk = self.disk();
+        let empty = Arc::clone(&self.empty);
+        let cluster = disk.cluster;
+        let applied = cut.id;
+        let time_us = cut.time_us;
+        let digest = cut.digest;
         let check = move |scratch: &mut AnyReplica, written: &mut dyn io::Read| {
             let counts = read_back(scratch, written, digest).map_err(|why| {
                 // A store without room for the check says nothing about the backup.
@@ -513,7 +518,8 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         request: Request<RestoreSnapshotRequest>,
     ) -> Result<Response<RestoreSnapshotResponse>, Status> {
         let origin = self.roles.require_operator(&request, "RestoreSnapshot")?;
-        let (until, request) = (deadline::asked(&request), request.into_inner());
+        let until = deadline::asked(&request);
+        let request = request.into_inner();
         if request.validate_only {
             return self.restore(request, until).await.map(Response::new);
         }

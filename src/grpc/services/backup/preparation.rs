@@ -27,9 +27,11 @@ pub(super) struct Preparation {
 
 impl Preparation {
     pub(super) fn start(store: &Arc<BackupStore>) -> Self {
-        let ((for_calls, running), give_up) = (watch::channel(()), Instant::now() + CALL_WAIT);
+        let (for_calls, running) = watch::channel(());
+        let give_up = Instant::now() + CALL_WAIT;
         let (for_start, result) = mpsc::channel();
-        let (prepared, span) = (Arc::clone(store), tracing::Span::current());
+        let prepared = Arc::clone(store);
+        let span = tracing::Span::current();
         let prepare = move || {
             let _entered = span.enter();
             if let Err(error) = prepared.prepare() {

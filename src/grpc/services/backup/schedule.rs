@@ -142,7 +142,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         Remembered { since, made }: &mut Remembered,
         retries: &mut Retries,
     ) -> Result<Option<Duration>, Status> {
-        let (index, now) = (self.node.applied_index(), SystemTime::now());
+        let index = self.node.applied_index();
+        let now = SystemTime::now();
         let disk = self.disk();
         let looked = blocking(move || {
             // The log's needs grow with the state, also between backups. The next backup reports a lack of space.
@@ -193,7 +194,8 @@ impl<S: 'static> BackupServiceImpl<S> {
     async fn make_due_backup(&self, automatic: Automatic, attempt: Arc<Attempt>) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
-        let (cluster, index) = (status.cluster, status.applied_index);
+        let cluster = status.cluster;
+        let index = status.applied_index;
         if !confirmed {
             let store = self.store.clone();
             if !blocking(move || automatic.unconfirmed_is_due(&store, cluster, index)).await? {

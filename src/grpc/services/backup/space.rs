@@ -89,7 +89,8 @@ impl Disk {
 
     /// The job of an automatic backup, which fails before it takes a segment from the log's reserve.
     pub(super) fn sparing_the_log(&self, job: &Job, id: &BackupId) -> Job {
-        let (disk, segment) = (self.clone(), self.log.segment_bytes);
+        let disk = self.clone();
+        let segment = self.log.segment_bytes;
         let room = self.free().unwrap_or(0) + total(&self.dispensable()) + segment;
         // Older backups give way neither to an unconfirmed one, nor to one that would fail even without them.
         let may_delete = !id.is_unconfirmed() && self.reserve() + self.expected_bytes() < room;
@@ -123,7 +124,7 @@ impl Disk {
     pub(super) fn too_full(&self, needed: u64, job: &Job, trigger: Trigger) -> Status {
         let room = self.room().unwrap_or_default();
         let needed = needed.max(BLOCK);
-        let was_stopped = (job.go_on()).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        let was_stopped = job.go_on().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
         let needs = match trigger {
             _ if !was_stopped => format!("needs about {needed} bytes"),
             Trigger::Schedule => {
@@ -139,7 +140,8 @@ impl Disk {
         others.retain(|backup| backup.info.cluster != self.cluster);
         if !others.is_empty() {
             let names = Vec::from_iter(others.iter().take(NAMED).map(|backup| backup.id.as_str()));
-            let (bytes, names) = (total(&others), names.join(", "));
+            let bytes = total(&others);
+            let names = names.join(", ");
             text += &format!(". Backups of other clusters take {bytes} bytes: {names}");
             if others.len() > NAMED {
                 text += &format!(" and {} more", others.len() - NAMED);

@@ -61,7 +61,8 @@ async fn send_file(
     job: Job,
     (out, idle_timeout): (mpsc::Sender<Result<SnapshotChunk, Status>>, Duration),
 ) {
-    let (size, sha256) = (reader.size(), reader.sha256());
+    let size = reader.size();
+    let sha256 = reader.sha256();
     let mut at = offset;
     loop {
         let pace = job.another();
@@ -116,7 +117,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             return Err(invalid("offset", why));
         }
         let (send, receive) = mpsc::channel(AHEAD);
-        let (job, idle_timeout) = (self.job.another(), self.idle_timeout);
+        let job = self.job.another();
+        let idle_timeout = self.idle_timeout;
         let offset = request.offset;
         let sending = async move {
             send_file(id, reader, offset, job, (send, idle_timeout)).await;
@@ -143,7 +145,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         let expected = Sum { len: first.total_size, sha256 };
         let (from, mut replica) = (first.offset, self.scratch().await?);
         let (send, chunks) = mpsc::channel(AHEAD);
-        let (disk, job) = (self.disk(), self.job.another());
+        let disk = self.disk();
+        let job = self.job.another();
         let _waits = job.cancel_on_drop();
         let mut work = std::pin::pin!(blocking(move || {
             let job = disk.sparing_the_reserve(&job, from);

@@ -35,7 +35,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         &self,
         mut pieces: impl Stream<Item = Result<Vec<u8>, Status>> + Send + Unpin,
     ) -> Result<Listed, Status> {
-        let (store, most) = (self.store.clone(), self.store.limits().max_bytes);
+        let store = self.store.clone();
+        let most = self.store.limits().max_bytes;
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
         let mut replica = self.scratch().await?;
         let disk = self.disk();
@@ -43,7 +44,8 @@ impl<S: 'static> BackupServiceImpl<S> {
             let job = &disk.sparing_the_reserve(job, 0);
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
-            let (mut hash, mut len) = (Context::new(&SHA256), 0);
+            let mut hash = Context::new(&SHA256);
+            let mut len = 0;
             while let Some(piece) = receive.blocking_recv() {
                 len += piece.len() as u64;
                 if len > most {
