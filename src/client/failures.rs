@@ -89,7 +89,8 @@ pub(super) enum CommandReply<R> {
 impl<R> CommandReply<R> {
     /// The reply for the status of a single call, whose detail is its outcome.
     pub(super) fn of_status(status: Status) -> Self {
-        let outcome = (detail(&status).map(Outcome::NotAppended))
+        let outcome = detail(&status)
+            .map(Outcome::NotAppended)
             .or_else(|| detail(&status).map(Outcome::NotLeader))
             .or_else(|| detail(&status).map(Outcome::Overloaded))
             .or_else(|| detail(&status).map(Outcome::ReplicaFailed))

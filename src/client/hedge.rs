@@ -50,7 +50,9 @@ impl OpenAttempts {
     /// Whether a hedged request on this connection would only queue behind open attempts of the same call.
     pub(super) fn block_hedge_at(&self, connection: &Connection) -> bool {
         let attempts = lock(&self.0);
-        let open: Vec<_> = (attempts.iter().filter_map(Weak::upgrade))
+        let open: Vec<_> = attempts
+            .iter()
+            .filter_map(Weak::upgrade)
             .filter(|open| open.connection.endpoint == connection.endpoint)
             .filter(|open| !open.connection.link.is_silent())
             .collect();

@@ -190,7 +190,8 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
         loop {
             match self.rest(until).await {
                 Err(ClientError::PagesGone { .. }) if Instant::now() < until => {
-                    (self.endpoint, self.done) = (None, false);
+                    self.endpoint = None;
+                    self.done = false;
                     self.page().token.clear();
                     pause(until).await;
                 }

@@ -110,7 +110,8 @@ fn unreadable<T>(file: &Path, result: Result<io::Result<T>, tokio::task::JoinErr
 
 fn sum(path: &Path) -> io::Result<(u64, Vec<u8>)> {
     let mut file = File::open(path)?;
-    let (mut hash, mut size) = (Context::new(&SHA256), 0);
+    let mut hash = Context::new(&SHA256);
+    let mut size = 0;
     let mut buffer = vec![0; CHUNK];
     loop {
         let got = file.read(&mut buffer)?;
@@ -158,7 +159,8 @@ impl Uploading {
         // The node has kept only a part, so no attempt has finished.
         self.in_doubt &= from == 0;
         if from > self.furthest {
-            (self.furthest, self.since) = (from, Instant::now());
+            self.furthest = from;
+            self.since = Instant::now();
             self.pauses = 0;
         }
         match self.send(from).await? {

@@ -305,7 +305,8 @@ impl ObservedStream {
         let activity = &self.activity;
         activity.written.fetch_add(len as u64, Ordering::Relaxed);
         for slice in slices {
-            let (bytes, mut offset) = (&slice[..len.min(slice.len())], 0);
+            let bytes = &slice[..len.min(slice.len())];
+            let mut offset = 0;
             len -= bytes.len();
             while let Some(piece) = self.sent.next(bytes, &mut offset) {
                 if matches!(piece, Piece::Head { kind: HEADERS, .. }) {

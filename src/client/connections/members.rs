@@ -74,7 +74,7 @@ impl Roster {
         let removed = in_force.removed.iter();
         let removed = removed.filter_map(|replica| Some(replica.split_once('@')?.1.to_owned()));
         let present = members.iter().map(|member| member.incarnation.clone());
-        let reporter = (members.iter()).find(|member| member.node_id == answer.node_id);
+        let reporter = members.iter().find(|member| member.node_id == answer.node_id);
         Some(Self {
             indexes: (committed.map_or(0, |known| known.index), in_force.index),
             incarnations: present.chain(removed).collect(),
@@ -89,13 +89,13 @@ impl Roster {
     }
 
     fn has_member(&self, incarnation: &str) -> bool {
-        (self.members.iter()).any(|member| member.incarnation == incarnation)
+        self.members.iter().any(|member| member.incarnation == incarnation)
     }
 }
 
 impl Learned {
     fn is_own(&self, reported: &Roster) -> bool {
-        (self.roster.as_ref()).is_some_and(|own| own.is_same_cluster(reported))
+        self.roster.as_ref().is_some_and(|own| own.is_same_cluster(reported))
     }
 
     /// Whether the node that last answered at the endpoint has been removed, or never was a member.
@@ -131,10 +131,10 @@ impl Learned {
             .filter(|roster| !self.is_own(roster))
             .collect();
         let votes = |roster: &Roster| {
-            let same = (candidates.iter()).filter(|other| other.is_same_cluster(roster));
+            let same = candidates.iter().filter(|other| other.is_same_cluster(roster));
             same.count()
         };
-        let chosen = (candidates.iter().copied()).min_by_key(|roster| Reverse(votes(roster)));
+        let chosen = candidates.iter().copied().min_by_key(|roster| Reverse(votes(roster)));
         chosen.cloned()
     }
 
@@ -180,7 +180,7 @@ impl Members {
         if !learned.answering.is_empty() {
             endpoints.retain(|endpoint| learned.answering.contains(endpoint));
         }
-        let has_failed = (learned.last_failure).is_some_and(|time| time.elapsed() < FALLBACK_FOR);
+        let has_failed = learned.last_failure.is_some_and(|time| time.elapsed() < FALLBACK_FOR);
         if !has_failed && endpoints.iter().any(|endpoint| self.is_given(endpoint)) {
             endpoints.retain(|endpoint| self.is_given(endpoint));
         }
@@ -201,7 +201,7 @@ impl Members {
 
     /// Whether calls must stay away from the endpoint until a member answers there.
     pub(in crate::client) fn excludes(&self, endpoint: &str) -> bool {
-        (self.learned()).is_some_and(|learned| learned.excludes(endpoint))
+        self.learned().is_some_and(|learned| learned.excludes(endpoint))
     }
 
     /// Whether each connection to the endpoint has to show that it leads to the client's cluster.
@@ -234,7 +234,7 @@ impl Members {
 
         // The given endpoints say which cluster is meant: at the start, and again after a restore. They cannot take the
         // client away from a cluster that works, and neither can an address that this cluster has given up.
-        let works = (reports.iter()).any(|(_, roster)| roster.has_leader && learned.is_own(roster));
+        let works = reports.iter().any(|(_, roster)| roster.has_leader && learned.is_own(roster));
         if works {
             learned.has_had_leader = true;
             learned.polls_without_leader = 0;
@@ -251,7 +251,9 @@ impl Members {
 
         for (_, reported) in &reports {
             // A removed or cut-off node goes on reporting the members that it knew.
-            let is_newer = (learned.roster.as_ref())
+            let is_newer = learned
+                .roster
+                .as_ref()
                 .is_some_and(|own| own.is_same_cluster(reported) && own.indexes < reported.indexes);
             if is_newer {
                 learned.roster = Some(reported.clone());
@@ -271,6 +273,6 @@ impl Members {
                 learned.answering.insert(endpoint.clone());
             }
         }
-        (learned.last_seen).retain(|endpoint, _| endpoints.contains(endpoint));
+        learned.last_seen.retain(|endpoint, _| endpoints.contains(endpoint));
     }
 }

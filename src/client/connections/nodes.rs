@@ -89,7 +89,7 @@ impl Nodes {
 
     /// Whether `some` includes every endpoint.
     pub(in crate::client) fn are_among(&self, some: &BTreeSet<String>) -> bool {
-        (self.endpoints().iter()).all(|endpoint| some.contains(endpoint))
+        self.endpoints().iter().all(|endpoint| some.contains(endpoint))
     }
 
     /// The next endpoint, round-robin.
@@ -131,7 +131,7 @@ impl Nodes {
     /// Chooses round-robin among the endpoints with the lowest rank. Those without a rank are left out.
     fn nth_best<R: Ord + Copy>(&self, nth: usize, rank: impl Fn(&str) -> Option<R>) -> Option<String> {
         let endpoints = self.endpoints();
-        let ranked = (endpoints.iter()).filter_map(|endpoint| Some((rank(endpoint)?, endpoint)));
+        let ranked = endpoints.iter().filter_map(|endpoint| Some((rank(endpoint)?, endpoint)));
         let mut ranked: Vec<_> = ranked.collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min()?;
         ranked.retain(|(rank, _)| *rank == best);
@@ -249,7 +249,7 @@ impl Nodes {
 
     /// Connects, and checks the cluster of an endpoint that a client which follows the members was not given.
     async fn open_link(&self, endpoint: &str) -> Result<Link, ConnectError> {
-        let ping_limit = (lock(&self.ping_limits).entry(endpoint.to_owned()).or_default()).clone();
+        let ping_limit = lock(&self.ping_limits).entry(endpoint.to_owned()).or_default().clone();
         let renewed = self.renewal.identity(endpoint);
         let identity = renewed.as_ref().or(self.identity.as_ref());
         let link = Link::open(endpoint, identity, ping_limit, self.call_window).await?;

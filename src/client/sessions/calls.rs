@@ -94,11 +94,15 @@ impl Client {
         Q: Message + Copy + 'static,
         A: Message + Default + 'static,
     {
-        let (method, founding, until) = (call.method, call.founding, call.until);
+        let method = call.method;
+        let founding = call.founding;
+        let until = call.until;
         let connection = self.inner.leader.connection(until).await?;
         let message = call.messages[usize::from(self.inner.forward || connection.is_detour)];
-        let (client, to) = (self.clone(), Arc::clone(&connection));
-        let (older, on_overload) = (call.older.clone(), call.on_overload);
+        let client = self.clone();
+        let to = Arc::clone(&connection);
+        let older = call.older.clone();
+        let on_overload = call.on_overload;
         let attempt = async move {
             let services = client.inner.session_services();
             let answer = call_either_service(to.channel(), services, method, message, founding, until);

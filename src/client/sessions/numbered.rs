@@ -31,7 +31,8 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         // Set before the first await, because a cancelled call may leave its command in flight.
         let earlier = std::mem::replace(&mut self.maybe_applied, true);
         let mut unknown = earlier.then(|| "an earlier call may have applied the command".to_owned());
-        let (client, command) = (&self.session.client, &self.command);
+        let client = &self.session.client;
+        let command = &self.command;
         let position = self.session.position(self.reserved.first);
         let result = command.replicate(client, Some(&position), client.until(), &mut unknown).await;
         self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);

@@ -122,7 +122,8 @@ impl Drop for Inner {
         let until = Instant::now() + self.deadline;
         for (id, _) in idle {
             // Another node may lead by now.
-            let (session, forward) = (id.index, true);
+            let session = id.index;
+            let forward = true;
             runtime.spawn(call_either_service::<_, CloseSessionResponse>(
                 link.channel(),
                 self.session_services(),

@@ -61,7 +61,7 @@ impl Client {
         let id = self.open_session_id(self.until(), OnOverload::Wait).await?;
         let numbers: Arc<SequenceNumbers> = Arc::default();
         let open = SequenceNumbers::open;
-        (self.inner.in_use).declare_budget("numbers of sessions' commands", &numbers, open);
+        self.inner.in_use.declare_budget("numbers of sessions' commands", &numbers, open);
         let keep_alive = self.inner.keep_sessions.map(|every| {
             let task = self.clone().keep_alive(id, every, Arc::clone(&numbers));
             KeepAliveTask(tokio::spawn(task).abort_handle())
@@ -71,7 +71,8 @@ impl Client {
 
     /// Sends a keep-alive when the session had no command for `every`, until the session is over.
     async fn keep_alive(self, id: SessionId, every: Duration, numbers: Arc<SequenceNumbers>) {
-        let (session, mut next) = (id.index, numbers.next());
+        let session = id.index;
+        let mut next = numbers.next();
         loop {
             tokio::time::sleep(idle_check(every)).await;
             let before = std::mem::replace(&mut next, numbers.next());
@@ -116,9 +117,11 @@ impl Session {
     /// # Errors
     /// As [`Client::open_session`]; the session then expires.
     pub async fn close(self) -> Result<(), ClientError> {
-        let (session, founding) = (self.id.index, self.id.founding);
+        let session = self.id.index;
+        let founding = self.id.founding;
         let close = |forward| CloseSessionRequest { session, forward };
-        let (client, until) = (&self.client, self.client.until());
+        let client = &self.client;
+        let until = self.client.until();
         match client.session_call("CloseSession", close, founding, until, OnOverload::Wait).await {
             // Closed by an earlier attempt, or expired.
             Err(ClientError::Refused(status)) if detail::<SessionRefused>(&status).is_some() => Ok(()),
