@@ -113,8 +113,10 @@ impl Hub {
         }
         for (from, to) in wanted {
             self.next_epoch += 1;
-            let (epoch, answer) = (self.next_epoch, &self.ports[&to]);
-            let (peer, facts) = (answer.replica, answer.facts.clone());
+            let epoch = self.next_epoch;
+            let answer = &self.ports[&to];
+            let peer = answer.replica;
+            let facts = answer.facts.clone();
             let Some(port) = self.ports.get_mut(&from) else {
                 continue;
             };
@@ -141,7 +143,9 @@ impl Port {
         self.up.retain(|peer, epoch| {
             let ends = ends(*peer);
             for class in CLASSES.into_iter().filter(|_| ends) {
-                let (node, epoch, reason) = (*peer, *epoch, "hung up".to_owned());
+                let node = *peer;
+                let epoch = *epoch;
+                let reason = "hung up".to_owned();
                 sink(&mut vec![NetworkEvent::Down { node, class, epoch, reason }]);
             }
             !ends
@@ -172,7 +176,8 @@ impl RaftNetwork for InProcessNetwork {
             _ => Vec::new(),
         };
         let held = Held::default();
-        let (from, message) = (self.me, *message);
+        let from = self.me;
+        let message = *message;
         (target.sink)(&mut vec![NetworkEvent::Message { from, message, entries, chunk, held }]);
         SendOutcome::Sent
     }
@@ -217,7 +222,8 @@ impl RaftNetwork for InProcessNetwork {
             drop(hub);
             return forward.reply.answer(Err(Unsent));
         };
-        let (from, sink) = (self.me, Arc::clone(&target.sink));
+        let from = self.me;
+        let sink = Arc::clone(&target.sink);
         drop(hub);
         sink(&mut vec![NetworkEvent::Forward { from, forward }]);
     }
