@@ -144,7 +144,8 @@ async fn greet(
     let mine = shared.hello(hello.class, from, hello.epoch);
     send_hello(&mut send, &mine).await?;
     shared.warn_of_differences(&hello);
-    let (peer, epoch) = (shared.peer(node), hello.epoch);
+    let peer = shared.peer(node);
+    let epoch = hello.epoch;
     let link = Link::new(peer, connection, generation, &hello, false, epoch);
     Ok((link, send, recv))
 }
@@ -180,7 +181,8 @@ async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
     // The small windows apply until the hello states the class.
     widen(&link.connection, link.class);
     admit(shared, &link);
-    let (from, stated) = (link.connection.remote_address(), &link.facts.peer_address);
+    let from = link.connection.remote_address();
+    let stated = &link.facts.peer_address;
     link.peer.accepted_from(link.class, from, stated);
     let first_epoch = link.epoch();
     let end = loop {

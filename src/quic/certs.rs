@@ -252,7 +252,8 @@ impl ClusterCa {
         if node == 0 {
             return Err(CertsError::Nodes(vec![node]));
         }
-        let (peer, edge) = (self.issue_peer(node)?, self.issue_edge(node, hosts)?);
+        let peer = self.issue_peer(node)?;
+        let edge = self.issue_edge(node, hosts)?;
         Ok(NodeCerts { node, peer, edge })
     }
 

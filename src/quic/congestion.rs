@@ -83,7 +83,8 @@ impl Losses {
     /// Counts a loss, and returns whether there are too many to be stray.
     fn add(&mut self, sent: Instant, bytes: u64, mtu: u64) -> bool {
         if sent > self.batch_sent + BATCH_TIME {
-            (self.batch_sent, self.batch_lost) = (sent, 0);
+            self.batch_sent = sent;
+            self.batch_lost = 0;
         }
         let weight = |lost: u64| match lost {
             ..=BATCH_BYTES => lost.min(BATCH_PACKETS * mtu),
@@ -212,7 +213,8 @@ impl Controller for LossTolerant {
         let isolated = self.losses.debt == 0;
         // Without lost bytes, a router has reported congestion by ECN.
         if self.losses.add(sent, lost, self.mtu.into()) || persistent || lost == 0 {
-            (self.unreduced, self.trial) = (None, None);
+            self.unreduced = None;
+            self.trial = None;
             self.cubic.on_congestion_event(now, sent, persistent, lost);
         } else if sent > self.changed && self.trial.is_none() {
             self.on_rare_loss(now, sent, lost, isolated);

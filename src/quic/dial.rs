@@ -143,7 +143,8 @@ impl Dialer {
                 before = Some(target.clone());
                 has_warned = false;
             }
-            let (peer, class) = (Arc::clone(&self.peer), self.class);
+            let peer = Arc::clone(&self.peer);
+            let class = self.class;
             let shared = Arc::clone(&self.shared);
             self.state(LinkState::Dialling);
             let attempt = Attempt {
@@ -237,7 +238,7 @@ impl Dialer {
             if let Ok(dialled) = self.dial_name(address, attempt).await {
                 if self.class == LinkClass::Control {
                     let (link, _, _) = &dialled;
-                    let advice = (self.clone()).advise(configured.clone(), address.clone(), Arc::clone(link));
+                    let advice = self.clone().advise(configured.clone(), address.clone(), Arc::clone(link));
                     tokio::spawn(advice);
                 }
                 return Ok(dialled);
@@ -311,7 +312,7 @@ impl Dialer {
                 }
             }
             if let Ok(mut connecting) = self.connect(hint)
-                && (in_time(async { Ok(connecting.handshake_data().await?) }).await).is_ok()
+                && in_time(async { Ok(connecting.handshake_data().await?) }).await.is_ok()
                 && is_open()
             {
                 return (connecting, is_proven);
@@ -350,7 +351,7 @@ impl Dialer {
         while link.is_open() {
             let silent = self.is_silent(&configured).await;
             let moved = silent == Some(true) && is_advertised;
-            (link.at_other_address).store(silent.is_some(), Ordering::Relaxed);
+            link.at_other_address.store(silent.is_some(), Ordering::Relaxed);
             link.moved.store(moved, Ordering::Relaxed);
             if silent.is_none() {
                 return;
@@ -372,7 +373,8 @@ impl Dialer {
     /// Whether nothing answers at an address; none if the peer does.
     async fn is_silent(&self, address: &str) -> Option<bool> {
         // Only an address that was asked can be silent: the lookup of a name may fail for a moment.
-        let (mut is_silent, mut answers) = (false, false);
+        let mut is_silent = false;
+        let mut answers = false;
         let mut look_up = self.look_up(&self.peer.names.get(address));
         let found = look_up.until(look_up.begun + LONGEST_LOOK_UP).await;
         for at in found.and_then(Result::ok).unwrap_or_default() {
@@ -389,7 +391,8 @@ impl Dialer {
     }
 
     fn look_up(&self, name: &Arc<Name>) -> LookUp {
-        let (peer, class) = (Arc::clone(&self.peer), self.class);
+        let peer = Arc::clone(&self.peer);
+        let class = self.class;
         name.look_up(move |why| peer.counters.class(class).down(why.name()))
     }
 
@@ -400,7 +403,8 @@ impl Dialer {
         }
         let end = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let name = self.peer.names.get(name);
-        let (mut look_up, mut failed) = (self.look_up(&name), HashMap::new());
+        let mut look_up = self.look_up(&name);
+        let mut failed = HashMap::new();
         if look_up.until(look_up.begun + RETRY_AFTER).await.is_none()
             && let Some(dialled) = self.dial_any(name.known(), &mut failed, attempt).await
         {
@@ -497,7 +501,8 @@ impl Dialer {
     /// The connection is up once the peer's hello has arrived: in TLS 1.3 the acceptor verifies the dialer's
     /// certificate after the dialer's handshake is done.
     async fn exchange(&self, connection: Connection, attempt: &Attempt<'_>, epoch: u64) -> Result<Opened, Reason> {
-        let (shared, target) = (&self.shared, attempt.target);
+        let shared = &self.shared;
+        let target = attempt.target;
         let node = match shared.named_node(&connection)? {
             Some(node) => node,
             None => shared.check_holder(&connection, target.node, true)?,
@@ -507,7 +512,8 @@ impl Dialer {
         }
         let (mut send, mut recv) = connection.open_bi().await?;
         let to = ReplicaId::new(node, target.incarnation.unwrap_or_default());
-        let (mine, stated) = (shared.hello(self.class, to, epoch), shared.stated());
+        let mine = shared.hello(self.class, to, epoch);
+        let stated = shared.stated();
         send_hello(&mut send, &mine).await?;
         let hello = match read_hello(&mut recv).await {
             // The counter rose after this hello was written, and a newer hello overtook it.
@@ -528,7 +534,8 @@ impl Dialer {
         }
         shared.warn_of_differences(&hello);
         *lock(&self.peer.heartbeat_ms) = Some(hello.heartbeat_ms);
-        let (peer, generation) = (Arc::clone(&self.peer), attempt.generation);
+        let peer = Arc::clone(&self.peer);
+        let generation = attempt.generation;
         let link = Link::new(peer, connection, generation, &hello, true, epoch);
         Ok((link, send, recv))
     }
@@ -540,7 +547,8 @@ impl Dialer {
         let _registered = Registered::new(&shared, &link);
         let mut stalls = 0;
         loop {
-            let (class, streams) = (self.class.messages(), (&mut send, &mut recv));
+            let class = self.class.messages();
+            let streams = (&mut send, &mut recv);
             if let Some(class) = class {
                 self.up(class, &link);
             }

@@ -41,7 +41,8 @@ fn files() -> Result<&'static Files, String> {
 fn make() -> Result<Files, String> {
     let certs = generate("fuzz", &[1], &[]).map_err(|error| error.to_string())?;
     let node = certs.nodes.first().ok_or("no node")?;
-    let (ca, crl) = (certs.ca.peer_ca(), certs.ca.peer_crl());
+    let ca = certs.ca.peer_ca();
+    let crl = certs.ca.peer_crl();
     let unread = |error: rustls_pki_types::pem::Error| error.to_string();
     let leaf = CertificateDer::from_pem_slice(node.peer.cert.as_bytes()).map_err(unread)?;
     Ok(Files {
@@ -100,7 +101,8 @@ pub fn trust(bytes: &[u8]) -> Result<(), String> {
     let taken = if what & 1 == 0 {
         let [ca, cert, key, crl] = &files.pem;
         let text = |text: &str, part| edited(text.as_bytes(), part, edits);
-        let (ca, cert) = (text(ca, 0), text(cert, 1));
+        let ca = text(ca, 0);
+        let cert = text(cert, 1);
         Credentials::from_pem(&ca, &cert, &text(key, 2), &text(crl, 3))
     } else {
         let leaf = CertificateDer::from(edited(&files.leaf, 1, edits));
@@ -193,7 +195,8 @@ fn streams() -> (EventSink, Receiver<Option<u64>>) {
 impl Live {
     fn start() -> Result<Self, String> {
         let certs = generate("fuzz", &[1, 2], &[]).map_err(text)?;
-        let ((of_node, beats), (of_peer, streams)) = (beats(), streams());
+        let (of_node, beats) = beats();
+        let (of_peer, streams) = streams();
         let node = started(&certs, 1, of_node)?;
         let mut peer = started(&certs, 2, of_peer)?;
         let stranger = UdpSocket::bind(nowhere()).map_err(text)?;

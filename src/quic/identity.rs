@@ -103,7 +103,8 @@ impl Identity {
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Result<Self, IdentityError> {
         let parsed = webpki::EndEntityCert::try_from(certificate).map_err(|_| IdentityError::Unreadable)?;
         let mut uris = parsed.valid_uri_names();
-        let (first, more) = (uris.next(), uris.count());
+        let first = uris.next();
+        let more = uris.count();
         match first {
             Some(uri) if more == 0 => Self::parse(uri),
             Some(_) => Err(IdentityError::Uris(1 + more)),
@@ -119,14 +120,16 @@ impl Identity {
         let bad = IdentityError::NotCanonical;
         let rest = uri.strip_prefix(SCHEME).ok_or(bad.clone())?;
         let mut parts = rest.split('/');
-        let (cluster, kind) = (parts.next(), parts.next());
+        let cluster = parts.next();
+        let kind = parts.next();
         let cluster = cluster.and_then(|id| id.parse().ok()).ok_or(bad.clone())?;
         let mut part = || parts.next().ok_or(bad.clone());
         let role = match kind {
             Some("peer") => Role::Peer(node_id(part()?)?),
             Some("edge") => Role::Edge(node_id(part()?)?),
             Some("client") => {
-                let (role, name) = (part()?.parse()?, part()?);
+                let role = part()?.parse()?;
+                let name = part()?;
                 if !is_name(name) {
                     return Err(bad);
                 }

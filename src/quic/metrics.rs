@@ -107,7 +107,8 @@ impl Exporter {
             }
         }
         for link in links {
-            let (id, stats) = (link.id(), link.stats());
+            let id = link.id();
+            let stats = link.stats();
             totals.entry(id).or_default().add(&stats);
             show_link(&labels(node, id), id, Some(&stats));
         }

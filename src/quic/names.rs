@@ -24,7 +24,8 @@ pub(super) struct Names(Mutex<HashMap<String, Arc<Name>>>);
 impl Names {
     pub(super) fn get(&self, text: &str) -> Arc<Name> {
         let new = || {
-            let (text, state) = (text.to_owned(), Mutex::default());
+            let text = text.to_owned();
+            let state = Mutex::default();
             Arc::new(Name { text, state })
         };
         Arc::clone(lock(&self.0).entry(text.to_owned()).or_insert_with(new))
@@ -89,7 +90,8 @@ impl Name {
     /// Joins the running look-up, or begins one, which calls `failed` if it fails or is slow.
     pub(super) fn look_up(self: &Arc<Self>, failed: impl FnOnce(&Reason) + Send + 'static) -> LookUp {
         let begin = || {
-            let (name, begun) = (Arc::clone(self), Instant::now());
+            let name = Arc::clone(self);
+            let begun = Instant::now();
             let (sender, result) = watch::channel(None);
             tokio::spawn(async move { sender.send_replace(Some(name.run(failed).await)) });
             LookUp { begun, result }
@@ -103,7 +105,7 @@ impl Name {
             found.map_err(|error| Reason::Dns(self.text.clone(), error.to_string()))
         });
         let in_time = timeout(HELLO_TIMEOUT, &mut asked).await.ok();
-        let trouble = (in_time.clone()).map_or_else(|| Some(self.unanswered()), Result::err);
+        let trouble = in_time.clone().map_or_else(|| Some(self.unanswered()), Result::err);
         self.log(trouble.inspect(failed));
         let found = match in_time {
             Some(found) => found,
@@ -142,7 +144,8 @@ pub(crate) async fn resolve(name: &str) -> io::Result<Vec<SocketAddr>> {
     }
     #[cfg(test)]
     let thread = thread.stack_size(tests::STACK_BYTES.get());
-    let (name, (reply, answer)) = (name.to_owned(), oneshot::channel());
+    let name = name.to_owned();
+    let (reply, answer) = oneshot::channel();
     let started = thread.spawn(move || drop(reply.send(name.to_socket_addrs())));
     started.map_err(|why| io::Error::other(format!("cannot start a thread: {why}")))?;
     Ok(answer.await.map_err(io::Error::other)??.collect())

@@ -54,7 +54,8 @@ impl BatchSocket {
         payload: u16,
         runtimes: impl IntoIterator<Item = &'a Handle>,
     ) -> Arc<Self> {
-        let (mut joiners, mut flushers) = (Vec::new(), JoinSet::new());
+        let mut joiners = Vec::new();
+        let mut flushers = JoinSet::new();
         for runtime in runtimes {
             let joiner = Arc::new(Joiner::new(Arc::clone(&inner)));
             flushers.spawn_on(Arc::clone(&joiner).flush(), runtime);

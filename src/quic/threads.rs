@@ -61,7 +61,8 @@ impl Threads {
 
     fn add(&mut self, runtime: Runtime, name: String, span: &Span) -> io::Result<()> {
         let (stop, stopped) = oneshot::channel();
-        let (handle, span) = (runtime.handle().clone(), span.clone());
+        let handle = runtime.handle().clone();
+        let span = span.clone();
         let runtime = OwnRuntime(Some(runtime));
         // The socket belongs to the first runtime, and sending fails once that has ended. So it outlives the others.
         let keeps_first = self.stops.first().cloned();
@@ -115,7 +116,7 @@ impl Drop for Threads {
         self.stops.clear();
         // A driver that panics drops the transport on one of these threads, which cannot wait for its own end.
         let current = std::thread::current().id();
-        if (self.threads.iter()).all(|it| it.thread.thread().id() != current) {
+        if self.threads.iter().all(|it| it.thread.thread().id() != current) {
             for it in self.threads.drain(..) {
                 // The panic hook has reported a panic of that thread.
                 let _ = it.thread.join();

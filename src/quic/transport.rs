@@ -144,13 +144,16 @@ impl RaftTransport {
         let mut threads = Threads::start(threads, options.credentials.node(), &span)?;
         let shared = Shared::new(&options, congestion, sink);
         let endpoint = {
-            let (_inside, _cluster) = (threads.first().enter(), span.enter());
+            let _inside = threads.first().enter();
+            let _cluster = span.enter();
             new_endpoint(&options, congestion, socket(&threads)?, None)?
         };
-        let (local_addr, epochs) = (endpoint.local_addr()?, Random::new(random_epoch()?));
+        let local_addr = endpoint.local_addr()?;
+        let epochs = Random::new(random_epoch()?);
         *lock(&shared.endpoint) = Some(endpoint.clone());
         let service = RaftTransportService::new(Arc::clone(&shared), endpoint.clone());
-        let (accepting, mut tasks) = (threads.accepting(), JoinSet::new());
+        let accepting = threads.accepting();
+        let mut tasks = JoinSet::new();
         accepting.spawn(watched(Arc::clone(&shared), service.run()));
         // It locks every connection, so it must not hold up a leader's heartbeats on the first thread.
         let periodic = periodic_work(Arc::clone(&shared));
@@ -212,7 +215,9 @@ impl RaftTransport {
         };
         let sender = self.threads.assign(peer.node, peers);
         for class in LinkClass::ALL {
-            let (shared, peer, epoch) = (Arc::clone(&self.shared), Arc::clone(peer), self.epochs.next());
+            let shared = Arc::clone(&self.shared);
+            let peer = Arc::clone(peer);
+            let epoch = self.epochs.next();
             let first = self.threads.first().clone();
             let dialer = Dialer::new(shared, endpoint.clone(), first, peer, class, epoch);
             let runtime = match class {
@@ -430,7 +435,7 @@ impl TransportObserver {
             self.0.peer(*node);
         }
         for peer in lock(&self.0.peers).values() {
-            (peer.is_future_voter).store(nodes.contains(&peer.node), Ordering::Relaxed);
+            peer.is_future_voter.store(nodes.contains(&peer.node), Ordering::Relaxed);
         }
         // The lock orders the flags: a connection is either in this list, or sees them when it is registered.
         let links = lock(&self.0.links).clone();

@@ -134,8 +134,10 @@ impl Credentials {
             Ok(text) => Ok((text, path.display().to_string())),
             Err(source) => Err(CredentialsError::Read { path: path.clone(), source }),
         };
-        let (ca, cert) = (read(&files.ca)?, read(&files.cert)?);
-        let (key, crl) = (read(&files.key)?, read(&files.crl)?);
+        let ca = read(&files.ca)?;
+        let cert = read(&files.cert)?;
+        let key = read(&files.key)?;
+        let crl = read(&files.crl)?;
         let texts = [&ca, &cert, &key, &crl].map(|(text, name)| (&text[..], &name[..]));
         Self::build(texts, Clock::system())
     }
@@ -235,7 +237,8 @@ impl Credentials {
     /// # Errors
     /// If `cas` has one of the cluster's own CAs, or refuses a company's certificate that these credentials present.
     pub fn with_company_trust(self, cas: CaBundle, name: PeerName) -> Result<Self, CompanyError> {
-        let (parts, company) = (&self.0.parts, CompanyTrust { cas, name });
+        let parts = &self.0.parts;
+        let company = CompanyTrust { cas, name };
         let parts = Parts { trust: parts.trust.with_company(company.clone())?, ..parts.clone() };
         let credentials = parts.check_and_build()?;
         let Some(renew) = self.1 else {

@@ -55,7 +55,8 @@ pub(super) fn crls(dir: &Path, stem: &str) -> Result<Vec<String>, CertsError> {
 
 /// The blocks of a PEM text with this label.
 fn blocks(text: &str, label: &str) -> Vec<String> {
-    let (begin, end) = (format!("-----BEGIN {label}-----"), format!("-----END {label}-----"));
+    let begin = format!("-----BEGIN {label}-----");
+    let end = format!("-----END {label}-----");
     let mut found = Vec::new();
     let mut rest = text;
     while let Some((_, after)) = rest.split_once(&begin)

@@ -181,7 +181,9 @@ impl ExpiryMonitor {
     fn due(&mut self, ends: &[End], now: UnixTime) -> Vec<(String, ExpiryLevel, u64)> {
         let mut due = Vec::new();
         for one in ends {
-            let (cert, end, near) = (&one.name, one.at.as_secs(), one.level(now));
+            let cert = &one.name;
+            let end = one.at.as_secs();
+            let near = one.level(now);
             let before = match self.said.get(cert) {
                 Some((of, said)) if *of == end => *said,
                 _ => ExpiryLevel::Far,

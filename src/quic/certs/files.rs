@@ -150,7 +150,8 @@ pub fn renew(
     days: u32,
 ) -> Result<CertsReport, CertsError> {
     let dir = dir.as_ref();
-    let (ca, all) = (load(dir)?.days(days)?, show(dir)?);
+    let ca = load(dir)?.days(days)?;
+    let all = show(dir)?;
     let mut meant: Vec<&CertificateInfo> = Vec::new();
     let mut find = |who: String, is: &dyn Fn(&Role) -> bool| {
         let found = all.iter().filter(|info| info.role.as_ref().is_some_and(is));

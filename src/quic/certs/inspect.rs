@@ -163,7 +163,8 @@ fn common_name(name: &x509_parser::x509::X509Name<'_>) -> String {
 
 /// The identifiers of the signing key and of the certificate's own key; empty if absent.
 fn key_ids(parsed: &X509Certificate<'_>) -> (Vec<u8>, Vec<u8>) {
-    let (mut signer, mut own) = (Vec::new(), Vec::new());
+    let mut signer = Vec::new();
+    let mut own = Vec::new();
     for extension in parsed.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(id) => {

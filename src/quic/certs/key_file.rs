@@ -31,7 +31,8 @@ impl KeyAccess {
         if mode & forbidden != 0 {
             return Err(CredentialsError::Mode { path, mode });
         }
-        let (owner, me) = (metadata.uid(), rustix::process::geteuid().as_raw());
+        let owner = metadata.uid();
+        let me = rustix::process::geteuid().as_raw();
         if may_use(owner, me) { Ok(()) } else { Err(CredentialsError::Owner { path, owner, me }) }
     }
 }

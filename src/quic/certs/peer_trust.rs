@@ -71,11 +71,12 @@ impl OwnTrust {
     }
 
     pub(super) fn verify(&self, chain: Chain<'_>, holder: Holder, at: UnixTime) -> Result<(), Error> {
-        let (leaf, intermediates) = (chain.leaf, chain.intermediates);
+        let leaf = chain.leaf;
+        let intermediates = chain.intermediates;
         if let Holder::Acceptor(node) = holder {
             let name = ServerName::try_from(peer_dns_name(self.cluster, node))
                 .map_err(|error| Error::General(error.to_string()))?;
-            (self.acceptors).verify_server_cert(leaf, intermediates, &name, &[], at)?;
+            self.acceptors.verify_server_cert(leaf, intermediates, &name, &[], at)?;
         } else {
             self.dialers.verify_client_cert(leaf, intermediates, at)?;
         }
@@ -156,7 +157,8 @@ impl PeerTrust {
         let verifier: Arc<dyn ClientCertVerifier> = match self {
             Self::Own(own) => own.dialers.clone(),
             Self::Company(company, own) => {
-                let (mut hints, trust) = (company.cas.subjects(), self.clone());
+                let mut hints = company.cas.subjects();
+                let trust = self.clone();
                 hints.extend(own.iter().flat_map(|own| own.dialers.root_hint_subjects().to_vec()));
                 client_verifier(hints, true, move |chain, now| trust.verify(chain, Holder::Dialer(None), now))
             }

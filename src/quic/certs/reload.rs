@@ -89,7 +89,9 @@ impl Shared {
 
     /// Does nothing if `generation` is given and is no longer in force.
     fn replace(&self, new: Credentials, generation: Option<u64>) -> Result<ReloadReport, ReloadError> {
-        let (cluster, node, me) = (new.cluster(), new.node(), self.me.node);
+        let cluster = new.cluster();
+        let node = new.node();
+        let me = self.me.node;
         if cluster != self.cluster || node != me {
             return Err(ReloadError::Other { node, cluster, me });
         }

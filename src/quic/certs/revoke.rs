@@ -143,7 +143,8 @@ pub(super) fn first_crl(issuer: &Issuer<'_, KeyPair>) -> Result<String, CertsErr
 }
 
 fn list(number: u64, revoked_certs: Vec<RevokedCertParams>) -> CertificateRevocationListParams {
-    let (epoch, now) = (date_time_ymd(1970, 1, 1), since_epoch());
+    let epoch = date_time_ymd(1970, 1, 1);
+    let now = since_epoch();
     CertificateRevocationListParams {
         // A clock that is not set may begin at 1970, and rustls refuses earlier dates.
         this_update: epoch + now.saturating_sub(BACKDATE),
@@ -158,7 +159,8 @@ fn list(number: u64, revoked_certs: Vec<RevokedCertParams>) -> CertificateRevoca
 /// A CA's list with these numbers added, or its first one.
 fn extended(before: &str, new: &[String]) -> Option<CertificateRevocationListParams> {
     let epoch = date_time_ymd(1970, 1, 1);
-    let (mut revoked_certs, mut number) = (Vec::new(), 0_u64);
+    let mut revoked_certs = Vec::new();
+    let mut number = 0_u64;
     let mut entry = |serial: &[u8], since| {
         revoked_certs.push(RevokedCertParams {
             serial_number: SerialNumber::from_slice(serial),

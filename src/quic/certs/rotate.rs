@@ -57,7 +57,8 @@ pub fn rotation(dir: impl AsRef<Path>) -> Result<Rotation, CertsError> {
     let mut lagging = Vec::new();
     for stem in STEMS {
         let next = certificates(dir, &next_stem(stem))?;
-        let (bundle, lists) = (certificates(dir, stem)?, crls(dir, stem)?);
+        let bundle = certificates(dir, stem)?;
+        let lists = crls(dir, stem)?;
         if !next.iter().all(|new| bundle.contains(new)) || lists.len() != bundle.len() {
             return Ok(Rotation::Trusting);
         }
@@ -109,8 +110,10 @@ fn trust(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
             cert: certificates(dir, &next_stem(stem))?.concat(),
             key: read_text(dir.join(next_stem(stem) + ".key"))?,
         };
-        let (pem, crl) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.crl")));
-        let (bundle, lists) = (certificates(dir, stem)?, crls(dir, stem)?);
+        let pem = dir.join(format!("{stem}.pem"));
+        let crl = dir.join(format!("{stem}.crl"));
+        let bundle = certificates(dir, stem)?;
+        let lists = crls(dir, stem)?;
         // The list first: rustls refuses the certificates of a CA without one.
         if lists.len() < 2 {
             let list = first_crl(&new.issuer()?)?;
@@ -153,7 +156,8 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
     mark(dir, RETIRING)?;
     let mut files = Vec::new();
     for stem in STEMS {
-        let (pem, crl) = (dir.join(format!("{stem}.pem")), dir.join(format!("{stem}.crl")));
+        let pem = dir.join(format!("{stem}.pem"));
+        let crl = dir.join(format!("{stem}.crl"));
         let last = |path: &PathBuf, all: Vec<String>| {
             let last = all.into_iter().last();
             last.ok_or_else(|| CertsError::Content(path.clone()))
@@ -163,7 +167,8 @@ fn retire(dir: &Path) -> Result<Vec<PathBuf>, CertsError> {
         // The bundle first, so that each of its CAs has a list.
         replace(&pem, &new, false)?;
         replace(&crl, &list, false)?;
-        let (key, next) = (dir.join(format!("{stem}.key")), dir.join(next_stem(stem) + ".key"));
+        let key = dir.join(format!("{stem}.key"));
+        let next = dir.join(next_stem(stem) + ".key");
         if next.exists() {
             keep_old(dir, &key, &format!("{stem}-{}", short_name(&key)?))?;
             rename(&next, &key)?;

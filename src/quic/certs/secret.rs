@@ -187,7 +187,8 @@ fn decode(word: &str) -> Option<Key> {
 fn derive(secret: &Key, cluster: &str, purpose: &str) -> Result<Authority, CertsError> {
     let extracted = Salt::new(HKDF_SHA256, b"conveyor-raft secret 1").extract(secret);
     let expand = |part: &str| {
-        let (info, mut bytes) = (format!("{cluster}/{purpose}/{part}"), [0; KEY_LEN]);
+        let info = format!("{cluster}/{purpose}/{part}");
+        let mut bytes = [0; KEY_LEN];
         extracted
             .expand(&[info.as_bytes()], HKDF_SHA256)
             .and_then(|material| material.fill(&mut bytes))
@@ -244,7 +245,8 @@ impl Credentials {
         let issued = IssueTime::now();
         let ca = ClusterCa::from_secret(secret, cluster)?;
         let credentials = ca.credentials(&ca.issue_peer(node)?)?;
-        let (secret, cluster) = (secret.clone(), cluster.to_owned());
+        let secret = secret.clone();
+        let cluster = cluster.to_owned();
         let issue = move || Self::from_secret(&secret, &cluster, node).ok();
         let renew = move || issued.needs_renewal().then(&issue)?;
         Ok(credentials.renewed_by(Arc::new(renew)))

@@ -83,7 +83,8 @@ impl CaBundle {
     /// Joined texts count, unless they make the bundle invalid. An error would then stop a node that ran on these files
     /// before its upgrade, or hold back what the other texts revoke.
     fn parse(ca: &Pem, crl: Option<Pem>) -> Result<Self, CompanyError> {
-        let (all_cas, all_crls) = (ca.separated(), crl.as_ref().map(Pem::separated));
+        let all_cas = ca.separated();
+        let all_crls = crl.as_ref().map(Pem::separated);
         let whole = Self::parse_verbatim(&all_cas, all_crls.as_ref());
         let joined = match &crl {
             _ if all_cas != *ca => ca,
@@ -107,7 +108,8 @@ impl CaBundle {
 
     fn parse_verbatim(ca: &Pem, crl: Option<&Pem>) -> Result<Inner, CompanyError> {
         let mut cas: Vec<CertificateDer<'static>> = ca.all("CA certificate")?;
-        let (mut crls, mut parsed_crls) = (Vec::new(), Vec::new());
+        let mut crls = Vec::new();
+        let mut parsed_crls = Vec::new();
         let mut withdrawn = Vec::new();
         if let Some(crl) = crl {
             crls = crl.all("revocation list")?;
@@ -283,7 +285,8 @@ fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime
     };
     let algorithms = ring_provider().signature_verification_algorithms.all;
     let verify = |at| {
-        let (roots, usage) = ([webpki::anchor_from_trusted_cert(ca)?], KeyUsage::server_auth());
+        let roots = [webpki::anchor_from_trusted_cert(ca)?];
+        let usage = KeyUsage::server_auth();
         let leaf = EndEntityCert::try_from(chain.leaf)?;
         let path = leaf.verify_for_usage(algorithms, &roots, chain.intermediates, at, usage, None, None);
         path.map(drop)

@@ -27,7 +27,8 @@ impl CompanyCertificate {
     /// If a file is unreadable or malformed, if more users can read the key than `access` allows, or if it is not the
     /// certificate's.
     pub fn load(cert: impl AsRef<Path>, key: impl AsRef<Path>, access: KeyAccess) -> Result<Self, CompanyError> {
-        let (cert, text) = (Pem::read(cert.as_ref())?, Pem::read(key.as_ref())?);
+        let cert = Pem::read(cert.as_ref())?;
+        let text = Pem::read(key.as_ref())?;
         access.check(key.as_ref()).map_err(|error| match error {
             CredentialsError::Mode { mode, .. } => text.error(format!(
                 "it has mode {mode:04o}, so others can read the private key; use 0600, or 0440 with \

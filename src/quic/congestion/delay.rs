@@ -39,7 +39,8 @@ impl Least {
     fn add(&mut self, now: Instant, sample: Duration, period: Duration) {
         let [current, previous] = self.samples;
         if now - self.since > period {
-            (self.since, self.samples) = (now, [sample, current]);
+            self.since = now;
+            self.samples = [sample, current];
         } else {
             self.samples = [current.min(sample), previous];
         }

@@ -146,7 +146,9 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
     let frames = ForwardAssembler::new(link.class, false, shared.frame_limits);
     let mut frames = frames.with(link.extensions);
     let mut chunks = [const { Bytes::new() }; READ_CHUNKS];
-    let (mut next_id, mut events, mut requests) = (0, Vec::new(), VecDeque::new());
+    let mut next_id = 0;
+    let mut events = Vec::new();
+    let mut requests = VecDeque::new();
     let deliver = |events: &mut Vec<NetworkEvent>| {
         let count = events.len() as u64;
         link.peer.counters.received(Kind::Forward, count);
@@ -212,7 +214,8 @@ fn admit(
 }
 
 fn forward_of(request: ForwardRequest, payload: Bytes, traffic: Traffic, answers: Arc<Answers>) -> Forward {
-    let (id, len) = (request.id, payload.len());
+    let id = request.id;
+    let len = payload.len();
     Forward {
         term: request.term,
         kind: request.kind,

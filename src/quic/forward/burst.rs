@@ -66,7 +66,8 @@ impl Burst {
     fn frame(&mut self, plain: &Bytes, encode_head: impl FnOnce(usize, &mut BytesMut)) {
         let compressor = self.compressor.as_mut();
         let compressed = compressor.and_then(|it| it.whole(std::slice::from_ref(plain)));
-        let (body, start) = (compressed.as_ref().unwrap_or(plain), self.tail.len());
+        let body = compressed.as_ref().unwrap_or(plain);
+        let start = self.tail.len();
         encode_head(body.len(), &mut self.tail);
         if compressed.is_some() {
             mark_compressed(&mut self.tail[start..]);

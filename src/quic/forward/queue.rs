@@ -79,9 +79,11 @@ fn tell(answers: Answers) {
 impl Forwards {
     /// Queues or refuses each proposal. True if they need a new connection.
     pub(crate) fn push(&self, forwards: impl IntoIterator<Item = Forward>) -> bool {
-        let (now, mut refused) = (Instant::now(), Answers::new());
+        let now = Instant::now();
+        let mut refused = Answers::new();
         let mut state = lock(&self.state);
-        let (was_wanted, deadline) = (state.wanted, state.next_deadline);
+        let was_wanted = state.wanted;
+        let deadline = state.next_deadline;
         for forward in forwards {
             match state.refusal(&forward, now) {
                 Some(refusal) => refused.push((forward.reply, refusal)),
@@ -207,14 +209,16 @@ impl Forwards {
     }
 
     pub(crate) fn answered(&self, outcomes: impl IntoIterator<Item = (u64, ForwardOutcome)>) -> Result<(), Malformed> {
-        let (now, mut outcomes) = (Instant::now(), outcomes.into_iter());
+        let now = Instant::now();
+        let mut outcomes = outcomes.into_iter();
         let mut answers = Answers::with_capacity(outcomes.size_hint().0);
         let mut state = lock(&self.state);
         let result = outcomes.try_for_each(|(id, outcome)| {
             if id >= state.next_id {
                 return Err(Malformed::Order);
             }
-            (state.used, state.is_silent) = (Some(now), false);
+            state.used = Some(now);
+            state.is_silent = false;
             // None if it was answered at its deadline.
             if let Some(sent) = state.in_flight.remove(&id) {
                 state.bytes -= sent.bytes;
@@ -240,7 +244,8 @@ impl Forwards {
                 let quiet = state.used.map_or(Duration::MAX, |used| used.elapsed());
                 let empty = state.waiting.is_empty() && state.in_flight.is_empty();
                 if empty && quiet >= FORWARD_IDLE {
-                    (state.wanted, state.idle) = (false, true);
+                    state.wanted = false;
+                    state.idle = true;
                     return;
                 }
                 FORWARD_IDLE.saturating_sub(quiet)
@@ -267,7 +272,8 @@ impl State {
         } else {
             self.waiting.push_back((forward, deadline))
         }
-        (self.used, self.wanted) = (Some(now), true);
+        self.used = Some(now);
+        self.wanted = true;
         if self.next_deadline.is_none_or(|next| deadline < next) {
             self.next_deadline = Some(deadline);
         }
@@ -287,8 +293,10 @@ impl State {
     /// Dropping the reply of a written proposal reports an unknown outcome.
     fn clear(&mut self) -> Answers {
         self.in_flight.clear();
-        (self.bytes, self.sent_bytes) = (0, 0);
-        (self.wanted, self.next_deadline) = (false, None);
+        self.bytes = 0;
+        self.sent_bytes = 0;
+        self.wanted = false;
+        self.next_deadline = None;
         let waiting = self.waiting.drain(..);
         waiting.map(|(forward, _)| (forward.reply, Err(Unsent))).collect()
     }
@@ -324,7 +332,8 @@ impl State {
     /// proposals are stuck.
     fn next_to_leave(&mut self) -> Option<(Forward, Instant)> {
         let (forward, _) = self.waiting.front()?;
-        let (count, len) = (self.in_flight.len(), forward.payload.len());
+        let count = self.in_flight.len();
+        let len = forward.payload.len();
         let full = count >= FORWARDS_IN_FLIGHT || (count > 0 && self.sent_bytes + len > FORWARD_BYTES);
         if full && !forward.is_question() { None } else { self.waiting.pop_front() }
     }

@@ -153,7 +153,8 @@ impl Shared {
         let known = Versions { level: known.level.max(FEATURES.1), ..known };
         let expects_another = !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;
         let (code, why) = if !(hello.proto_min..=hello.proto_max).contains(&PROTOCOL) {
-            let (min, max) = (hello.proto_min, hello.proto_max);
+            let min = hello.proto_min;
+            let max = hello.proto_max;
             let why = format!("the peer supports versions {min} to {max}, this node {PROTOCOL}");
             (CloseCode::NoCommonVersion, why)
         } else if hello.cluster != self.cluster {

@@ -182,7 +182,9 @@ impl SendQueue {
         compressor: &Mutex<Compressor>,
         burst: &mut Vec<Bytes>,
     ) {
-        let (mut tail, mut counted, mut encoded) = (BytesMut::new(), 0, 0);
+        let mut tail = BytesMut::new();
+        let mut counted = 0;
+        let mut encoded = 0;
         for (message, body) in plain {
             let compressed = lock(compressor).message(message, body);
             let sent = compressed.as_deref().unwrap_or(body);
@@ -308,7 +310,8 @@ fn encode(
     chunks: &mut Vec<Bytes>,
     tail: &mut BytesMut,
 ) -> usize {
-    let (start, len) = (tail.len(), length(body));
+    let start = tail.len();
+    let len = length(body);
     encode_into(message, len, tail);
     if is_compressed {
         mark_compressed(&mut tail[start..]);

@@ -131,7 +131,8 @@ impl<'a> Io<'a> {
     }
 
     async fn read(&self, recv: &mut RecvStream) -> End {
-        let (class, limits) = (self.class, self.shared.frame_limits);
+        let class = self.class;
+        let limits = self.shared.frame_limits;
         let mut frames = Assembler::new(class, self.link.dialled, limits).with(self.link.extensions);
         let mut order = Order::new(self.epoch);
         let mut events = Vec::new();

@@ -105,7 +105,8 @@ fn has_signed(issuer: &CertificateDer<'_>, list: &CertificateRevocationListDer<'
     let (Ok(issuer), Ok((_, list))) = (EndEntityCert::try_from(issuer), x509_parser::parse_x509_crl(list)) else {
         return false;
     };
-    let (signed, signature) = (list.tbs_cert_list.as_ref(), &list.signature_value.data);
+    let signed = list.tbs_cert_list.as_ref();
+    let signature = &list.signature_value.data;
     let mut algorithms = ring_provider().signature_verification_algorithms.all.iter();
     list.issuer().as_raw().ends_with(issuer.subject())
         && algorithms.any(|algorithm| issuer.verify_signature(*algorithm, signed, signature).is_ok())
