@@ -116,8 +116,8 @@ pub(crate) async fn connect_with(
     })
 }
 
-/// Our connector does the TLS. If any crate of a program turns on tonic's own TLS, tonic refuses to dial `https` without it. So
-/// it dials `http`, and only the requests name the true scheme.
+/// Our connector does the TLS. If any crate of a program turns on tonic's own TLS, tonic refuses to dial `https`
+/// without it. So it dials `http`, and only the requests name the true scheme.
 fn endpoint_of(uri: Uri) -> Endpoint {
     let mut dialled = uri.clone().into_parts();
     dialled.scheme = Some(Scheme::HTTP);

@@ -18,8 +18,8 @@ pub(crate) const MAX: Duration = Duration::from_secs(60);
 /// caller and tonic give up.
 const MARGIN: Duration = Duration::from_millis(50);
 
-/// How much earlier than this node a leader may find the deadline passed. It is told whole milliseconds, and counts them
-/// on its own clock.
+/// How much earlier than this node a leader may find the deadline passed. It is told whole milliseconds, and counts
+/// them on its own clock.
 const SKEW: Duration = Duration::from_millis(10);
 
 /// The time that a long call reserves to clean up.

@@ -58,11 +58,12 @@ impl Any {
 
 /// Whether the request of a failed call may have taken effect.
 ///
-/// Taken from the node's detail. Without one, the request had no effect if it was never sent, if a GOAWAY has excluded it, or
-/// if its gRPC code refuses the caller or the request. Otherwise the response may have been lost after the effect.
+/// Taken from the node's detail. Without one, the request had no effect if it was never sent, if a GOAWAY has
+/// excluded it, or if its gRPC code refuses the caller or the request. Otherwise the response may have been lost
+/// after the effect.
 ///
-/// A reset with `REFUSED_STREAM` proves nothing, and neither does an HTTP status. Proxies send both for requests that they
-/// have passed on.
+/// A reset with `REFUSED_STREAM` proves nothing, and neither does an HTTP status. Proxies send both for requests that
+/// they have passed on.
 pub fn certainty(status: &Status) -> Certainty {
     let details = RpcStatus::decode(status.details()).unwrap_or_default();
     let mut stated = details.details.iter().filter_map(stated_certainty);
@@ -83,20 +84,21 @@ pub(crate) fn is_final(status: &Status) -> bool {
         status.code(),
         Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::InvalidArgument
     );
-    // With this header, a node refuses a request that is not gRPC, so that request was not the caller's. After losing a node,
-    // nginx may ask another one for its `error_page`, and return the answer.
+    // With this header, a node refuses a request that is not gRPC, so that request was not the caller's. After losing a
+    // node, nginx may ask another one for its `error_page`, and return the answer.
     is_refusal && !status.metadata().contains_key(ALLOW.as_str())
 }
 
-/// Whether tonic has derived the code from an HTTP status, as it does for a proxy's empty page. Only its text shows that.
+/// Whether tonic has derived the code from an HTTP status, as it does for a proxy's empty page. Only its
+/// text shows that.
 fn is_of_http(status: &Status) -> bool {
     status.message().starts_with("grpc-status header missing")
 }
 
 /// Whether the request was never sent, or a GOAWAY has promised not to process it (RFC 9113, section 8.7).
 ///
-/// That section promises the same for `REFUSED_STREAM`. But HAProxy sends it when its connection to a node breaks, although
-/// it has passed the request on (haproxy/haproxy#3414).
+/// That section promises the same for `REFUSED_STREAM`. But HAProxy sends it when its connection to a node breaks,
+/// although it has passed the request on (haproxy/haproxy#3414).
 ///
 /// Hyper's HTTP/2 client reports an error as "canceled" only for a request whose body it has never sent
 /// (`send_request` in `client/conn/http2.rs`, and `Envelope` in `client/dispatch.rs`). The code `Cancelled`

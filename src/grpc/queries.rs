@@ -7,8 +7,9 @@ use tonic::Status;
 use super::status::invalid;
 use crate::state_machine::{read_request, to_bytes};
 
-/// Turns a function of typed queries into the `answer` of [`EdgeBuilder::serve_machine`](super::EdgeBuilder::serve_machine).
-/// Clients ask with [`Client::typed_query`](crate::client::Client::typed_query).
+/// Turns a function of typed queries into the `answer` of
+/// [`EdgeBuilder::serve_machine`](super::EdgeBuilder::serve_machine). Clients ask with
+/// [`Client::typed_query`](crate::client::Client::typed_query).
 ///
 /// Queries and answers travel as MessagePack with named fields. A query that is not a `Q` is refused as invalid.
 ///

@@ -1,7 +1,7 @@
 //! Bounds the size of refusals, whose texts may come from the host or quote the request.
 //!
-//! A status travels in HTTP/2 headers. A client that gets more of them than it accepts loses the reason, and some end the
-//! connection with all its other calls.
+//! A status travels in HTTP/2 headers. A client that gets more of them than it accepts loses the reason, and some end
+//! the connection with all its other calls.
 
 use prost::Message;
 use tonic::Status;
@@ -15,8 +15,8 @@ const MAX_STATUS: usize = 7 << 10;
 /// The bytes of a text that is cut. The message may grow to three times this size when it is encoded, and the details
 /// repeat it beside two texts at most.
 const MAX_TEXT: usize = 1 << 10;
-/// The details of a host cannot be cut, so they are left out if they have more bytes. With Base64 and the message, these
-/// fit the 16 KiB that tonic accepts.
+/// The details of a host cannot be cut, so they are left out if they have more bytes. With Base64 and the message,
+/// these fit the 16 KiB that tonic accepts.
 const MAX_DETAILS: usize = 9 << 10;
 const ELLIPSIS: &str = "...";
 

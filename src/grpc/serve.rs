@@ -308,16 +308,17 @@ impl EdgeBuilder {
         self
     }
 
-    /// Asks each client to connect again at a random time in the last fifth of `age`, so that a load balancer spreads
-    /// the clients over all nodes again after a restart. Calls and streams in progress go on. There is no limit by default.
+    /// Asks each client to connect again at a random time in the last fifth of `age`, so that a load balancer
+    /// spreads the clients over all nodes again after a restart. Calls and streams in progress go on. There is no
+    /// limit by default.
     pub fn max_connection_age(mut self, age: Option<Duration>) -> Self {
         self.max_connection_age = age;
         self
     }
 
-    /// Bounds the bytes of the unary requests above 64 KiB that are in progress, counted after decompression. The default
-    /// is 256 MiB. The excess is refused as overload and has no effect, but one request is always admitted. At a node
-    /// with large commands, messages above 2 MiB in streams of commands or queries count too, and wait for room.
+    /// Bounds the bytes of the unary requests above 64 KiB that are in progress, counted after decompression. The
+    /// default is 256 MiB. The excess is refused as overload and has no effect, but one request is always admitted. At
+    /// a node with large commands, messages above 2 MiB in streams of commands or queries count too, and wait for room.
     ///
     /// Requests to [your own services](Self::add_service) do not count, so limit those yourself.
     pub fn request_budget_bytes(mut self, bytes: usize) -> Self {
@@ -363,8 +364,8 @@ impl EdgeBuilder {
     /// Serves a gRPC service of your own beside the edge's, to callers that have at least `role`.
     ///
     /// `name` has the form `package.Service`, and tonic generates it as `SERVICE_NAME`. The server may come from tonic
-    /// 0.12 or later. It shares the edge's listeners, TLS and limits of connections, and keeps its own limit on the size
-    /// of messages. The metrics count its calls under the method `other`. `examples/router.rs` is a whole program.
+    /// 0.12 or later. It shares the edge's listeners, TLS and limits of connections, and keeps its own limit on the
+    /// size of messages. The metrics count its calls under the method `other`. `examples/router.rs` is a whole program.
     ///
     /// Each request has its [`Caller`](super::Caller) among its extensions. With this crate's version of tonic,
     /// `Request::remote_addr` works too. A health check for `name` reports the node's readiness.
@@ -395,11 +396,13 @@ impl EdgeBuilder {
         self
     }
 
-    /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for operators
-    /// call, and `Machine`, `MachineCommands` and `MachineStreams` with commands and queries as bytes. Needs a tokio runtime.
+    /// Serves a node of any state machine: `Cluster`, `Backup` and health, which the program's commands for
+    /// operators call, and `Machine`, `MachineCommands` and `MachineStreams` with commands and queries as bytes.
+    /// Needs a tokio runtime.
     ///
     /// `empty` makes a new state machine that shares nothing with the node's: each backup is checked by restoring it
-    /// into one. For a store on disk, use [`OnDisk::scratch`](crate::OnDisk::scratch). `answer` answers the query of a `Read`. Both may block.
+    /// into one. For a store on disk, use [`OnDisk::scratch`](crate::OnDisk::scratch). `answer` answers the query of a
+    /// `Read`. Both may block.
     ///
     /// # Errors
     /// See [`EdgeError`]; the listener is then closed.

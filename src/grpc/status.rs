@@ -96,8 +96,8 @@ pub(crate) fn stopping(leader: LeaderHint) -> Status {
     status(failure(ProposeError::ShuttingDown, || leader), false)
 }
 
-/// The status of a call with this outcome. `late`: whether the caller's deadline has passed, which is then the reason for
-/// an unknown outcome.
+/// The status of a call with this outcome. `late`: whether the caller's deadline has passed, which is then the reason
+/// for an unknown outcome.
 pub(crate) fn status(outcome: Outcome, late: bool) -> Status {
     match outcome {
         Outcome::Response(_) => Status::ok(""),
@@ -244,7 +244,8 @@ pub(crate) fn rejected(detail: &Rejected) -> Status {
     with_detail(code, text, detail)
 }
 
-/// Names the item in the outcome of an invalid command. Its texts are bounded, since thousands of outcomes share a message.
+/// Names the item in the outcome of an invalid command. Its texts are bounded, since thousands of outcomes
+/// share a message.
 pub(crate) fn of_item(item: u32, mut outcome: Outcome) -> Outcome {
     if let Outcome::Invalid(detail) = &mut outcome {
         detail.item = Some(item);

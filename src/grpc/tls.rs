@@ -55,7 +55,8 @@ const COMPANY_CA: &str = "client-company-ca";
 pub enum EdgeTlsError {
     /// A file cannot be read.
     #[error(
-        "cannot read {path}: {source}; make certificates with `conveyor-raft certs init`, or with `certs client` or `certs add` from a secret"
+        "cannot read {path}: {source}; make certificates with `conveyor-raft certs init`, \
+         or with `certs client` or `certs add` from a secret"
     )]
     Read {
         /// The path of the file.

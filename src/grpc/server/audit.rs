@@ -121,7 +121,14 @@ impl Audit {
 impl Drop for Audit {
     fn drop(&mut self) {
         if let Some(result) = &self.result {
-            tracing::info!(target: "conveyor_raft::audit", caller = self.caller, object = %self.object, result, "audit: {}", self.action);
+            tracing::info!(
+                target: "conveyor_raft::audit",
+                caller = self.caller,
+                object = %self.object,
+                result,
+                "audit: {}",
+                self.action
+            );
         }
     }
 }

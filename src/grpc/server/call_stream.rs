@@ -3,8 +3,8 @@
 //! A stream reads nothing while too many calls are in flight, or while its caller does not receive their outcomes. The
 //! caller's sends then wait, and its stream takes bounded memory.
 //!
-//! A message is started in parts while the [window of commands](super::overload::command_window) is full, or the edge is
-//! [overloaded](super::overload). So the items of different streams take turns.
+//! A message is started in parts while the [window of commands](super::overload::command_window) is full, or the edge
+//! is [overloaded](super::overload). So the items of different streams take turns.
 
 use std::collections::VecDeque;
 use std::future::{poll_fn, ready};
@@ -50,14 +50,14 @@ pub(crate) trait Calls: Send + 'static {
     /// Whether the client may have meant each item as a call of its own. Such a stream behaves as unary calls would:
     ///
     /// * It is dropped with its response, and starts nothing once its cancellation has arrived.
-    /// * While the edge closes it is still read, and [`start`](Self::start) has to refuse the items. They would otherwise
-    ///   wait for the slowest call in flight.
+    /// * While the edge closes it is still read, and [`start`](Self::start) has to refuse the items. They would
+    ///   otherwise wait for the slowest call in flight.
     const ACTS_AS_UNARY: bool;
     /// Whether the calls share the edge's window of commands.
     const ARE_COMMANDS: bool = true;
 
-    /// Starts the calls of a message, or of its next part. Those that are refused get their outcomes at once. It is also
-    /// called for a message without items, which may cancel earlier ones.
+    /// Starts the calls of a message, or of its next part. Those that are refused get their outcomes at once. It is
+    /// also called for a message without items, which may cancel earlier ones.
     ///
     /// # Errors
     /// The status with which the stream ends. None of these calls was started then.

@@ -187,8 +187,8 @@ impl Method {
     }
 }
 
-/// Reads a request into `read`. Returns whether it is exactly one uncompressed message of at most `max` bytes, and stops
-/// as soon as it cannot be.
+/// Reads a request into `read`. Returns whether it is exactly one uncompressed message of at most `max` bytes, and
+/// stops as soon as it cannot be.
 async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bool {
     let mut expected = usize::MAX;
     while let Some(data) = body.data().await {

@@ -95,8 +95,8 @@ pub(super) async fn handshake(
     Ok((Box::new(tls), caller, registration))
 }
 
-/// The costly part waits for a turn of an overloaded edge. A client gets none until it has sent its whole hello, or once
-/// it has left.
+/// The costly part waits for a turn of an overloaded edge. A client gets none until it has sent its whole hello, or
+/// once it has left.
 async fn accept_tls(
     stream: TcpStream,
     acceptor: &TlsAcceptor,

@@ -6,8 +6,8 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, U
 
 const REFLECTION_V1: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 
-/// The response to a request that is not gRPC. Errors of gRPC have the HTTP status 200, which other clients, such as the
-/// probe of a load balancer, would take for success.
+/// The response to a request that is not gRPC. Errors of gRPC have the HTTP status 200, which other clients, such as
+/// the probe of a load balancer, would take for success.
 pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<()>> {
     const GRPC: &[u8] = b"application/grpc";
     let content_type = request.headers().get(CONTENT_TYPE);

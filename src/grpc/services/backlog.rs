@@ -2,8 +2,8 @@
 //! answers that the stream has not taken yet.
 //!
 //! Waking the stream for each answer would cost more than a small query, and would make as many messages. So a stream
-//! may *gather*: it is then not woken while workers can begin further queries of it. Since those may all block, a stream
-//! gathers only until a timer of its own ends.
+//! may *gather*: it is then not woken while workers can begin further queries of it. Since those may all block, a
+//! stream gathers only until a timer of its own ends.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -17,8 +17,8 @@ use crate::concurrency::lock;
 use crate::grpc::deadline::Deadline;
 use crate::proto::MachineReadResponse;
 
-/// No further query of a stream begins while this many bytes of its answers wait. A caller that does not read takes this
-/// much memory, and that for the answers of the queries that have begun.
+/// No further query of a stream begins while this many bytes of its answers wait. A caller that does not read takes
+/// this much memory, and that for the answers of the queries that have begun.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
 /// Names a query within its stream, since the caller's ids may repeat.

@@ -19,8 +19,8 @@ use tonic::Status;
 use crate::concurrency::lock;
 use crate::grpc::server::budget::stream::{Room, StreamMessage};
 
-/// No further message is read while this many bytes wait. This is the window of a call, so it covers all that a caller can
-/// have sent to a node that has stalled.
+/// No further message is read while this many bytes wait. This is the window of a call, so it covers all that a caller
+/// can have sent to a node that has stalled.
 const MAX_BYTES: usize = 1 << 20;
 
 /// The field that `SubmitItems` and `ReadItems` have in common.

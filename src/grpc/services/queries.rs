@@ -1,7 +1,7 @@
 //! Runs the host's queries on threads that may block.
 //!
-//! Waking a thread costs more than a small query. So a worker answers one waiting query after the other. Any of them may
-//! block, so before a worker begins one while others wait, it makes sure that another worker is starting.
+//! Waking a thread costs more than a small query. So a worker answers one waiting query after the other. Any of them
+//! may block, so before a worker begins one while others wait, it makes sure that another worker is starting.
 //!
 //! The threads belong to the host's blocking pool, which may be small. So a worker ends after a time slice, and its
 //! successor queues behind the host's tasks.

@@ -1,8 +1,8 @@
 //! The queries of one stream of `MachineStreams.Read`.
 //!
 //! A query waits for its index, then for its turn with the [workers](super::queries), and then for its answer. The
-//! queries of one message that ask for the same consistency wait for their index together. That wait begins after all of
-//! them have arrived, so they may share a read index. One timer serves all deadlines.
+//! queries of one message that ask for the same consistency wait for their index together. That wait begins after all
+//! of them have arrived, so they may share a read index. One timer serves all deadlines.
 //!
 //! A query that expires or is cancelled gets its outcome at once, at whichever of these steps it is.
 
@@ -59,7 +59,8 @@ struct OpenQuery {
     wanted: Wanted,
     /// When the caller gives up. The node's waits end a little earlier, at the deadline in `wanted`.
     expiry: Option<Instant>,
-    /// Its wait for an index lasts while any query holds this. A cancelled long poll must not keep its place in the node.
+    /// Its wait for an index lasts while any query holds this. A cancelled long poll must not keep its
+    /// place in the node.
     needs_wait: Option<Arc<oneshot::Receiver<()>>>,
 }
 

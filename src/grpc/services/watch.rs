@@ -44,8 +44,8 @@ use crate::grpc::{at_least, founding};
 
 /// Bytes of changes after which a message is sent.
 const MESSAGE: usize = 256 << 10;
-/// Bytes of records after which a message of an unfinished state is sent. Only a message that has been taken shows that a
-/// caller still reads, so a slow one must be able to take several before it counts as stalled.
+/// Bytes of records after which a message of an unfinished state is sent. Only a message that has been taken shows that
+/// a caller still reads, so a slow one must be able to take several before it counts as stalled.
 const STATE_MESSAGE: usize = 8 << 10;
 /// How long a watch waits for the index that its first state should reflect.
 const INDEX_WAIT: Duration = Duration::from_secs(2);
@@ -251,8 +251,8 @@ pub(crate) async fn reserve<T>(
     }
 }
 
-/// Ends a stream that had no room. Its caller finds the status behind the queued messages, if it reads again. That waits
-/// in a task of its own, so that everything else of the stream can be dropped.
+/// Ends a stream that had no room. Its caller finds the status behind the queued messages, if it reads again. That
+/// waits in a task of its own, so that everything else of the stream can be dropped.
 pub(crate) fn end_stalled<T: Send + 'static>(send: &mpsc::Sender<Result<T, Status>>) {
     let send = send.clone();
     let status = overloaded("the memory for a client that does not read", 1000);

@@ -53,8 +53,8 @@ pub(super) struct Company {
 }
 
 impl EdgeIdentity {
-    /// An identity with a [company's certificate](crate::quic::company). `cas` are those of the other side, and need not
-    /// have signed `certificate`.
+    /// An identity with a [company's certificate](crate::quic::company). `cas` are those of the other side, and need
+    /// not have signed `certificate`.
     ///
     /// A client also needs [`expecting_server`](Self::expecting_server). A node gives roles by
     /// `EdgeBuilder::company_roles`.

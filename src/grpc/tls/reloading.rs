@@ -80,7 +80,8 @@ impl State {
         let old = &self.previous;
         let mut tls = new.client().map_err(|error| error.to_string())?;
         self.begins = new.begins();
-        // The issuer's clock may be ahead. But this one may be behind, and the old certificate revoked, so the server decides.
+        // The issuer's clock may be ahead. But this one may be behind, and the old certificate revoked, so the
+        // server decides.
         if self.begins > Some(now) && old.is_valid_at(now) {
             new.company.certificate.clone_from(&old.company.certificate);
             if old.company.certificate.is_none() {

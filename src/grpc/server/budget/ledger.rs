@@ -1,14 +1,15 @@
 //! Decides which large requests keep their room in the budget. It goes by the order of events, and reads no clock.
 //!
-//! A request is refused at once if the *complete* ones leave it no room. Otherwise it may begin to arrive. Whenever a
-//! body makes progress while the sizes of all requests exceed the budget, other unfinished bodies give way, in this order:
+//! A request is refused at once if the *complete* ones leave it no room. Otherwise it may begin to arrive.
+//! Whenever a body makes progress while the sizes of all requests exceed the budget, other unfinished bodies give
+//! way, in this order:
 //!
 //! 1. Those that were *overtaken*: they made no progress while another request arrived from its start to its end.
 //! 2. Those that began later. So the first callers of a crowd finish, however often the others try again.
 //! 3. Earlier ones, from the latest on, but only for a complete request, or to bound the bytes that have arrived.
 //!
-//! A stalled body makes no progress, and so displaces no other. The bytes that have arrived exceed the budget by at most
-//! one request.
+//! A stalled body makes no progress, and so displaces no other. The bytes that have arrived exceed the budget by at
+//! most one request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -145,8 +145,9 @@ pub(crate) struct BodyCounter {
 impl BodyCounter {
     /// Counts `data`, and returns what the service may read now.
     ///
-    /// A large message is held back until it fits into the budget. Tonic allocates for all of it when it sees the prefix,
-    /// and in a crowd the allocator would spread the admitted requests over the buffers of all the refused ones.
+    /// A large message is held back until it fits into the budget. Tonic allocates for all of it when it sees
+    /// the prefix, and in a crowd the allocator would spread the admitted requests over the buffers of all
+    /// the refused ones.
     pub(crate) fn pass(&mut self, mut data: Bytes) -> Result<Bytes, NoRoom> {
         let is_first = self.seen == 0;
         self.count(&data)?;

@@ -1,10 +1,11 @@
-//! Reads the messages of a stream at a node with large commands. One above [`MAX_COMMAND`] waits for room in the budget.
+//! Reads the messages of a stream at a node with large commands. One above [`MAX_COMMAND`] waits for
+//! room in the budget.
 //!
 //! Tonic cannot read them, since it would keep the buffer of the largest message for the life of the stream.
 //!
-//! Streams take at most a quarter of the budget, so they never shut out unary requests. A message gets all its room at once and
-//! in the order of arrival, and the earlier calls of its stream go on meanwhile. So streams cannot wait for each other in
-//! a cycle. Only a caller can hold room for ever, by neither sending nor reading, which [`STALL`] ends.
+//! Streams take at most a quarter of the budget, so they never shut out unary requests. A message gets all its room at
+//! once and in the order of arrival, and the earlier calls of its stream go on meanwhile. So streams cannot wait for
+//! each other in a cycle. Only a caller can hold room for ever, by neither sending nor reading, which [`STALL`] ends.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,9 +1,9 @@
 //! Bounds the commands that all streams and batches of an edge have in flight.
 //!
-//! Such commands cost the edge little, so they would fill the leader's queue, and a heartbeat would wait behind them all.
-//! Together they get as many places as the cluster has lately answered in a short time, and more while the disk is slow.
-//! While those are taken, each sender gets an equal part. No sender has to wake another: one without room asks again
-//! after [`BACKLOG_TIME`], unless an outcome comes first.
+//! Such commands cost the edge little, so they would fill the leader's queue, and a heartbeat would wait behind them
+//! all. Together they get as many places as the cluster has lately answered in a short time, and more while the disk is
+//! slow. While those are taken, each sender gets an equal part. No sender has to wake another: one without room asks
+//! again after [`BACKLOG_TIME`], unless an outcome comes first.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};

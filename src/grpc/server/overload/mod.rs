@@ -1,13 +1,13 @@
 //! What the edge does while it has more work than processor time.
 //!
-//! The edge is overloaded from the moment at which it is [late](self::delay) until it is so no longer, and its connections
-//! have their whole limit of calls. Meanwhile it still reads every connection, so PINGs, cancellations and the renewals of
-//! leases are not held up. Two things change:
+//! The edge is overloaded from the moment at which it is [late](self::delay) until it is so no longer, and its
+//! connections have their whole limit of calls. Meanwhile it still reads every connection, so PINGs, cancellations and
+//! the renewals of leases are not held up. Two things change:
 //!
-//! * New work waits for a [turn](self::turns), which is given only once the work in progress has had its processor time.
-//!   The runtime's queue stays short, and what was begun ends in time.
-//! * Once calls are in danger, those that may wait get one *budget*. Each busy connection has an equal *share* of it, and
-//!   [is told so](stream_limit). Its other calls wait at the client, where they cost the node nothing.
+//! * New work waits for a [turn](self::turns), which is given only once the work in progress has had its processor
+//!   time. The runtime's queue stays short, and what was begun ends in time.
+//! * Once calls are in danger, those that may wait get one *budget*. Each busy connection has an equal *share* of it,
+//!   and [is told so](stream_limit). Its other calls wait at the client, where they cost the node nothing.
 
 pub(crate) mod command_window;
 pub(super) mod delay;
@@ -40,8 +40,8 @@ use crate::labels::NodeLabels;
 const DELAY: &str = "conveyor_raft_grpc_delay_seconds";
 const OVERLOADED: &str = "conveyor_raft_grpc_overloaded";
 
-/// The waiting calls that make a crowd. A few hundred callers that wait for their answers slow down with the node, while
-/// a flood soon reaches this number.
+/// The waiting calls that make a crowd. A few hundred callers that wait for their answers slow down with the node,
+/// while a flood soon reaches this number.
 const CROWD_CALLS: usize = 3000;
 /// The wait that puts a call in danger without a crowd. It must end within the default deadline of 5 s.
 const DANGEROUS_DELAY: Duration = Duration::from_secs(2);
@@ -166,8 +166,8 @@ impl Overload {
                 if !is_logged && now >= began + LOGGED_AFTER {
                     is_logged = true;
                     tracing::warn!(
-                        "the client edge is overloaded, so calls take turns and may wait at their clients: give the node \
-                         more processor time, or send it fewer calls"
+                        "the client edge is overloaded, so calls take turns and may wait at their clients: give the \
+                         node more processor time, or send it fewer calls"
                     );
                 }
             }
@@ -188,8 +188,9 @@ impl Overload {
         }
     }
 
-    /// Sets the budget by what the edge has begun while it `worked`, and returns whether the overload goes on. The share
-    /// doubles if twice the waiting calls would fit, since only a higher limit shows how many more the clients hold back.
+    /// Sets the budget by what the edge has begun while it `worked`, and returns whether the overload goes on. The
+    /// share doubles if twice the waiting calls would fit, since only a higher limit shows how many more the
+    /// clients hold back.
     fn set_budget(&self, worked: Duration) -> bool {
         let begun = (self.begun.swap(0, Relaxed) / CALL_WORK) as f64;
         let calls_in = |time: Duration| (begun * time.div_duration_f64(worked)) as usize;
@@ -242,14 +243,15 @@ impl Overload {
 pub(crate) struct Flow {
     pub(super) overload: Arc<Overload>,
     class: Class,
-    /// The virtual time at which the work of its last turn ends. While it waits, this is the start time of its next turn.
-    /// It never falls.
+    /// The virtual time at which the work of its last turn ends. While it waits, this is the start time of its next
+    /// turn. It never falls.
     finish: u64,
     /// The work that was charged since its last turn came. `finish` includes it.
     begun: u64,
     /// What its work is divided by in virtual time. It is at least 1.
     weight: u64,
-    /// Whether a large backlog raises that weight. It does not for streams and for calls that can wait, such as imports.
+    /// Whether a large backlog raises that weight. It does not for streams and for calls that can wait,
+    /// such as imports.
     is_weighted: bool,
     /// Whether it was queued as [busy](Waiter::is_busy). It has a meaning only while `turn` is set.
     is_busy: bool,
@@ -271,7 +273,8 @@ impl Flow {
         }
     }
 
-    /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload there is no limit.
+    /// Waits for a turn for a `backlog` of calls, and returns how many may begin. Without an overload
+    /// there is no limit.
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>, backlog: usize) -> Poll<Option<usize>> {
         let wanted = CALL_WORK * backlog.min(CALLS_PER_TURN) as u64;
         let backlog = backlog.min(self.overload.share());

@@ -1,8 +1,8 @@
 //! Tells a client that floods an [overloaded](super) edge to keep fewer calls open.
 //!
 //! The HTTP/2 library cannot change `SETTINGS_MAX_CONCURRENT_STREAMS` on an open connection, but it can change
-//! `SETTINGS_INITIAL_WINDOW_SIZE`. So it is asked to set the window to its present size, and that setting is replaced as
-//! the frame is written. The library still places the frame and awaits its acknowledgement. It goes on enforcing the
+//! `SETTINGS_INITIAL_WINDOW_SIZE`. So it is asked to set the window to its present size, and that setting is replaced
+//! as the frame is written. The library still places the frame and awaits its acknowledgement. It goes on enforcing the
 //! usual limit, so a call that crosses the frame is served.
 
 use std::borrow::Cow;
@@ -104,8 +104,8 @@ impl<'a> StreamLimit<'a> {
         Self { overload, announced, told: overload.usual_limit, lowered: None }
     }
 
-    /// Has `send_settings` queue a frame if the client needs another limit, and returns whether it did. It may fail while
-    /// the previous frame is not acknowledged, and the acknowledgement wakes the connection.
+    /// Has `send_settings` queue a frame if the client needs another limit, and returns whether it did. It may fail
+    /// while the previous frame is not acknowledged, and the acknowledgement wakes the connection.
     pub(crate) fn update(
         &mut self,
         calls: OpenCalls,

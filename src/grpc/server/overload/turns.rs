@@ -39,7 +39,8 @@ pub(super) struct Waiter {
     pub(super) work: u64,
     /// Its waiting calls, up to its share.
     pub(super) backlog: usize,
-    /// It wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing else shows that.
+    /// It wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing
+    /// else shows that.
     pub(super) is_busy: bool,
     pub(super) turn: oneshot::Sender<()>,
 }
@@ -122,8 +123,8 @@ struct FairQueue {
 }
 
 impl FairQueue {
-    /// How many times the average backlog that of a further flow is, and at least 1. The weights of all flows therefore add
-    /// up to at most twice their number, and no flow loses more than half of an equal part.
+    /// How many times the average backlog that of a further flow is, and at least 1. The weights of all flows therefore
+    /// add up to at most twice their number, and no flow loses more than half of an equal part.
     fn weight(&self, backlog: usize) -> u64 {
         (backlog * (self.waiters.len() + 1) / (self.backlog + backlog).max(1)).max(1) as u64
     }

@@ -32,8 +32,8 @@ const URGENT_PATHS: [&str; 7] = [
     "/conveyor.raft.v1.Cluster/Membership",
     "/grpc.health.v1.Health/Check",
 ];
-/// The calls that may wait on all connections. Beyond it, one that exceeds its connection's share is refused. That bounds
-/// their number if many clients send all their calls before they learn of the share.
+/// The calls that may wait on all connections. Beyond it, one that exceeds its connection's share is refused. That
+/// bounds their number if many clients send all their calls before they learn of the share.
 const MAX_WAITING_CALLS: usize = 65_536;
 
 /// A call whose headers were read.

@@ -92,7 +92,8 @@ impl BackupOptions {
     }
 }
 
-/// The service `conveyor.raft.v1.Backup`, which most applications do not need, since the client edge serves it for them.
+/// The service `conveyor.raft.v1.Backup`, which most applications do not need, since the client edge
+/// serves it for them.
 ///
 /// It keeps backups of a node's state, one file each in a directory of the node. Every call needs the role operator.
 pub struct BackupServiceImpl<S = DefaultStateMachine> {
@@ -308,7 +309,10 @@ impl<S: 'static> BackupServiceImpl<S> {
         let made = call.run(create).await?;
         tracing::info!(snapshot = %made.id, index = applied.index, size = made.size, "snapshot made");
         if made.id.is_unconfirmed() {
-            tracing::warn!(snapshot = %made.id, "no quorum has confirmed this backup, so it may lack acknowledged commands");
+            tracing::warn!(
+                snapshot = %made.id,
+                "no quorum has confirmed this backup, so it may lack acknowledged commands"
+            );
         }
         Ok(made)
     }

@@ -1,4 +1,5 @@
-//! Prepares the directory of backups beside the start of a node, because it may lie on a file server that hangs or fails.
+//! Prepares the directory of backups beside the start of a node, because it may lie on a file server that
+//! hangs or fails.
 
 use std::io;
 use std::sync::{Arc, mpsc};
@@ -35,7 +36,10 @@ impl Preparation {
         let prepare = move || {
             let _entered = span.enter();
             if let Err(error) = prepared.prepare() {
-                tracing::error!(%error, "the directory of backups cannot be used; the node runs, but its backups may fail");
+                tracing::error!(
+                    %error,
+                    "the directory of backups cannot be used; the node runs, but its backups may fail"
+                );
             }
             drop(for_calls);
             let _ = for_start.send(());
@@ -46,7 +50,10 @@ impl Preparation {
         if let Err(error) = thread.spawn(prepare) {
             tracing::error!(%error, %dir, "no thread could be started to prepare the directory of backups");
         } else if result.recv_timeout(START_WAIT).is_err() {
-            tracing::warn!(%dir, "the directory of backups does not answer; the node runs, but its backups fail until it does");
+            tracing::warn!(
+                %dir,
+                "the directory of backups does not answer; the node runs, but its backups fail until it does"
+            );
         }
         Self { running, give_up }
     }

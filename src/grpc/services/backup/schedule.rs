@@ -190,7 +190,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         }
     }
 
-    /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it made the former.
+    /// Makes the backup that is due, or an unconfirmed one, after which it stays due. Returns whether it
+    /// made the former.
     async fn make_due_backup(&self, automatic: Automatic, attempt: Arc<Attempt>) -> Result<bool, Status> {
         let confirmed = self.confirm(None).await.is_ok();
         let status = self.node.status();
