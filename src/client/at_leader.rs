@@ -20,9 +20,9 @@ impl Client {
     /// If the connection fails a request, as after a GOAWAY, `call` does not run again.
     ///
     /// The error's [`certainty`](ClientError::certainty) covers all requests of all runs. It is `NotApplied` only if
-    /// each run has sent nothing, or just the request that was refused. The client cannot tell the requests of `call` from
-    /// those that its other callers send meanwhile, so these also make it `Unknown`. The status still has the node's
-    /// [`detail`](crate::grpc::detail) about the last request.
+    /// each run has sent nothing, or just the request that was refused. The client cannot tell the requests of `call`
+    /// from those that its other callers send meanwhile, so these also make it `Unknown`. The status still has the
+    /// node's [`detail`](crate::grpc::detail) about the last request.
     ///
     /// To get certain refusals while other tasks make calls, run `at_leader` on a client of its own.
     ///
@@ -78,8 +78,9 @@ impl Client {
     }
 }
 
-/// How many of the sent requests the status accounts for. Only one that came with the head of a response refuses a whole
-/// request. Any other was made by the caller or the connection, or ends a stream whose earlier items may have been applied.
+/// How many of the sent requests the status accounts for. Only one that came with the head of a response refuses a
+/// whole request. Any other was made by the caller or the connection, or ends a stream whose earlier items may
+/// have been applied.
 fn requests_refused(status: &Status) -> u64 {
     status.metadata().contains_key(CONTENT_TYPE.as_str()).into()
 }

@@ -38,8 +38,8 @@ pub enum ClientError {
     AnswerNotKept,
     /// The session does not accept the command, usually because it has expired. Open another one.
     ///
-    /// Any refusal that follows an attempt with an unknown outcome also ends this way, with its reason and the certainty
-    /// `Unknown`.
+    /// Any refusal that follows an attempt with an unknown outcome also ends this way, with its reason and the
+    /// certainty `Unknown`.
     #[error("{why}")]
     SessionOver {
         /// Why the session is over.

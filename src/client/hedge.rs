@@ -17,7 +17,8 @@ use crate::concurrency::lock;
 const RECHECK_MS: u64 = 100;
 /// The slowest link that the client can tell from a dead one, in bytes a second.
 const SLOWEST_LINK: u64 = 64 << 10;
-/// The open attempts of one call at one endpoint. If all of them are overdue, the leader is slow, and more would add load.
+/// The open attempts of one call at one endpoint. If all of them are overdue, the leader is slow, and more
+/// would add load.
 const MAX_OPEN: usize = 3;
 
 /// The overdue attempts of one call that are still open. Each entry lives as long as its attempt.

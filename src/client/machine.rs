@@ -52,8 +52,8 @@ impl Client {
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
-    /// [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`] returned. It states
-    /// no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
+    /// [`StateMachine::decode`] reads, and returns the index and what [`StateMachine::encode_response`] returned. It
+    /// states no version, unlike [`Session::propose_bytes`](super::Session::propose_bytes).
     ///
     /// # Errors
     /// As `propose_to`.
@@ -81,8 +81,8 @@ impl Client {
         self.query_any_node(query.into(), consistency, false).await
     }
 
-    /// As [`query`](Self::query), with a query that was converted from JSON. It is public for the `conveyor-raft` program,
-    /// and is no part of the API.
+    /// As [`query`](Self::query), with a query that was converted from JSON. It is public for the `conveyor-raft`
+    /// program, and is no part of the API.
     #[doc(hidden)]
     pub async fn query_from_json(
         &self,

@@ -140,7 +140,8 @@ struct CommandAttempts<'a> {
 }
 
 impl CommandAttempts<'_> {
-    /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely needs are boxed.
+    /// Sends the command once. Every command in flight keeps this future, so those that a stream rarely
+    /// needs are boxed.
     async fn attempt(&self) -> Attempted<MachineProposeResponse> {
         let connection = self.client.inner.leader.connection(self.until).await?;
         connection.link.catch_up().await;
@@ -285,7 +286,8 @@ impl CommandAttempts<'_> {
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
                 Err(status) if plain || status.code() != Code::Unimplemented => leader.after_failure(&to, status).await,
-                // A proxy's page may stand for a node that has taken the command. Only a session can try another endpoint.
+                // A proxy's page may stand for a node that has taken the command. Only a session can try
+                // another endpoint.
                 Err(status) if certainty(&status) != Certainty::NotApplied => {
                     if session.is_some() && leader.go_around::<()>(&to, &older, &status).await.is_ok() {
                         return Ok(Attempt::Unknown(status.message().to_owned()));
@@ -389,8 +391,8 @@ async fn send(channel: Channel, request: Request<MachineSubmitRequest>, plain: b
     })
 }
 
-/// A unary call that takes its message back after a failure, unless the connection has taken it. At a GOAWAY, hyper drops
-/// the request that waits for a free stream, with an error that a sent one can have too.
+/// A unary call that takes its message back after a failure, unless the connection has taken it. At a GOAWAY, hyper
+/// drops the request that waits for a free stream, with an error that a sent one can have too.
 async fn call<M: prost::Message + 'static>(
     channel: Channel,
     path: &'static str,

@@ -40,8 +40,8 @@
 //! ```
 //!
 //! [`Client::propose_once_to`], [`Client::typed_query`] and [`Client::watch_machine`] serve your own state machine.
-//! [`Client::propose`], [`Client::propose_once`] and [`Client::watch`] serve only Conveyor's router, unlike the methods of
-//! these names on [`RaftNode`](crate::RaftNode).
+//! [`Client::propose`], [`Client::propose_once`] and [`Client::watch`] serve only Conveyor's router, unlike the methods
+//! of these names on [`RaftNode`](crate::RaftNode).
 //!
 //! # Retries
 //! | call | retried |
@@ -52,12 +52,12 @@
 //! | [watch](Client::watch_machine) | continues at another node |
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
 //!
-//! All attempts end at the deadline of [`ClientOptions`]. A node that has not even answered pings for 2 s is avoided until
-//! it answers again.
+//! All attempts end at the deadline of [`ClientOptions`]. A node that has not even answered pings for 2 s is avoided
+//! until it answers again.
 //!
 //! An attempt that is safe to repeat is *overdue* after 2 s. It stays open, and the client may send a *hedged request*
-//! beside it; the first answer counts. An overdue read is hedged at the next endpoint, and runs once at each. For an overdue
-//! command, the client first *probes* the nodes with small calls:
+//! beside it; the first answer counts. An overdue read is hedged at the next endpoint, and runs once at each. For an
+//! overdue command, the client first *probes* the nodes with small calls:
 //!
 //! | the command's endpoint | hedged request |
 //! |---|---|

@@ -1,7 +1,7 @@
 //! Probes the nodes to learn whether a hedged request could be of use.
 //!
-//! The hedged request itself would find that out too, but commands are often overdue because their link is full. A probe
-//! is a small call, and all commands of a connection share its result.
+//! The hedged request itself would find that out too, but commands are often overdue because their link is full. A
+//! probe is a small call, and all commands of a connection share its result.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

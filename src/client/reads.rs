@@ -59,7 +59,8 @@ impl Client {
         Ok(response.into_inner())
     }
 
-    /// The whole state of the router, from any node. For your own state machine, use [`typed_query`](Self::typed_query).
+    /// The whole state of the router, from any node. For your own state machine, use
+    /// [`typed_query`](Self::typed_query).
     ///
     /// # Errors
     /// If no node answered in time, or one refuses the call.
@@ -138,8 +139,8 @@ struct ReadAttempts {
     /// The read asks for an index, so it may be a long poll.
     waits_for_index: bool,
     founding: Option<Incarnation>,
-    /// The nodes that still work on it, in the order in which they were asked; `None` before the first attempt. They are
-    /// not asked again, so a slow query runs once at each node at most.
+    /// The nodes that still work on it, in the order in which they were asked; `None` before the first attempt. They
+    /// are not asked again, so a slow query runs once at each node at most.
     overdue: Mutex<Option<Vec<(String, Link)>>>,
 }
 

@@ -130,9 +130,11 @@ impl Client {
         get_source_offsets(source_id, partition: Option<u32>): GetSourceOffsetsRequest;
         /// The offsets of a group, sorted by source and partition, or of one source.
         get_group_offsets(group_id, source_id: Option<String>): GetGroupOffsetsRequest;
-        /// The watermarks of a source, sorted by partition, or of one partition; each page also has the global watermark.
+        /// The watermarks of a source, sorted by partition, or of one partition; each page also has the
+        /// global watermark.
         get_watermarks(source_id, partition: Option<u32>): GetWatermarksRequest;
-        /// The state that a pipeline resumes from: checkpoints of its services, and offsets and watermarks of their sources.
+        /// The state that a pipeline resumes from: checkpoints of its services, and offsets and watermarks
+        /// of their sources.
         get_pipeline_checkpoints(pipeline_id): GetPipelineCheckpointsRequest;
     }
 }

@@ -52,8 +52,8 @@ impl<T> Attempt<T> {
     }
 }
 
-/// Makes attempts until one is answered. Only a `repeatable` call goes on after an unknown outcome, which is recorded in
-/// `unknown`. Every command in flight keeps this future, so what only a second attempt needs is boxed.
+/// Makes attempts until one is answered. Only a `repeatable` call goes on after an unknown outcome, which is recorded
+/// in `unknown`. Every command in flight keeps this future, so what only a second attempt needs is boxed.
 pub(super) async fn retry<T, F: Future<Output = Attempted<T>>>(
     until: Instant,
     repeatable: bool,

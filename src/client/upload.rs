@@ -56,12 +56,12 @@ impl fmt::Debug for UploadOptions {
     }
 }
 
-/// Uploads a backup file to a node under the name `id`, and resumes after broken connections. The node verifies the file
-/// before it answers. Needs the role operator.
+/// Uploads a backup file to a node under the name `id`, and resumes after broken connections. The node verifies the
+/// file before it answers. Needs the role operator.
 ///
 /// # Errors
-/// [`ClientError::Refused`] if the node refuses the file, the name or the caller; [`ClientError::Deadline`] if there is no
-/// more progress; [`ClientError::Invalid`] if the file cannot be read.
+/// [`ClientError::Refused`] if the node refuses the file, the name or the caller; [`ClientError::Deadline`] if there is
+/// no more progress; [`ClientError::Invalid`] if the file cannot be read.
 ///
 /// If the answer to a complete attempt was lost, the node may have the backup. The error's
 /// [`certainty`](ClientError::certainty) is then unknown, and [`ClientError::Unknown`] takes the place of `Deadline`.

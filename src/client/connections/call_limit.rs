@@ -19,8 +19,8 @@ use crate::grpc::frames::{Frames, MAX_CONCURRENT_STREAMS, Piece, SETTINGS};
 const SETTING_LEN: usize = 6;
 /// The slots of an endpoint that names no limit, or a higher one.
 const MAX_SLOTS: usize = 1 << 20;
-/// How long a limit still counts as lowered after it was raised. Calls that have waited under it may be late until their
-/// default deadline.
+/// How long a limit still counts as lowered after it was raised. Calls that have waited under it may be late until
+/// their default deadline.
 const BACKLOG_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -98,8 +98,8 @@ impl CallLimit {
         Slot(self, Instant::now())
     }
 
-    /// Whether the ticket's command needs more than `time`, even at the best pace that the queue has shown it. A stall of
-    /// the node shows no pace, and more commands at a time would not help with it.
+    /// Whether the ticket's command needs more than `time`, even at the best pace that the queue has shown it. A stall
+    /// of the node shows no pace, and more commands at a time would not help with it.
     pub(in crate::client) fn takes_longer(&self, ticket: &mut Ticket, time: Duration) -> bool {
         let state = lock(&self.state);
         if state.last_served > ticket.second_round {

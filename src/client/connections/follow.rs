@@ -14,8 +14,9 @@ use crate::client::Client;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Makes this client and its clones follow the members of their cluster, so that they outlive the nodes whose
-    /// [endpoints](crate::client::ClientOptions::endpoints) they were given. That holds for all calls, sessions and watches.
+    /// Makes this client and its clones follow the members of their cluster, so that they outlive the nodes
+    /// whose [endpoints](crate::client::ClientOptions::endpoints) they were given. That holds for all calls,
+    /// sessions and watches.
     ///
     /// ```no_run
     /// # use conveyor_raft::client::{Client, ClientOptions};
@@ -30,8 +31,8 @@ impl Client {
     ///
     /// A learned endpoint gets a call only after its connection has shown a node of the same cluster. A client with a
     /// certificate uses none without TLS. A given endpoint is left out once its node has been removed, until a member
-    /// answers there again. If another cluster answers at any other given endpoint while the client's own has no leader,
-    /// as after a restore, the client follows that one.
+    /// answers there again. If another cluster answers at any other given endpoint while the client's own has no
+    /// leader, as after a restore, the client follows that one.
     ///
     /// # Panics
     /// Outside a tokio runtime.

@@ -2,8 +2,8 @@
 //!
 //! A machine without power closes no connection, and the kernel of a frozen process even accepts new ones. So the node
 //! gets HTTP/2 pings while calls are open. Any bytes from it count as an answer, since that to a ping may be queued
-//! behind a large response. An endpoint that [limits pings](super::ping_limit) gets them as seldom as on a plain channel,
-//! and its silence then means nothing.
+//! behind a large response. An endpoint that [limits pings](super::ping_limit) gets them as seldom as on a plain
+//! channel, and its silence then means nothing.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -134,13 +134,15 @@ impl Link {
         lock(&self.activity.times).opened.is_some()
     }
 
-    /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no fault of the link.
+    /// Whether the node is there, and makes calls wait because it is overloaded. A late call is then no
+    /// fault of the link.
     pub(in crate::client) fn is_throttled(&self) -> bool {
         self.call_limit().is_lowered() && self.is_connected() && self.was_heard_lately()
     }
 
-    /// Lets the runtime read what the node has sent to an idle link. A runtime that has rested between calls of `block_on`
-    /// would otherwise write a command to a connection that the node has closed since, and its outcome would be unknown.
+    /// Lets the runtime read what the node has sent to an idle link. A runtime that has rested between calls of
+    /// `block_on` would otherwise write a command to a connection that the node has closed since, and its outcome
+    /// would be unknown.
     pub(in crate::client) async fn catch_up(&self) {
         if !self.was_heard_lately() {
             // Tokio polls its sockets before it resumes a task that has yielded.
@@ -150,7 +152,8 @@ impl Link {
         }
     }
 
-    /// Room for one watch, until it is dropped. There is none beyond `most` watches, or beyond the node's limit of calls.
+    /// Room for one watch, until it is dropped. There is none beyond `most` watches, or beyond the node's
+    /// limit of calls.
     pub(in crate::client) fn watch_room(&self, most: u32) -> Option<Arc<()>> {
         let room = Arc::clone(&self.activity.watches);
         let watches = Arc::strong_count(&room) - 1;
@@ -244,7 +247,8 @@ impl Link {
         self.heard().is_some_and(|heard| heard.elapsed() < MAX_GAP)
     }
 
-    /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent for [`NODE_TIMEOUT`].
+    /// Awaits a call that has been open `since` then. Returns `None` once the node has been silent
+    /// for [`NODE_TIMEOUT`].
     pub(in crate::client) async fn unless_silent<T>(&self, since: Instant, call: impl Future<Output = T>) -> Option<T> {
         let mut call = pin!(call);
         let quiet_since = || self.heard().map_or(since, |heard| heard.max(since));

@@ -138,7 +138,8 @@ impl Nodes {
         Some(ranked[nth % ranked.len()].1.clone())
     }
 
-    /// Whether the node is silent. If so, it is dialled in the background, so that no call has to find out when it is back.
+    /// Whether the node is silent. If so, it is dialled in the background, so that no call has to find out
+    /// when it is back.
     pub(in crate::client) fn avoids(self: &Arc<Self>, endpoint: &str) -> bool {
         let mut silent = lock(&self.silent);
         let Some(next_dial) = silent.get_mut(endpoint) else {
@@ -208,8 +209,8 @@ impl Nodes {
         dialled.unwrap_or_else(|| Err(no_answer(endpoint)))
     }
 
-    /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a proxy,
-    /// and each failure would start them all again.
+    /// Returns the dial in progress, or begins one. A connection for each of many concurrent reads would exhaust a
+    /// proxy, and each failure would start them all again.
     fn join_dial(self: &Arc<Self>, endpoint: &str) -> Dial {
         let mut dials = lock(&self.dials);
         // A dial has lost its sender if its runtime has ended.

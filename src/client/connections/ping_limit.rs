@@ -1,7 +1,7 @@
 //! Notices that an endpoint limits pings.
 //!
-//! gRPC's own servers, and the proxies that are built on them, end a connection that is pinged every second. They say so
-//! in a GOAWAY frame, which the HTTP/2 library passes only to the calls that happen to be open.
+//! gRPC's own servers, and the proxies that are built on them, end a connection that is pinged every second. They say
+//! so in a GOAWAY frame, which the HTTP/2 library passes only to the calls that happen to be open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

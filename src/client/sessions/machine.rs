@@ -22,14 +22,14 @@ impl Session {
     /// ```
     ///
     /// # Errors
-    /// As [`Client::propose_to`](crate::client::Client::propose_to). The outcome is `Unknown` only if no attempt could tell it
-    /// before the deadline. Use [`number_to`](Self::number_to) to continue beyond that.
+    /// As [`Client::propose_to`](crate::client::Client::propose_to). The outcome is `Unknown` only if no attempt could
+    /// tell it before the deadline. Use [`number_to`](Self::number_to) to continue beyond that.
     pub async fn propose_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         Ok(self.number_to::<S>(command).await?.send().await?.1)
     }
 
-    /// Assigns a sequence number to a command of `S`, which can then be sent until its outcome is known. The two errors in
-    /// this loop come only at the deadline, and a refusal ends it.
+    /// Assigns a sequence number to a command of `S`, which can then be sent until its outcome is known. The two errors
+    /// in this loop come only at the deadline, and a refusal ends it.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};

@@ -70,8 +70,8 @@ impl Numbered<'_> {
     }
 }
 
-/// A command of the state machine `S` with a sequence number, from [`Session::number_to`]. Once it is dropped, it is not
-/// sent again.
+/// A command of the state machine `S` with a sequence number, from [`Session::number_to`]. Once it is dropped, it is
+/// not sent again.
 #[derive(Debug)]
 pub struct NumberedCommand<'a, S>(
     pub(in crate::client) SequencedCommand<'a, EncodedCommand>,
@@ -79,8 +79,9 @@ pub struct NumberedCommand<'a, S>(
 );
 
 impl<S: StateMachine> NumberedCommand<'_, S> {
-    /// Sends the command until its outcome is known or the deadline passes. Returns its response, and an index at which
-    /// the state reflects it. It can be called again, as [`Session::number_to`] shows: the command is still applied once.
+    /// Sends the command until its outcome is known or the deadline passes. Returns its response, and an index
+    /// at which the state reflects it. It can be called again, as [`Session::number_to`] shows: the command is
+    /// still applied once.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -21,8 +21,8 @@ use crate::state_machine::StateMachine;
 /// # Exactly once
 impl Client {
     /// Applies a command of the router exactly once, and returns its response. The call repeats the command through
-    /// elections and lost answers, until the deadline. The [module](crate::client) has an example. For your own state machine,
-    /// use [`propose_once_to`](Self::propose_once_to).
+    /// elections and lost answers, until the deadline. The [module](crate::client) has an example. For your own state
+    /// machine, use [`propose_once_to`](Self::propose_once_to).
     ///
     /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. When
     /// the last clone is dropped within a runtime, it closes them in the background if it is still connected. Otherwise
@@ -30,14 +30,14 @@ impl Client {
     ///
     /// # Errors
     /// See [`ClientError`]. Its [`certainty`](ClientError::certainty) is `Unknown` only if no attempt could tell the
-    /// outcome; another call would then be another command. [`Session::number`](crate::client::Session::number) lets you go on
-    /// asking.
+    /// outcome; another call would then be another command. [`Session::number`](crate::client::Session::number) lets
+    /// you go on asking.
     pub async fn propose_once(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
         self.in_pooled_session(&command).await
     }
 
-    /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`. It returns no index; if you need
-    /// one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
+    /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`. It returns no index; if you
+    /// need one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
@@ -47,8 +47,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As `propose_once` and [`propose_to`](Self::propose_to). If a response of more than 16 KiB is lost on its way, the
-    /// error is [`ClientError::AnswerNotKept`]. The call is refused if every endpoint runs a release before 0.1.4.
+    /// As `propose_once` and [`propose_to`](Self::propose_to). If a response of more than 16 KiB is lost on its way,
+    /// the error is [`ClientError::AnswerNotKept`]. The call is refused if every endpoint runs a release before 0.1.4.
     pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);

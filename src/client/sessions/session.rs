@@ -26,8 +26,9 @@ const MAX_IDLE: Duration = Duration::from_micros(limits::SESSION_IDLE_US * 4 / 5
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 /// A session: each of its commands is applied exactly once, however often it is sent, despite lost responses, leader
-/// changes and restarts. It can be shared by any number of tasks; at most 100 ([`BATCH`](crate::client::BATCH)) commands are in flight, and
-/// further ones wait. Their responses share 16 KiB in the cluster, so prefer [`Client::propose_once`] if they are large.
+/// changes and restarts. It can be shared by any number of tasks; at most 100 ([`BATCH`](crate::client::BATCH))
+/// commands are in flight, and further ones wait. Their responses share 16 KiB in the cluster, so prefer
+/// [`Client::propose_once`] if they are large.
 ///
 /// It is kept alive until it is dropped, also without commands
 /// ([`ClientOptions::keep_sessions`](crate::client::ClientOptions::keep_sessions)). A session expires after ten minutes

@@ -238,7 +238,8 @@ impl<T> State<T> {
         id
     }
 
-    /// Tells the node that a call has no waiter any more. An unsent item travels with its cancellation, so it cannot start.
+    /// Tells the node that a call has no waiter any more. An unsent item travels with its cancellation, so
+    /// it cannot start.
     fn cancel(&mut self, id: u64) {
         if !self.can_cancel {
             return;

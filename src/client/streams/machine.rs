@@ -1,15 +1,16 @@
 //! Decides whether a command or query of any state machine shares a stream with others, or is a unary call.
 //!
-//! A stream can break although its node is healthy, as at a proxy's limit for the size of a request, and the outcomes of
-//! all its calls are then lost. So a command without a session, which cannot be repeated, comes here only as a last resort.
+//! A stream can break although its node is healthy, as at a proxy's limit for the size of a request, and the
+//! outcomes of all its calls are then lost. So a command without a session, which cannot be repeated, comes here
+//! only as a last resort.
 //!
 //! A lone call is unary. One that finds another in progress opens a stream, which takes all calls for a short while and
 //! then ends with its last outcome. So an idle link has no stream, a balancer spreads the calls anew, and a connection
 //! that was asked to go away does so.
 //!
-//! No call waits for a stream to open. Calls stay unary until the endpoint has accepted one, or has lowered its limit as
-//! an overloaded node does. From then on they are sent with the request of the next stream. If that is refused, each is
-//! made again as a unary call.
+//! No call waits for a stream to open. Calls stay unary until the endpoint has accepted one, or has lowered its limit
+//! as an overloaded node does. From then on they are sent with the request of the next stream. If that is refused, each
+//! is made again as a unary call.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

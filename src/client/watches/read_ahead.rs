@@ -1,7 +1,7 @@
 //! Receives a state faster than the watcher's caller handles it.
 //!
-//! A node cannot tell a very slow reader from one that has stopped, and ends its watch in order to free the view. A caller
-//! that gets as far as that end has proved that it reads, but would meet the same end in every later state.
+//! A node cannot tell a very slow reader from one that has stopped, and ends its watch in order to free the view. A
+//! caller that gets as far as that end has proved that it reads, but would meet the same end in every later state.
 
 use std::collections::VecDeque;
 

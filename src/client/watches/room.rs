@@ -1,12 +1,12 @@
 //! The connections for watches, on which no watch waits for another.
 //!
 //! HTTP/2 lets the calls of a connection hold each other up in two ways. Unread data counts against the window of the
-//! connection, so that window has room for the full windows of all its watches. And a call beyond the node's limit waits
-//! until another one ends, which a watch never does, so further watches get another connection.
+//! connection, so that window has room for the full windows of all its watches. And a call beyond the node's limit
+//! waits until another one ends, which a watch never does, so further watches get another connection.
 //!
 //! A watch's window is both what it receives in a round trip, and the memory that it takes while its caller pauses. So
-//! only a few watchers get a wide one, besides those that receive much from a distant node. All calls of a connection have
-//! the same window, so the others have their own links.
+//! only a few watchers get a wide one, besides those that receive much from a distant node. All calls of a connection
+//! have the same window, so the others have their own links.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -32,8 +32,8 @@ pub enum WatchNews {
         /// The index.
         index: u64,
     },
-    /// Changes up to at least this index are missing, because the node installed a snapshot or was lost while it sent the
-    /// state, or the cluster was founded anew. The current state follows and replaces everything before.
+    /// Changes up to at least this index are missing, because the node installed a snapshot or was lost while it sent
+    /// the state, or the cluster was founded anew. The current state follows and replaces everything before.
     Reset {
         /// The index; 0 if it is not known.
         index: u64,
@@ -45,8 +45,9 @@ pub enum WatchNews {
 pub struct Watcher(MachineWatcher);
 
 impl Client {
-    /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and continues
-    /// at another node if one is lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply.
+    /// Watches parts of the router's state, at any node. Connects with the first call of [`Watcher::next`], and
+    /// continues at another node if one is lost. The deadline of [`ClientOptions`](crate::client::ClientOptions)
+    /// does not apply.
     ///
     /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
     /// within 2 s, the state comes without them, and they follow as changes.

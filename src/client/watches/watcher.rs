@@ -81,8 +81,8 @@ pub enum MachineNews {
         /// The index.
         index: u64,
     },
-    /// Discard everything that was returned so far; the current state follows. Changes are no longer available, the node
-    /// was lost while it sent the state, or the cluster was founded anew, as by a restore.
+    /// Discard everything that was returned so far; the current state follows. Changes are no longer available, the
+    /// node was lost while it sent the state, or the cluster was founded anew, as by a restore.
     Reset {
         /// Changes up to at least this index are missing; 0 if it is not known.
         index: u64,
@@ -129,7 +129,8 @@ pub struct MachineWatcher {
     seen: Option<u64>,
     /// The founding of the cluster whose log `seen` counts, once a node has named it.
     founding: Option<Incarnation>,
-    /// What was returned so far is void, as a state that was received in part is. The next stream begins with a `Reset`.
+    /// What was returned so far is void, as a state that was received in part is. The next stream begins
+    /// with a `Reset`.
     needs_reset: bool,
     /// A node has given up sending a state, since the caller was too slow. Later states are read ahead.
     was_too_slow: bool,
@@ -157,15 +158,15 @@ impl Client {
     /// Watches the records of your own state machine, at any node. Its host has to call `serve_watches` on its
     /// `ServerBuilder` or `EdgeBuilder`.
     ///
-    /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is lost.
-    /// The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a record several
-    /// times, only the last change arrives.
+    /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is
+    /// lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a
+    /// record several times, only the last change arrives.
     ///
     /// The first state has the commands that were acknowledged to this client before. If the node has not applied them
     /// within 2 s, the state comes without them, and they follow as changes.
     ///
-    /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and the
-    /// state again. One that began after an index fails with [`WatchFailure::Compacted`].
+    /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and
+    /// the state again. One that began after an index fails with [`WatchFailure::Compacted`].
     ///
     /// ```no_run
     /// use conveyor_raft::client::{Client, MachineNews};
