@@ -8,8 +8,8 @@ use smallbox::{SmallBox, smallbox};
 
 use crate::types::{EntryKind, LogIndex, NodeId, Term};
 
-/// The leader's answer to a forwarded proposal. Only after `Applied`, `AnswerNotKept` and `Unknown` it may have entered the
-/// log.
+/// The leader's answer to a forwarded proposal. Only after `Applied`, `AnswerNotKept` and `Unknown` it may have
+/// entered the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ForwardOutcome {
     /// It was applied.
@@ -136,8 +136,9 @@ pub struct InLine {
     pub place: u64,
 }
 
-/// Whether a payload is a query, which the receiver answers itself and which never enters a log. It is a system entry of
-/// version 0. A release that knows no queries refuses it as an entry that it cannot read ([`ForwardOutcome::Invalid`]).
+/// Whether a payload is a query, which the receiver answers itself and which never enters a log. It is
+/// a system entry of version 0. A release that knows no queries refuses it as an entry that it cannot
+/// read ([`ForwardOutcome::Invalid`]).
 pub(crate) fn is_question(kind: EntryKind, payload: &[u8]) -> bool {
     kind == EntryKind::System && payload.first() == Some(&0)
 }
