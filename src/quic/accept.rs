@@ -25,7 +25,8 @@ use crate::wire::{CloseCode, Hello};
 
 /// The receiving side of the QUIC transport, which most applications do not need.
 ///
-/// It accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on one of its threads.
+/// It accepts peers and receives their requests. A [`RaftTransport`](super::RaftTransport) runs it on one
+/// of its threads.
 pub struct RaftTransportService {
     shared: Arc<Shared>,
     endpoint: Endpoint,

@@ -68,7 +68,10 @@ pub enum CertsError {
     #[error("{} exists; nothing was written. Choose another directory", .0.display())]
     Exists(PathBuf),
     /// A file that `init` wrote cannot be read.
-    #[error("cannot read {}: {source}; name the directory that `certs init` made, with the keys of both CAs", path.display())]
+    #[error(
+        "cannot read {}: {source}; name the directory that `certs init` made, with the keys of both CAs",
+        path.display()
+    )]
     Read {
         /// The path of the file.
         path: PathBuf,
@@ -104,7 +107,10 @@ pub enum CertsError {
     #[error("run `conveyor-raft certs rotate {0}` first")]
     Turn(&'static str),
     /// Certificates of the old CAs remain.
-    #[error("still signed by the old CA: {}. Reissue them with `conveyor-raft certs rotate issue`, or delete unused ones", list(.0))]
+    #[error(
+        "still signed by the old CA: {}. Reissue them with `conveyor-raft certs rotate issue`, or delete unused ones",
+        list(.0)
+    )]
     Lagging(Vec<PathBuf>),
     /// The operating system's random numbers failed.
     #[error("cannot get random numbers: {0}")]

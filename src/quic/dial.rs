@@ -272,8 +272,8 @@ impl Dialer {
         }
     }
 
-    /// The source of the peer's own connection to this node. Peers dial from their listening port, so a restarted peer is
-    /// found there while DNS has its old address or none, or while a NAT still forwards to its old container.
+    /// The source of the peer's own connection to this node. Peers dial from their listening port, so a restarted peer
+    /// is found there while DNS has its old address or none, or while a NAT still forwards to its old container.
     ///
     /// A peer that advertises another address than the configured one has moved. It is dialled at that address, which
     /// the leader has to verify before it updates the configuration.

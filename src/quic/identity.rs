@@ -45,8 +45,8 @@ impl std::str::FromStr for ClientRole {
 
 /// The role of a certificate's holder.
 ///
-/// The role that a gRPC service demands is `grpc::Role`, and [`proto::Role`](crate::proto::Role) says whether a node leads
-/// or follows.
+/// The role that a gRPC service demands is `grpc::Role`, and [`proto::Role`](crate::proto::Role) says whether a node
+/// leads or follows.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// A node, towards its peers.

@@ -10,8 +10,8 @@
 //! * The handle: `transport`, with its `options`, `limits`, shared `state`, `threads` and `tasks`.
 //! * Connecting: `dial` with `backoff` and `names`, and `accept`. `registration` lists live connections, and `refusals`
 //!   says why others ended.
-//! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and `congestion`
-//!   adapt quinn.
+//! * Traffic: `link` carries the core's messages to a `peer`, and `forward` carries proposals. `socket` and
+//!   `congestion` adapt quinn.
 //! * Trust: `certs` issues and loads certificates, `identity` reads their names, and `tls` verifies them. `company`
 //!   has what is needed for certificates from another CA.
 //! * Reports: `stats` and `metrics`.

@@ -77,7 +77,8 @@ pub(super) fn tuning(options: &TransportOptions, congestion: CongestionControl) 
     }
 }
 
-/// A node accepts this many bytes more than it sends. On loopback, that makes 65,527, the largest payload that QUIC allows.
+/// A node accepts this many bytes more than it sends. On loopback, that makes 65,527, the largest payload
+/// that QUIC allows.
 const RECEIVE_HEADROOM: u16 = 27;
 /// Ethernet's MTU of 1500 less the headers of IPv4 and UDP. Any peer may send that much.
 const MIN_RECEIVED_PAYLOAD: u16 = 1472;

@@ -37,8 +37,8 @@ pub(super) struct BatchSocket {
 }
 
 impl BatchSocket {
-    /// Wraps a bound socket, on which the `runtimes` will send. `payload` is the largest datagram that will be received.
-    /// Must be called within the tokio runtime that is to poll the socket.
+    /// Wraps a bound socket, on which the `runtimes` will send. `payload` is the largest datagram that will be
+    /// received. Must be called within the tokio runtime that is to poll the socket.
     pub(super) fn new<'a>(
         socket: UdpSocket,
         payload: u16,

@@ -1,12 +1,12 @@
 //! TLS between peers: version 1.3 only, mutual authentication, no early data, no resumption.
 //!
 //! Nodes accept only QUIC version 1, with one ALPN and without migration, so an attacker has nothing to downgrade to.
-//! Resumption would skip the certificate check, and early data can be replayed. No SNI is sent, which keeps names out of the
-//! readable part of the handshake.
+//! Resumption would skip the certificate check, and early data can be replayed. No SNI is sent, which keeps names out
+//! of the readable part of the handshake.
 //!
-//! Each of our CAs has a revocation list, even an empty one. Once any list is loaded, a certificate without one is refused.
-//! A peer counts as connected only after its hello, because the dialer's handshake ends before the other side has checked
-//! the dialer's certificate.
+//! Each of our CAs has a revocation list, even an empty one. Once any list is loaded, a certificate without one is
+//! refused. A peer counts as connected only after its hello, because the dialer's handshake ends before the other side
+//! has checked the dialer's certificate.
 
 use std::fmt;
 use std::sync::Arc;

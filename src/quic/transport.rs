@@ -388,7 +388,8 @@ impl TransportObserver {
         self.0.reload(credentials)
     }
 
-    /// Sets the compression of later streams. A node takes it from [`Cluster::compression`](crate::Cluster::compression).
+    /// Sets the compression of later streams. A node takes it from
+    /// [`Cluster::compression`](crate::Cluster::compression).
     #[doc(hidden)]
     pub fn set_compression(&self, compression: PeerCompression) {
         *lock(&self.0.compression) = compression;

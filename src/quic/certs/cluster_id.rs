@@ -6,7 +6,8 @@ use super::CertsError;
 use crate::quic::identity::is_name;
 use crate::types::ClusterId;
 
-/// The id of the cluster with this name, which is the same as with a secret. `certs init` draws an id at random instead.
+/// The id of the cluster with this name, which is the same as with a secret. `certs init` draws an id at
+/// random instead.
 ///
 /// # Errors
 /// If the name is not 1 to 63 lower-case letters, digits and hyphens.

@@ -211,7 +211,8 @@ impl Credentials {
     /// `name` under `cas`, and no others.
     ///
     /// # Errors
-    /// If such a peer would refuse the certificate as that of `node`. It needs the usages of both a client and a server.
+    /// If such a peer would refuse the certificate as that of `node`. It needs the usages of both a
+    /// client and a server.
     pub fn from_company(
         cluster: ClusterId,
         node: NodeId,
@@ -230,9 +231,9 @@ impl Credentials {
         parts.check_and_build()
     }
 
-    /// Also accepts the peers that have `name` under `cas`, in place of any earlier company's. This is the first step of
-    /// a move to a company's certificates, which all nodes must take before any takes the
-    /// [second](Self::with_company_certificate).
+    /// Also accepts the peers that have `name` under `cas`, in place of any earlier company's. This is
+    /// the first step of a move to a company's certificates, which all nodes must take before any takes
+    /// the [second](Self::with_company_certificate).
     ///
     /// # Errors
     /// If `cas` has one of the cluster's own CAs, or refuses a company's certificate that these credentials present.

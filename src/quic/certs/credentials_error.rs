@@ -9,7 +9,10 @@ use crate::quic::identity::IdentityError;
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     /// A file cannot be read.
-    #[error("cannot read {}: {source}; `conveyor-raft certs init` makes one, or `certs add` from a secret", path.display())]
+    #[error(
+        "cannot read {}: {source}; `conveyor-raft certs init` makes one, or `certs add` from a secret",
+        path.display()
+    )]
     Read {
         /// The file.
         path: PathBuf,

@@ -192,7 +192,8 @@ impl Shared {
             match self.judge(&link, true) {
                 Ok(()) => {}
                 Err(expired) if self.judge(&link, false).is_ok() => self.disconnect(&link, &expired),
-                // Those of a retired CA wait for their turn, as do those that are backdated to before their intermediate.
+                // Those of a retired CA wait for their turn, as do those that are backdated to before
+                // their intermediate.
                 Err(_) => self.untrusted.notify_one(),
             }
         }

@@ -174,8 +174,8 @@ impl CaBundle {
         Ok(Self(self.distinct_from(own)?.0, keys(own).collect()))
     }
 
-    /// The two trusts would be one if a CA were in both, or had issued one of the other. Returns the bundle, without its
-    /// joined texts if only they have such a CA.
+    /// The two trusts would be one if a CA were in both, or had issued one of the other. Returns the bundle, without
+    /// its joined texts if only they have such a CA.
     pub(crate) fn distinct_from(&self, own: &[CertificateDer<'_>]) -> Result<Self, CompanyError> {
         let own_keys: OwnKeys = keys(own).collect();
         let issues = |issuers: &[CertificateDer<'_>], issued: &[CertificateDer<'_>]| {
@@ -193,8 +193,8 @@ impl CaBundle {
         Ok(self.clone())
     }
 
-    /// Refuses a chain that the cluster's own CAs have accepted, if it may lead there through one of these CAs. The other
-    /// side chooses the intermediates, so it can present a signature that is in neither bundle.
+    /// Refuses a chain that the cluster's own CAs have accepted, if it may lead there through one of these CAs. The
+    /// other side chooses the intermediates, so it can present a signature that is in neither bundle.
     pub(crate) fn check_absent(&self, chain: Chain<'_>) -> Result<(), rustls::Error> {
         let ours = || keys(self.cas()).chain(keys(&self.0.withdrawn));
         if keys(chain.intermediates).any(|key| ours().any(|ours| ours == key)) {

@@ -15,8 +15,8 @@ use crate::quic::tls::provider;
 
 /// A certificate that a company's CA has signed, its intermediates and its key.
 ///
-/// The key may be RSA, ECDSA (P-256 or P-384) or Ed25519, in PKCS #8, PKCS #1 or SEC1. Cheap to clone. Printing it never
-/// shows the key.
+/// The key may be RSA, ECDSA (P-256 or P-384) or Ed25519, in PKCS #8, PKCS #1 or SEC1. Cheap to clone. Printing it
+/// never shows the key.
 #[derive(Clone)]
 pub struct CompanyCertificate(Arc<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>);
 

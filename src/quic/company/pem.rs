@@ -63,7 +63,8 @@ impl Pem {
     }
 }
 
-/// The warning about joined texts among the cluster's own CAs. They do not count, since such a CA can issue any identity.
+/// The warning about joined texts among the cluster's own CAs. They do not count, since such a CA can
+/// issue any identity.
 pub(crate) fn skipped_own_cas(from: &str, text: &[u8]) -> Option<String> {
     let pem = Pem::new(from, text);
     (pem.separated() != pem).then(|| pem.skipped("add the line break if that CA is the cluster's own"))
