@@ -34,7 +34,7 @@ pub(super) fn bound_status(headers: &mut HeaderMap) {
     };
     let mut message = status.message().to_owned();
     shorten_text(&mut message);
-    let details = Some(shorten_details(status.details())).filter(|it| it.len() <= MAX_DETAILS);
+    let details = Some(shorten_details(status.details())).filter(|details| details.len() <= MAX_DETAILS);
     let bounded = Status::with_details(status.code(), message, details.unwrap_or_default().into());
     headers.remove(&DETAILS);
     let added = bounded.add_header(headers);

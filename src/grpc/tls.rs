@@ -247,7 +247,8 @@ impl EdgeIdentity {
         }
         let parsed = ParsedCertificate::try_from(leaf).map_err(mismatch)?;
         let algorithms = provider().signature_verification_algorithms.all;
-        let (roots, now) = (self.roots()?, Clock::system().now());
+        let roots = self.roots()?;
+        let now = Clock::system().now();
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms).map_err(mismatch)
     }
 

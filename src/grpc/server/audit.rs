@@ -26,8 +26,8 @@ impl Origin {
     pub(crate) fn of<T>(request: &Request<T>) -> Self {
         let info = request.extensions().get::<ConnectInfo>();
         Self {
-            caller: info.map(|it| Arc::clone(&it.caller)),
-            from: info.map_or_else(|| request.remote_addr(), |it| it.from),
+            caller: info.map(|info| Arc::clone(&info.caller)),
+            from: info.map_or_else(|| request.remote_addr(), |info| info.from),
         }
     }
 

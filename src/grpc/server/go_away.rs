@@ -130,9 +130,10 @@ impl GoAway {
         }
         if let Some(max_age) = self.max_age {
             // Connections that were opened together drift apart.
-            let is_old =
-                |it: &Entry| (now - it.opened).as_secs_f64() >= max_age.as_secs_f64() * (1.0 - it.jitter / 5.0);
-            let old = table.staying.extract_if(.., |_, it| is_old(it));
+            let is_old = |entry: &Entry| {
+                (now - entry.opened).as_secs_f64() >= max_age.as_secs_f64() * (1.0 - entry.jitter / 5.0)
+            };
+            let old = table.staying.extract_if(.., |_, entry| is_old(entry));
             self.sent_aged.increment(old.count() as u64);
         }
     }
@@ -141,7 +142,7 @@ impl GoAway {
 impl Table {
     /// Returns how many clients were sent away.
     fn shed_clients(&mut self, why: &str, now: Instant) -> u64 {
-        self.outage.take_if(|it| now - it.latest >= CALM);
+        self.outage.take_if(|outage| now - outage.latest >= CALM);
         let outage = self.outage.get_or_insert_with(|| {
             tracing::info!(why, "clients are asked to connect to another node");
             Outage { first: now, latest: now }
@@ -149,12 +150,12 @@ impl Table {
         outage.latest = now;
         let first = outage.first;
         let mut newcomers = 0..NEWCOMERS_PER_SWEEP;
-        let due = self.staying.extract_if(.., |_, it| {
-            let since = it.opened.max(first);
+        let due = self.staying.extract_if(.., |_, entry| {
+            let since = entry.opened.max(first);
             let stay = (since - first).clamp(SHORTEST_STAY, LONGEST_STAY);
-            !it.is_operator
-                && now >= since + stay.mul_f64(1.0 + it.jitter)
-                && (it.opened <= first || newcomers.next().is_some())
+            !entry.is_operator
+                && now >= since + stay.mul_f64(1.0 + entry.jitter)
+                && (entry.opened <= first || newcomers.next().is_some())
         });
         due.count() as u64
     }

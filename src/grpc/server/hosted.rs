@@ -71,7 +71,7 @@ impl Hosted {
 
     /// Refuses the names for which tonic's router would panic.
     pub(crate) fn check(&self, is_taken: impl Fn(&str) -> bool) -> Result<(), EdgeError> {
-        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "._".contains(it);
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._".contains(character);
         let mut seen = BTreeSet::new();
         for (name, ..) in &self.services {
             let why = if name.is_empty() || !name.chars().all(is_allowed) {
@@ -91,7 +91,7 @@ impl Hosted {
 
     /// Adds each service behind the check of its role, and tells it its callers.
     pub(crate) fn add_to(&self, routes: Routes, roles: &Roles) -> Result<Routes, EdgeError> {
-        self.check(|name| RESERVED.iter().any(|it| name.starts_with(it)))?;
+        self.check(|name| RESERVED.iter().any(|prefix| name.starts_with(prefix)))?;
         let mut router = routes.into_axum_router();
         for (name, role, service) in self.services.iter().cloned() {
             let roles = roles.clone();

@@ -11,7 +11,7 @@ const REFLECTION_V1: &str = "/grpc.reflection.v1.ServerReflection/ServerReflecti
 pub(crate) fn refusal<B>(request: &Request<B>) -> Option<Response<()>> {
     const GRPC: &[u8] = b"application/grpc";
     let content_type = request.headers().get(CONTENT_TYPE);
-    let parts = content_type.and_then(|it| it.as_bytes().split_at_checked(GRPC.len()));
+    let parts = content_type.and_then(|header| header.as_bytes().split_at_checked(GRPC.len()));
     let is_grpc = parts
         .is_some_and(|(name, rest)| name.eq_ignore_ascii_case(GRPC) && matches!(rest, [] | [b'+' | b';' | b' ', ..]));
     let code = match is_grpc {

@@ -44,7 +44,7 @@ impl Cluster for ClusterService {
         self.roles.require(&request, Role::Reader)?;
         let mut response = Response::new(self.node.status_proto(DIGEST_TIMEOUT).await);
         // The released message cannot gain a field.
-        if let Some(progress) = self.node.copy_progress().and_then(|it| it.parse().ok()) {
+        if let Some(progress) = self.node.copy_progress().and_then(|text| text.parse().ok()) {
             response.metadata_mut().insert(COPY_PROGRESS, progress);
         }
         Ok(response)
@@ -150,8 +150,9 @@ impl Upgrade for ClusterService {
     async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<UpgradeStatus>, Status> {
         let origin = self.roles.require_operator(&request, "FinalizeUpgrade")?;
         let deadline = Deadline::of(&request);
-        let versions =
-            |it: &UpgradeStatus| format!("feature level {}, version {}", it.feature_level, it.machine_version);
+        let versions = |status: &UpgradeStatus| {
+            format!("feature level {}, version {}", status.feature_level, status.machine_version)
+        };
         let before = versions(&self.node.upgrade_status());
         let mut audit = origin.audit("FinalizeUpgrade", &before);
         let result = match self.node.finalize_upgrade(deadline.left()).await {

@@ -234,7 +234,7 @@ impl Probe {
     /// Which of the reasons to be unready sends clients away. They wait here for an ordinary election or start. Disks
     /// tend to fill, and certificates to expire, on all nodes together, and then only the open connections still work.
     fn reason_to_leave(&self, unready: &[(bool, &'static str)]) -> Option<&'static str> {
-        let mut reasons = unready.iter().filter(|it| it.0).map(|it| it.1);
+        let mut reasons = unready.iter().filter(|(applies, _)| *applies).map(|(_, why)| *why);
         let why = reasons.find(|why| ![DISK_FULL, STORE_FAILS].contains(why) || self.leader_has_room)?;
         (self.stale.is_some() || ![NO_LEADER, CATCHING_UP, EXPIRED].contains(&why)).then_some(why)
     }
@@ -265,7 +265,7 @@ impl Probe {
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
-            (status.advice.as_ref().is_some_and(|it| it.contains(REMOVED)), REMOVED),
+            (status.advice.as_ref().is_some_and(|advice| advice.contains(REMOVED)), REMOVED),
             (stopped, "the state machine has stopped at a command: see the status"),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),

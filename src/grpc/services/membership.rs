@@ -19,7 +19,7 @@ use crate::grpc::status::{self, invalid};
 /// The members as the node knows them.
 pub(crate) fn membership(node: &AnyNode) -> MembershipResponse {
     let leader = node.leader();
-    let described = |(index, it): (LogIndex, Arc<Configuration>)| describe(index, &it);
+    let described = |(index, configuration): (LogIndex, Arc<Configuration>)| describe(index, &configuration);
     let waiting = node.waiting_nodes();
     MembershipResponse {
         node_id: node.id(),
@@ -109,7 +109,7 @@ fn info(member: Member) -> Result<MemberInfo, Status> {
 
 /// Describes changes for the audit log.
 pub(super) fn in_words(changes: &[Change]) -> String {
-    let node = |it: &MemberInfo| format!("node {} at {:?}", it.replica.node, it.peer_address);
+    let node = |member: &MemberInfo| format!("node {} at {:?}", member.replica.node, member.peer_address);
     let each = changes.iter().map(|change| match change {
         Change::AddLearner(new) => format!("add {} as a learner", node(new)),
         Change::AddVoter(new) => format!("add {} as a voter", node(new)),
@@ -117,8 +117,13 @@ pub(super) fn in_words(changes: &[Change]) -> String {
         Change::Demote(id) => format!("demote node {id}"),
         Change::Remove(id) => format!("remove node {id}"),
         Change::Replace { old, new } => format!("replace node {old} with {}", node(new)),
-        Change::Update(it) => {
-            format!("update {} with endpoint {:?} and priority {}", node(it), it.client_endpoint, it.priority)
+        Change::Update(member) => {
+            format!(
+                "update {} with endpoint {:?} and priority {}",
+                node(member),
+                member.client_endpoint,
+                member.priority
+            )
         }
         Change::Skip(index) => format!("skip entry {index}"),
     });

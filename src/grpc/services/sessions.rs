@@ -53,7 +53,7 @@ pub(crate) async fn close<S>(
 
 /// Refuses a call whose session was opened in another cluster, since its ID may be another client's here.
 pub(crate) fn check_founding<S>(node: &RaftNode<S>, metadata: &MetadataMap) -> Result<(), Status> {
-    if metadata.get(founding::KEY).is_none_or(|it| it.is_empty()) {
+    if metadata.get(founding::KEY).is_none_or(|stated| stated.is_empty()) {
         return Ok(());
     }
     compare_foundings(node, node.founding(), founding::read(metadata))
@@ -92,9 +92,7 @@ pub(crate) fn position(at: Option<proto::InSession>) -> Result<Option<InSession>
             return Ok(Some(InSession { session, seq, floor }));
         }
     };
-    let field = field.to_owned();
-    let why = why.to_owned();
-    Err(CommandError { field, why })
+    Err(CommandError { field: field.to_owned(), why: why.to_owned() })
 }
 
 pub(super) fn options(deadline: Deadline, forward: bool) -> ProposeOptions {

@@ -205,7 +205,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
             self.confirm(until).await?;
         }
-        let (call, cut) = (self.reserve_job(until)?, self.freeze().await?);
+        let call = self.reserve_job(until)?;
+        let cut = self.freeze().await?;
         let id = match id {
             Some(id) => id,
             None => default_name(cut.id.index, cut.time_us)?,
@@ -485,7 +486,8 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let name = &request.get_ref().snapshot_id;
         let audit = audit(&origin, "DeleteSnapshot", name);
         let delete = async {
-            let (id, store) = (parse_id(name)?, self.store().await?);
+            let id = parse_id(name)?;
+            let store = self.store().await?;
             blocking(move || store.delete(&id)).await
         };
         audit.end(delete.await)?;

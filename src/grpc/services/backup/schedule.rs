@@ -203,7 +203,8 @@ impl<S: 'static> BackupServiceImpl<S> {
                 return Ok(false);
             }
         }
-        let (call, cut) = (self.reserve_job(None)?, self.freeze().await?);
+        let call = self.reserve_job(None)?;
+        let cut = self.freeze().await?;
         // Commands may have been applied since `status`, so only the frozen state can give the name.
         let mut id = Automatic::name(cut.id.index, cut.time_us).map_err(|error| internal(&error))?;
         if !confirmed {

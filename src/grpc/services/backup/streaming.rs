@@ -109,7 +109,8 @@ impl<S: 'static> BackupServiceImpl<S> {
     pub(super) async fn begin_download(&self, request: &StreamSnapshotRequest) -> Result<Sending, Status> {
         let id = parse_id(&request.snapshot_id)?;
         let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
-        let (store, name) = (self.store().await?, id.clone());
+        let store = self.store().await?;
+        let name = id.clone();
         // The permit moves along, so that it is held until the file has been read even if the caller is gone.
         let (reader, permit) = blocking(move || Ok((store.read(&name)?, permit))).await?;
         if request.offset > reader.size() {
@@ -143,7 +144,8 @@ impl<S: 'static> BackupServiceImpl<S> {
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
         let sha256 = sha256.map_err(|_| invalid("sha256", "the first chunk needs all 32 bytes"))?;
         let expected = Sum { len: first.total_size, sha256 };
-        let (from, mut replica) = (first.offset, self.scratch().await?);
+        let from = first.offset;
+        let mut replica = self.scratch().await?;
         let (send, chunks) = mpsc::channel(AHEAD);
         let disk = self.disk();
         let job = self.job.another();
