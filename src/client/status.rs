@@ -69,7 +69,7 @@ impl Client {
         let (membership, first) = asked.await?;
         let timeout = time_left(until).min(self.inner.deadline / 2);
         let mut asked = JoinSet::new();
-        for member in membership.in_force.iter().flat_map(|it| &it.members) {
+        for member in membership.in_force.iter().flat_map(|configuration| &configuration.members) {
             let mut member = member.clone();
             if member.node_id == membership.node_id && self.is_local(&member.client_endpoint) {
                 member.client_endpoint.clone_from(&first);

@@ -35,7 +35,7 @@ impl<'a, C: Command> SequencedCommand<'a, C> {
         let command = &self.command;
         let position = self.session.position(self.reserved.first);
         let result = command.replicate(client, Some(&position), client.until(), &mut unknown).await;
-        self.maybe_applied = !matches!(&result, Err(it) if it.certainty() == Certainty::NotApplied);
+        self.maybe_applied = !matches!(&result, Err(error) if error.certainty() == Certainty::NotApplied);
         result
     }
 }

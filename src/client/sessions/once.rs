@@ -122,13 +122,12 @@ impl Drop for Inner {
         let until = Instant::now() + self.deadline;
         for (id, _) in idle {
             // Another node may lead by now.
-            let session = id.index;
-            let forward = true;
+            let request = CloseSessionRequest { session: id.index, forward: true };
             runtime.spawn(call_either_service::<_, CloseSessionResponse>(
                 link.channel(),
                 self.session_services(),
                 "CloseSession",
-                CloseSessionRequest { session, forward },
+                request,
                 id.founding,
                 until,
             ));

@@ -85,7 +85,7 @@ impl Client {
                 .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), OnOverload::Wait)
                 .await;
             // The next command gets the refusal. Other errors are retried at the next check.
-            if matches!(kept, Err(ClientError::Refused(it)) if it.code() != Code::Unimplemented) {
+            if matches!(kept, Err(ClientError::Refused(status)) if status.code() != Code::Unimplemented) {
                 return;
             }
         }
