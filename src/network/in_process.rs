@@ -143,10 +143,8 @@ impl Port {
         self.up.retain(|peer, epoch| {
             let ends = ends(*peer);
             for class in CLASSES.into_iter().filter(|_| ends) {
-                let node = *peer;
-                let epoch = *epoch;
                 let reason = "hung up".to_owned();
-                sink(&mut vec![NetworkEvent::Down { node, class, epoch, reason }]);
+                sink(&mut vec![NetworkEvent::Down { node: *peer, class, epoch: *epoch, reason }]);
             }
             !ends
         });
