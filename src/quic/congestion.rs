@@ -191,7 +191,7 @@ impl LossTolerant {
 
 impl Controller for LossTolerant {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.acked = Some((self.acked.map_or(0, |it| it.0) + bytes, sent));
+        self.acked = Some((self.acked.map_or(0, |(earlier_bytes, _)| earlier_bytes) + bytes, sent));
         let holds = app_limited || !self.may_grow;
         self.cubic.on_ack(now, sent, bytes, holds, rtt);
     }
@@ -205,7 +205,7 @@ impl Controller for LossTolerant {
         self.follow_trial(now, sent);
         let window = self.cubic.window();
         // The window also sets the pace, so it limits a sender whose timers are late long before it is full.
-        let flight = Some(self.flight).filter(|it| !app_limited && *it >= window / 4);
+        let flight = Some(self.flight).filter(|flight| !app_limited && *flight >= window / 4);
         self.may_grow = self.delay.acked(now, sent, window, flight) && window < LARGEST_WINDOW;
     }
 

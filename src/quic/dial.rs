@@ -280,7 +280,7 @@ impl Dialer {
     fn hint(&self, attempt: &Attempt<'_>) -> Option<SocketAddr> {
         let configured = &attempt.target.address;
         let stated = lock(&self.peer.stated_address).clone();
-        if stated.is_some_and(|it| it != *configured) {
+        if stated.is_some_and(|stated| stated != *configured) {
             return None;
         }
         let key = (self.peer.node, LinkClass::Control);

@@ -23,11 +23,7 @@ pub(super) struct Names(Mutex<HashMap<String, Arc<Name>>>);
 
 impl Names {
     pub(super) fn get(&self, text: &str) -> Arc<Name> {
-        let new = || {
-            let text = text.to_owned();
-            let state = Mutex::default();
-            Arc::new(Name { text, state })
-        };
+        let new = || Arc::new(Name { text: text.to_owned(), state: Mutex::default() });
         Arc::clone(lock(&self.0).entry(text.to_owned()).or_insert_with(new))
     }
 
@@ -79,7 +75,7 @@ impl Name {
     /// The address that last worked, and then those that DNS last gave.
     pub(super) fn known(&self) -> Vec<SocketAddr> {
         let state = lock(&self.state);
-        let others = state.found.iter().filter(|it| Some(**it) != state.worked);
+        let others = state.found.iter().filter(|address| Some(**address) != state.worked);
         state.worked.iter().chain(others).copied().collect()
     }
 

@@ -131,24 +131,24 @@ impl Shared {
 
     fn declare_in_use(self: &Arc<Self>) {
         let declare = |what, used: fn(&Self) -> usize| self.in_use.declare_budget(what, self, used);
-        declare("connections that have ended", |it| {
-            let accepted: Vec<_> = lock(&it.accepted).values().cloned().collect();
-            let links = lock(&it.links);
+        declare("connections that have ended", |shared| {
+            let accepted: Vec<_> = lock(&shared.accepted).values().cloned().collect();
+            let links = lock(&shared.links);
             let all = links.iter().chain(&accepted);
             all.filter(|link| !link.is_open()).count()
         });
         declare("connections that nothing uses", Self::unserved);
-        declare("appends that the core has not read", |it| {
-            let links = lock(&it.links);
+        declare("appends that the core has not read", |shared| {
+            let links = lock(&shared.links);
             links.iter().map(|link| link.credits.held()).sum()
         });
-        declare("frames and bytes queued for peers", |it| {
-            it.sum_of_peers(|peer| peer.send_queues().map(SendQueue::held).sum())
+        declare("frames and bytes queued for peers", |shared| {
+            shared.sum_of_peers(|peer| peer.send_queues().map(SendQueue::held).sum())
         });
-        declare("messages without an answer", |it| {
-            it.sum_of_peers(|peer| peer.send_queues().map(SendQueue::unanswered).sum())
+        declare("messages without an answer", |shared| {
+            shared.sum_of_peers(|peer| peer.send_queues().map(SendQueue::unanswered).sum())
         });
-        declare("proposals and questions passed on", |it| it.sum_of_peers(|peer| peer.forwards.held()));
+        declare("proposals and questions passed on", |shared| shared.sum_of_peers(|peer| peer.forwards.held()));
     }
 
     /// Queues count only while the transport runs.

@@ -116,10 +116,10 @@ impl Drop for Threads {
         self.stops.clear();
         // A driver that panics drops the transport on one of these threads, which cannot wait for its own end.
         let current = std::thread::current().id();
-        if self.threads.iter().all(|it| it.thread.thread().id() != current) {
-            for it in self.threads.drain(..) {
+        if self.threads.iter().all(|network_thread| network_thread.thread.thread().id() != current) {
+            for network_thread in self.threads.drain(..) {
                 // The panic hook has reported a panic of that thread.
-                let _ = it.thread.join();
+                let _ = network_thread.thread.join();
             }
         }
     }

@@ -353,7 +353,7 @@ impl RaftNetwork for RaftTransport {
         // Only a peer to dial has a task that sends what is queued.
         match self.peer(to).filter(|peer| lock(&peer.target).is_some()) {
             Some(peer) => peer.forward(forwards),
-            None => forwards.into_iter().for_each(|it| it.reply.answer(Err(Unsent))),
+            None => forwards.into_iter().for_each(|forward| forward.reply.answer(Err(Unsent))),
         }
     }
 }
@@ -440,7 +440,7 @@ impl TransportObserver {
         }
         // The lock orders the flags: a connection is either in this list, or sees them when it is registered.
         let links = lock(&self.0.links).clone();
-        links.iter().for_each(|it| it.close_if_unfit_for_voter());
+        links.iter().for_each(|link| link.close_if_unfit_for_voter());
     }
 
     /// Where a peer is reached, if that is not at its configured address.

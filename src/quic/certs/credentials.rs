@@ -83,7 +83,9 @@ struct Parts {
 
 impl Parts {
     fn build(self) -> Result<Credentials, CredentialsError> {
-        let (key, trust, clock) = (&self.key, &self.trust, &self.clock);
+        let key = &self.key;
+        let trust = &self.trust;
+        let clock = &self.clock;
         let own = match self.is_company {
             true => company_ends(OWN, &key.cert),
             false => ends(OWN, key.cert.get(..1).unwrap_or_default()),

@@ -81,7 +81,7 @@ pub(super) fn load(dir: &Path) -> Result<ClusterCa, CertsError> {
     let about = read("cluster.toml")?;
     let value = |key: &str| {
         let line = about.lines().find_map(|line| line.strip_prefix(key))?;
-        line.trim_start().strip_prefix('=').map(|it| it.trim().trim_matches('"'))
+        line.trim_start().strip_prefix('=').map(|quoted| quoted.trim().trim_matches('"'))
     };
     let cluster = value("cluster_id").and_then(|id| id.parse().ok());
     let cluster = cluster.ok_or_else(|| CertsError::Read {

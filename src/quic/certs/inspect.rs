@@ -122,7 +122,7 @@ fn read(dir: &Path, name: &str, stem: &'static str) -> Result<Vec<CertificateInf
         let der = der.map_err(|_| bad())?;
         let mut info = inspect(&der, name, stem).ok_or_else(bad)?;
         let key = path.with_extension("key");
-        let mode = fs::metadata(key).map(|it| it.permissions().mode() & 0o7777);
+        let mode = fs::metadata(key).map(|metadata| metadata.permissions().mode() & 0o7777);
         info.key_mode = mode.ok();
         all.push(info);
     }

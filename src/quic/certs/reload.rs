@@ -99,7 +99,7 @@ impl Shared {
         {
             let endpoint = lock(&self.endpoint);
             let endpoint = endpoint.as_ref().ok_or(ReloadError::Stopped)?;
-            if generation.is_some_and(|it| it != self.generation()) {
+            if generation.is_some_and(|expected| expected != self.generation()) {
                 return Ok(report);
             }
             if new.peer_name().is_some() {

@@ -64,7 +64,7 @@ fn find(dir: &Path, all: &[CertificateInfo], whom: &Revoke) -> Result<Vec<Found>
     let is_meant = |info: &&CertificateInfo| match (whom, &info.role) {
         (Revoke::Node(node), Some(Role::Peer(of) | Role::Edge(of))) => of == node,
         (Revoke::Client(name), Some(Role::Client(_, of))) => of == name,
-        (Revoke::Serial(serial), _) => normal(serial).is_some_and(|it| it == info.serial),
+        (Revoke::Serial(serial), _) => normal(serial).is_some_and(|normalized| normalized == info.serial),
         _ => false,
     };
     let found: Vec<_> = all.iter().filter(is_meant).collect();
@@ -98,7 +98,7 @@ fn find(dir: &Path, all: &[CertificateInfo], whom: &Revoke) -> Result<Vec<Found>
 fn renewed(dir: &Path, file: &Path) -> Result<Vec<String>, CertsError> {
     let stem = dir.join("old").join(file.with_extension(""));
     let name = stem.file_name().and_then(|name| name.to_str());
-    let (Some(folder), Some(name)) = (stem.parent().filter(|it| it.is_dir()), name) else {
+    let (Some(folder), Some(name)) = (stem.parent().filter(|folder| folder.is_dir()), name) else {
         return Ok(Vec::new());
     };
     let prefix = format!("{name}-");
@@ -172,7 +172,7 @@ fn extended(before: &str, new: &[String]) -> Option<CertificateRevocationListPar
     if !before.is_empty() {
         let der = CertificateRevocationListDer::from_pem_slice(before.as_bytes()).ok()?;
         let (_, list) = x509_parser::parse_x509_crl(&der).ok()?;
-        let known = list.crl_number().and_then(|it| it.try_into().ok());
+        let known = list.crl_number().and_then(|number| number.try_into().ok());
         number = known.unwrap_or(0);
         for one in list.iter_revoked_certificates() {
             let since = u64::try_from(one.revocation_date.timestamp()).ok()?;

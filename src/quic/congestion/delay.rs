@@ -133,7 +133,7 @@ impl Delay {
     }
 
     fn follow_probe(&mut self, now: Instant, sent: Instant) {
-        let Some(probe) = self.probe.as_mut().filter(|it| sent > it.began) else {
+        let Some(probe) = self.probe.as_mut().filter(|probe| sent > probe.began) else {
             return;
         };
         probe.least = probe.least.min(now - sent);
@@ -142,7 +142,7 @@ impl Delay {
         }
         if sent > probe.began + probe.before * PROBE_LENGTH {
             // Another flow that grows can hide the fall, but not the rise after it.
-            let unmoved = |it: Duration| it.abs_diff(probe.least) < probe.fall / LEAST_SHARE;
+            let unmoved = |rtt: Duration| rtt.abs_diff(probe.least) < probe.fall / LEAST_SHARE;
             if unmoved(probe.before) && unmoved(self.settled.get()) {
                 self.path = Least::new(now, probe.least);
             }

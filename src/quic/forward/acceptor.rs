@@ -131,11 +131,11 @@ pub(crate) async fn answer(shared: &Shared, link: &Link, send: &mut SendStream, 
         written: Notify::new(),
     });
     let in_use = &shared.in_use;
-    in_use.declare_budget("proposals that peers passed on", &answers, |it| {
-        it.held(Traffic::Proposals) + it.held(Traffic::OfEarlierRelease)
+    in_use.declare_budget("proposals that peers passed on", &answers, |answers| {
+        answers.held(Traffic::Proposals) + answers.held(Traffic::OfEarlierRelease)
     });
-    in_use.declare_budget("questions of peers", &answers, |it| it.held(Traffic::Queries));
-    in_use.declare_budget("responses that peers have not read", &answers, |it| it.held(Traffic::Responses));
+    in_use.declare_budget("questions of peers", &answers, |answers| answers.held(Traffic::Queries));
+    in_use.declare_budget("responses that peers have not read", &answers, |answers| answers.held(Traffic::Responses));
     tokio::select! {
         end = take_requests(shared, link, recv, &answers) => end,
         end = send_answers(link, send, &answers) => end,
@@ -171,7 +171,7 @@ async fn take_requests(shared: &Shared, link: &Link, recv: &mut RecvStream, answ
                 Err(malformed) => break Some(malformed),
             }
             // A repeated id would be a repeated proposal.
-            let Some((first, _)) = requests.front().filter(|(it, _)| it.id >= next_id) else {
+            let Some((first, _)) = requests.front().filter(|(request, _)| request.id >= next_id) else {
                 break Some(Malformed::Order);
             };
             next_id = first.id.saturating_add(requests.len() as u64);

@@ -65,7 +65,7 @@ impl Burst {
 
     fn frame(&mut self, plain: &Bytes, encode_head: impl FnOnce(usize, &mut BytesMut)) {
         let compressor = self.compressor.as_mut();
-        let compressed = compressor.and_then(|it| it.whole(std::slice::from_ref(plain)));
+        let compressed = compressor.and_then(|compressor| compressor.whole(std::slice::from_ref(plain)));
         let body = compressed.as_ref().unwrap_or(plain);
         let start = self.tail.len();
         encode_head(body.len(), &mut self.tail);

@@ -27,7 +27,8 @@ async fn write(link: &Link, extensions: Extensions, send: &mut SendStream) -> En
         if let Err(end) = write_all(link, send, &mut burst.chunks, |_| ()).await {
             return end;
         }
-        let [frames, batches] = [&mut burst.frames, &mut burst.batches].map(std::mem::take);
+        let frames = std::mem::take(&mut burst.frames);
+        let batches = std::mem::take(&mut burst.batches);
         link.frames_out.fetch_add(frames, Ordering::Relaxed);
         link.peer.counters.sent(Kind::Forward, proposals);
         link.peer.counters.sent(Kind::ForwardBatch, batches);

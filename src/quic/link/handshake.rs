@@ -148,7 +148,8 @@ impl Shared {
         node: NodeId,
         stated: &HashMap<ReplicaId, u64>,
     ) -> Result<(), Reason> {
-        let (genesis, theirs) = (lock(&self.facts).genesis, hello.facts.genesis);
+        let genesis = lock(&self.facts).genesis;
+        let theirs = hello.facts.genesis;
         let known = Versions::unpack(lock(&self.facts).knows_level);
         let known = Versions { level: known.level.max(FEATURES.1), ..known };
         let expects_another = !hello.to_incarnation.is_none() && hello.to_incarnation != self.me.incarnation;

@@ -58,8 +58,8 @@ impl Joiner {
     pub(super) fn take(&self, next: &Transmit<'_>) -> io::Result<bool> {
         let state = &mut *lock(&self.state);
         let full = next.contents.len() == FULL * segment(next);
-        let mut held = state.batches.iter_mut().filter(|it| !it.bytes.is_empty());
-        if let Some(batch) = held.find(|it| it.header.destination == next.destination) {
+        let mut held = state.batches.iter_mut().filter(|batch| !batch.bytes.is_empty());
+        if let Some(batch) = held.find(|batch| batch.header.destination == next.destination) {
             if self.fits(batch, next) {
                 batch.bytes.extend_from_slice(next.contents);
                 batch.grew = true;
@@ -120,7 +120,7 @@ impl Joiner {
         poll_fn(|cx| {
             let state = &mut *lock(&self.state);
             let mut again = false;
-            for batch in state.batches.iter_mut().filter(|it| !it.bytes.is_empty()) {
+            for batch in state.batches.iter_mut().filter(|batch| !batch.bytes.is_empty()) {
                 if ready!(poller.as_mut().poll_writable(cx)).is_err() {
                     // The runtime is shutting down.
                     return Poll::Ready(());
@@ -141,7 +141,7 @@ impl Joiner {
 
 impl State {
     fn hold(&mut self, first: &Transmit<'_>) {
-        let spare = self.batches.iter().position(|it| it.bytes.is_empty());
+        let spare = self.batches.iter().position(|batch| batch.bytes.is_empty());
         let mut bytes = match spare {
             Some(at) => self.batches.remove(at).bytes,
             None => Vec::with_capacity(MAX_BATCH),
