@@ -116,16 +116,32 @@ impl Ledger {
         }
     }
 
+    /// The body that loses its room next, after the request `to` has made progress or become complete. The module's
+    /// documentation gives the order.
     fn next_to_give_way(&self, to: Tick) -> Option<Tick> {
-        let others = || self.unfinished.iter().rev().filter(|(id, _)| **id != to);
-        let overtaken = others().find(|(_, body)| body.last_progress < self.overtaken_before);
-        let (&next, _) = overtaken.or_else(|| others().next())?;
-        let may_overdraw = |own: &Unfinished| {
-            let arrived: usize = self.unfinished.values().map(|body| body.arrived).sum();
-            arrived <= self.limit.saturating_sub(self.complete + self.streamed).max(own.size) + own.size
-        };
-        let stays = overtaken.is_none() && next < to && self.unfinished.get(&to).is_some_and(may_overdraw);
-        (!stays).then_some(next)
+        let others_latest_first = || self.unfinished.iter().rev().filter(|(id, _)| **id != to);
+        let overtaken = others_latest_first().find(|(_, body)| body.last_progress < self.overtaken_before);
+        if let Some((&id, _)) = overtaken {
+            return Some(id);
+        }
+        let (&latest, _) = others_latest_first().next()?;
+        if latest > to {
+            return Some(latest);
+        }
+        // Only earlier bodies are left. A complete request, which is no longer in the map, always displaces them.
+        match self.unfinished.get(&to) {
+            Some(body) if self.may_overdraw(body) => None,
+            _ => Some(latest),
+        }
+    }
+
+    /// Whether `body` may go on arriving beside the earlier ones, although their sizes exceed the budget. It may while
+    /// the bytes that have arrived exceed the room for unfinished bodies by at most its size.
+    fn may_overdraw(&self, body: &Unfinished) -> bool {
+        let arrived: usize = self.unfinished.values().map(|unfinished| unfinished.arrived).sum();
+        // One request always fits.
+        let room = self.limit.saturating_sub(self.complete + self.streamed).max(body.size);
+        arrived <= room + body.size
     }
 }
 

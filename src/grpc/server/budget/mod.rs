@@ -3,6 +3,7 @@
 //! A [unary request](request) that does not fit is refused. The [ledger] decides which one that is. A large message
 //! of a [stream] waits instead.
 
+mod count;
 mod framing;
 mod ledger;
 pub(super) mod request;
@@ -13,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
 use tonic::Status;
 
+use self::count::Count;
 use self::ledger::Ledger;
 use crate::concurrency::lock;
 use crate::grpc::status::overloaded;
@@ -35,8 +37,8 @@ pub(crate) struct RequestBudget {
     counts_streams: bool,
     /// The bytes that streams may still take.
     for_streams: Arc<Semaphore>,
-    /// Each stream that waits for them holds a clone.
-    waiting_streams: Arc<()>,
+    /// The streams that wait for those bytes.
+    waiting_streams: Count,
 }
 
 impl RequestBudget {
@@ -48,7 +50,7 @@ impl RequestBudget {
             freed: Notify::new(),
             counts_streams,
             for_streams: Arc::new(Semaphore::new(Self::part_of_streams(limit))),
-            waiting_streams: Arc::default(),
+            waiting_streams: Count::default(),
         });
         in_use.declare_budget("bytes of large requests", &budget, |budget| lock(&budget.ledger).total());
         budget

@@ -149,7 +149,7 @@ impl BodyCounter {
     /// the prefix, and in a crowd the allocator would spread the admitted requests over the buffers of all
     /// the refused ones.
     pub(crate) fn pass(&mut self, mut data: Bytes) -> Result<Bytes, NoRoom> {
-        let is_first = self.seen == 0;
+        let is_start_of_body = self.seen == 0;
         self.count(&data)?;
         let Some(mut held) = self.held.take_if(|_| self.seen >= PREFIX) else {
             return Ok(data);
@@ -157,8 +157,9 @@ impl BodyCounter {
         if !self.must_hold() {
             return Ok(if held.is_empty() { data } else { [&held[..], &data].concat().into() });
         }
-        // One byte shows the service that a body which ends here was cut off.
-        let passed = data.split_to(is_first.into());
+        // The first byte of the body passes. If the body ends while the rest is held, the service then sees a message
+        // that was cut off, and not an empty body.
+        let passed = if is_start_of_body { data.split_to(1) } else { Bytes::new() };
         held.extend_from_slice(&data);
         self.held = Some(held);
         Ok(passed)

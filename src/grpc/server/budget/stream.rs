@@ -19,6 +19,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
+use super::count::{Count, CountGuard};
 use super::framing::{Compression, PREFIX, message_len};
 use super::{RequestBudget, STEP, refusal};
 use crate::concurrency::lock;
@@ -30,8 +31,8 @@ use crate::node::STALL;
 /// One stream's use of the budget.
 pub(crate) struct StreamAccount {
     budget: Arc<RequestBudget>,
-    /// Each message that has room, or waits for it, holds a clone.
-    messages: Arc<()>,
+    /// Its messages that have room, or wait for it.
+    messages: Count,
 }
 
 /// The room of one message. It is held until every item of that message has its outcome.
@@ -39,7 +40,7 @@ pub(crate) struct Room {
     budget: Arc<RequestBudget>,
     size: usize,
     _permit: OwnedSemaphorePermit,
-    _of_stream: Arc<()>,
+    _of_stream: CountGuard,
 }
 
 impl Drop for Room {
@@ -52,13 +53,13 @@ impl Drop for Room {
 impl StreamAccount {
     /// There is none at a node without large commands, whose streams have only their own limits.
     pub(crate) fn new(budget: &Arc<RequestBudget>) -> Option<Arc<Self>> {
-        budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Arc::default() }))
+        budget.counts_streams.then(|| Arc::new(Self { budget: Arc::clone(budget), messages: Count::default() }))
     }
 
     async fn room(&self, size: usize) -> Room {
         let budget = &self.budget;
-        let of_stream = Arc::clone(&self.messages);
-        let waiting = Arc::clone(&budget.waiting_streams);
+        let of_stream = self.messages.enter();
+        let waiting = budget.waiting_streams.enter();
         // One message always fits.
         let permits = size.min(RequestBudget::part_of_streams(budget.limit));
         let permit = Arc::clone(&budget.for_streams).acquire_many_owned(permits as u32);
@@ -85,8 +86,8 @@ impl StreamAccount {
         let stalled = async {
             loop {
                 tokio::time::sleep(STALL).await;
-                let is_wanted = Arc::strong_count(&self.budget.waiting_streams) > 1;
-                if is_wanted && Arc::strong_count(&self.messages) > 1 {
+                let is_wanted = self.budget.waiting_streams.get() > 0;
+                if is_wanted && self.messages.get() > 0 {
                     return;
                 }
             }
