@@ -27,7 +27,8 @@ impl RouterState {
 
     /// The sum over all records, computed from scratch.
     pub(super) fn hash_records(&self) -> u128 {
-        let (mut sum, hasher) = (0_u128, &mut RecordHasher::default());
+        let mut sum = 0_u128;
+        let hasher = &mut RecordHasher::default();
         let mut add = |hash: u128| sum = sum.wrapping_add(hash);
         for service in self.services.values() {
             add(hasher.service(service));

@@ -53,7 +53,8 @@ impl RouterStateMachine {
     ) -> RouterResponse {
         let state = Arc::make_mut(&mut self.state);
         let clock = &mut state.clock;
-        (clock.index, clock.term) = (context.index, context.term);
+        clock.index = context.index;
+        clock.term = context.term;
         clock.time_us = clock.time_us.max(context.time_us);
         let time_ms = clock.time_ms();
         let mut store = Store {
@@ -187,7 +188,8 @@ impl StateMachine for RouterStateMachine {
         let gap = context.time_us.saturating_sub(clock.time_us);
         clock.leaderless_us += gap;
         clock.time_us += gap;
-        (clock.index, clock.term) = (context.index, context.term);
+        clock.index = context.index;
+        clock.term = context.term;
     }
 
     fn due(&self, time_us: Micros) -> Option<RouterCommand> {

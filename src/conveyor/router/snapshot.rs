@@ -141,7 +141,8 @@ impl ChunkReader<'_> {
 
     /// The next chunk; an empty one is the last.
     fn fill(&mut self) -> Result<(), RestoreError> {
-        let (len, crc) = (self.u32()? as usize, self.u32()?);
+        let len = self.u32()? as usize;
+        let crc = self.u32()?;
         if len > CHUNK {
             return Err(invalid(format!("a chunk of {len} bytes is over {CHUNK}")));
         }
@@ -235,7 +236,8 @@ pub(super) fn read(input: &mut dyn Read) -> Result<(RouterState, u128), RestoreE
         return Err(invalid("not a snapshot of a router's state"));
     }
     if magic != MAGIC {
-        let (version, own) = (magic[7], MAGIC[7]);
+        let version = magic[7];
+        let own = MAGIC[7];
         let what = if version > own { "upgrade this node" } else { "only the release that wrote it does" };
         return Err(invalid(format!("it has format version {version}, and this release reads {own}: {what}")));
     }

@@ -47,7 +47,8 @@ impl Store<'_> {
             None => holders.remove(address),
         };
         let mut hash = |it: &Id| self.hasher.endpoint_holder(address, it);
-        let (gone, new) = (old.as_ref().map_or(0, &mut hash), new.map_or(0, &mut hash));
+        let gone = old.as_ref().map_or(0, &mut hash);
+        let new = new.map_or(0, &mut hash);
         self.exchange(gone, new);
     }
 }

@@ -88,8 +88,8 @@ impl ProgressKeys {
 impl RecordEncoder for ProgressKeys {
     fn encode(&self, number: u32, change: &[u8], key: &mut String, value: &mut Vec<u8>) {
         let mut numbers = change.as_chunks().0.iter().copied().map(u64::from_le_bytes);
-        let (first, revision) = (numbers.next(), numbers.next());
-        let (first, revision) = (first.unwrap_or_default(), revision.unwrap_or_default());
+        let first = numbers.next().unwrap_or_default();
+        let revision = numbers.next().unwrap_or_default();
         let offset = Offset { offset: first, revision };
         let mut encode = |record: &dyn WatchedRecord| {
             // Writing to a `String` does not fail.

@@ -18,7 +18,8 @@ impl Store<'_> {
             return;
         }
         let mut hash = |it| self.hasher.delivery(sidecar, pipeline, it);
-        let (gone, new) = (old.map_or(0, &mut hash), heartbeats.map_or(0, &mut hash));
+        let gone = old.map_or(0, &mut hash);
+        let new = heartbeats.map_or(0, &mut hash);
         self.exchange(gone, new);
 
         let mut delivery = self.take_delivery(sidecar).unwrap_or_default();

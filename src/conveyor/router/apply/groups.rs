@@ -244,7 +244,8 @@ impl Store<'_> {
         }
         let keys = all().map(|(source, (partition, _))| GroupKey(group_id, source, *partition));
         self.room_for_group_offsets(keys)?;
-        let (mut behind, mut changed) = (Vec::new(), false);
+        let mut behind = Vec::new();
+        let mut changed = false;
         for (source, (&partition, &offset)) in all() {
             let key = GroupKey(group_id, source, partition);
             let entry = self.hash_indexes.group_offsets.get(&key).map(|it| it.entry);

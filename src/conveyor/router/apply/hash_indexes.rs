@@ -41,7 +41,7 @@ pub(super) struct GroupEntry {
 impl GroupEntry {
     /// The owner of its `partition` in its `group`.
     pub(super) fn owner(&mut self, group: &GroupState, partition: u32) -> Option<&Id> {
-        if (self.owner.as_ref()).is_none_or(|(generation, _)| *generation != group.generation) {
+        if self.owner.as_ref().is_none_or(|(generation, _)| *generation != group.generation) {
             let owner = group.owners.get(&partition);
             self.owner = owner.map(|owner| (group.generation, owner.clone()));
         }
@@ -88,7 +88,8 @@ impl HashIndexes {
     /// # Errors
     /// If the state has an offset of a group that does not exist.
     pub(crate) fn rebuild(state: &RouterState) -> Result<Self, String> {
-        let (mut indexes, hasher) = (Self::default(), &mut RecordHasher::default());
+        let mut indexes = Self::default();
+        let hasher = &mut RecordHasher::default();
         let checkpoints = &state.checkpoints;
         for group in state.groups.values() {
             indexes.put_group(group);
@@ -213,7 +214,7 @@ impl HashIndexes {
             slot,
             key_digest: hasher.group_offset(&borrowed),
             owner: group,
-            feed_number: (self.progress_keys).add(ProgressKey::GroupOffset(key.clone())),
+            feed_number: self.progress_keys.add(ProgressKey::GroupOffset(key.clone())),
         };
         let owner = None;
         self.group_offsets.add(key, GroupEntry { entry, owner });

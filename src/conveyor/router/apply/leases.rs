@@ -11,7 +11,8 @@ impl Store<'_> {
     pub(super) fn expire(&mut self, sidecars: &[String], services: &[String]) -> Applied {
         let active_us = self.state.clock.active_us();
         self.changes.set_cause(Cause::Expired);
-        let (mut gone_sidecars, mut gone_services) = (Vec::new(), Vec::new());
+        let mut gone_sidecars = Vec::new();
+        let mut gone_services = Vec::new();
         for id in sidecars.iter().collect::<BTreeSet<_>>() {
             let sidecar = self.state.sidecars.get(id.as_str());
             if sidecar.is_some_and(|sidecar| sidecar.lease.is_expired(active_us))

@@ -84,7 +84,8 @@ impl Store<'_> {
         room("watermarks", known, source, iter::once(&partition))?;
         let raised = self.raise_watermark(source, partition, position, event_time);
         let (own, global) = raised.map_err(|current| Rejection::Behind { current })?;
-        let (own, changed) = (own.of(partition), global.is_some());
+        let own = own.of(partition);
+        let changed = global.is_some();
         let global = global.or_else(|| self.state.global_watermark(source));
         let global = global.unwrap_or(own);
         outcome(changed, CommandOutput::Watermark { own, global })
@@ -130,7 +131,8 @@ impl Store<'_> {
         let known = &self.state.checkpoints;
         room("source_offsets", &known.source_offsets, source, offsets.keys())?;
         room("watermarks", &known.watermarks, source, watermarks.keys())?;
-        let (mut behind, mut changed) = (Vec::new(), false);
+        let mut behind = Vec::new();
+        let mut changed = false;
         let mut note = |raised, partition, watermark| match raised {
             Ok(raised) => changed |= raised,
             Err(current) => behind.push(Behind { source_id: source.into(), partition, watermark, current }),
@@ -140,7 +142,8 @@ impl Store<'_> {
             note(raised, partition, false);
         }
         for (&partition, mark) in watermarks {
-            let (position, event_time) = (mark.position, mark.event_time);
+            let position = mark.position;
+            let event_time = mark.event_time;
             let raised = self.raise_watermark(source, partition, position, event_time);
             note(raised.map(|(_, global)| global.is_some()), partition, true);
         }

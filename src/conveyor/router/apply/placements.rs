@@ -75,8 +75,8 @@ impl Store<'_> {
             let new = self.hasher.placement(pipeline, &placed);
             self.exchange(0, new);
             let records = self.level2();
-            (records.indexes).placement(pipeline, &placed.placement, Pairs::add);
-            (records.placements).insert(pipeline.clone(), Arc::clone(&placed));
+            records.indexes.placement(pipeline, &placed.placement, Pairs::add);
+            records.placements.insert(pipeline.clone(), Arc::clone(&placed));
         }
         self.derive_tables(pipeline, &placed, &holders);
     }
@@ -90,7 +90,7 @@ impl Store<'_> {
         self.exchange(gone, 0);
         let records = self.level2();
         records.placements.remove(&pipeline);
-        (records.indexes).placement(&pipeline, &placed.placement, Pairs::take);
+        records.indexes.placement(&pipeline, &placed.placement, Pairs::take);
     }
 
     /// Changes the placement of a pipeline, if it has one.
@@ -125,7 +125,8 @@ impl Store<'_> {
             let Some((sidecar, _)) = self.state.sidecars.get_key_value(&replica.sidecar_id) else {
                 continue;
             };
-            let (sidecar, members) = (sidecar.clone(), self.state.level2.pools.get(pool));
+            let sidecar = sidecar.clone();
+            let members = self.state.level2.pools.get(pool);
             let old = members.and_then(|members| members.get(&sidecar));
             let next = members.map_or(0, |members| members.len() as u32);
             let new =
@@ -151,7 +152,7 @@ impl Store<'_> {
         let left: BTreeMap<&Id, &PoolMember> = left.collect();
         let mut changed = BTreeSet::new();
         let len = (before.len() - left.len()) as u32;
-        let mut last = (before.iter()).filter(|(id, it)| it.slot >= len && !left.contains_key(id));
+        let mut last = before.iter().filter(|(id, it)| it.slot >= len && !left.contains_key(id));
         for (&sidecar, &&PoolMember { slot, .. }) in &left {
             self.set_member(pool, sidecar, None);
             changed.insert(sidecar.clone());
@@ -182,7 +183,8 @@ impl Store<'_> {
             _ => {}
         }
         let mut hash = |member| self.hasher.pool_member(pool, sidecar, &member);
-        let (gone, new) = (old.map_or(0, &mut hash), new.map_or(0, &mut hash));
+        let gone = old.map_or(0, &mut hash);
+        let new = new.map_or(0, &mut hash);
         self.exchange(gone, new);
     }
 

@@ -131,7 +131,7 @@ impl Store<'_> {
             self.hash_indexes.source_offsets.forget(&key);
             let gone = self.hasher.source_offset(source, partition).offset(offset);
             self.exchange(gone, 0);
-            (self.changes).delete(StateKey::SourceOffset(source.into(), partition));
+            self.changes.delete(StateKey::SourceOffset(source.into(), partition));
         }
         !found.is_empty()
     }
@@ -164,9 +164,9 @@ impl Store<'_> {
                 continue;
             };
             let slowest = &mut self.state.indexes.slowest;
-            (self.hash_indexes).remove_watermark(entry.owner, partition, &old, slowest);
+            self.hash_indexes.remove_watermark(entry.owner, partition, &old, slowest);
             self.exchange(entry.key_digest.watermark(&old), 0);
-            (self.changes).delete(StateKey::Watermark(source.into(), partition));
+            self.changes.delete(StateKey::Watermark(source.into(), partition));
         }
         !found.is_empty()
     }
@@ -192,14 +192,15 @@ impl Store<'_> {
             None => namespaces.remove(service),
         };
         let mut hash = |it: Id| self.hasher.checkpoint_namespace(service, &it);
-        let (gone, new) = (old.map_or(0, &mut hash), namespace.map_or(0, &mut hash));
+        let gone = old.map_or(0, &mut hash);
+        let new = namespace.map_or(0, &mut hash);
         self.exchange(gone, new);
     }
 
     /// Remembers or forgets the name of a removed service, by which its pipeline finds its checkpoint.
     pub(super) fn set_checkpoint_name(&mut self, service: &Id, name: Option<&Id>) {
         if let Some(old) = self.level2().checkpoint_names.remove(service) {
-            (self.level2().indexes.checkpoints_by_name).take(&old, service);
+            self.level2().indexes.checkpoints_by_name.take(&old, service);
             let gone = self.hasher.checkpoint_name(service, &old);
             self.exchange(gone, 0);
         }

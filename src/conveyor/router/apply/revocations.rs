@@ -37,7 +37,7 @@ impl RouterState {
         }
         let owner = group.owners.get(&partition);
         let owner = owner.and_then(|owner| self.services.get(owner));
-        (since_us.zip(owner)).is_some_and(|(since_us, owner)| owner.lease.renewed_us > *since_us)
+        since_us.zip(owner).is_some_and(|(since_us, owner)| owner.lease.renewed_us > *since_us)
     }
 }
 
@@ -116,7 +116,7 @@ impl Store<'_> {
         if !revoked.is_empty() {
             let new = self.hasher.revocations(group, &revoked);
             self.exchange(0, new);
-            (self.level2().revocations).insert(group.clone(), Arc::new(revoked));
+            self.level2().revocations.insert(group.clone(), Arc::new(revoked));
         }
     }
 }

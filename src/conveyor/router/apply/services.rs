@@ -139,7 +139,8 @@ impl Store<'_> {
         if let Some(health) = health {
             self.set_health(service_id, health);
         }
-        let (mut groups, mut revision) = (Vec::new(), 0);
+        let mut groups = Vec::new();
+        let mut revision = 0;
         for group in self.state.groups_of(service_id) {
             groups.push(group.group_id.clone());
             revision = revision.max(group.revision);

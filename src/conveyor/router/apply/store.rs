@@ -36,7 +36,8 @@ impl Store<'_> {
     }
 
     pub(super) fn put_service(&mut self, service: ServiceState) {
-        let (id, new) = (service.service_id.clone(), Arc::new(service));
+        let id = service.service_id.clone();
+        let new = Arc::new(service);
         self.note_lease(new.deadline_us(), true, &id);
         let old = self.state.services.insert(id, Arc::clone(&new));
         let old = old.as_deref();
@@ -80,10 +81,12 @@ impl Store<'_> {
         let before = service.lease;
         service.lease.last_heartbeat_ms = clock.time_ms();
         service.lease.renewed_us = clock.active_us();
-        let (lease, sidecar) = (service.lease, service.sidecar_id.clone());
+        let lease = service.lease;
+        let sidecar = service.sidecar_id.clone();
         self.changes.renew(service);
         let record = self.hasher.service_lease(id);
-        let (gone, new) = (record.lease(&before), record.lease(&lease));
+        let gone = record.lease(&before);
+        let new = record.lease(&lease);
         self.exchange(gone, new);
         Some((lease, sidecar))
     }
@@ -97,7 +100,8 @@ impl Store<'_> {
         sidecar.lease.last_heartbeat_ms = clock.time_ms();
         sidecar.lease.renewed_us = clock.active_us();
         sidecar.timestamp = timestamp.unwrap_or(before.1);
-        let (lease, timestamp) = (sidecar.lease, sidecar.timestamp);
+        let lease = sidecar.lease;
+        let timestamp = sidecar.timestamp;
         self.changes.renew(sidecar);
         let revision = sidecar.assignments_revision;
         let record = self.hasher.sidecar_lease(id);
@@ -220,7 +224,8 @@ impl Store<'_> {
             let names = services.iter().map(|service| service.service_name.clone());
             names.collect()
         };
-        let (before, after) = (names(old), names(new));
+        let before = names(old);
+        let after = names(new);
         for name in before.difference(&after) {
             let gone = self.hasher.location(name, id);
             self.exchange(gone, 0);
@@ -315,7 +320,7 @@ impl Store<'_> {
         };
         let offsets = &mut self.state.checkpoints.group_offsets;
         let slot = offsets.insert(key.clone(), value);
-        let entry = (self.hash_indexes).add_group_offset(key, slot, group, self.hasher);
+        let entry = self.hash_indexes.add_group_offset(key, slot, group, self.hasher);
         self.exchange_offset(entry, None, value);
     }
 
@@ -350,7 +355,7 @@ impl Store<'_> {
         let keys = &self.hash_indexes.progress_keys;
         self.changes.put_watermark(keys, entry.feed_number, new);
         let slowest = &mut self.state.indexes.slowest;
-        (self.hash_indexes).change_watermark(entry.owner, partition, old, new, slowest)
+        self.hash_indexes.change_watermark(entry.owner, partition, old, new, slowest)
     }
 
     /// Takes a lease into account that is new or has another length.

@@ -151,7 +151,8 @@ struct PersistentVec<V> {
 /// Block, chunk and offset of a number.
 fn locate(number: u32) -> (usize, usize, usize) {
     let number = number as usize;
-    let (chunk, offset) = (number / CHUNK, number % CHUNK);
+    let chunk = number / CHUNK;
+    let offset = number % CHUNK;
     (chunk / BLOCK, chunk % BLOCK, offset)
 }
 

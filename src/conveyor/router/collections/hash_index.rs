@@ -45,7 +45,8 @@ impl<K: Hash, T> HashIndex<K, T> {
 
     /// Adds a key that is not there; returns its number.
     pub(crate) fn add(&mut self, key: K, entry: T) -> u32 {
-        let (half, number) = (self.half(&key), self.entries.len() as u32);
+        let half = self.half(&key);
+        let number = self.entries.len() as u32;
         let again = |(half, _): &(u32, u32)| whole(*half);
         self.numbers.insert_unique(whole(half), (half, number), again);
         self.entries.push((key, entry));

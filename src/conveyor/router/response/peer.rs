@@ -181,7 +181,8 @@ impl PeerRejection {
     }
 
     fn into_rejection(self) -> Option<Rejection> {
-        let (number, mut texts) = (self.number, self.texts.into_iter());
+        let number = self.number;
+        let mut texts = self.texts.into_iter();
         let kind = |word: String| KINDS.into_iter().find(|kind| *kind == word);
         Some(match self.reason.as_str() {
             "Invalid" => Rejection::Invalid { field: texts.next()?, why: texts.next()? },

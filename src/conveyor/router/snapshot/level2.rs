@@ -106,15 +106,18 @@ pub(super) fn add(level2: &mut Level2, message: Level2Record) -> Result<(), Stri
             level2.revocations.insert(record.group_id.into(), partitions);
         }
         Record::CheckpointName(record) => {
-            let (service, name) = (record.service_id.into(), record.service_name.into());
+            let service = record.service_id.into();
+            let name = record.service_name.into();
             level2.checkpoint_names.insert(service, name);
         }
         Record::CheckpointNamespace(record) => {
-            let (service, namespace) = (record.service_id.into(), record.namespace.into());
+            let service = record.service_id.into();
+            let namespace = record.namespace.into();
             level2.checkpoint_namespaces.insert(service, namespace);
         }
         Record::EndpointHolder(record) => {
-            let (address, sidecar) = (record.address.into(), record.sidecar_id.into());
+            let address = record.address.into();
+            let sidecar = record.sidecar_id.into();
             level2.endpoint_holders.insert(address, sidecar);
         }
         Record::RetiredGeneration(record) => {

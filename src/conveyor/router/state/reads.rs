@@ -72,7 +72,7 @@ impl ServiceFilter {
             && is(&self.service_type, Some(&service.service_type))
             && is(&self.group_id, service.group_id.as_ref())
             && (!self.healthy_only || service.health == Health::Healthy)
-            && (self.labels.iter()).all(|(key, value)| service.labels.get(key) == Some(value))
+            && self.labels.iter().all(|(key, value)| service.labels.get(key) == Some(value))
     }
 }
 
@@ -197,7 +197,8 @@ impl RouterState {
         &'a self,
         filter: &'a ServiceFilter,
     ) -> impl Iterator<Item = &'a Arc<ServiceState>> {
-        let (indexes, after) = (&self.indexes, filter.after.as_deref());
+        let indexes = &self.indexes;
+        let after = filter.after.as_deref();
         let label = filter.labels.iter().next();
         let ids: Box<dyn Iterator<Item = &Id>> = if let Some(name) = &filter.name {
             Box::new(indexes.services_by_name.after(name, after))

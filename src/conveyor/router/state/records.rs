@@ -44,8 +44,10 @@ impl RouterState {
     /// request the whole state get them.
     pub fn sections(&self) -> [(&'static str, usize, Box<dyn Iterator<Item = proto::StateRecord> + '_>); 8] {
         let checkpoints = &self.checkpoints;
-        let (offsets, watermarks) = (&checkpoints.source_offsets, &checkpoints.watermarks);
-        let (group_offsets, newest) = (&checkpoints.group_offsets, &checkpoints.service_checkpoints);
+        let offsets = &checkpoints.source_offsets;
+        let watermarks = &checkpoints.watermarks;
+        let group_offsets = &checkpoints.group_offsets;
+        let newest = &checkpoints.service_checkpoints;
         [
             section("sidecars", self.sidecars.iter(), |(_, it)| full_sidecar(it, |_| true)),
             section("services", self.services.iter(), |(_, it)| full_service(it)),
@@ -72,9 +74,11 @@ impl RouterState {
         let sections = self.stored_sections().into_iter();
         let others = sections.filter(|(name, ..)| *name != "service_checkpoints");
         let estimates = others.map(|(_, count, records)| {
-            let (mut seen, mut bytes) = (0, 0);
+            let mut seen = 0;
+            let mut bytes = 0;
             for record in records.take(SAMPLE) {
-                (seen, bytes) = (seen + 1, bytes + record.encoded_len());
+                seen += 1;
+                bytes += record.encoded_len();
                 if bytes > SAMPLE_BYTES {
                     break;
                 }

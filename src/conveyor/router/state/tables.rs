@@ -56,7 +56,8 @@ impl<'a> Tables<'a> {
                 (true, true) => {}
             }
         }
-        let (mut own, mut slot) = (BTreeMap::new(), None);
+        let mut own = BTreeMap::new();
+        let mut slot = None;
         for source in &placement.sources {
             let pool = records.pools.get(&source.pool_id);
             if let Some(member) = pool.and_then(|pool| pool.get(sidecar)) {

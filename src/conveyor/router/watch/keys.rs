@@ -125,7 +125,8 @@ fn decode(part: &str) -> Option<Cow<'_, str>> {
     if !part.contains('%') {
         return Some(part.into());
     }
-    let (mut id, mut rest) = (String::with_capacity(part.len()), part);
+    let mut id = String::with_capacity(part.len());
+    let mut rest = part;
     while let Some((before, after)) = rest.split_once('%') {
         id.push_str(before);
         id.push(match after.get(..2)? {

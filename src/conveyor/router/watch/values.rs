@@ -149,7 +149,8 @@ impl WatchedRecord for (&SourcePartition, &Watermark) {
 impl WatchedRecord for (&GroupPartition, &Offset) {
     fn key(&self) -> StateKey<'_> {
         let key = self.0;
-        let (group, source) = (&*key.group_id, &*key.source_id);
+        let group = &*key.group_id;
+        let source = &*key.source_id;
         StateKey::GroupOffset(group.into(), source.into(), key.partition)
     }
 
