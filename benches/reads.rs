@@ -35,7 +35,8 @@ async fn read(node: &RaftNode, consistency: ReadConsistency, tasks: usize, count
     let mut all = JoinSet::new();
     let start = Instant::now();
     for task in 0..tasks as u64 {
-        let (node, reads) = (node.clone(), each(task));
+        let node = node.clone();
+        let reads = each(task);
         all.spawn(async move {
             for _ in 0..reads {
                 let applied = node.read(consistency).await.expect("the leader answers");

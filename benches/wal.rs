@@ -32,7 +32,9 @@ fn options(sync: SyncPolicy) -> LogOptions {
 
 fn steady_log() {
     const GROUPS: u64 = 16;
-    let ([ram, _], batch, mut log) = (media(), Group::new(128), None);
+    let [ram, _] = media();
+    let batch = Group::new(128);
+    let mut log = None;
     let mut criterion = harness::steady_criterion();
     let mut group = harness::group(&mut criterion, "steady");
     group.throughput(Throughput::Elements(GROUPS * batch.len() as u64));

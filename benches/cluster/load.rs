@@ -72,7 +72,8 @@ impl Client {
 /// The padding with which a command is encoded in exactly `bytes`.
 fn padding(bytes: usize) -> usize {
     let fits = |padding: &usize| {
-        let (command, mut encoded) = (Client::new(0, bytes, *padding).command(), Vec::new());
+        let command = Client::new(0, bytes, *padding).command();
+        let mut encoded = Vec::new();
         RouterStateMachine::encode(&command, &mut encoded).expect("a valid command");
         encoded.len() == bytes
     };
@@ -104,14 +105,17 @@ impl Load {
 
     /// Returns the time of `count` commands at the leader.
     pub(crate) async fn run(&mut self, count: u64) -> Duration {
-        let (taken, start) = (Arc::new(AtomicU64::new(0)), Instant::now());
+        let taken = Arc::new(AtomicU64::new(0));
+        let start = Instant::now();
         let continues = move || taken.fetch_add(1, Ordering::Relaxed) < count;
         self.run_while(Role::Leader, continues).await;
         start.elapsed()
     }
 
     pub(crate) async fn run_for(&mut self, role: Role, time: Duration) -> Sample {
-        let (before, used, start) = (self.applied(), processor_us(), Instant::now());
+        let before = self.applied();
+        let used = processor_us();
+        let start = Instant::now();
         self.run_while(role, move || start.elapsed() < time).await;
         let count = (self.applied() - before) as f64;
         Sample { rate: count / start.elapsed().as_secs_f64(), processor_us: (processor_us() - used) / count }
@@ -122,7 +126,8 @@ impl Load {
         let node = nodes.find(|it| it.is_leader() == (role == Role::Leader));
         let node = node.expect("the leader keeps leading");
         let tasks = self.clients.drain(..).map(|mut client| {
-            let (node, continues) = (node.clone(), continues.clone());
+            let node = node.clone();
+            let continues = continues.clone();
             async move {
                 while continues() {
                     let response = node.propose_with(client.command(), FORWARD).await;

@@ -88,7 +88,9 @@ impl DiskBytes {
         };
         let process = Path::new("/proc/self");
         let threads = std::fs::read_dir(process.join("task")).into_iter().flatten();
-        let forwarded: u64 = (threads.flatten().map(|thread| thread.path()))
+        let forwarded: u64 = threads
+            .flatten()
+            .map(|thread| thread.path())
             .filter(|thread| text(thread, "comm").trim() == FORWARDER)
             .map(|thread| count(&thread, "wchar:"))
             .sum();
@@ -115,7 +117,8 @@ impl DiskBytes {
             return "no bytes counted at the disk".to_owned();
         }
         let share = |bytes| bytes as f64 / (NODES as u64 * command_bytes) as f64;
-        let (written, read) = (share(self.written), share(self.read));
+        let written = share(self.written);
+        let read = share(self.read);
         format!("{written:.2} bytes written and {read:.2} read for each byte of a command")
     }
 }
@@ -130,11 +133,15 @@ pub(crate) struct Run {
 
 /// Makes `count` writes that are numbered from `first`, each client one at a time, while the readers read.
 pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Run {
-    let (next, end, start) = (Arc::new(AtomicU64::new(first)), first + count, Instant::now());
+    let next = Arc::new(AtomicU64::new(first));
+    let end = first + count;
+    let start = Instant::now();
     let disk_before = DiskBytes::so_far();
-    let (mut clients, mut readers) = (JoinSet::new(), JoinSet::new());
+    let mut clients = JoinSet::new();
+    let mut readers = JoinSet::new();
     for node in 0..NODES {
-        let (cluster, next) = (Arc::clone(cluster), Arc::clone(&next));
+        let cluster = Arc::clone(cluster);
+        let next = Arc::clone(&next);
         readers.spawn(async move {
             let mut times = Vec::new();
             while times.is_empty() || next.load(Ordering::Relaxed) < end {
@@ -147,11 +154,13 @@ pub(crate) async fn run<K: Keys>(cluster: &Arc<K>, first: u64, count: u64) -> Ru
         });
     }
     for _ in 0..CLIENTS {
-        let (cluster, next) = (Arc::clone(cluster), Arc::clone(&next));
+        let cluster = Arc::clone(cluster);
+        let next = Arc::clone(&next);
         clients.spawn(async move {
             let mut times = Vec::new();
             loop {
-                let (nth, begun) = (next.fetch_add(1, Ordering::Relaxed), Instant::now());
+                let nth = next.fetch_add(1, Ordering::Relaxed);
+                let begun = Instant::now();
                 if nth >= end {
                     return times;
                 }

@@ -172,7 +172,8 @@ struct Load<S: Keyed> {
 
 impl<S: Keyed> Load<S> {
     async fn start(medium: &Medium, keys: u64) -> Self {
-        let (folder, states) = (medium.folder(), std::array::from_fn(|_| S::full(keys)));
+        let folder = medium.folder();
+        let states = std::array::from_fn(|_| S::full(keys));
         let cluster = BenchCluster::start_with(states, &folder, PeerCompression::None, |it| it).await;
         // A node's first snapshot comes early, since it does not know the size of its state yet.
         for node in &cluster.nodes {
@@ -205,7 +206,8 @@ impl<S: Keyed> Load<S> {
             eventually("a snapshot under load", || (snapshots() > 0).then_some(())).await;
         }
         // The sizes of commands differ only by a digit or two.
-        let (keys, mut command) = (self.handles.keys, Vec::new());
+        let keys = self.handles.keys;
+        let mut command = Vec::new();
         S::encode(&S::command(keys + self.commands / 2, keys), &mut command).expect("a command");
         println!(
             "{} commands, {} snapshots at the leader, {} reads with a p99 of {:.1} ms, {}",
@@ -224,7 +226,8 @@ fn track_one<S: Keyed>(runtime: &Runtime, name: &str) {
     let mut criterion = harness::criterion(SAMPLES, 30);
     let mut group = harness::group(&mut criterion, "cluster_state");
     group.throughput(Throughput::Elements(commands));
-    let (disk, mut load) = (harness::disk_unless_short(media()), None);
+    let disk = harness::disk_unless_short(media());
+    let mut load = None;
     group.bench_function(name, |bencher| {
         let load = load.get_or_insert_with(|| runtime.block_on(Load::<S>::start(&disk, keys)));
         bencher.iter_custom(|count| runtime.block_on(load.run(count * commands)));

@@ -80,7 +80,8 @@ impl<S: StateMachine> BenchCluster<S> {
     ) -> Self {
         let certificates = certs::generate("bench", &[1, 2, 3, 4], &[]).expect("certificates");
         let dir = tempfile::tempdir_in(folder).expect("a folder");
-        let (addresses, mut nodes) = (free_addresses(3), Vec::new());
+        let addresses = free_addresses(3);
+        let mut nodes = Vec::new();
         for ((node_id, listen), state) in (1..).zip(&addresses).zip(states) {
             let members = (1..).zip(addresses.iter().map(ToString::to_string));
             let credentials = certificates.credentials(node_id).expect("credentials");

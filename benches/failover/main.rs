@@ -104,6 +104,7 @@ fn report(what: &str, times: &mut [u64]) {
     times.sort_unstable();
     let ms = |micros: u64| micros as f64 / 1000.0;
     let at = |share| ms(percentile(times, share));
-    let (count, most) = (times.len(), ms(times[times.len() - 1]));
+    let count = times.len();
+    let most = ms(times[times.len() - 1]);
     println!("{what}: median {:.2} ms, p90 {:.2}, p99 {:.2}, most {most:.2}; {count} times", at(50), at(90), at(99));
 }

@@ -118,7 +118,8 @@ impl Call {
 
     /// The call to conveyor-raft. `position` must rise from one call to the next.
     pub(crate) fn request(self, position: u64) -> Request {
-        let (number, nth) = (self.sidecar, self.nth);
+        let number = self.sidecar;
+        let nth = self.nth;
         let source_id = format!("shop/orders-{number}");
         match self.kind {
             Kind::Heartbeat => heartbeat(number, self.pool),

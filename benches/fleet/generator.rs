@@ -112,7 +112,8 @@ impl Fleet {
     pub(crate) fn start_with(side: &Side, options: &Options, connections: usize, variables: &[(&str, &str)]) -> Self {
         let certs_program = if side.is_etcd { &options.program } else { &side.program };
         let servers = Servers::start_with(side, certs_program, options.is_test, variables);
-        let (nodes, tls) = (servers.addresses.clone(), servers.tls.clone());
+        let nodes = servers.addresses.clone();
+        let tls = servers.tls.clone();
         let count = connections.max(NODES);
         let mut fleet = Self {
             servers,
@@ -414,7 +415,8 @@ impl Fleet {
             self.send(call.connection() + self.moved, request, tag);
         }
         let answers = self.sockets.poll(wait);
-        let (now, mut of_set_up) = (self.now(), Vec::new());
+        let now = self.now();
+        let mut of_set_up = Vec::new();
         for answer in answers {
             match answer.tag {
                 Tag::SetUp(at) => of_set_up.push((at, answer.result)),

@@ -25,7 +25,8 @@ pub(crate) fn track(prepare: impl Fn(usize)) {
         fleet.add_sidecars_with_leases(sidecars);
         fleet
     };
-    let (mut criterion, mut fleet) = (harness::criterion(10, 12), None);
+    let mut criterion = harness::criterion(10, 12);
+    let mut fleet = None;
     let mut group = harness::group(&mut criterion, "headline");
     group.throughput(Throughput::Elements(1));
     group.bench_function("router", |bencher| {

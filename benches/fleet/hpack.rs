@@ -93,11 +93,13 @@ fn integer(block: &mut &[u8], prefix_bits: u32) -> usize {
     let mut next = || usize::from(*block.split_off_first().expect("a whole header block"));
     let full = (1 << prefix_bits) - 1;
     let mut value = next() & full;
-    let (mut has_more, mut shift) = (value == full, 0);
+    let mut has_more = value == full;
+    let mut shift = 0;
     while has_more {
         let byte = next();
         value += (byte & 0x7f) << shift;
-        (has_more, shift) = (byte >= 0x80, shift + 7);
+        has_more = byte >= 0x80;
+        shift += 7;
     }
     value
 }
@@ -115,7 +117,8 @@ fn string<'a>(block: &mut &'a [u8]) -> (bool, &'a [u8]) {
 fn huffman_number(bytes: &[u8]) -> u8 {
     let mut bits = [0xff; 4];
     bits[..bytes.len()].copy_from_slice(bytes);
-    let (mut bits, mut number) = (u32::from_be_bytes(bits), 0);
+    let mut bits = u32::from_be_bytes(bits);
+    let mut number = 0;
     loop {
         let (digit, length) = match (bits >> 27, bits >> 26) {
             (code @ 0..=2, _) => (code, 5),
@@ -123,7 +126,8 @@ fn huffman_number(bytes: &[u8]) -> u8 {
             (_, 0x3f) => return number,
             _ => panic!("a grpc-status that is no number: {bytes:x?}"),
         };
-        (bits, number) = (bits << length, number * 10 + digit as u8);
+        bits <<= length;
+        number = number * 10 + digit as u8;
     }
 }
 

@@ -217,7 +217,9 @@ impl<T> Connection<T> {
         while let Some(header) = rest.get(..FRAME_HEADER)
             && let Some(whole) = rest.split_off(..FRAME_HEADER + (word(header) >> 8) as usize)
         {
-            let (kind, flags, id) = (header[3], header[4], word(&header[5..]));
+            let kind = header[3];
+            let flags = header[4];
+            let id = word(&header[5..]);
             self.handle(kind, flags, id, &whole[FRAME_HEADER..], answers);
         }
         input.drain(..input.len() - rest.len());

@@ -75,7 +75,8 @@ fn positive<T: FromStr + Default + PartialOrd>(name: &str, text: &str) -> T {
 
 /// Returns the side of that name if its program is there.
 fn side(name: &str, ours: &Path) -> Option<Side> {
-    let (base, has_tls) = (name.trim_end_matches("-tls"), name.ends_with("-tls"));
+    let base = name.trim_end_matches("-tls");
+    let has_tls = name.ends_with("-tls");
     let (label, program) = match base {
         "ours" => ("conveyor-raft".to_owned(), ours.to_owned()),
         "other" => {

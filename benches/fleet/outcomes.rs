@@ -38,7 +38,9 @@ pub(crate) struct Summary {
 
 impl Summary {
     pub(crate) fn of(outcomes: &[Outcome], span: Range<f64>) -> Self {
-        let (mut arrived, mut latencies, mut failed) = (0.0, Vec::new(), BTreeMap::new());
+        let mut arrived = 0.0;
+        let mut latencies = Vec::new();
+        let mut failed = BTreeMap::new();
         let mut in_time = 0.0;
         for outcome in outcomes {
             if outcome.code == Some(Code::Ok) && span.contains(&outcome.ended) {

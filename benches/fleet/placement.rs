@@ -35,7 +35,8 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
 /// All pipelines share 100 sources, a transform and 16 sinks, one of which returns at a new address.
 fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     let stages = [[0; 100].as_slice(), &[1], &[2; 16]].concat();
-    let (sidecars, pipelines) = (stages.len() as u32, options.pipelines.div_ceil(2));
+    let sidecars = stages.len() as u32;
+    let pipelines = options.pipelines.div_ceil(2);
     let mut fleet = Fleet::start(side, options);
     let replicas = (0..).zip(stages).map(|(nth, stage)| register_replica(nth, stage, nth));
     fleet.command(replicas, IN_FLIGHT);
@@ -47,7 +48,8 @@ fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     let seconds = if options.is_test { 0.2 } else { 30.0 };
     let commit = Call::all_of(0).find(|it| it.kind == Kind::SourceOffset).expect("a call");
     let longest_commit = |fleet: &mut Fleet| {
-        let (end, mut longest) = (fleet.now() + seconds, 0.0_f64);
+        let end = fleet.now() + seconds;
+        let mut longest = 0.0_f64;
         while let start = fleet.now()
             && start < end
         {

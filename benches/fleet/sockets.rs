@@ -91,7 +91,7 @@ impl<T> Sockets<T> {
         let mut stream = TcpStream::connect(node)?;
         stream.set_nodelay(true)?;
         let interest = Interest::READABLE | Interest::WRITABLE;
-        (self.poll.registry()).register(&mut stream, Token(connection), interest)?;
+        self.poll.registry().register(&mut stream, Token(connection), interest)?;
         let tls = self.tls.clone().map(|config| {
             let mut session = ClientConnection::new(config, node.ip().into()).expect("a session");
             session.set_buffer_limit(None);

@@ -32,7 +32,8 @@ pub(crate) const fn case(round_trip_ms: u64, lost_ppm: u64, clients: usize, byte
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (ms, lost) = (self.round_trip_ms, self.lost_ppm as f64 / 1e4);
+        let ms = self.round_trip_ms;
+        let lost = self.lost_ppm as f64 / 1e4;
         write!(f, "{ms} ms, {lost} % lost, {} x {} B", self.clients, self.bytes)?;
         match self.nodes {
             3 => Ok(()),

@@ -15,12 +15,14 @@ pub(crate) trait Propose: Send + Sync + 'static {
 /// Lets the clients propose for `lead` and `span`, and returns the latency of each command that was answered within the
 /// span. So a side with a high latency is not charged for the start and the end of its clients.
 pub(crate) async fn run<P: Propose>(side: &Arc<P>, clients: usize, [lead, span]: [Duration; 2]) -> Vec<Duration> {
-    let (mut tasks, from) = (JoinSet::new(), Instant::now() + lead);
+    let mut tasks = JoinSet::new();
+    let from = Instant::now() + lead;
     let until = from + span;
     for _ in 0..clients {
         let side = Arc::clone(side);
         tasks.spawn(async move {
-            let (mut times, mut begun) = (Vec::new(), Instant::now());
+            let mut times = Vec::new();
+            let mut begun = Instant::now();
             while begun < until {
                 side.propose().await;
                 let now = Instant::now();

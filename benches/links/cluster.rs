@@ -112,7 +112,8 @@ impl<S: StateMachine> Nodes<S> {
         let bind = Arc::clone(&setup.bind);
         let node = builder.start_over((self.initial)(), cluster, move |options, sink| {
             let transport = bind(options, sink)?;
-            let (address, observer) = (transport.local_addr(), transport.observer());
+            let address = transport.local_addr();
+            let observer = transport.observer();
             Ok((transport, address, observer))
         });
         node.await.expect("the node starts")
@@ -158,7 +159,8 @@ impl Nodes {
     /// Fills the logs until their files are reused, since new pages cost more. Gives up on a link that is too slow. The
     /// clusters take turns, so that their pages have the same age in the cache.
     pub(crate) async fn warm_up_all(clusters: &[&Self]) {
-        let (begun, most) = (Instant::now(), Duration::from_secs(6 * clusters.len() as u64));
+        let begun = Instant::now();
+        let most = Duration::from_secs(6 * clusters.len() as u64);
         let proposer = |nodes: &&Self| nodes.proposer(nodes.leader(), Commands::of(16 << 10));
         let leaders: Vec<_> = clusters.iter().map(proposer).collect();
         let is_filled = |leader: &Arc<Proposer>| leader.node.applied_index() >= 20_000;

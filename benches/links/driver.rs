@@ -76,7 +76,8 @@ fn commit(runtime: &Runtime, cluster: &TestCluster<Counter>, commands: u64) -> D
 
 pub(crate) fn track() {
     let commands = if short() { 64 } else { 4096 };
-    let (runtime, mut cluster) = (Runtime::new().expect("a runtime"), None);
+    let runtime = Runtime::new().expect("a runtime");
+    let mut cluster = None;
     let mut criterion = harness::steady_criterion();
     let mut group = harness::group(&mut criterion, "steady");
     group.throughput(Throughput::Elements(commands));

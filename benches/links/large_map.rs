@@ -43,7 +43,8 @@ struct Load {
 impl Load {
     async fn start(folder: &Path, mut setup: Setup, keys: u64) -> Self {
         setup.snapshots.every_entries = INTERVAL;
-        (setup.snapshots.every_bytes, setup.snapshots.times_last) = (0, 0);
+        setup.snapshots.every_bytes = 0;
+        setup.snapshots.times_last = 0;
         let nodes = Nodes::start_with(folder, setup, move || InMemory::new(Tree::full(keys))).await;
         let mut load = Self { cluster: Arc::new(Cluster { nodes, keys }), next: keys };
         if !ARGS.is_brief() {
@@ -76,7 +77,8 @@ impl Load {
 pub(crate) fn track(setup: impl Fn() -> Setup) {
     let (keys, commands) = if short() { (100, 100) } else { (KEYS, 20_000) };
     let runtime = Runtime::new().expect("a runtime");
-    let (disk, mut load) = (harness::disk_unless_short(media()), None);
+    let disk = harness::disk_unless_short(media());
+    let mut load = None;
     let mut criterion = harness::criterion(10, 20);
     let mut group = harness::group(&mut criterion, "headline");
     group.throughput(Throughput::Elements(commands));

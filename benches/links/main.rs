@@ -136,7 +136,8 @@ fn busiest_thread() {
             }
             let clients = if short() { 4 } else { case.clients };
             let proposer = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
-            let (threads, first) = (Threads::now(), nodes.leader().applied_index());
+            let threads = Threads::now();
+            let first = nodes.leader().applied_index();
             clients::run(&proposer, clients, timing(case)).await;
             let commands = nodes.leader().applied_index() - first;
             threads.busiest_since() / commands.max(1) as u32
@@ -149,7 +150,8 @@ fn busiest_thread() {
 fn snapshot() {
     let bytes = if short() { 1 << 20 } else { 256 << 20 };
     let setup = |case| setup(case).with_state(bytes);
-    let (name, amount) = (("snapshot", DISTANT.to_string()), Throughput::Bytes(bytes));
+    let name = ("snapshot", DISTANT.to_string());
+    let amount = Throughput::Bytes(bytes);
     bench(name, DISTANT, amount, setup, Nodes::send_snapshot);
 }
 

@@ -115,7 +115,8 @@ fn endpoints(side: &Side, servers: &Servers) -> Vec<String> {
 }
 
 fn compare(is_test: bool) {
-    let (sizes, rounds) = (sizes(is_test), number("ROUNDS", 1));
+    let sizes = sizes(is_test);
+    let rounds = number("ROUNDS", 1);
     let services = services();
     let mut runs = vec![Vec::new(); services.len()];
     // The sides alternate, because the speed of a shared machine drifts.

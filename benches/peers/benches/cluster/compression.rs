@@ -21,7 +21,8 @@ const SPAN: Duration = Duration::from_secs(10);
 /// The commands of the example day, as the router encodes them for its log.
 fn router_commands() -> Commands {
     let encode = |line| {
-        let (line, mut encoded) = (parse_line(line).ok()??, Vec::new());
+        let line = parse_line(line).ok()??;
+        let mut encoded = Vec::new();
         RouterStateMachine::encode(&line.command, &mut encoded).ok()?;
         Some(Bytes::from(encoded))
     };

@@ -134,10 +134,12 @@ fn forward(devices: &[(Ipv4Addr, SyncDevice)], link: Link, published: &Mutex<Tot
     }
     // The packets of each host, with their arrival and receiver. They leave in order.
     let mut queues = vec![VecDeque::<(Instant, usize, Vec<u8>)>::new(); devices.len()];
-    let (mut totals, mut buffer) = (Totals::default(), vec![0; VIRTIO_NET_HDR_LEN + (64 << 10)]);
+    let mut totals = Totals::default();
+    let mut buffer = vec![0; VIRTIO_NET_HDR_LEN + (64 << 10)];
     let header = if link.offloads { VIRTIO_NET_HDR_LEN } else { 0 };
     let begun = Instant::now();
-    let (mut random, tick) = (Random::new(1), link.bottleneck.map_or(Duration::ZERO, |_| TICK));
+    let mut random = Random::new(1);
+    let tick = link.bottleneck.map_or(Duration::ZERO, |_| TICK);
     loop {
         let due = queues.iter().filter_map(|it| Some(it.front()?.0)).min();
         let wait = due.map(|due| due.saturating_duration_since(Instant::now()).max(tick));

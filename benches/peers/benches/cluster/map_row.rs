@@ -121,14 +121,16 @@ impl Side {
                 let mut setup = network.setup();
                 settings.apply(&mut setup);
                 setup.snapshots.every_entries = INTERVAL;
-                (setup.snapshots.every_bytes, setup.snapshots.times_last) = (0, 0);
+                setup.snapshots.every_bytes = 0;
+                setup.snapshots.times_last = 0;
                 let full = || InMemory::new(Tree::full(KEYS));
                 let cluster = Nodes::start_with(folder, setup, full).await;
                 let leader = cluster.leader().clone();
                 Cluster::Ours(Arc::new(Ours { cluster, leader }))
             }
             Library::Openraft(parts, tcp) => {
-                let (kind, hosts) = ((parts, State::Map(INTERVAL)), network.hosts.clone());
+                let kind = (parts, State::Map(INTERVAL));
+                let hosts = network.hosts.clone();
                 Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), CASE).await)
             }
         };
@@ -139,9 +141,11 @@ impl Side {
 
     async fn take_sample(&mut self, name: &str) {
         let used = || processor_time(Some(&self.network));
-        let (used_before, snapshots_before) = (used(), self.cluster.snapshots());
+        let used_before = used();
+        let snapshots_before = self.cluster.snapshots();
         let mut run = self.cluster.run(self.next, INTERVAL).await;
-        let (used, seconds) = (used().saturating_sub(used_before), run.time.as_secs_f64());
+        let used = used().saturating_sub(used_before);
+        let seconds = run.time.as_secs_f64();
         let snapshots = self.cluster.snapshots() - snapshots_before;
         if snapshots != NODES as u64 {
             println!("{name}: a sample had {snapshots} snapshots instead of {NODES}, so it is not comparable");

@@ -131,7 +131,8 @@ async fn start_node(
 impl OpenraftCluster {
     /// Each node is on its host, or on loopback if there are none.
     pub(crate) async fn start(case: Case, (parts, state): (Parts, State), folder: TempDir, hosts: Vec<Host>) -> Self {
-        let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut addresses = Vec::new();
         for id in 0..usize::from(case.nodes) {
             let ip = hosts.get(id).map_or(Ipv4Addr::LOCALHOST, |it| it.ip);
             let socket = socket(hosts.get(id)).expect("a socket");
@@ -139,9 +140,11 @@ impl OpenraftCluster {
             addresses.push(socket.local_addr().expect("its address"));
             listeners.push(socket.listen(128).expect("it listens"));
         }
-        let (mut members, certificates) = (Vec::new(), tls::certificates());
+        let mut members = Vec::new();
+        let certificates = tls::certificates();
         for (id, listener) in (0..).zip(listeners) {
-            let (from, addresses) = (hosts.get(id as usize).cloned(), addresses.clone());
+            let from = hosts.get(id as usize).cloned();
+            let addresses = addresses.clone();
             let route = move |to| Route { from: from.clone(), to: addresses[to as usize] };
             let node = start_node((id, listener), route, (parts, state, case.clients), folder.path(), &certificates);
             members.push(node.await.expect("the node starts"));

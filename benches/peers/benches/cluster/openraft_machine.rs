@@ -180,7 +180,8 @@ impl RaftStateMachine<Types> for Machine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<Types>, snapshot: Bytes) -> io::Result<()> {
-        let (this, meta) = (self.clone(), meta.clone());
+        let this = self.clone();
+        let meta = meta.clone();
         let install = move || {
             let (commands, map) = postcard::from_bytes(&snapshot).map_err(io::Error::other)?;
             *this.0.state.blocking_lock() =

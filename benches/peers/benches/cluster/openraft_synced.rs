@@ -70,7 +70,9 @@ impl SyncedLog {
 
 /// Writes all that waits, syncs it, and says so, until the log is gone.
 fn keep_writing(file: &File, jobs: &Receiver<Job>, syncs: &AtomicU64) {
-    let (mut at, mut bytes, mut done) = (0, Vec::new(), Vec::new());
+    let mut at = 0;
+    let mut bytes = Vec::new();
+    let mut done = Vec::new();
     while let Ok(first) = jobs.recv() {
         for job in std::iter::once(first).chain(jobs.try_iter()) {
             bytes.extend_from_slice(&job.bytes);

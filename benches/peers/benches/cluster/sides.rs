@@ -69,7 +69,9 @@ impl Cluster {
 
     /// The longest time within the span that the slowest node was behind the fastest.
     async fn lag(&self, [lead, span]: [Duration; 2]) -> Duration {
-        let (begun, mut unapplied, mut longest) = (Instant::now(), VecDeque::new(), Duration::ZERO);
+        let begun = Instant::now();
+        let mut unapplied = VecDeque::new();
+        let mut longest = Duration::ZERO;
         while begun.elapsed() < lead + span {
             let [slowest, fastest] = match self {
                 Self::Ours(it) => it.progress(),
@@ -185,9 +187,12 @@ impl Side {
     async fn cores(&self, [lead, span]: [Duration; 2]) -> [f64; 2] {
         let used = || processor_time(self.network.as_ref());
         tokio::time::sleep(lead).await;
-        let (threads, before, begun) = (Threads::now(), used(), Instant::now());
+        let threads = Threads::now();
+        let before = used();
+        let begun = Instant::now();
         tokio::time::sleep(span).await;
-        let (process, elapsed) = (used().saturating_sub(before), begun.elapsed());
+        let process = used().saturating_sub(before);
+        let elapsed = begun.elapsed();
         [process, threads.busiest_since()].map(|it| it.div_duration_f64(elapsed))
     }
 

@@ -19,7 +19,8 @@ pub(crate) fn certificates() -> GeneratedCerts {
 
 /// For tonic, which chooses the cipher itself.
 pub(crate) fn for_tonic(made: &GeneratedCerts) -> (ClientTlsConfig, ServerTlsConfig) {
-    let (ca, own) = (Certificate::from_pem(&made.ca.client_ca().cert), &made.nodes[0].edge);
+    let ca = Certificate::from_pem(&made.ca.client_ca().cert);
+    let own = &made.nodes[0].edge;
     (
         ClientTlsConfig::new().ca_certificate(ca).domain_name(NAME),
         ServerTlsConfig::new().identity(Identity::from_pem(&own.cert, &own.key)),
@@ -32,7 +33,8 @@ pub(crate) fn ends(made: &GeneratedCerts) -> Result<(TlsConnector, TlsAcceptor),
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
         ..ring::default_provider()
     });
-    let (mut roots, own) = (RootCertStore::empty(), &made.nodes[0].edge);
+    let mut roots = RootCertStore::empty();
+    let own = &made.nodes[0].edge;
     roots.add(CertificateDer::from_pem_slice(made.ca.client_ca().cert.as_bytes())?)?;
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
