@@ -40,17 +40,17 @@ macro_rules! values {
 }
 
 values! {
-    u32, u32: |it| *it, |it| it;
-    u64, u64: |it| *it, |it| it;
-    bool, bool: |it| *it, |it| it;
-    String, String: |it| it.clone(), |it| it;
-    Vec<u8>, Vec<u8>: |it| it.clone(), |it| it;
-    BTreeMap<u32, u64>, BTreeMap<u32, u64>: |it| it.clone(), |it| it;
-    BTreeMap<String, String>, BTreeMap<String, String>: |it| it.clone(), |it| it;
+    u32, u32: |number| *number, |number| number;
+    u64, u64: |number| *number, |number| number;
+    bool, bool: |flag| *flag, |flag| flag;
+    String, String: |text| text.clone(), |text| text;
+    Vec<u8>, Vec<u8>: |bytes| bytes.clone(), |bytes| bytes;
+    BTreeMap<u32, u64>, BTreeMap<u32, u64>: |map| map.clone(), |map| map;
+    BTreeMap<String, String>, BTreeMap<String, String>: |map| map.clone(), |map| map;
     // A lease that is not stated is the default, not none.
-    u32, Option<u32>: |it| Some(*it), |it| it.unwrap_or(DEFAULT_LEASE_MS);
-    u64, Option<u64>: |it| Some(*it);
-    bool, Option<bool>: |it| Some(*it);
+    u32, Option<u32>: |lease_ms| Some(*lease_ms), |lease_ms| lease_ms.unwrap_or(DEFAULT_LEASE_MS);
+    u64, Option<u64>: |number| Some(*number);
+    bool, Option<bool>: |flag| Some(*flag);
 
     Id, String: |id| id.into(), |text| text.into();
     Arc<[u8]>, Vec<u8>: |bytes| bytes.to_vec(), |bytes| bytes.into();

@@ -97,7 +97,7 @@ impl<'a> ChunkWriter<'a> {
     fn section(&mut self, number: u8, count: usize, records: impl IntoIterator<Item = impl Message>) -> io::Result<()> {
         self.write(&[number])?;
         self.write(&(count as u64).to_le_bytes())?;
-        records.into_iter().try_for_each(|it| self.message(&it))
+        records.into_iter().try_for_each(|record| self.message(&record))
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -46,7 +46,7 @@ impl Store<'_> {
             Some(new) => holders.insert(address.clone(), new.clone()),
             None => holders.remove(address),
         };
-        let mut hash = |it: &Id| self.hasher.endpoint_holder(address, it);
+        let mut hash = |holder: &Id| self.hasher.endpoint_holder(address, holder);
         let gone = old.as_ref().map_or(0, &mut hash);
         let new = new.map_or(0, &mut hash);
         self.exchange(gone, new);

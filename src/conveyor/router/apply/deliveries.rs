@@ -17,7 +17,7 @@ impl Store<'_> {
         if old == heartbeats {
             return;
         }
-        let mut hash = |it| self.hasher.delivery(sidecar, pipeline, it);
+        let mut hash = |count| self.hasher.delivery(sidecar, pipeline, count);
         let gone = old.map_or(0, &mut hash);
         let new = heartbeats.map_or(0, &mut hash);
         self.exchange(gone, new);
@@ -43,12 +43,14 @@ impl Store<'_> {
         let Some((sidecar, delivery)) = self.state.level2.deliveries.get_key_value(sidecar) else {
             return;
         };
-        let kept = delivery.pipelines.values().filter(|it| **it > REPEATED).count();
+        let kept = delivery.pipelines.values().filter(|count| **count > REPEATED).count();
         if kept == delivery.pipelines.len() {
             return;
         }
         let mut excess = kept.saturating_sub(KEPT);
-        let (sidecar, delivery, term) = (sidecar.clone(), delivery.clone(), self.state.clock.term);
+        let sidecar = sidecar.clone();
+        let delivery = delivery.clone();
+        let term = self.state.clock.term;
         for (pipeline, &count) in &delivery.pipelines {
             if count > REPEATED {
                 if excess > 0 {
@@ -71,13 +73,13 @@ impl Store<'_> {
     /// Every answer may have been lost. A table can be repeated from the state, but nothing else names a deleted pipeline.
     fn keeps_revocation(&self, sidecar: &str, pipeline: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
-        self.state.level2.uses_level3 && sidecar.is_some_and(|it| !it.assignments.contains_key(pipeline))
+        self.state.level2.uses_level3 && sidecar.is_some_and(|sidecar| !sidecar.assignments.contains_key(pipeline))
     }
 
     /// Forgets the deliveries to a sidecar that was removed.
     pub(super) fn end_deliveries(&mut self, sidecar: &Id) {
         let delivery = self.state.level2.deliveries.get(sidecar).cloned();
-        for pipeline in delivery.iter().flat_map(|it| it.pipelines.keys()) {
+        for pipeline in delivery.iter().flat_map(|delivery| delivery.pipelines.keys()) {
             self.set_delivery(sidecar, pipeline, None);
         }
     }

@@ -47,7 +47,7 @@ impl ExpirySearch {
             return None;
         }
         let ids = |services: bool| {
-            let ids = expired.iter().filter(|it| it.1 == services);
+            let ids = expired.iter().filter(|(_, is_service, _)| *is_service == services);
             ids.map(|(.., id)| id.into()).collect()
         };
         Some(RouterCommand::ExpireLeases { sidecars: ids(false), services: ids(true) })
@@ -65,9 +65,9 @@ impl ExpirySearch {
         };
         let sidecars = (!in_services).then(|| entries_after(&state.sidecars, after));
         let sidecars = sidecars.into_iter().flatten();
-        let sidecars = sidecars.map(|(id, it)| (it.lease.deadline_us(), false, id));
+        let sidecars = sidecars.map(|(id, sidecar)| (sidecar.lease.deadline_us(), false, id));
         let services = entries_after(&state.services, after.filter(|_| in_services));
-        let services = services.map(|(id, it)| (it.deadline_us(), true, id));
+        let services = services.map(|(id, service)| (service.deadline_us(), true, id));
         let mut left = (state.sidecars.len() + state.services.len()) / PARTS + 1;
         for (deadline, is_service, id) in sidecars.chain(services) {
             self.note(deadline, is_service, id);
@@ -88,9 +88,9 @@ impl ExpirySearch {
             && let Some((noted, is_service, id)) = self.noted.pop_first()
         {
             let deadline = if is_service {
-                state.services.get(&id).and_then(|it| it.deadline_us())
+                state.services.get(&id).and_then(|service| service.deadline_us())
             } else {
-                state.sidecars.get(&id).and_then(|it| it.lease.deadline_us())
+                state.sidecars.get(&id).and_then(|sidecar| sidecar.lease.deadline_us())
             };
             if deadline == Some(noted) {
                 expired.push((noted, is_service, id));

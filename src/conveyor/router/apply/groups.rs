@@ -61,7 +61,7 @@ impl Store<'_> {
                 self.put_group(GroupState { stage_id: stage.into(), ..GroupState::clone(old) });
             }
             None if groups.len() >= limits::MAX_GROUPS => {
-                let unused = groups.values().find(|it| self.state.is_unused(it));
+                let unused = groups.values().find(|group| self.state.is_unused(group));
                 if let Some(unused) = unused.cloned() {
                     self.delete_group(&unused);
                     self.hash_indexes.compact(self.state);
@@ -248,7 +248,7 @@ impl Store<'_> {
         let mut changed = false;
         for (source, (&partition, &offset)) in all() {
             let key = GroupKey(group_id, source, partition);
-            let entry = self.hash_indexes.group_offsets.get(&key).map(|it| it.entry);
+            let entry = self.hash_indexes.group_offsets.get(&key).map(|indexed| indexed.entry);
             match self.raise_group_offset(&key, entry, number, offset, false) {
                 Ok(raised) => changed |= raised,
                 Err(current) => {

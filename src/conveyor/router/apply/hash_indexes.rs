@@ -123,8 +123,8 @@ impl HashIndexes {
             self.group_offsets.known_and_forgotten(),
             self.groups.known_and_forgotten(),
         ];
-        let known: usize = counts.iter().map(|it| it.0).sum();
-        let forgotten: usize = counts.iter().map(|it| it.1).sum();
+        let known: usize = counts.iter().map(|(known, _)| *known).sum();
+        let forgotten: usize = counts.iter().map(|(_, forgotten)| *forgotten).sum();
         if forgotten > known
             && let Ok(anew) = Self::rebuild(state)
         {

@@ -137,7 +137,7 @@ impl Store<'_> {
             }
         }
         let users = self.state.level2.indexes.pool_users.of(pool);
-        let users: Vec<_> = users.filter_map(|it| self.placed(it)).collect();
+        let users: Vec<_> = users.filter_map(|pipeline| self.placed(pipeline)).collect();
         for (pipeline, placed) in users {
             self.derive_tables(&pipeline, &placed, &changed);
         }
@@ -152,7 +152,7 @@ impl Store<'_> {
         let left: BTreeMap<&Id, &PoolMember> = left.collect();
         let mut changed = BTreeSet::new();
         let len = (before.len() - left.len()) as u32;
-        let mut last = before.iter().filter(|(id, it)| it.slot >= len && !left.contains_key(id));
+        let mut last = before.iter().filter(|(id, member)| member.slot >= len && !left.contains_key(id));
         for (&sidecar, &&PoolMember { slot, .. }) in &left {
             self.set_member(pool, sidecar, None);
             changed.insert(sidecar.clone());
@@ -200,7 +200,7 @@ impl Store<'_> {
         for pipeline in &pipelines {
             self.change_placement(pipeline, |placement| {
                 let runners = placement.runners.iter_mut();
-                for runner in runners.filter(|it| it.sidecar_id == sidecar) {
+                for runner in runners.filter(|runner| runner.sidecar_id == sidecar) {
                     runner.state = RunnerState::Revoked;
                 }
             });

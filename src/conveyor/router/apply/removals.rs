@@ -32,7 +32,7 @@ impl Store<'_> {
                 let mut changed = false;
                 for id in groups {
                     let group = self.state.groups.get(id.as_str());
-                    let unused = group.filter(|it| self.state.is_unused(it)).cloned();
+                    let unused = group.filter(|group| self.state.is_unused(group)).cloned();
                     changed |= unused.is_some_and(|group| self.delete_group(&group));
                 }
                 changed
@@ -101,7 +101,7 @@ impl Store<'_> {
         self.room_for_group_offsets(all.clone().map(|(key, _)| key))?;
         let mut changed = false;
         for (key, offset) in all {
-            let entry = self.hash_indexes.group_offsets.get(&key).map(|it| it.entry);
+            let entry = self.hash_indexes.group_offsets.get(&key).map(|indexed| indexed.entry);
             changed |= self.raise_group_offset(&key, entry, number, offset, true) == Ok(true);
         }
         Ok(changed)
@@ -110,7 +110,7 @@ impl Store<'_> {
     fn delete_group_offsets(&mut self, group: &str, source: Option<&str>, only: Option<u32>) -> bool {
         let found = self.state.group_offsets(group, source);
         let found = found.filter(|(_, partition, _)| only.is_none_or(|only| only == *partition));
-        let found: Vec<_> = found.map(|(id, nth, it)| (id.clone(), nth, it)).collect();
+        let found: Vec<_> = found.map(|(id, nth, offset)| (id.clone(), nth, offset)).collect();
         for (source, partition, offset) in &found {
             let key = GroupKey(group, source, *partition);
             self.state.checkpoints.group_offsets.remove(&key);
@@ -155,7 +155,7 @@ impl Store<'_> {
 
     fn delete_watermarks(&mut self, source: &str, only: Option<u32>) -> bool {
         let found = self.state.watermarks(source, only);
-        let found: Vec<u32> = found.map(|it| it.partition).collect();
+        let found: Vec<u32> = found.map(|watermark| watermark.partition).collect();
         for &partition in &found {
             let key = SourceKey(source, partition);
             let old = self.state.checkpoints.watermarks.remove(&key);
@@ -191,7 +191,7 @@ impl Store<'_> {
             Some(namespace) => namespaces.insert(service.clone(), namespace),
             None => namespaces.remove(service),
         };
-        let mut hash = |it: Id| self.hasher.checkpoint_namespace(service, &it);
+        let mut hash = |namespace: Id| self.hasher.checkpoint_namespace(service, &namespace);
         let gone = old.map_or(0, &mut hash);
         let new = namespace.map_or(0, &mut hash);
         self.exchange(gone, new);

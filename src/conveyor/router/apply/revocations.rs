@@ -58,7 +58,8 @@ impl Store<'_> {
         let mut staying = Vec::new();
         if rule == Release::OnceTold {
             let listed: BTreeSet<_> = wanted.values().flatten().collect();
-            let dropped = group.owners.iter().filter(|(it, _)| !listed.contains(it) && is_held(**it));
+            let dropped =
+                group.owners.iter().filter(|(partition, _)| !listed.contains(partition) && is_held(**partition));
             staying.extend(dropped.map(|(partition, owner)| (*partition, owner)));
         }
         let mut assignments = wanted;
@@ -92,7 +93,7 @@ impl Store<'_> {
         let mut revoked = BTreeMap::clone(before);
         for (partition, since_us) in told {
             let owner = self.state.partition_owner(group, *partition);
-            if owner.is_some_and(|it| it.as_str() == member) && before.get(partition) == Some(since_us) {
+            if owner.is_some_and(|owner| owner.as_str() == member) && before.get(partition) == Some(since_us) {
                 revoked.insert(*partition, RELEASED);
             }
         }

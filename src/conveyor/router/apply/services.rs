@@ -123,7 +123,7 @@ impl Store<'_> {
         health: Option<String>,
         told: &BTreeMap<String, BTreeMap<u32, u64>>,
     ) -> Applied {
-        if registration.is_some_and(|it| !self.state.has_registration(service_id, &it)) {
+        if registration.is_some_and(|registration| !self.state.has_registration(service_id, &registration)) {
             return Err(not_found("service", service_id));
         }
         let renewed = self.renew_and_report(service_id, health.as_deref())?;

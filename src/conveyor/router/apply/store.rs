@@ -132,7 +132,7 @@ impl Store<'_> {
         self.exchange(gone, added);
         let deadline_us = new.and_then(|sidecar| sidecar.lease.deadline_us());
         self.note_lease(deadline_us, false, id);
-        self.exchange_endpoint(id, old.map(|it| &it.endpoint), new.map(|it| &it.endpoint));
+        self.exchange_endpoint(id, old.map(|sidecar| &sidecar.endpoint), new.map(|sidecar| &sidecar.endpoint));
         let changed = self.report_sidecar(id, old, new);
         let cause = self.changes.set_cause(Cause::Cascade);
         self.exchange_locations(id, old, new);
@@ -204,7 +204,7 @@ impl Store<'_> {
             self.changes.delete(key);
         }
         // A new placement changes only the revision of most tables.
-        if old.map(|it| &it.stages) == new.map(|it| &it.stages) {
+        if old.map(|assignment| &assignment.stages) == new.map(|assignment| &assignment.stages) {
             return;
         }
         if let Some(old) = old {

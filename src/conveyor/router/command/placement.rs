@@ -129,7 +129,7 @@ impl RunnerState {
 impl Placement {
     /// The runner that this sidecar is, if any.
     pub fn runner(&self, sidecar: &str) -> Option<&Runner> {
-        self.runners.iter().find(|it| it.sidecar_id == sidecar)
+        self.runners.iter().find(|runner| runner.sidecar_id == sidecar)
     }
 
     /// Takes all tables away. The runners stay known, since their sidecars hear of that a heartbeat later.

@@ -37,7 +37,7 @@ fn is_printable_ascii(text: &str) -> bool {
     let bytes = text.as_bytes();
     match bytes.last_chunk::<16>() {
         // The last chunk overlaps the others, which saves a loop over single bytes.
-        Some(last) => plain(last) && bytes.as_chunks::<16>().0.iter().all(|it| plain(it)),
+        Some(last) => plain(last) && bytes.as_chunks::<16>().0.iter().all(|chunk| plain(chunk)),
         None => plain(bytes),
     }
 }
@@ -248,9 +248,9 @@ impl Valid for Box<Placement> {
 
 impl Valid for Vec<Replica> {
     fn check(&self, _field: &str) -> Check {
-        self.iter().try_for_each(|it| {
-            id("sidecar_id", &it.sidecar_id)?;
-            at_most("local_endpoints", it.local_endpoints.len(), limits::MAX_STAGES)
+        self.iter().try_for_each(|replica| {
+            id("sidecar_id", &replica.sidecar_id)?;
+            at_most("local_endpoints", replica.local_endpoints.len(), limits::MAX_STAGES)
         })
     }
 }

@@ -107,30 +107,31 @@ macro_rules! outputs {
     };
 }
 
-outputs! { |it|
+outputs! { |answer|
     1 None {}
-    2 ServiceRegistered { lease_ms: it.lease_ms?, revision: it.revision?, replaced: it.replaced? }
-    3 ServiceDeregistered { groups: read(it.groups)? }
-    4 LeaseRenewed { lease_ms: it.lease_ms?, expires_at_ms: it.expires_at_ms }
-    5 Health { previous: read(it.previous_health?)? }
-    6 Pipeline { version: it.version? }
-    7 PipelineDeleted { sidecars: read(it.sidecars)? }
-    8 Offset { current: it.current? }
-    9 Watermark { own: watermark(it.watermark?), global: watermark(it.global_watermark?) }
-    10 CheckpointSaved { created_at_ms: it.created_at_ms?, revision: it.revision? }
-    11 GroupJoined { generation: it.generation?, members: read(it.members)?, partitions: it.partitions }
-    12 Generation { generation: it.generation? }
+    2 ServiceRegistered { lease_ms: answer.lease_ms?, revision: answer.revision?, replaced: answer.replaced? }
+    3 ServiceDeregistered { groups: read(answer.groups)? }
+    4 LeaseRenewed { lease_ms: answer.lease_ms?, expires_at_ms: answer.expires_at_ms }
+    5 Health { previous: read(answer.previous_health?)? }
+    6 Pipeline { version: answer.version? }
+    7 PipelineDeleted { sidecars: read(answer.sidecars)? }
+    8 Offset { current: answer.current? }
+    9 Watermark { own: watermark(answer.watermark?), global: watermark(answer.global_watermark?) }
+    10 CheckpointSaved { created_at_ms: answer.created_at_ms?, revision: answer.revision? }
+    11 GroupJoined { generation: answer.generation?, members: read(answer.members)?, partitions: answer.partitions }
+    12 Generation { generation: answer.generation? }
     13 SidecarRegistered {
-        lease_ms: it.lease_ms?, revision: it.revision?, assignments: read(it.pipelines)?, dropped: read(it.dropped)?
+        lease_ms: answer.lease_ms?, revision: answer.revision?,
+        assignments: read(answer.pipelines)?, dropped: read(answer.dropped)?
     }
-    14 SidecarDeregistered (deregistered(it)?)
-    15 Heartbeat { expires_at_ms: it.expires_at_ms, assignments_revision: it.assignments_revision? }
-    16 PipelineAssigned { revision: it.revision?, unknown_targets: read(it.unknown_targets)? }
-    17 PipelineRevoked { revision: it.revision? }
-    18 GroupOffsets { behind: read(it.behind)? }
-    19 SourceReported { behind: read(it.behind)?, global: it.global_watermark.map(watermark) }
-    20 Expired { sidecars: read(it.sidecars)?, services: read(it.services)? }
-    21 ServiceRenewed { lease_ms: it.lease_ms?, groups: read(it.groups)?, revision: it.revision? }
+    14 SidecarDeregistered (deregistered(answer)?)
+    15 Heartbeat { expires_at_ms: answer.expires_at_ms, assignments_revision: answer.assignments_revision? }
+    16 PipelineAssigned { revision: answer.revision?, unknown_targets: read(answer.unknown_targets)? }
+    17 PipelineRevoked { revision: answer.revision? }
+    18 GroupOffsets { behind: read(answer.behind)? }
+    19 SourceReported { behind: read(answer.behind)?, global: answer.global_watermark.map(watermark) }
+    20 Expired { sidecars: read(answer.sidecars)?, services: read(answer.services)? }
+    21 ServiceRenewed { lease_ms: answer.lease_ms?, groups: read(answer.groups)?, revision: answer.revision? }
 }
 
 fn read<P, T: FromProto<P>>(message: P) -> Option<T> {

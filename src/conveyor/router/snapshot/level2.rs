@@ -67,7 +67,7 @@ fn deliveries(level2: &Level2) -> impl Iterator<Item = Record> {
         Record::Deliveries(proto::Deliveries {
             sidecars,
             term,
-            pipelines: pipelines.map(|(id, it)| (id.into(), u32::from(*it))).collect(),
+            pipelines: pipelines.map(|(id, heartbeats)| (id.into(), u32::from(*heartbeats))).collect(),
         })
     })
 }

@@ -5,13 +5,13 @@ use crate::router::Id;
 
 fn host_and_port(endpoint: &str) -> &str {
     let schemes = ["http://", "https://"].into_iter();
-    schemes.fold(endpoint, |rest, it| rest.strip_prefix(it).unwrap_or(rest)).trim_end_matches('/')
+    schemes.fold(endpoint, |rest, scheme| rest.strip_prefix(scheme).unwrap_or(rest)).trim_end_matches('/')
 }
 
 /// The form that all spellings of an endpoint share.
 pub(crate) fn address(endpoint: &Id) -> Id {
     let bare = host_and_port(endpoint);
-    if bare.len() == endpoint.len() && !bare.bytes().any(|it| it.is_ascii_uppercase()) {
+    if bare.len() == endpoint.len() && !bare.bytes().any(|byte| byte.is_ascii_uppercase()) {
         endpoint.clone()
     } else {
         bare.to_ascii_lowercase().into()
@@ -39,12 +39,12 @@ impl RouterState {
 
     /// Whether the holder of an endpoint is still registered there.
     pub(crate) fn is_held(&self, endpoint: &Id) -> bool {
-        let holder = self.holder_of(endpoint).and_then(|it| self.sidecars.get(it));
-        holder.is_some_and(|it| is_same_address(&it.endpoint, endpoint))
+        let holder = self.holder_of(endpoint).and_then(|id| self.sidecars.get(id));
+        holder.is_some_and(|sidecar| is_same_address(&sidecar.endpoint, endpoint))
     }
 
     /// The sidecar that has taken this one's endpoint.
     pub(crate) fn displaced_by(&self, sidecar: &SidecarState) -> Option<&Id> {
-        self.holder_of(&sidecar.endpoint).filter(|it| **it != sidecar.sidecar_id)
+        self.holder_of(&sidecar.endpoint).filter(|holder| **holder != sidecar.sidecar_id)
     }
 }

@@ -112,9 +112,9 @@ impl Indexes {
 
     /// Most changes of a service, such as its endpoint or health, touch no index.
     pub(crate) fn replace_service(&mut self, old: Option<&ServiceState>, new: &ServiceState) {
-        fn indexed(it: &ServiceState) -> impl PartialEq {
-            let ids = (&it.service_name, &it.service_type, &it.group_id, &it.sidecar_id);
-            (ids, &it.labels)
+        fn indexed(service: &ServiceState) -> impl PartialEq {
+            let ids = (&service.service_name, &service.service_type, &service.group_id, &service.sidecar_id);
+            (ids, &service.labels)
         }
         match old {
             Some(old) if indexed(old) == indexed(new) => return,

@@ -104,10 +104,10 @@ impl Level2Indexes {
             indexes.placement(pipeline, &placed.placement, Pairs::add);
         }
         for (pool, members) in &records.pools {
-            members.keys().for_each(|it| indexes.pools_of.add(it, pool));
+            members.keys().for_each(|sidecar| indexes.pools_of.add(sidecar, pool));
         }
         for (sidecar, delivery) in &records.deliveries {
-            for (pipeline, _) in delivery.pipelines.iter().filter(|it| *it.1 < CONFIRMED) {
+            for (pipeline, _) in delivery.pipelines.iter().filter(|(_, heartbeats)| **heartbeats < CONFIRMED) {
                 indexes.unconfirmed.add(pipeline, sidecar);
             }
         }

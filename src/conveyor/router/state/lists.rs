@@ -224,7 +224,7 @@ impl RouterState {
         let sidecars = self.sidecars_of(pipeline);
         for sidecar in sidecars.filter_map(|id| self.sidecars.get(&**id)) {
             let table = sidecar.assignments.get(pipeline);
-            for stage in table.into_iter().flat_map(|it| &it.stages) {
+            for stage in table.into_iter().flat_map(|table| &table.stages) {
                 names.insert((&stage.stage_id, namespace_of(pipeline)));
                 if matches!(stage.target, StageTarget::Local { .. }) && !sidecar.namespace.is_empty() {
                     names.insert((&stage.stage_id, &sidecar.namespace));
@@ -246,8 +246,8 @@ impl RouterState {
         let stages: BTreeSet<&str> = names.into_iter().map(|(name, _)| name).collect();
         let checkpoints = services.iter().filter_map(|service| newest.get(*service));
         let checkpoints: Vec<_> = checkpoints.collect();
-        let named = checkpoints.iter().flat_map(|it| it.source_offsets.keys());
-        let sources = stages.iter().filter(|it| !is_service(it)).chain(&services).copied();
+        let named = checkpoints.iter().flat_map(|checkpoint| checkpoint.source_offsets.keys());
+        let sources = stages.iter().filter(|stage| !is_service(stage)).chain(&services).copied();
         PipelineCheckpoints {
             state: self,
             sources: sources.chain(named.map(String::as_str)).collect(),

@@ -13,21 +13,21 @@ pub(crate) fn namespace_of(id: &str) -> &str {
 impl RouterState {
     /// The namespace of a sidecar, which may have been removed.
     pub(crate) fn sidecar_namespace<'a>(&'a self, id: &'a str) -> &'a str {
-        self.sidecars.get(id).map_or(namespace_of(id), |it| &it.namespace)
+        self.sidecars.get(id).map_or(namespace_of(id), |sidecar| &sidecar.namespace)
     }
 
     /// The namespace of the sidecar that a service was registered with.
     pub(crate) fn registered_namespace<'a>(&'a self, service: &'a ServiceState) -> Option<&'a str> {
         let labelled = service.labels.get(SIDECAR_LABEL).map(String::as_str);
         let sidecar = labelled.or(service.sidecar_id.as_deref())?;
-        Some(self.sidecar_namespace(sidecar)).filter(|it| !it.is_empty())
+        Some(self.sidecar_namespace(sidecar)).filter(|namespace| !namespace.is_empty())
     }
 
     /// The namespace of a service, which may have been removed: that of its sidecar, or else that of its id.
     pub(crate) fn service_namespace<'a>(&'a self, id: &'a str) -> &'a str {
         let known = match self.services.get(id) {
             Some(service) => self.registered_namespace(service),
-            None => self.level2.checkpoint_namespaces.get(id).map(|it| &**it),
+            None => self.level2.checkpoint_namespaces.get(id).map(|namespace| &**namespace),
         };
         known.unwrap_or(namespace_of(id))
     }

@@ -109,8 +109,8 @@ impl RouterState {
 
     /// Numbers of records, position and digest, all of one moment.
     pub fn summary(&self) -> Summary {
-        let assignments = self.sidecars.values().map(|it| it.assignments.len());
-        let members = self.groups.values().map(|it| it.members.len());
+        let assignments = self.sidecars.values().map(|sidecar| sidecar.assignments.len());
+        let members = self.groups.values().map(|group| group.members.len());
         let sections = self.sections();
         let counts = sections.iter().map(|(name, count, _)| (*name, *count));
         let derived = [

@@ -14,9 +14,9 @@ fn full_service(service: &ServiceState) -> Proto {
 /// Builds the record of a sidecar, with the assignments of the pipelines that `has` accepts.
 fn full_sidecar(sidecar: &SidecarState, has: impl Fn(&str) -> bool) -> Proto {
     let assignments = sidecar.assignments.values();
-    let assignments = assignments.filter(|it| has(&it.pipeline_id));
+    let assignments = assignments.filter(|assignment| has(&assignment.pipeline_id));
     Proto::Sidecar(proto::SidecarRecord {
-        assignments: assignments.map(|it| it.to_proto()).collect(),
+        assignments: assignments.map(|assignment| assignment.to_proto()).collect(),
         timestamp: sidecar.timestamp,
         lease: Some(sidecar.lease.into()),
         ..sidecar.into()
@@ -49,14 +49,14 @@ impl RouterState {
         let group_offsets = &checkpoints.group_offsets;
         let newest = &checkpoints.service_checkpoints;
         [
-            section("sidecars", self.sidecars.iter(), |(_, it)| full_sidecar(it, |_| true)),
-            section("services", self.services.iter(), |(_, it)| full_service(it)),
-            section("pipelines", self.pipelines.iter(), |(_, it)| Proto::Pipeline(it.to_proto())),
-            section("groups", self.groups.iter(), |(_, it)| Proto::Group(it.as_ref().into())),
-            section("source_offsets", offsets.iter(), |it| Proto::SourceOffset(it.into())),
-            section("watermarks", watermarks.iter(), |it| Proto::Watermark(it.into())),
-            section("group_offsets", group_offsets.iter(), |it| Proto::GroupOffset(it.into())),
-            section("service_checkpoints", newest.iter(), |(_, it)| Proto::Checkpoint(it.to_proto())),
+            section("sidecars", self.sidecars.iter(), |(_, sidecar)| full_sidecar(sidecar, |_| true)),
+            section("services", self.services.iter(), |(_, service)| full_service(service)),
+            section("pipelines", self.pipelines.iter(), |(_, pipeline)| Proto::Pipeline(pipeline.to_proto())),
+            section("groups", self.groups.iter(), |(_, group)| Proto::Group(group.as_ref().into())),
+            section("source_offsets", offsets.iter(), |offset| Proto::SourceOffset(offset.into())),
+            section("watermarks", watermarks.iter(), |watermark| Proto::Watermark(watermark.into())),
+            section("group_offsets", group_offsets.iter(), |offset| Proto::GroupOffset(offset.into())),
+            section("service_checkpoints", newest.iter(), |(_, checkpoint)| Proto::Checkpoint(checkpoint.to_proto())),
         ]
     }
 
@@ -64,7 +64,7 @@ impl RouterState {
     pub(in crate::router) fn stored_sections(&self) -> [Section<'_>; 8] {
         let mut sections = self.sections();
         let is_stored = |pipeline: &str| !self.level2.placements.contains_key(pipeline);
-        sections[0] = section("sidecars", self.sidecars.iter(), move |(_, it)| full_sidecar(it, is_stored));
+        sections[0] = section("sidecars", self.sidecars.iter(), move |(_, sidecar)| full_sidecar(sidecar, is_stored));
         sections
     }
 

@@ -23,7 +23,7 @@ impl<'a> Tables<'a> {
     pub(crate) fn new(pipeline: &'a Id, placed: &'a Placed) -> Self {
         let mut targets = BTreeMap::<_, Vec<_>>::new();
         let runners = placed.placement.runners.iter();
-        for runner in runners.filter(|it| !it.entry && it.state.is_routed()) {
+        for runner in runners.filter(|runner| !runner.entry && runner.state.is_routed()) {
             for stage in &runner.stages {
                 targets.entry(stage).or_default().push(runner);
             }
@@ -33,7 +33,7 @@ impl<'a> Tables<'a> {
 
     /// The table of a sidecar, if it has one. A table is never empty: the sidecar would drop the records.
     pub(crate) fn of(&mut self, records: &Level2, sidecar: &str) -> Option<Arc<Assignment>> {
-        let stages = self.routes(records, sidecar).filter(|it| !it.is_empty())?;
+        let stages = self.routes(records, sidecar).filter(|routes| !routes.is_empty())?;
         if let Some(same) = self.made.iter().find(|table| table.stages == stages) {
             return Some(Arc::clone(same));
         }
@@ -73,7 +73,7 @@ impl<'a> Tables<'a> {
         let mut routes = Vec::new();
         for stage in &self.placed.placement.stages {
             let id = &stage.stage_id;
-            let is_fed = || stage.fed_by.is_empty() || stage.fed_by.iter().any(|it| own.contains_key(it));
+            let is_fed = || stage.fed_by.is_empty() || stage.fed_by.iter().any(|feeder| own.contains_key(feeder));
             if let Some(endpoint) = own.get(id) {
                 routes.push(local((id, endpoint)));
             } else if !stage.is_source() && is_fed() {

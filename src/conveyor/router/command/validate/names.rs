@@ -51,7 +51,7 @@ impl RouterCommand {
                 ids("offsets", offsets.keys())
             }
             Self::ReportSource { source_id, .. } | Self::ResetWatermark { source_id, .. } => id("source_id", source_id),
-            _ => self.frequent().map_or(Ok(()), |it| it.validate_names()),
+            _ => self.frequent().map_or(Ok(()), |frequent| frequent.validate_names()),
         }
     }
 }
@@ -94,7 +94,7 @@ impl crate::router::RouterState {
                 odd.all(|source| self.has_source(source, Some(group_id)))
             }
             C::ReportSource { source_id, .. } | C::ResetWatermark { source_id, .. } => self.has_source(source_id, None),
-            _ => command.frequent().is_some_and(|it| self.has_source_of(it)),
+            _ => command.frequent().is_some_and(|frequent| self.has_source_of(frequent)),
         }
     }
 
