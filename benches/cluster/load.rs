@@ -90,9 +90,10 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) async fn start(medium: &Medium, clients: usize, bytes: usize, compression: PeerCompression) -> Self {
         let cluster = BenchCluster::start(&medium.folder(), compression, |builder| builder).await;
-        let (leader, padding) = (cluster.leader().await, padding(bytes));
+        let leader = cluster.leader().await;
+        let padding = padding(bytes);
         let clients: Vec<_> = (0..clients).map(|nth| Client::new(nth, bytes, padding)).collect();
-        for client in clients.iter().filter(|it| it.config_bytes.is_some()) {
+        for client in clients.iter().filter(|client| client.config_bytes.is_some()) {
             let create = RouterCommand::CreatePipeline {
                 pipeline_id: client.id.clone(),
                 name: String::new(),
@@ -123,7 +124,7 @@ impl Load {
 
     async fn run_while(&mut self, role: Role, continues: impl Fn() -> bool + Clone + Send + 'static) {
         let mut nodes = self.cluster.nodes.iter();
-        let node = nodes.find(|it| it.is_leader() == (role == Role::Leader));
+        let node = nodes.find(|node| node.is_leader() == (role == Role::Leader));
         let node = node.expect("the leader keeps leading");
         let tasks = self.clients.drain(..).map(|mut client| {
             let node = node.clone();

@@ -90,11 +90,11 @@ async fn compare_roles(disk: &Medium) {
         };
         table += &format!(
             "\n| {clients} | {:.0} | {:.0} | {:.2} | {:.1} and {:.1} |",
-            median(|it| it.0.rate),
-            median(|it| it.1.rate),
-            median(|it| it.1.rate / it.0.rate),
-            median(|it| it.0.processor_us),
-            median(|it| it.1.processor_us),
+            median(|(leader, _)| leader.rate),
+            median(|(_, follower)| follower.rate),
+            median(|(leader, follower)| follower.rate / leader.rate),
+            median(|(leader, _)| leader.processor_us),
+            median(|(_, follower)| follower.processor_us),
         );
     }
     disk.print_floor();
@@ -103,7 +103,7 @@ async fn compare_roles(disk: &Medium) {
 
 async fn take_turns(medium: &str, clients: &str, bytes: &str, role: &str) {
     let medium = media().into_iter().find(|known| known.name == medium);
-    let [clients, bytes] = [clients, bytes].map(|it| it.parse().expect("a number"));
+    let [clients, bytes] = [clients, bytes].map(|text| text.parse().expect("a number"));
     let role = match role {
         "leader" => Role::Leader,
         "follower" => Role::Follower,

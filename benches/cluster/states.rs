@@ -174,7 +174,7 @@ impl<S: Keyed> Load<S> {
     async fn start(medium: &Medium, keys: u64) -> Self {
         let folder = medium.folder();
         let states = std::array::from_fn(|_| S::full(keys));
-        let cluster = BenchCluster::start_with(states, &folder, PeerCompression::None, |it| it).await;
+        let cluster = BenchCluster::start_with(states, &folder, PeerCompression::None, |builder| builder).await;
         // A node's first snapshot comes early, since it does not know the size of its state yet.
         for node in &cluster.nodes {
             node.take_snapshot(TIMEOUT).await.expect("a snapshot");

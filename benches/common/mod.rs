@@ -107,7 +107,7 @@ impl<S: StateMachine> BenchCluster<S> {
     }
 
     pub(crate) async fn leader(&self) -> RaftNode<S> {
-        eventually("a leader", || self.nodes.iter().find(|it| it.is_leader()).cloned()).await
+        eventually("a leader", || self.nodes.iter().find(|node| node.is_leader()).cloned()).await
     }
 
     /// Checks that all nodes reach the same state, have synced and use mutual TLS, and then stops them.

@@ -102,8 +102,8 @@ impl Servers {
         std::array::from_fn(|node| {
             let status = fs::read_to_string(format!("/proc/{}/status", self.processes[node].id()));
             let status = status.expect("the node's status");
-            let line = status.lines().find_map(|it| it.strip_prefix("VmRSS:"));
-            let kib = line.and_then(|it| it.trim_end_matches("kB").trim().parse::<f64>().ok());
+            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+            let kib = line.and_then(|line| line.trim_end_matches("kB").trim().parse::<f64>().ok());
             kib.expect("the node runs") * 1024.0
         })
     }
@@ -152,7 +152,7 @@ pub(crate) fn processor_seconds(process: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).expect("the process runs");
     let (_, fields) = stat.rsplit_once(") ").expect("a name");
     let ticks = fields.split(' ').skip(11).take(2);
-    let ticks: f64 = ticks.map(|it| it.parse::<f64>().expect("a number")).sum();
+    let ticks: f64 = ticks.map(|field| field.parse::<f64>().expect("a number")).sum();
     ticks / rustix::param::clock_ticks_per_second() as f64
 }
 
@@ -165,8 +165,8 @@ pub(crate) fn locate(program: &str) -> PathBuf {
 pub(crate) fn etcd_version(program: &Path) -> Option<String> {
     let output = Command::new(program).arg("--version").output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.lines().find_map(|it| it.strip_prefix("etcd Version:"));
-    version.map(|it| it.trim().to_owned())
+    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version:"));
+    version.map(|version| version.trim().to_owned())
 }
 
 fn make_certificates(program: &Path, folder: &Path, host: Ipv4Addr) {
@@ -241,7 +241,7 @@ fn serve(command: &mut Command, node: usize, listen: SocketAddr, peers: &[Socket
 fn etcd(command: &mut Command, side: &Side, node: usize, listen: SocketAddr, peers: &[SocketAddr]) {
     let scheme = if side.has_tls { "https" } else { "http" };
     let members = (1..).zip(peers);
-    let members: Vec<_> = members.map(|(id, it)| format!("{id}=http://{it}")).collect();
+    let members: Vec<_> = members.map(|(id, address)| format!("{id}=http://{address}")).collect();
     command.args([
         format!("--name={node}"),
         format!("--data-dir=data-{node}"),

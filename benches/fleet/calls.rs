@@ -100,7 +100,7 @@ impl Call {
 
     /// The seconds after which it is repeated at a pace of 1.
     pub(crate) fn period(self) -> f64 {
-        MIXTURE.get(self.kind as usize).map_or(1.0, |it| it.2)
+        MIXTURE.get(self.kind as usize).map_or(1.0, |(.., period)| *period)
     }
 
     /// The operator makes all its calls on one connection.

@@ -132,11 +132,11 @@ impl Fleet {
             connection_memory: 0.0,
         };
         // The cluster is ready when a write succeeds at every node.
-        let write = Call::all_of(0).find(|it| it.kind == Kind::SourceOffset);
+        let write = Call::all_of(0).find(|call| call.kind == Kind::SourceOffset);
         let write = fleet.request(write.expect("a call"));
-        fleet.complete((0..NODES).map(|it| (it, write.clone())).collect(), NODES);
+        fleet.complete((0..NODES).map(|connection| (connection, write.clone())).collect(), NODES);
         let before: f64 = fleet.servers.memory().iter().sum();
-        let checks = (0..count).map(|it| (it, calls::check_health()));
+        let checks = (0..count).map(|connection| (connection, calls::check_health()));
         fleet.complete(checks.collect(), OPENING);
         let after: f64 = fleet.servers.memory().iter().sum();
         fleet.connection_memory = (after - before) / count as f64;
@@ -150,11 +150,11 @@ impl Fleet {
 
     /// Registers sidecars without services, which then send heartbeats on the same connection.
     pub(crate) fn add_bare_sidecars(&mut self, count: u32, pools: u32) {
-        let all: Vec<_> = (0..count).map(|it| Call::heartbeat(it, pools)).collect();
+        let all: Vec<_> = (0..count).map(|sidecar| Call::heartbeat(sidecar, pools)).collect();
         for new in all.chunks(4 * BATCH as usize) {
-            let requests = new.iter().map(|it| (it.connection(), it.registration()));
+            let requests = new.iter().map(|call| (call.connection(), call.registration()));
             let responses = self.complete(requests.collect(), usize::MAX);
-            assert!(responses.iter().all(|it| calls::is_success(it)));
+            assert!(responses.iter().all(|response| calls::is_success(response)));
             let now = self.now();
             new.iter().for_each(|call| self.liveness.add(*call, now));
         }
@@ -214,10 +214,10 @@ impl Fleet {
         // The first renewal opens a stream, and the first offset of a partition gives it an owner. The first sidecar
         // makes all its calls, which shows that the nodes accept every kind.
         let first = new.flat_map(Call::all_of);
-        let first = first.filter(|it| it.sidecar == 0 || matches!(it.kind, Kind::Renewal | Kind::GroupOffset));
+        let first = first.filter(|call| call.sidecar == 0 || matches!(call.kind, Kind::Renewal | Kind::GroupOffset));
         let first = first.map(|call| (call.number as usize, self.request(call)));
         let responses = self.complete(first.collect(), IN_FLIGHT);
-        assert!(responses.iter().all(|it| calls::is_success(it)));
+        assert!(responses.iter().all(|response| calls::is_success(response)));
     }
 
     fn grant_leases(&mut self, new: Range<u32>) {
@@ -233,7 +233,7 @@ impl Fleet {
     pub(crate) fn keep_alive(&mut self, new: Range<u32>, by: impl Fn(Kind) -> bool) {
         let now = self.now();
         self.sidecars = new.end;
-        for call in new.flat_map(Call::all_of).filter(|it| by(it.kind)) {
+        for call in new.flat_map(Call::all_of).filter(|call| by(call.kind)) {
             self.liveness.add(call, now);
         }
     }
@@ -245,7 +245,7 @@ impl Fleet {
             Schedule { pace: of_each / calls::rate_of_sidecar(|kind| !kind.keeps_alive()), ..Schedule::default() };
         let all = (0..self.sidecars).flat_map(Call::all_of);
         let now = self.now();
-        for call in all.filter(|it| !it.kind.keeps_alive() && of_each > 0.0) {
+        for call in all.filter(|call| !call.kind.keeps_alive() && of_each > 0.0) {
             progress.add(call, now);
         }
         self.progress = progress;
@@ -315,7 +315,7 @@ impl Fleet {
     /// Has the nodes carry out Conveyor's commands, over all connections in turn.
     pub(crate) fn command(&mut self, requests: impl Iterator<Item = Request>, in_flight: usize) {
         let responses = self.complete(requests.enumerate().collect(), in_flight);
-        assert!(responses.iter().all(|it| calls::is_success(it)));
+        assert!(responses.iter().all(|response| calls::is_success(response)));
     }
 
     /// Sends each request on its connection until it succeeds, and returns the responses.

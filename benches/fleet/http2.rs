@@ -152,12 +152,12 @@ impl<T> Connection<T> {
 
     /// Whether the server has sent GOAWAY and has answered all that it will.
     pub(crate) fn is_finished(&self) -> bool {
-        self.is_going_away && self.streams.iter().all(|it| it.unanswered.is_empty())
+        self.is_going_away && self.streams.iter().all(|stream| stream.unanswered.is_empty())
     }
 
     /// Fails every request that has no answer.
     pub(crate) fn close(self, answers: &mut Vec<Answer<T>>) {
-        let sent = self.streams.into_iter().flat_map(|it| it.unanswered);
+        let sent = self.streams.into_iter().flat_map(|stream| stream.unanswered);
         let unsent = self.urgent.into_iter().chain(self.waiting);
         let all = sent.chain(unsent.map(|(_, tag)| tag));
         fail(all, Code::Unavailable, answers);
@@ -165,7 +165,7 @@ impl<T> Connection<T> {
 
     fn open_stream(&self, request: &Request) -> Option<usize> {
         let key = request.stream?;
-        self.streams.iter().position(|it| it.key == Some(key))
+        self.streams.iter().position(|stream| stream.key == Some(key))
     }
 
     fn has_room(&self, request: &Request) -> bool {
@@ -228,7 +228,7 @@ impl<T> Connection<T> {
     }
 
     fn handle(&mut self, kind: u8, flags: u8, id: u32, body: &[u8], answers: &mut Vec<Answer<T>>) {
-        let at = self.streams.iter().position(|it| it.id == id);
+        let at = self.streams.iter().position(|stream| stream.id == id);
         match (kind, at) {
             (DATA, _) => {
                 self.received += body.len() as u32;
@@ -254,7 +254,7 @@ impl<T> Connection<T> {
                     let status = self.statuses.read(&self.block.0);
                     self.block.0.clear();
                     if let Some(at) = at.filter(|_| self.block.1) {
-                        let code = status.map_or(Code::Unknown, |it| i32::from(it).into());
+                        let code = status.map_or(Code::Unknown, |status| i32::from(status).into());
                         self.end(at, code, answers);
                     }
                 }
@@ -273,7 +273,7 @@ impl<T> Connection<T> {
             }
             (GOAWAY, _) => {
                 self.is_going_away = true;
-                for stream in self.streams.extract_if(.., |it| it.id > word(body)) {
+                for stream in self.streams.extract_if(.., |stream| stream.id > word(body)) {
                     fail(stream.unanswered, Code::Unavailable, answers);
                 }
             }

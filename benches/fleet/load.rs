@@ -32,7 +32,7 @@ impl Point {
 
     fn print(&self) {
         let calls = &self.calls;
-        let each = self.nodes.map(|it| format!("{it:.2}")).join("+");
+        let each = self.nodes.map(|cores| format!("{cores:.2}")).join("+");
         let mut remarks = calls.reasons();
         if self.terms > 0 {
             remarks += &format!(" ({} new terms)", self.terms);
@@ -62,12 +62,12 @@ pub(crate) struct Sweep {
 impl Sweep {
     /// The highest rate that was sustained.
     pub(crate) fn best(&self) -> Option<&Point> {
-        self.points.iter().rfind(|it| it.is_sustained())
+        self.points.iter().rfind(|point| point.is_sustained())
     }
 
     /// The most calls a second that were answered, however late.
     pub(crate) fn peak(&self) -> f64 {
-        let answered = self.points.iter().map(|it| it.calls.answered);
+        let answered = self.points.iter().map(|point| point.calls.answered);
         answered.fold(0.0, f64::max)
     }
 }
@@ -81,7 +81,7 @@ pub(crate) fn run(options: &Options) -> Vec<Sweep> {
         }
     }
     let median = |mut rounds: Vec<Sweep>| {
-        rounds.sort_by_key(|it| it.best().map(|point| point.offered as u64));
+        rounds.sort_by_key(|sweep| sweep.best().map(|point| point.offered as u64));
         rounds.swap_remove((rounds.len() - 1) / 2)
     };
     sides.into_iter().map(median).collect()
@@ -99,7 +99,7 @@ fn sweep(side: &Side, options: &Options) -> Sweep {
         let point = observe(&mut fleet, rate, options.seconds);
         point.print();
         // A single stall can spoil a rate below the cluster's limit, so one such rate does not end the sweep.
-        let is_second = !point.is_sustained() && points.last().is_some_and(|it| !it.is_sustained());
+        let is_second = !point.is_sustained() && points.last().is_some_and(|last| !last.is_sustained());
         let is_saturated = point.calls.share_within(LATENCY_LIMIT) < 0.5;
         let has_collapsed = point.calls.answered < 0.75 * rate;
         points.push(point);
@@ -125,7 +125,7 @@ pub(crate) fn observe(fleet: &mut Fleet, rate: f64, seconds: f64) -> Point {
         offered: rate,
         sidecars: fleet.sidecars,
         calls: Summary::of(&fleet.finish(), start..end),
-        nodes: std::array::from_fn(|it| (nodes[it] - nodes_before[it]) / (end - start)),
+        nodes: std::array::from_fn(|node| (nodes[node] - nodes_before[node]) / (end - start)),
         generator: (own - own_before) / (end - start),
         memory,
         terms: fleet.term() - first_term,

@@ -35,7 +35,7 @@ impl Options {
         let program = locate(program.as_deref().unwrap_or(env!("CARGO_BIN_EXE_conveyor-raft")));
         let sides = list(sides).filter_map(|name| side(name, &program));
         let rates = text("RATES", RATES, "20,40");
-        let mut rates: Vec<f64> = list(&rates).map(|it| positive("RATES", it)).collect();
+        let mut rates: Vec<f64> = list(&rates).map(|rate| positive("RATES", rate)).collect();
         rates.sort_by(f64::total_cmp);
         let number = |name, usual, in_test| positive::<f64>(name, &text(name, usual, in_test));
         let count = |name, usual, in_test| positive::<usize>(name, &text(name, usual, in_test));
@@ -61,15 +61,15 @@ impl Options {
 
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var(format!("CONVEYOR_FLEET_{name}")).ok();
-    value.filter(|it| !it.is_empty())
+    value.filter(|text| !text.is_empty())
 }
 
 fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split([',', ' ']).filter(|it| !it.is_empty())
+    text.split([',', ' ']).filter(|word| !word.is_empty())
 }
 
 fn positive<T: FromStr + Default + PartialOrd>(name: &str, text: &str) -> T {
-    let number = text.trim().parse().ok().filter(|it| *it > T::default());
+    let number = text.trim().parse().ok().filter(|number| *number > T::default());
     number.unwrap_or_else(|| panic!("CONVEYOR_FLEET_{name}: {text:?} is not a positive number"))
 }
 

@@ -83,7 +83,7 @@ impl Summary {
 
     /// The share of all calls that succeeded within `limit`.
     pub(crate) fn share_within(&self, limit: f64) -> f64 {
-        let in_time = self.latencies.partition_point(|it| *it <= limit);
+        let in_time = self.latencies.partition_point(|latency| *latency <= limit);
         in_time as f64 / (self.latencies.len() + self.refused()).max(1) as f64
     }
 }

@@ -15,14 +15,14 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
     fleet.run_for(options.warm_up());
 
     let start = fleet.now();
-    fleet.command((0..options.pipelines).map(|it| create_pipeline(it, it)), IN_FLIGHT);
+    fleet.command((0..options.pipelines).map(|pipeline| create_pipeline(pipeline, pipeline)), IN_FLIGHT);
     let created = fleet.now() - start;
     // Every sidecar offers a service that exactly one pipeline needs.
     fleet.await_assignments(sidecars);
     let placed = fleet.now() - start;
     drop(fleet);
 
-    let [sidecars, pipelines] = [sidecars, options.pipelines].map(|it| thousands(it.into()));
+    let [sidecars, pipelines] = [sidecars, options.pipelines].map(|count| thousands(count.into()));
     let rows = [
         (format!("{sidecars} sidecars are registered"), registered),
         (format!("{pipelines} pipelines of three stages are created"), created),
@@ -41,12 +41,12 @@ fn restart(side: &Side, options: &Options) -> [(String, String); 2] {
     let replicas = (0..).zip(stages).map(|(nth, stage)| register_replica(nth, stage, nth));
     fleet.command(replicas, IN_FLIGHT);
     fleet.keep_alive(0..sidecars, |kind| kind == Kind::Heartbeat);
-    fleet.command((0..pipelines).map(|it| create_pipeline(it, 0)), IN_FLIGHT);
+    fleet.command((0..pipelines).map(|pipeline| create_pipeline(pipeline, 0)), IN_FLIGHT);
     fleet.await_assignments(sidecars * pipelines);
 
     // The old address is forgotten after two heartbeats, which changes each placement once more.
     let seconds = if options.is_test { 0.2 } else { 30.0 };
-    let commit = Call::all_of(0).find(|it| it.kind == Kind::SourceOffset).expect("a call");
+    let commit = Call::all_of(0).find(|call| call.kind == Kind::SourceOffset).expect("a call");
     let longest_commit = |fleet: &mut Fleet| {
         let end = fleet.now() + seconds;
         let mut longest = 0.0_f64;

@@ -29,7 +29,7 @@ pub(crate) fn run(side: &Side, options: &Options) -> Table {
         "memory of a node, MiB",
     ];
     let sharing: &[u32] = if options.is_test { &[2] } else { &[1, 10] };
-    let rows = sharing.iter().flat_map(|it| measure(side, *it, options));
+    let rows = sharing.iter().flat_map(|sharing| measure(side, *sharing, options));
     Table::new(&heading, rows)
 }
 
@@ -51,7 +51,7 @@ fn measure(side: &Side, sharing: u32, options: &Options) -> [Vec<String>; 3] {
     let pipelines = 0..pools * sharing;
     let mut fleet = Fleet::start(side, options);
     fleet.add_bare_sidecars(sidecars, pools);
-    let creations = pipelines.clone().map(|it| create_pipeline(it, it % pools));
+    let creations = pipelines.clone().map(|pipeline| create_pipeline(pipeline, pipeline % pools));
     fleet.command(creations, IN_FLIGHT);
     fleet.await_assignments(assignments(sidecars, pools) * sharing);
     let seconds = if options.is_test { options.seconds } else { PERIOD };
@@ -59,11 +59,11 @@ fn measure(side: &Side, sharing: u32, options: &Options) -> [Vec<String>; 3] {
     fleet.run_for(seconds);
     SITUATIONS.map(|(situation, period, moved)| {
         fleet.moved = moved;
-        let reconciles = pipelines.clone().flat_map(|it| Call::reconcile(it, pools));
+        let reconciles = pipelines.clone().flat_map(|pipeline| Call::reconcile(pipeline, pools));
         fleet.repeat(reconciles, period);
         let rate = f64::from(sidecars) / PERIOD + 2.0 * f64::from(pipelines.end) / period;
         let point = observe(&mut fleet, rate, seconds);
-        let [p50, p99] = [50, 99].map(|it| point.calls.percentile(it) * 1e3);
+        let [p50, p99] = [50, 99].map(|percent| point.calls.percentile(percent) * 1e3);
         vec![
             sharing.to_string(),
             situation.to_owned(),

@@ -12,7 +12,7 @@ impl Table {
     }
 
     pub(crate) fn new(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Self {
-        let heading = heading.iter().map(|it| (*it).to_owned()).collect();
+        let heading = heading.iter().map(|title| (*title).to_owned()).collect();
         Self(std::iter::once(heading).chain(rows).collect())
     }
 }

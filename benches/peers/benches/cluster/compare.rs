@@ -40,25 +40,25 @@ pub(crate) fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
 /// The side of each sample, for the rounds of `PEERS_ROUNDS` or else the `usual` ones. Every round has the same order,
 /// so that all sides have the same rest, during which the kernel may drop their pages from its cache.
 pub(crate) fn order(sides: usize, usual: usize) -> impl Iterator<Item = usize> {
-    let rounds = std::env::var("PEERS_ROUNDS").map_or(usual, |it| it.parse().expect("a number"));
+    let rounds = std::env::var("PEERS_ROUNDS").map_or(usual, |text| text.parse().expect("a number"));
     (0..rounds.max(1)).flat_map(move |_| 0..sides)
 }
 
 /// Prints the medians of a side's samples.
 fn report(case: Case, (name, library): Named, samples: &[Sample]) {
     let spread = |of: fn(&Sample) -> f64| spread(samples.iter().map(of));
-    let [low, rate, high] = spread(|it| it.per_second);
+    let [low, rate, high] = spread(|sample| sample.per_second);
     print!(
         "counter, {case}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), median {:.2} ms, p99 {:.2} ms, \
          {:.0} syncs/s, {:.1} s behind, {:.1} µs each",
         spread(|sample| sample.median_ms)[1],
-        spread(|it| it.p99_ms)[1],
+        spread(|sample| sample.p99_ms)[1],
         spread(|sample| sample.syncs_per_second)[1],
-        spread(|it| it.lag_secs)[2],
-        spread(|it| it.processor_us)[1],
+        spread(|sample| sample.lag_secs)[2],
+        spread(|sample| sample.processor_us)[1],
     );
     match library {
-        Library::Ours(..) => println!(", {:.1} in one thread", spread(|it| it.busiest_us)[1]),
+        Library::Ours(..) => println!(", {:.1} in one thread", spread(|sample| sample.busiest_us)[1]),
         // Its tasks move between threads.
         Library::Openraft(..) => println!(),
     }
@@ -144,13 +144,13 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
         let link = Link::of(case);
         if case.round_trip_ms > 1 {
             let wander = WANDER;
-            let sides = DISTANT_SIDES.map(|it| (it, Link { wander, ..link }));
+            let sides = DISTANT_SIDES.map(|side| (side, Link { wander, ..link }));
             match case.lost_ppm {
                 0 => compare_sides(servers, folder, &sides, case).await,
                 _ => lasting(servers, folder, &sides, case).await,
             }
         } else {
-            compare_sides(servers, folder, &SIDES.map(|it| (it, link)), case).await;
+            compare_sides(servers, folder, &SIDES.map(|side| (side, link)), case).await;
         }
     }
 }

@@ -82,7 +82,7 @@ impl Link {
         let Some(bottleneck) = self.bottleneck else {
             return Some(earliest);
         };
-        let wait = previous.map_or(Duration::ZERO, |it| it.saturating_duration_since(earliest));
+        let wait = previous.map_or(Duration::ZERO, |previous| previous.saturating_duration_since(earliest));
         let takes = Duration::from_nanos(len as u64 * 8_000_000_000 / bottleneck.bits_per_second);
         (wait <= bottleneck.queue).then_some(earliest + wait + takes)
     }
@@ -141,7 +141,7 @@ fn forward(devices: &[(Ipv4Addr, SyncDevice)], link: Link, published: &Mutex<Tot
     let mut random = Random::new(1);
     let tick = link.bottleneck.map_or(Duration::ZERO, |_| TICK);
     loop {
-        let due = queues.iter().filter_map(|it| Some(it.front()?.0)).min();
+        let due = queues.iter().filter_map(|queue| Some(queue.front()?.0)).min();
         let wait = due.map(|due| due.saturating_duration_since(Instant::now()).max(tick));
         let wait = wait.and_then(|wait| Timespec::try_from(wait).ok());
         rustix::io::retry_on_intr(|| poll(&mut polled, wait.as_ref()))?;
@@ -154,7 +154,7 @@ fn forward(devices: &[(Ipv4Addr, SyncDevice)], link: Link, published: &Mutex<Tot
                 };
                 let to = destination(&packet[header..]);
                 if let Some(to) = devices.iter().position(|(ip, _)| Some(*ip) == to) {
-                    let previous = queues[from].back().map(|it| it.0);
+                    let previous = queues[from].back().map(|(arrival, ..)| *arrival);
                     let arrival = link.arrival(packet.len(), Instant::now() + delay, previous, &mut random);
                     if let Some(at) = arrival {
                         totals.bytes += (packet.len() - header) as u64;

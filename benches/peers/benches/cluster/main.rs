@@ -47,9 +47,9 @@ const OPENRAFT_WORKERS: usize = 16;
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let numbers: Vec<usize> = args.iter().filter_map(|it| it.parse().ok()).collect();
+    let numbers: Vec<usize> = args.iter().filter_map(|arg| arg.parse().ok()).collect();
     let workers = std::env::var("PEERS_WORKERS");
-    let workers = workers.map_or(OPENRAFT_WORKERS, |it| it.parse().expect("a number"));
+    let workers = workers.map_or(OPENRAFT_WORKERS, |text| text.parse().expect("a number"));
     let [servers, clients] = [workers, 2].map(|count| {
         let runtime = Builder::new_multi_thread().worker_threads(count).enable_all().build();
         runtime.expect("a runtime")

@@ -46,7 +46,7 @@ impl Keys for Ours {
 impl Ours {
     fn snapshots(&self) -> u64 {
         let nodes = self.cluster.nodes.iter();
-        nodes.map(|it| it.status().snapshots.taken).sum()
+        nodes.map(|node| node.status().snapshots.taken).sum()
     }
 
     /// Fails unless all nodes reach the same map.
@@ -71,13 +71,13 @@ impl Cluster {
     /// Also waits for the slowest node, whose work would otherwise slow the next side.
     async fn run(&self, first: u64, count: u64) -> Run {
         let run = match self {
-            Self::Ours(it) => map::run(it, first, count).await,
-            Self::Openraft(it) => map::run(it, first, count).await,
+            Self::Ours(ours) => map::run(ours, first, count).await,
+            Self::Openraft(openraft) => map::run(openraft, first, count).await,
         };
         until(|| {
             let [slowest, fastest] = match self {
-                Self::Ours(it) => it.cluster.progress(),
-                Self::Openraft(it) => it.progress(),
+                Self::Ours(ours) => ours.cluster.progress(),
+                Self::Openraft(openraft) => openraft.progress(),
             };
             slowest == fastest
         })
@@ -88,8 +88,8 @@ impl Cluster {
     /// Those that all nodes have taken together.
     fn snapshots(&self) -> u64 {
         match self {
-            Self::Ours(it) => it.snapshots(),
-            Self::Openraft(it) => it.snapshots(),
+            Self::Ours(ours) => ours.snapshots(),
+            Self::Openraft(openraft) => openraft.snapshots(),
         }
     }
 }
@@ -163,14 +163,14 @@ impl Side {
 
     fn report(&self, name: &str) {
         let spread = |of: fn(&Sample) -> f64| spread(self.samples.iter().map(of));
-        let [low, rate, high] = spread(|it| it.per_second);
+        let [low, rate, high] = spread(|sample| sample.per_second);
         println!(
             "map, {CASE}: {name}: {rate:.0} commits/s ({low:.0} to {high:.0}), p99 {:.1} ms, {:.1} µs each, \
              {:.0} reads/s with p99 {:.1} ms",
-            spread(|it| it.p99_ms)[1],
-            spread(|it| it.processor_us)[1],
-            spread(|it| it.reads_per_second)[1],
-            spread(|it| it.read_p99_ms)[1],
+            spread(|sample| sample.p99_ms)[1],
+            spread(|sample| sample.processor_us)[1],
+            spread(|sample| sample.reads_per_second)[1],
+            spread(|sample| sample.read_p99_ms)[1],
         );
         // The others' count would include what they write to TCP sockets.
         if matches!(self.cluster, Cluster::Ours(_)) {
@@ -201,8 +201,8 @@ pub(crate) async fn measure(servers: &Runtime, folder: &Path, columns: &[usize])
     for (name, side) in sides {
         side.report(name);
         match &side.cluster {
-            Cluster::Ours(it) => it.finish().await,
-            Cluster::Openraft(it) => it.finish().await,
+            Cluster::Ours(ours) => ours.finish().await,
+            Cluster::Openraft(openraft) => openraft.finish().await,
         }
     }
 }

@@ -134,7 +134,7 @@ impl OpenraftCluster {
         let mut listeners = Vec::new();
         let mut addresses = Vec::new();
         for id in 0..usize::from(case.nodes) {
-            let ip = hosts.get(id).map_or(Ipv4Addr::LOCALHOST, |it| it.ip);
+            let ip = hosts.get(id).map_or(Ipv4Addr::LOCALHOST, |host| host.ip);
             let socket = socket(hosts.get(id)).expect("a socket");
             socket.bind((ip, 0).into()).expect("a TCP port");
             addresses.push(socket.local_addr().expect("its address"));
@@ -164,7 +164,7 @@ impl OpenraftCluster {
 
     /// The commands that the slowest node and the fastest have applied.
     pub(crate) fn progress(&self) -> [u64; 2] {
-        let applied = || self.members.iter().map(|it| it.machine.commands());
+        let applied = || self.members.iter().map(|member| member.machine.commands());
         [applied().min(), applied().max()].map(Option::unwrap_or_default)
     }
 
@@ -175,7 +175,7 @@ impl OpenraftCluster {
 
     /// The snapshots that all nodes have built together.
     pub(crate) fn snapshots(&self) -> u64 {
-        self.members.iter().map(|it| it.machine.snapshots()).sum()
+        self.members.iter().map(|member| member.machine.snapshots()).sum()
     }
 
     async fn commit(&self, command: Command) -> Option<String> {
@@ -217,8 +217,8 @@ impl Keys for OpenraftCluster {
             confirmed.expect("the leader keeps leading");
         } else {
             let ready = match &mut *to_leader.lock().await {
-                ToLeader::Minimal(it) => linearize(node, it).await,
-                ToLeader::Deployed(it) => linearize(node, it).await,
+                ToLeader::Minimal(link) => linearize(node, link).await,
+                ToLeader::Deployed(client) => linearize(node, client).await,
             };
             ready.expect("the leader answers");
         }

@@ -117,11 +117,11 @@ impl RaftLogReader<Types> for DurableLog {
             Bound::Unbounded => u64::MAX,
         };
         let entry = |(Stored(log_id), Stored(payload))| EntryOf::<Types> { log_id, payload };
-        self.read().read(from, to).map(|it| it.map(entry)).collect()
+        self.read().read(from, to).map(|result| result.map(entry)).collect()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
-        Ok(self.read().log_state().vote().map(|it| it.0))
+        Ok(self.read().log_state().vote().map(|vote| vote.0))
     }
 }
 
@@ -131,8 +131,8 @@ impl RaftLogStorage<Types> for DurableLog {
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let log = self.read();
         Ok(LogState {
-            last_purged_log_id: log.log_state().purged().map(|it| it.0),
-            last_log_id: log.log_state().last().map(|it| it.0),
+            last_purged_log_id: log.log_state().purged().map(|log_id| log_id.0),
+            last_log_id: log.log_state().last().map(|log_id| log_id.0),
         })
     }
 
@@ -153,8 +153,9 @@ impl RaftLogStorage<Types> for DurableLog {
         I: IntoIterator<Item = EntryOf<Types>> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut log, entries) = (self.write(), entries.into_iter());
-        log.append(entries.map(|it| (Stored(it.log_id), Stored(it.payload))))?;
+        let mut log = self.write();
+        let entries = entries.into_iter();
+        log.append(entries.map(|entry| (Stored(entry.log_id), Stored(entry.payload))))?;
         log.flush(true, Some(Done(Box::new(|result| callback.io_completed(result)))))
     }
 

@@ -79,7 +79,7 @@ pub(crate) struct Client(tonic::client::Grpc<Channel>);
 impl Client {
     pub(crate) fn new(route: Route, tls: ClientTlsConfig) -> Self {
         let endpoint = Endpoint::from_shared(format!("https://{}", route.to));
-        let endpoint = endpoint.and_then(|it| it.tls_config(tls));
+        let endpoint = endpoint.and_then(|endpoint| endpoint.tls_config(tls));
         let connect = service_fn(move |_| route.clone().connect().map_ok(TokioIo::new));
         let channel = endpoint.expect("valid settings").connect_with_connector_lazy(connect);
         Self(tonic::client::Grpc::new(channel))
@@ -102,8 +102,8 @@ impl Transport for Client {
         let path = PathAndQuery::from_static(APPEND);
         let answers = self.0.streaming(Request::new(row), path, Postcard(PhantomData));
         let answers = answers.await.map_err(io::Error::other)?.into_inner();
-        let answers = answers.map_ok(|it: Appended| it.map_err(Into::into));
-        Ok(Box::pin(answers.map_err(|it| unreachable(io::Error::other(it)).into())))
+        let answers = answers.map_ok(|appended: Appended| appended.map_err(Into::into));
+        Ok(Box::pin(answers.map_err(|status| unreachable(io::Error::other(status)).into())))
     }
 }
 
@@ -117,8 +117,8 @@ async fn call(node: Node, request: http::Request<Body>) -> Result<http::Response
         return Ok(grpc.unary(ask, request).await);
     }
     let append = service_fn(|row: Request<Streaming<AppendEntriesRequest<Types>>>| {
-        let row = row.into_inner().filter_map(async |it| it.ok());
-        let answers = node.stream_append(row).map_ok(|it| -> Appended { it.map_err(Into::into) });
+        let row = row.into_inner().filter_map(async |request| request.ok());
+        let answers = node.stream_append(row).map_ok(|appended| -> Appended { appended.map_err(Into::into) });
         std::future::ready(Ok(Response::new(answers.map_err(failed))))
     });
     let mut grpc = tonic::server::Grpc::new(Postcard(PhantomData)).max_decoding_message_size(usize::MAX);

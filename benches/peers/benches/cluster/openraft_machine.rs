@@ -86,7 +86,7 @@ impl Machine {
 
     pub(crate) async fn has(&self, key: &str) -> bool {
         let state = self.0.state.lock().await;
-        state.map.as_ref().is_some_and(|it| it.0.contains_key(key))
+        state.map.as_ref().is_some_and(|tree| tree.0.contains_key(key))
     }
 
     pub(crate) async fn has_the_map_of(&self, other: &Self) -> bool {
@@ -107,7 +107,7 @@ impl Machine {
         let mut newest = self.0.newest.blocking_lock();
         let last = snapshot.meta.last_log_id;
         // One may have been installed while this one was built.
-        if newest.as_ref().is_some_and(|it| it.meta.last_log_id > last) {
+        if newest.as_ref().is_some_and(|newest| newest.meta.last_log_id > last) {
             return Ok(());
         }
         if let Some(file) = &self.0.file {

@@ -60,7 +60,7 @@ pub(crate) enum Answer {
 
 /// A socket on a host, or on loopback.
 pub(crate) fn socket(host: Option<&Host>) -> io::Result<TcpSocket> {
-    host.map_or_else(TcpSocket::new_v4, |it| it.inside(TcpSocket::new_v4))
+    host.map_or_else(TcpSocket::new_v4, |host| host.inside(TcpSocket::new_v4))
 }
 
 /// The way from a node's host to another node.
@@ -168,7 +168,7 @@ pub(crate) async fn answer(node: &Node, ask: Ask) -> io::Result<Answer> {
         Ask::Next(_) | Ask::End => Ok(Answer::End),
         Ask::Append(rpc) => {
             let answer = node.append_entries(rpc).await;
-            answer.map(|it| Answer::Append(it.map_err(Into::into)))
+            answer.map(|appended| Answer::Append(appended.map_err(Into::into)))
         }
         Ask::Vote(rpc) => node.vote(rpc).await.map(Answer::Vote),
         Ask::Snapshot(vote, meta, snapshot) => {
@@ -178,12 +178,12 @@ pub(crate) async fn answer(node: &Node, ask: Ask) -> io::Result<Answer> {
         }
         Ask::Read => {
             let linearizer = node.get_read_linearizer(ReadPolicy::ReadIndex).await;
-            let it = linearizer.map_err(io::Error::other)?;
+            let linearizer = linearizer.map_err(io::Error::other)?;
             Ok(Answer::Read {
-                leader: *it.node_id(),
-                noop: *it.noop_log_id(),
-                committed: it.committed().copied(),
-                applied: it.applied().copied(),
+                leader: *linearizer.node_id(),
+                noop: *linearizer.noop_log_id(),
+                committed: linearizer.committed().copied(),
+                applied: linearizer.applied().copied(),
             })
         }
     };

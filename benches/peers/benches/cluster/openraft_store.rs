@@ -75,7 +75,7 @@ pub(crate) struct Log(Arc<Mutex<Kept>>);
 impl Log {
     /// Has these entries from now on.
     pub(crate) fn keep(&self, entries: impl IntoIterator<Item = EntryOf<Types>>) {
-        let added = entries.into_iter().map(|it| (it.index(), it));
+        let added = entries.into_iter().map(|entry| (entry.index(), entry));
         locked(&self.0).entries.extend(added);
     }
 }
@@ -86,7 +86,7 @@ impl RaftLogReader<Types> for Log {
         range: R,
     ) -> io::Result<Vec<EntryOf<Types>>> {
         let kept = locked(&self.0);
-        Ok(kept.entries.range(range).map(|(_, it)| it.clone()).collect())
+        Ok(kept.entries.range(range).map(|(_, entry)| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
@@ -99,7 +99,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let kept = locked(&self.0);
-        let last = kept.entries.last_key_value().map(|(_, it)| it.log_id());
+        let last = kept.entries.last_key_value().map(|(_, entry)| entry.log_id());
         Ok(LogState { last_purged_log_id: kept.purged, last_log_id: last.or(kept.purged) })
     }
 

@@ -87,7 +87,7 @@ fn keep_writing(file: &File, jobs: &Receiver<Job>, syncs: &AtomicU64) {
         at += length;
         bytes.clear();
         for tell in done.drain(..) {
-            tell(written.as_ref().copied().map_err(|it| it.kind().into()));
+            tell(written.as_ref().copied().map_err(|error| error.kind().into()));
         }
     }
 }

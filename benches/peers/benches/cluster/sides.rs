@@ -74,8 +74,8 @@ impl Cluster {
         let mut longest = Duration::ZERO;
         while begun.elapsed() < lead + span {
             let [slowest, fastest] = match self {
-                Self::Ours(it) => it.progress(),
-                Self::Openraft(it) => it.progress(),
+                Self::Ours(nodes) => nodes.progress(),
+                Self::Openraft(cluster) => cluster.progress(),
             };
             unapplied.push_back((fastest, Instant::now()));
             unapplied.retain(|(index, _)| *index > slowest);
@@ -94,7 +94,7 @@ impl Cluster {
                 let leader = nodes.proposer(nodes.leader(), Commands::of(case.bytes));
                 clients::run(&leader, case.clients, timing).await
             }
-            Self::Openraft(it) => clients::run(it, case.clients, timing).await,
+            Self::Openraft(cluster) => clients::run(cluster, case.clients, timing).await,
         }
     }
 }
@@ -142,7 +142,7 @@ pub(crate) async fn start_openraft(
 
 /// The processor time of this process, without the forwarder's.
 pub(crate) fn processor_time(network: Option<&Network>) -> Duration {
-    let forwarded = network.map(|it| it.forwarder.totals().processor);
+    let forwarded = network.map(|network| network.forwarder.totals().processor);
     let all = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
     all.expect("not negative") - forwarded.unwrap_or_default()
 }
@@ -160,7 +160,7 @@ impl Side {
                 Cluster::Ours(Box::new(Nodes::start(folder, setup).await))
             }
             Library::Openraft(parts, tcp) => {
-                let hosts = network.as_ref().map_or(Vec::new(), |it| it.hosts.clone());
+                let hosts = network.as_ref().map_or(Vec::new(), |network| network.hosts.clone());
                 let kind = (parts, State::Counter);
                 Cluster::Openraft(start_openraft(servers, folder, kind, (hosts, tcp), case).await)
             }
@@ -180,7 +180,7 @@ impl Side {
     }
 
     fn forwarded(&self) -> Option<Totals> {
-        self.network.as_ref().map(|it| it.forwarder.totals())
+        self.network.as_ref().map(|network| network.forwarder.totals())
     }
 
     /// The cores that the process and the busiest thread use within the span.
@@ -193,7 +193,7 @@ impl Side {
         tokio::time::sleep(span).await;
         let process = used().saturating_sub(before);
         let elapsed = begun.elapsed();
-        [process, threads.busiest_since()].map(|it| it.div_duration_f64(elapsed))
+        [process, threads.busiest_since()].map(|time| time.div_duration_f64(elapsed))
     }
 
     /// The syncs of a node in a second within the span.
@@ -260,8 +260,8 @@ impl Side {
             assert!(totals.bytes >= least, "traffic bypassed the forwarder");
         }
         match self.cluster {
-            Cluster::Ours(it) => it.finish().await,
-            Cluster::Openraft(it) => it.finish().await,
+            Cluster::Ours(nodes) => nodes.finish().await,
+            Cluster::Openraft(cluster) => cluster.finish().await,
         }
     }
 }
