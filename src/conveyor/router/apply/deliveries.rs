@@ -70,7 +70,8 @@ impl Store<'_> {
         }
     }
 
-    /// Every answer may have been lost. A table can be repeated from the state, but nothing else names a deleted pipeline.
+    /// Every answer may have been lost. A table can be repeated from the state, but nothing else
+    /// names a deleted pipeline.
     fn keeps_revocation(&self, sidecar: &str, pipeline: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
         self.state.level2.uses_level3 && sidecar.is_some_and(|sidecar| !sidecar.assignments.contains_key(pipeline))

@@ -117,7 +117,10 @@ impl Store<'_> {
             let Some(sidecar) = self.state.sidecars.get(&**sidecar_id) else {
                 continue;
             };
-            let goes_there = |stage: &StageAssignment| matches!(&stage.target, StageTarget::Remote { sidecar_id, .. } if sidecar_id == id);
+            let goes_there = |stage: &StageAssignment| match &stage.target {
+                StageTarget::Remote { sidecar_id, .. } => sidecar_id == id,
+                StageTarget::Local { .. } => false,
+            };
             for (pipeline_id, assignment) in &sidecar.assignments {
                 if assignment.stages.iter().any(goes_there) {
                     users.push(SidecarPipeline { sidecar_id: sidecar_id.clone(), pipeline_id: pipeline_id.clone() });
@@ -263,7 +266,10 @@ fn keep_assignments(old: &SidecarState, services: &[SidecarService]) -> (Ordered
     };
     let now = endpoints(services);
     let withdrawn = &endpoints(&old.services) - &now;
-    let goes = |stage: &StageAssignment| matches!(&stage.target, StageTarget::Local { endpoint } if withdrawn.contains(endpoint.as_str()));
+    let goes = |stage: &StageAssignment| match &stage.target {
+        StageTarget::Local { endpoint } => withdrawn.contains(endpoint.as_str()),
+        StageTarget::Remote { .. } => false,
+    };
     let mut assignments = old.assignments.clone();
     let mut dropped = Vec::new();
     for (pipeline, assignment) in &old.assignments {

@@ -141,7 +141,8 @@ const BLOCK: usize = 64;
 
 type Chunk<V> = Arc<[V; CHUNK]>;
 
-/// A persistent vector for small values that change often. Shared by its clones. A clone takes one step per 4,096 values.
+/// A persistent vector for small values that change often. Shared by its clones. A clone takes
+/// one step per 4,096 values.
 #[derive(Clone)]
 struct PersistentVec<V> {
     len: u32,

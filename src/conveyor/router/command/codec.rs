@@ -39,7 +39,8 @@ pub(crate) fn encode(command: &RouterCommand, out: &mut Vec<u8>) -> Result<(), C
         return Err(CommandError {
             field: command.name().into(),
             why: format!(
-                "is {len} bytes encoded, and the limit is {}; split it, or keep large data elsewhere and its address here",
+                "is {len} bytes encoded, and the limit is {}; split it, or keep large data elsewhere \
+                 and its address here",
                 limits::MAX_COMMAND
             ),
         });

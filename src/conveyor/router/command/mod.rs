@@ -382,8 +382,8 @@ pub enum RouterCommand {
         /// The service.
         service_id: String,
     },
-    /// Commits a group's offset for whichever member owns the partition, for callers that do not say who they are. It is
-    /// rejected if the group has an assignment in which the partition has no owner.
+    /// Commits a group's offset for whichever member owns the partition, for callers that do not say who they are. It
+    /// is rejected if the group has an assignment in which the partition has no owner.
     CommitPartitionOffset {
         /// The group.
         group_id: String,
@@ -405,8 +405,8 @@ pub enum RouterCommand {
     /// Starts the bookkeeping of feature level 3, as each of the following commands does. A node refuses all of them
     /// until the cluster is at that level.
     UseLevel3 {},
-    /// As [`RenewService`](Self::RenewService), but rejected if the service has been registered again since. It releases
-    /// the revoked partitions that the service was told of.
+    /// As [`RenewService`](Self::RenewService), but rejected if the service has been registered again since. It
+    /// releases the revoked partitions that the service was told of.
     RenewRegistration {
         /// The service.
         service_id: String,
@@ -430,7 +430,8 @@ pub enum RouterCommand {
         /// The group's generation plus one.
         generation: u64,
     },
-    /// Makes a sidecar the holder of its endpoint. All other sidecars at that endpoint are displaced, and get no stages.
+    /// Makes a sidecar the holder of its endpoint. All other sidecars at that endpoint are
+    /// displaced, and get no stages.
     ClaimEndpoint {
         /// The sidecar.
         sidecar_id: String,

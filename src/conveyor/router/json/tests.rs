@@ -83,7 +83,8 @@ fn an_update_of_a_pipeline_states_its_config() {
 fn upstreams_spellings_are_aliases() {
     let plain = command("{\"AssignPipeline\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\"stages\":[\"a\"]}}");
     let alias = command(
-        "{\"AssignPipelineToSidecar\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\"stage_assignments\":[{\"stage_id\":\"a\",\"target\":{\"Local\":{\"endpoint\":\"\"}}}]}}",
+        "{\"AssignPipelineToSidecar\":{\"pipeline_id\":\"p\",\"sidecar_id\":\"s\",\
+         \"stage_assignments\":[{\"stage_id\":\"a\",\"target\":{\"Local\":{\"endpoint\":\"\"}}}]}}",
     );
     assert_eq!(plain, alias);
     assert_eq!(
@@ -91,7 +92,8 @@ fn upstreams_spellings_are_aliases() {
         RouterCommand::revoke_pipeline("p", "s")
     );
     let sidecar = command(
-        "{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\"local_services\":[\"a\",{\"service_name\":\"b\",\"service_type\":\"SERVICE_TYPE_SOURCE\"}]}}",
+        "{\"RegisterSidecar\":{\"sidecar_id\":\"s\",\"endpoint\":\"e\",\
+         \"local_services\":[\"a\",{\"service_name\":\"b\",\"service_type\":\"SERVICE_TYPE_SOURCE\"}]}}",
     );
     let b = LocalService { service_type: "source".into(), ..LocalService::from("b") };
     let expected = RouterCommand::register_sidecar("s", "e", [LocalService::from("a"), b]);
@@ -102,7 +104,8 @@ fn upstreams_spellings_are_aliases() {
     );
     let checkpoint = |offsets: &str| {
         command(&format!(
-            "{{\"SaveServiceCheckpoint\":{{\"service_id\":\"s\",\"checkpoint_id\":\"c\",\"source_offsets\":{offsets}}}}}"
+            "{{\"SaveServiceCheckpoint\":{{\"service_id\":\"s\",\"checkpoint_id\":\"c\",\
+             \"source_offsets\":{offsets}}}}}"
         ))
     };
     assert_eq!(checkpoint("{\"a:b:3\":9,\"a:b:4\":\"10\"}"), checkpoint("{\"a:b\":{\"3\":9,\"4\":10}}"));
@@ -121,7 +124,8 @@ fn bytes_numbers_and_times_have_several_forms() {
     assert_eq!(config("{\"b\": [1, 2]}"), b"{\"b\":[1,2]}");
     assert!(error("{\"CreatePipeline\":{\"pipeline_id\":\"p\",\"config\":[256]}}").contains("config"));
     let time = |form: &str| match command(&format!(
-        "{{\"AdvanceWatermark\":{{\"source_id\":\"s\",\"partition\":\"1\",\"position\":\"18446744073709551615\",\"event_time\":{form}}}}}"
+        "{{\"AdvanceWatermark\":{{\"source_id\":\"s\",\"partition\":\"1\",\
+         \"position\":\"18446744073709551615\",\"event_time\":{form}}}}}"
     )) {
         RouterCommand::AdvanceWatermark { position: u64::MAX, event_time, .. } => event_time,
         other => panic!("{other:?}"),

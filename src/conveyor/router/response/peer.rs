@@ -1,7 +1,7 @@
 //! A response in protobuf, for the follower that forwarded the command.
 //!
-//! An output that is not listed here is not sent. The follower then takes its own, as it does with a response of a newer
-//! release that it cannot read.
+//! An output that is not listed here is not sent. The follower then takes its own, as it does with a response of a
+//! newer release that it cannot read.
 
 use prost::Message;
 

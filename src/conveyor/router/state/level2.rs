@@ -32,7 +32,8 @@ pub(crate) struct Level2 {
     pub(crate) deliveries: OrderedMap<Id, Delivery>,
     /// The sidecars that an operator has drained.
     pub(crate) draining: OrderedMap<Id, ()>,
-    /// The active time at which a partition was revoked from its present owner, or [`RELEASED`], by group and partition.
+    /// The active time at which a partition was revoked from its present owner, or
+    /// [`RELEASED`], by group and partition.
     pub(crate) revocations: OrderedMap<Id, Arc<BTreeMap<u32, Micros>>>,
     /// The names that the services with a checkpoint had when they were removed, by service.
     pub(crate) checkpoint_names: OrderedMap<Id, Id>,

@@ -124,11 +124,17 @@ fn changes_of(machine: &mut RouterStateMachine, index: u64, line: &str) -> Vec<S
 }
 
 const SHOP: &[&str] = &[
-    r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","services":[{"service_name":"orders","local_endpoint":"l:1"}],"lease_ms":30000}}"#,
+    concat!(
+        r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","#,
+        r#""services":[{"service_name":"orders","local_endpoint":"l:1"}],"lease_ms":30000}}"#,
+    ),
     r#"{"RegisterSidecar":{"sidecar_id":"shop/b","endpoint":"b:1"}}"#,
     r#"{"RegisterService":{"service_id":"mask","service_type":"transform","endpoint":"a:2","sidecar_id":"shop/a"}}"#,
     r#"{"CreatePipeline":{"pipeline_id":"p"}}"#,
-    r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","stages":[{"stage_id":"orders","target":{"Local":{"endpoint":"l:1"}}}]}}"#,
+    concat!(
+        r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/a","#,
+        r#""stages":[{"stage_id":"orders","target":{"Local":{"endpoint":"l:1"}}}]}}"#,
+    ),
     r#"{"AssignPipeline":{"pipeline_id":"p","sidecar_id":"shop/b","stages":[]}}"#,
     r#"{"JoinGroup":{"service_id":"mask","group_id":"g","stage_id":"s"}}"#,
 ];

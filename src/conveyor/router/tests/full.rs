@@ -47,18 +47,34 @@ fn nearly_fill(state: &mut RouterState, which: &str) -> usize {
 }
 
 /// A limit, and a command that adds to it: `#` stands for the record's number, `@` for a value.
-const COMMANDS: &str = r##"services {"RegisterService":{"service_id":"x#","service_type":"sink","endpoint":"@"}}
-sidecars {"RegisterSidecar":{"sidecar_id":"#","endpoint":"@"}}
-pipelines {"CreatePipeline":{"pipeline_id":"#"}}
-groups {"JoinGroup":{"service_id":"@","group_id":"#","stage_id":"s"}}
-members {"JoinGroup":{"service_id":"#","group_id":"mask","stage_id":"mask"}}
-checkpoints {"SaveServiceCheckpoint":{"service_id":"#","checkpoint_id":"@","data":"d","source_offsets":{"s:0":1}}}
-source_offsets {"CommitSourceOffset":{"source_id":"s","partition":#,"offset":@}}
-source_offsets {"ReportSource":{"source_id":"s","offsets":{"#":@}}}
-watermarks {"AdvanceWatermark":{"source_id":"s","partition":#,"position":@}}
-watermarks {"ReportSource":{"source_id":"s","watermarks":{"#":{"position":@}}}}
-group_offsets {"CommitGroupOffset":{"group_id":"mask","source_id":"s","partition":#,"offset":@,"service_id":"shop/mask-0","generation":2}}
-group_offsets {"CommitGroupOffsets":{"group_id":"mask","service_id":"shop/mask-0","generation":2,"offsets":{"s":{"#":@}}}}"##;
+const COMMANDS: &str = concat!(
+    r#"services {"RegisterService":{"service_id":"x#","service_type":"sink","endpoint":"@"}}"#,
+    "\n",
+    r##"sidecars {"RegisterSidecar":{"sidecar_id":"#","endpoint":"@"}}"##,
+    "\n",
+    r##"pipelines {"CreatePipeline":{"pipeline_id":"#"}}"##,
+    "\n",
+    r##"groups {"JoinGroup":{"service_id":"@","group_id":"#","stage_id":"s"}}"##,
+    "\n",
+    r##"members {"JoinGroup":{"service_id":"#","group_id":"mask","stage_id":"mask"}}"##,
+    "\n",
+    r##"checkpoints {"SaveServiceCheckpoint":{"service_id":"#","checkpoint_id":"@","data":"d","##,
+    r#""source_offsets":{"s:0":1}}}"#,
+    "\n",
+    r#"source_offsets {"CommitSourceOffset":{"source_id":"s","partition":#,"offset":@}}"#,
+    "\n",
+    r##"source_offsets {"ReportSource":{"source_id":"s","offsets":{"#":@}}}"##,
+    "\n",
+    r#"watermarks {"AdvanceWatermark":{"source_id":"s","partition":#,"position":@}}"#,
+    "\n",
+    r##"watermarks {"ReportSource":{"source_id":"s","watermarks":{"#":{"position":@}}}}"##,
+    "\n",
+    r#"group_offsets {"CommitGroupOffset":{"group_id":"mask","source_id":"s","partition":#,"#,
+    r#""offset":@,"service_id":"shop/mask-0","generation":2}}"#,
+    "\n",
+    r#"group_offsets {"CommitGroupOffsets":{"group_id":"mask","service_id":"shop/mask-0","generation":2,"#,
+    r##""offsets":{"s":{"#":@}}}}"##,
+);
 
 #[test]
 fn a_full_state_refuses_only_new_records() {

@@ -75,13 +75,22 @@ impl Checked {
     }
 }
 
-const BEFORE: &str = r#"{"RegisterSidecar":{"sidecar_id":"a","endpoint":"a:1","services":["orders"]}}
-{"RegisterSidecar":{"sidecar_id":"b","endpoint":"b:1","services":["mask"]}}
-{"RegisterService":{"service_id":"m1","service_type":"sink","endpoint":"m:1","labels":{"conveyor-etl/registration":"7"}}}
-{"RegisterService":{"service_id":"m2","service_type":"sink","endpoint":"m:2"}}
-{"SaveServiceCheckpoint":{"service_id":"m1","checkpoint_id":"c","data":"d"}}
-{"CommitSourceOffset":{"source_id":"orders","partition":0,"offset":9}}
-{"AdvanceWatermark":{"source_id":"orders","partition":0,"position":9,"event_time":{"seconds":9}}}"#;
+const BEFORE: &str = concat!(
+    r#"{"RegisterSidecar":{"sidecar_id":"a","endpoint":"a:1","services":["orders"]}}"#,
+    "\n",
+    r#"{"RegisterSidecar":{"sidecar_id":"b","endpoint":"b:1","services":["mask"]}}"#,
+    "\n",
+    r#"{"RegisterService":{"service_id":"m1","service_type":"sink","endpoint":"m:1","#,
+    r#""labels":{"conveyor-etl/registration":"7"}}}"#,
+    "\n",
+    r#"{"RegisterService":{"service_id":"m2","service_type":"sink","endpoint":"m:2"}}"#,
+    "\n",
+    r#"{"SaveServiceCheckpoint":{"service_id":"m1","checkpoint_id":"c","data":"d"}}"#,
+    "\n",
+    r#"{"CommitSourceOffset":{"source_id":"orders","partition":0,"offset":9}}"#,
+    "\n",
+    r#"{"AdvanceWatermark":{"source_id":"orders","partition":0,"position":9,"event_time":{"seconds":9}}}"#,
+);
 const SAMPLES: &str = include_str!("../../../../tests/router/level2.ndjson");
 
 /// Sidecar `a` is the source of pipeline `p`, and routes to `b`.
@@ -305,7 +314,10 @@ fn progress_is_set_back_deleted_and_made_again_in_any_order() {
         r#"{"CommitSourceOffset":{"source_id":"s@","partition":#,"offset":%,"rewind":true}}"#,
         r#"{"DeleteSourceOffsets":{"source_id":"s@","partition":#}}"#,
         r#"{"AdvanceWatermark":{"source_id":"s@","partition":#,"position":%,"event_time":{"seconds":%}}}"#,
-        r#"{"AdvanceWatermark":{"source_id":"s@","partition":#,"position":%,"event_time":{"seconds":%},"rewind":true}}"#,
+        concat!(
+            r#"{"AdvanceWatermark":{"source_id":"s@","partition":#,"position":%,"#,
+            r#""event_time":{"seconds":%},"rewind":true}}"#,
+        ),
         r#"{"DeleteWatermarks":{"source_id":"s@","partition":#}}"#,
         r#"{"DeleteWatermarks":{"source_id":"s@"}}"#,
         r#"{"EnterGroup":{"service_id":"m1","group_id":"g@","stage_id":"s"}}"#,

@@ -277,8 +277,8 @@ impl Model {
     }
 
     pub(super) fn commit_group_offset(&mut self, command: &RouterCommand) -> Applied {
-        let RouterCommand::CommitGroupOffset { group_id, source_id, partition, offset, service_id, generation, rewind } =
-            command
+        use RouterCommand::CommitGroupOffset;
+        let CommitGroupOffset { group_id, source_id, partition, offset, service_id, generation, rewind } = command
         else {
             unreachable!()
         };
