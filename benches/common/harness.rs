@@ -130,7 +130,8 @@ pub(crate) fn short() -> bool {
     ARGS.is_test()
 }
 
-/// Of the RAM file system and the disk, the one for a benchmark on disk. A test saves the seconds that new segments take.
+/// Of the RAM file system and the disk, the one for a benchmark on disk. A test saves the
+/// seconds that new segments take.
 pub(crate) fn disk_unless_short<T>([ram, disk]: [T; 2]) -> T {
     if short() { ram } else { disk }
 }

@@ -38,7 +38,8 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
-    /// `certs_program` is a `conveyor-raft` that makes the certificates. The nodes may not listen yet when this returns.
+    /// `certs_program` is a `conveyor-raft` that makes the certificates. The nodes may not
+    /// listen yet when this returns.
     pub(crate) fn start(side: &Side, certs_program: &Path, is_test: bool) -> Self {
         Self::start_with(side, certs_program, is_test, &[])
     }

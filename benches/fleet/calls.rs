@@ -310,8 +310,8 @@ fn pipeline_id(number: u32) -> String {
     format!("shop/flow-{number}")
 }
 
-/// An enabled pipeline of three stages in a chain, as Conveyor's operator makes it. Pipelines with the same `pool` share
-/// their sidecars.
+/// An enabled pipeline of three stages in a chain, as Conveyor's operator makes it. Pipelines with the same
+/// `pool` share their sidecars.
 fn pipeline(number: u32, pool: u32) -> router::PipelineConfig {
     let id = |stage: usize| format!("flow-{number}-{}", SERVICES[stage]);
     let stages = (0..SERVICES.len()).map(|stage| router::Stage {

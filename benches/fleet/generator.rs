@@ -1,8 +1,9 @@
 //! A fleet against a cluster.
 //!
-//! One thread makes each call when it is due, whether or not earlier ones were answered, and times it from then. It obeys the
-//! HTTP/2 settings of the nodes, also when they change. A call beyond a connection's limit of streams waits in the generator,
-//! which cancels it after a second. Heartbeats and renewals go before all waiting calls, and are never cancelled.
+//! One thread makes each call when it is due, whether or not earlier ones were answered, and times it from then. It
+//! obeys the HTTP/2 settings of the nodes, also when they change. A call beyond a connection's limit of streams
+//! waits in the generator, which cancels it after a second. Heartbeats and renewals go before all waiting calls,
+//! and are never cancelled.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};

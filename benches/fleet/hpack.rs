@@ -40,8 +40,9 @@ pub(crate) fn write_request(out: &mut Vec<u8>, path: &str, has_tls: bool, is_fir
 /// Finds the status in the header blocks of one connection, which it must be given in order.
 #[derive(Default)]
 pub(crate) struct StatusReader {
-    /// The dynamic table, newest first: the code of each `grpc-status`, and `None` for other headers. Indexes count from
-    /// the newest entry, so it does no harm to keep entries that the server has evicted, and sizes need not be known.
+    /// The dynamic table, newest first: the code of each `grpc-status`, and `None` for other headers.
+    /// Indexes count from the newest entry, so it does no harm to keep entries that the server has evicted,
+    /// and sizes need not be known.
     table: VecDeque<Option<u8>>,
 }
 

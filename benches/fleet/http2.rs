@@ -360,7 +360,8 @@ fn word(bytes: &[u8]) -> u32 {
     u32::from_be_bytes(*bytes.first_chunk().expect("four bytes"))
 }
 
-/// Checks that a connection follows a limit of streams that changes. A bench has no test harness, so each run calls this.
+/// Checks that a connection follows a limit of streams that changes. A bench has no test
+/// harness, so each run calls this.
 pub(crate) fn check() {
     let request = |stream, expiry| Request { path: "/", message: Vec::new(), stream, expiry };
     let limit = |streams: u32| {

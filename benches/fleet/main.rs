@@ -4,17 +4,19 @@
 //!
 //! `cargo bench --bench fleet -- [shipped] [load] [overload] [placement]` runs the parts that are named.
 //!
-//! * `shipped` makes the calls of Conveyor's own programs, with a sidecar on each connection and a pipeline for every 20.
-//! * `load` assumes services that commit offsets.
-//!   It offers rising rates, until the cluster is saturated. The fleet grows with the rate, so each sidecar keeps
-//!   its usual mixture of calls. The calls are spread over all connections and timed from when they were due.
-//! * `overload` limits the processor time of the nodes, measures their closed-loop rate, and offers up to three times as much.
+//! * `shipped` makes the calls of Conveyor's own programs, with a sidecar on each connection and a
+//!   pipeline for every 20.
+//! * `load` assumes services that commit offsets. It offers rising rates, until the cluster is saturated. The fleet
+//!   grows with the rate, so each sidecar keeps its usual mixture of calls. The calls are spread over all connections
+//!   and timed from when they were due.
+//! * `overload` limits the processor time of the nodes, measures their closed-loop rate, and offers up
+//!   to three times as much.
 //! * `placement` creates pipelines for a fleet of five sidecars for each pipeline. It then restarts a sink that half
 //!   as many pipelines on 100 sources share, and times unrelated commits meanwhile.
 //!
-//! `load` uses all sides, and `overload` those without TLS if there are any. The others use the first side that is not etcd.
-//! The variables below start with `CONVEYOR_FLEET_`. Each connection needs an open file, and the nodes inherit variables such
-//! as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.
+//! `load` uses all sides, and `overload` those without TLS if there are any. The others use the first side that is not
+//! etcd. The variables below start with `CONVEYOR_FLEET_`. Each connection needs an open file, and the nodes inherit
+//! variables such as `CONVEYOR_RAFT__RAFT__HEARTBEAT_INTERVAL_MS`.
 //!
 //! | variable | meaning | default |
 //! |---|---|---|

@@ -2,17 +2,19 @@
 //!
 //! `cargo bench --bench fleet -- overload` takes these steps for each side:
 //!
-//! 1. It registers 900 sidecars with 2,700 services, whose leases last 30 s. At etcd, each service renews a lease of etcd, and
-//!    all other calls are puts.
-//! 2. It limits each node to 0.2 cores, by stopping and continuing its process every 50 ms. That needs no privileges, and leaves
-//!    the generator the processor time to offer far more than the nodes answer. Both sides have etcd's election timeout of 1 to 2 s.
-//! 3. It measures the *closed-loop rate*, which is the most that this side answers with 2,048 or with 8,192 calls in flight. The larger
-//!    number is left out for a side that could not answer so many within 5 s.
+//! 1. It registers 900 sidecars with 2,700 services, whose leases last 30 s. At etcd, each service renews a lease of
+//!    etcd, and all other calls are puts.
+//! 2. It limits each node to 0.2 cores, by stopping and continuing its process every 50 ms. That needs no privileges,
+//!    and leaves the generator the processor time to offer far more than the nodes answer. Both sides have etcd's
+//!    election timeout of 1 to 2 s.
+//! 3. It measures the *closed-loop rate*, which is the most that this side answers with 2,048 or with 8,192 calls in
+//!    flight. The larger number is left out for a side that could not answer so many within 5 s.
 //! 4. It offers 50 and 100 % of that rate for 4 s each, 150 and 200 % for 8 s each, and 300 % for 32 s. The second half
 //!    of each step is measured. A call is in time if it succeeds within 5 s.
 //! 5. It offers half of that rate for 12 s, and then asks the nodes how many leases are left.
 //!
-//! If the longest delay in the generator nears a second, the run has measured the generator. Lower `CONVEYOR_FLEET_CORES` then.
+//! If the longest delay in the generator nears a second, the run has measured the generator. Lower
+//! `CONVEYOR_FLEET_CORES` then.
 
 use std::ops::Range;
 
@@ -25,13 +27,14 @@ use crate::outcomes::{DEADLINE, LATENCY_LIMIT, Outcome, Summary};
 use crate::table::{Table, thousands};
 use crate::throttle::Throttle;
 
-/// Each rate as a multiple of the closed-loop rate, and the seconds for which it is offered. Its second half is measured.
+/// Each rate as a multiple of the closed-loop rate, and the seconds for which it is offered. Its
+/// second half is measured.
 const STEPS: [(f64, f64); 5] = [(0.5, 4.0), (1.0, 4.0), (1.5, 8.0), (2.0, 8.0), (3.0, 32.0)];
 /// The seconds for which the first rate is offered again afterwards, and the parts in which they are judged.
 const RECOVERY: f64 = 12.0;
 const RECOVERY_PARTS: u32 = 12;
-/// The closed-loop rate is the most that a cluster answers with one of these numbers of calls in flight. With the larger one,
-/// the calls of a connection share system calls.
+/// The closed-loop rate is the most that a cluster answers with one of these numbers of calls in flight. With the
+/// larger one, the calls of a connection share system calls.
 const CLOSED_LOOP_DEPTHS: [usize; 2] = [2048, 8192];
 /// The seconds for each of them, of which the last two thirds are measured.
 const CLOSED_LOOP_SECONDS: f64 = 6.0;

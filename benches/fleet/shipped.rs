@@ -12,8 +12,9 @@ const TARGETS: u32 = 16;
 /// The seconds between two heartbeats, in which the whole fleet is heard once.
 const PERIOD: f64 = 10.0;
 
-/// Each situation, with the seconds between two reconciles of a pipeline, and by how many nodes the sidecars have moved.
-/// A node does not know which tables a sidecar that comes from another one has, so its answers go through all pipelines.
+/// Each situation, with the seconds between two reconciles of a pipeline, and by how many nodes the sidecars
+/// have moved. A node does not know which tables a sidecar that comes from another one has, so its answers
+/// go through all pipelines.
 const SITUATIONS: [(&str, f64, usize); 3] =
     [("steady", 60.0, 0), ("busy operator", 1.0 / 3.0, 0), ("reconnected", 60.0, 1)];
 

@@ -5,12 +5,12 @@
 //! loads through the kernel.
 //!
 //! `headline/map` and `headline/counter/BYTES` are the README's map and counter, and `steady/driver` is the
-//! processor time of the drivers alone. The groups `leader`, `follower`, `busiest_thread` and `snapshot` run only when they
-//! are named.
+//! processor time of the drivers alone. The groups `leader`, `follower`, `busiest_thread` and `snapshot` run
+//! only when they are named.
 //!
 //! The group `busiest_thread` tracks what limits a machine with cores to spare: the processor time that the busiest
-//! thread of any node spends on a command, with the network threads on. Its nodes use real sockets on loopback, with the
-//! packets of Ethernet. It needs Linux.
+//! thread of any node spends on a command, with the network threads on. Its nodes use real sockets on loopback, with
+//! the packets of Ethernet. It needs Linux.
 
 mod cases;
 mod clients;

@@ -136,9 +136,9 @@ fn chosen(cases: &[Case], rows: &[usize]) -> impl Iterator<Item = Case> {
 
 /// Measures these rows of [`CASES`], counted from 1, or all.
 ///
-/// The last three are between regions, with a round trip of 30 to 34 ms. Each command takes a round trip, so 1,024 clients
-/// make at most 32,000 commits a second there. A quorum hides a slow follower, so each line also says how far the slowest
-/// one was behind.
+/// The last three are between regions, with a round trip of 30 to 34 ms. Each command takes a round trip, so 1,024
+/// clients make at most 32,000 commits a second there. A quorum hides a slow follower, so each line also says how far
+/// the slowest one was behind.
 pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
     for case in chosen(&CASES, rows) {
         let link = Link::of(case);
@@ -155,7 +155,8 @@ pub(crate) async fn network(servers: &Runtime, folder: &Path, rows: &[usize]) {
     }
 }
 
-/// Measures these of the first three rows of [`CASES`], or all three, at an MTU of 9000, with offloads and then without.
+/// Measures these of the first three rows of [`CASES`], or all three, at an MTU of 9000, with
+/// offloads and then without.
 pub(crate) async fn jumbo(servers: &Runtime, folder: &Path, rows: &[usize]) {
     for offloads in [true, false] {
         println!("MTU {JUMBO_MTU}, {} offloads", if offloads { "with" } else { "without" });

@@ -1,7 +1,7 @@
 //! Commits a second of several libraries with a large map that is read meanwhile, at a round trip of 1 ms.
 //!
-//! All sides take a snapshot after the same number of entries. A sample has that many commands, with the snapshot in its
-//! middle, so each side pays for exactly one on each node, and none runs on into the sample of another side.
+//! All sides take a snapshot after the same number of entries. A sample has that many commands, with the snapshot in
+//! its middle, so each side pays for exactly one on each node, and none runs on into the sample of another side.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -189,7 +189,8 @@ pub(crate) async fn measure(servers: &Runtime, folder: &Path, columns: &[usize])
             sides.push((name, Side::start(servers, folder, library).await));
         }
     }
-    // Logs reuse their files or memory from the first snapshot on. In a round of its own, so that all rest equally after it.
+    // Logs reuse their files or memory from the first snapshot on. In a round of its own, so that
+    // all rest equally after it.
     for (_, side) in &mut sides {
         side.cluster.run(side.next, INTERVAL).await;
         side.next += INTERVAL;
