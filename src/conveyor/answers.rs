@@ -151,7 +151,8 @@ impl Answers {
         if (self.checks == 0 && self.quiet < RARELY) || self.has_silent_target(state, lost_us) {
             return None;
         }
-        (self.checks, self.quiet) = (self.checks.saturating_sub(1), 0);
+        self.checks = self.checks.saturating_sub(1);
+        self.quiet = 0;
         let (after, is_own) = match &self.checked {
             Some((id, is_own)) => (Bound::Excluded(id), *is_own),
             None => (Bound::Unbounded, true),

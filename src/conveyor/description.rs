@@ -138,7 +138,8 @@ fn edges(config: &PipelineConfig) -> impl Iterator<Item = (&str, &str)> {
 /// The stages behind a source.
 fn reached<'a>(config: &'a PipelineConfig, source: &'a str) -> BTreeSet<&'a str> {
     let edges: BTreeSet<_> = edges(config).collect();
-    let (mut reached, mut open) = (BTreeSet::new(), vec![source]);
+    let mut reached = BTreeSet::new();
+    let mut open = vec![source];
     while let Some(stage) = open.pop() {
         let next = edges.range((stage, "")..).take_while(|(from, _)| *from == stage);
         open.extend(next.map(|(_, to)| *to).filter(|to| reached.insert(*to)));

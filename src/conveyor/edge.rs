@@ -67,14 +67,15 @@ impl EdgeBuilder {
         {
             self.further_services = conveyor_services(self.options.backup.is_some());
             let taken = conveyor_services(true);
-            (self.hosted).check(|name| taken.iter().any(|it| it == name))?;
+            self.hosted.check(|name| taken.iter().any(|it| it == name))?;
         }
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]
         let reflection = reflection
             .register_encoded_file_descriptor_set(crate::proto::conveyor_etl::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(crate::proto::FLEET_DESCRIPTOR_SET);
-        let (intake, node) = (Intake::new(node.clone()), node.untyped());
+        let intake = Intake::new(node.clone());
+        let node = node.untyped();
         let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty_router())?;
         let limits = self.options.limits;
         #[cfg(feature = "conveyor")]
@@ -121,7 +122,8 @@ impl EdgeBuilder {
         }
         let closing = Some(to.edge.closing.subscribe());
         let routes = services.add_fleet(routes, require(&to.roles, Role::Reader));
-        let (intake, writer) = (Arc::clone(intake), require(&to.roles, Role::Writer));
+        let intake = Arc::clone(intake);
+        let writer = require(&to.roles, Role::Writer);
         to.routes = services.add_to((routes, &mut to.direct), intake, closing, writer);
         Ok(())
     }

@@ -76,7 +76,8 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
                 report.lost_sidecars(scheduler.lost());
             }
         }
-        let (mut plan, mut since) = (Plan::default(), Instant::now());
+        let mut plan = Plan::default();
+        let mut since = Instant::now();
         while scheduler.consider(&state, &mut plan) {
             if since.elapsed() >= TIME_SLICE {
                 tokio::task::yield_now().await;
@@ -161,7 +162,8 @@ impl<'a> Input<'a> {
 
 /// Cuts commands into batches that are quick to apply. A placement is small, but derives a table for each of its sidecars.
 pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<Vec<RouterCommand>> {
-    let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
+    let mut batches = Vec::<Vec<_>>::new();
+    let mut room = 0;
     let mut joining = HashMap::<String, usize>::new();
     for command in commands {
         let tables = match &command {
@@ -192,7 +194,8 @@ pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<
 
 /// Proposes commands in order, and waits for all. Returns those that are worth another attempt.
 async fn propose(node: &RaftNode, commands: Vec<RouterCommand>) -> Vec<RouterCommand> {
-    let (mut waiting, mut failed) = (Vec::new(), Vec::new());
+    let mut waiting = Vec::new();
+    let mut failed = Vec::new();
     for command in commands {
         waiting.push((submit(node, &command).await, command));
     }

@@ -34,7 +34,8 @@ pub(super) fn spread(
     if members == 0 {
         return BTreeMap::new();
     }
-    let (share, mut larger) = (partitions.len() / members, partitions.len() % members);
+    let share = partitions.len() / members;
+    let mut larger = partitions.len() % members;
     let mut assigned = BTreeMap::new();
     let mut free = partitions.clone();
     for (member, own) in &group.members {

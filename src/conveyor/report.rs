@@ -79,7 +79,7 @@ impl Report {
         for id in &plan.pipelines {
             self.log_kept(state, id);
             self.note_silent(state, id, lost_us);
-            let enabled = (state.pipelines.get(id)).filter(|it| it.enabled && !is_run_by_host(it));
+            let enabled = state.pipelines.get(id).filter(|it| it.enabled && !is_run_by_host(it));
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
                 let waits = state.placement(id).map(|it| it.waits.clone());
@@ -111,7 +111,8 @@ impl Report {
     }
 
     fn note_silent(&mut self, state: &RouterState, id: &Id, lost_us: Micros) {
-        let (node, lost) = (self.node.node, rests_on(state, id, lost_us));
+        let node = self.node.node;
+        let lost = rests_on(state, id, lost_us);
         match lost.first() {
             Some(sidecar) if self.resting.insert(id.clone()) => {
                 tracing::warn!(node, pipeline = ?id, ?sidecar, others = lost.len() - 1,
@@ -126,7 +127,8 @@ impl Report {
     }
 
     fn log_kept(&mut self, state: &RouterState, id: &Id) {
-        let (node, before) = (self.node.node, self.kept.remove(id).unwrap_or_default());
+        let node = self.node.node;
+        let before = self.kept.remove(id).unwrap_or_default();
         for stage in state.placement(id).iter().flat_map(|it| &it.stages) {
             let Selector { name, kept } = Selector::parse(&stage.service);
             if kept.is_empty() {

@@ -50,7 +50,8 @@ impl Position {
     }
 
     pub(super) fn number(id: impl Into<String>, number: u32) -> Self {
-        let (section, id) = (0, id.into());
+        let section = 0;
+        let id = id.into();
         Self { section, id, number }
     }
 }
@@ -72,7 +73,8 @@ pub(super) struct Token {
 /// Hash of a request without its page and read options.
 fn asked<Q: ListRequest>(request: &Q) -> u64 {
     let mut question = request.clone();
-    (*question.page(), *question.read()) = (None, None);
+    *question.page() = None;
+    *question.read() = None;
     let mut bytes = Q::full_name().into_bytes();
     bytes.push(0);
     bytes.extend(question.encode_to_vec());

@@ -254,7 +254,9 @@ impl CommandError {
 /// The response of an applied command, or the rejection.
 pub(super) fn answer(response: RouterResponse) -> Result<ProposeResponse, proto::Rejected> {
     use crate::router::Outcome;
-    let (index, term, time_ms) = (response.index, response.term, response.time_ms);
+    let index = response.index;
+    let term = response.term;
+    let time_ms = response.time_ms;
     let (answer, unchanged) = match response.outcome {
         Outcome::Applied(answer) => (answer, false),
         Outcome::Unchanged(answer) => (answer, true),

@@ -46,7 +46,8 @@ pub(super) fn summary(state: &Applied<RouterState>) -> SummaryResponse {
 pub(super) fn state_parts(state: &Arc<Applied<RouterState>>, mut send: impl FnMut(StatePart) -> bool) {
     let empty =
         || StatePart { index: state.id.index, term: state.id.term, time_ms: state.time_us / 1000, records: Vec::new() };
-    let (mut part, mut bytes) = (empty(), 0);
+    let mut part = empty();
+    let mut bytes = 0;
     for (_, _, records) in state.view.sections() {
         for record in records {
             bytes += record.encoded_len();
@@ -279,12 +280,14 @@ impl List for proto::GetPipelineCheckpointsRequest {
         let in_section =
             |section, key: &SourcePartition| Position { section, ..Position::number(&key.source_id, key.partition) };
         // The data of earlier pages' checkpoints is not copied.
-        let checkpoints = (page.effort.visit(found.checkpoints.iter()))
+        let checkpoints = page
+            .effort
+            .visit(found.checkpoints.iter())
             .map(|checkpoint| (Position::id(&checkpoint.service_id), checkpoint))
             .filter(|(place, _)| is_behind(place))
             .map(|(place, checkpoint)| (place, checkpoint.as_ref().into()));
-        let offsets = (page.effort.visit(found.offsets())).map(|it| (in_section(1, it.0), it.into()));
-        let watermarks = (page.effort.visit(found.watermarks())).map(|it| (in_section(2, it.0), it.into()));
+        let offsets = page.effort.visit(found.offsets()).map(|it| (in_section(1, it.0), it.into()));
+        let watermarks = page.effort.visit(found.watermarks()).map(|it| (in_section(2, it.0), it.into()));
         proto::GetPipelineCheckpointsResponse {
             checkpoints: page.fill(checkpoints),
             source_offsets: page.fill(offsets.filter(|(place, _)| is_behind(place))),

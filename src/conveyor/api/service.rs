@@ -228,7 +228,8 @@ impl Router for RouterService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
-        let (origin, request) = (Origin::of(&request), request.into_inner());
+        let origin = Origin::of(&request);
+        let request = request.into_inner();
         let at = in_session(request.session).map_err(CommandError::status)?;
         let command = command(&self.node, role, &origin, request.command).await;
         let command = command.map_err(CommandError::status)?;
@@ -250,7 +251,8 @@ impl Router for RouterService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
-        let (origin, request) = (Origin::of(&request), request.into_inner());
+        let origin = Origin::of(&request);
+        let request = request.into_inner();
         let count = request.commands.len();
         if count > MAX_BATCH {
             let why = format!("are {count}, at most {MAX_BATCH} fit in a batch");
@@ -306,7 +308,8 @@ impl Router for RouterService {
         };
         let state = wanted.read(&self.node).await?;
         let (send, receive) = mpsc::channel(AHEAD);
-        let (node, runtime) = (self.node.clone(), tokio::runtime::Handle::current());
+        let node = self.node.clone();
+        let runtime = tokio::runtime::Handle::current();
         // Converting a large state would block other calls.
         tokio::task::spawn_blocking(move || {
             reads::state_parts(&state, |part| {

@@ -170,7 +170,8 @@ impl Fleet {
         let ranks = self.ranks.get(offer)?;
         let overdue = Rank { standing: Standing::Overdue, load: 0, id: "".into() };
         let mut fresh = ranks.range(..before.unwrap_or(&overdue));
-        let (idlest, busiest) = (fresh.next()?, fresh.next_back()?);
+        let idlest = fresh.next()?;
+        let busiest = fresh.next_back()?;
         (busiest.load >= idlest.load + 2).then(|| busiest.clone())
     }
 

@@ -178,7 +178,8 @@ fn has_released(state: &RouterState, group: &GroupState) -> bool {
 pub(crate) fn spread_command(state: &RouterState, group: &GroupState, partitions: &BTreeSet<u32>) -> RouterCommand {
     let revoked = state.level2.revocations.get(&group.group_id);
     let is_revoked = |partition| revoked.is_some_and(|all| all.contains_key(&partition));
-    let (group_id, generation) = ((&group.group_id).into(), group.generation + 1);
+    let group_id = (&group.group_id).into();
+    let generation = group.generation + 1;
     let assignments = spread(group, partitions, is_revoked);
     if state.level2.uses_level3 {
         RouterCommand::MovePartitions { group_id, assignments, generation }

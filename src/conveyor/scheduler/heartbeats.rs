@@ -58,7 +58,8 @@ impl Heartbeats {
         let Some(sidecar) = state.sidecars.get(id) else {
             return Heard::Lost;
         };
-        let (heard, at_us) = (Heard::of(state, sidecar, self.lost_us), sidecar.lease.renewed_us);
+        let heard = Heard::of(state, sidecar, self.lost_us);
+        let at_us = sidecar.lease.renewed_us;
         if heard != Heard::Lately {
             let is_long = is_long_lost(state, sidecar, self.lost_us);
             self.silent.insert(id.clone(), (heard, is_long));

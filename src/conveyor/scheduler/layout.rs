@@ -52,7 +52,8 @@ impl<'a> Layout<'a> {
     pub(super) fn choose(fleet: &'a Fleet, known: &'a Known<'a>, stages: &'a [PlacedStage]) -> Result<Self, Vec<Wait>> {
         let namespace = namespace_of(known.pipeline);
         let needs: Vec<_> = stages.iter().map(|it| Need::new(it, namespace)).collect();
-        let (mut matches, mut waits) = (Vec::new(), Vec::new());
+        let mut matches = Vec::new();
+        let mut waits = Vec::new();
         let is_placed = known.placement.stages == stages;
         for (stage, need) in stages.iter().zip(&needs) {
             match fleet.find(need) {
@@ -140,7 +141,7 @@ impl<'a> Layout<'a> {
         let has_live = match &found {
             Some(sidecar) => is_heard(sidecar),
             // Live sidecars may take the stages in other parts.
-            None => (part.stages.iter()).all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
+            None => part.stages.iter().all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
         };
         if !has_live && self.rest(entry, &part.stages, left) {
             return true;

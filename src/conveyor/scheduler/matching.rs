@@ -46,11 +46,13 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
             offers.entry(offer).or_insert_with(|| endpoint.clone());
         }
     };
-    let (services, pod) = (&sidecar.services, &*sidecar.pod_name);
+    let services = &sidecar.services;
+    let pod = &*sidecar.pod_name;
     let names = workloads(pod).map(|it| (Rule::Workload, Id::from(it)));
     let names: Vec<_> = names.chain(cut_pod(pod).map(|it| (Rule::CutWorkload, it.into()))).collect();
     for service in services.iter().filter(|it| it.health != Health::Unhealthy) {
-        let (kind, endpoint) = (&service.service_type, &service.local_endpoint);
+        let kind = &service.service_type;
+        let endpoint = &service.local_endpoint;
         add(Offer::new(Rule::Offered, &service.service_name, None), endpoint);
         // The pod's name says nothing about which of several services is meant.
         let alike = services.iter().filter(|it| it.service_type == *kind).count();

@@ -296,7 +296,8 @@ impl Scheduler {
     fn note_silence(&mut self, state: &RouterState, id: &Id) {
         let sidecar = state.sidecars.get(id);
         let new = sidecar.and_then(|it| Silent::of(state, it, self.heartbeats.lost_us));
-        let (old, indexes) = (self.fleet.silent(id), &state.level2.indexes);
+        let old = self.fleet.silent(id);
+        let indexes = &state.level2.indexes;
         if old.is_none() && new.is_none() {
             return;
         }
@@ -468,7 +469,8 @@ fn next(
     wanted: Option<&(u64, Vec<PlacedStage>)>,
     relieved: Option<&Rank>,
 ) -> Option<Next> {
-    let (step, running) = (Step::new(known, fleet), &*known.placement);
+    let step = Step::new(known, fleet);
+    let running = &*known.placement;
     let mut waits = Vec::new();
     let kept = wanted.and_then(|(version, it)| Some((*version, kept::inherited(known, fleet, it)?)));
     let chosen = kept.as_ref().or(wanted).and_then(|(version, stages)| {

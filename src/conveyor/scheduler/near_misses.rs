@@ -14,9 +14,12 @@ const MOST_NAMED: usize = 3;
 
 /// Describes the closest sidecars, unless one matches. This looks at all sidecars, so it is done only on request.
 pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedStage, lost_us: Micros) -> Option<String> {
-    let (selector, own) = (Selector::parse(&stage.service), namespace_of(pipeline));
-    let ((name, namespace), need) = (selector.target(own), Need::new(stage, own));
-    let (mut misses, mut registered) = (Vec::new(), BTreeSet::new());
+    let selector = Selector::parse(&stage.service);
+    let own = namespace_of(pipeline);
+    let (name, namespace) = selector.target(own);
+    let need = Need::new(stage, own);
+    let mut misses = Vec::new();
+    let mut registered = BTreeSet::new();
     let named = state.indexes.services_by_name.of(name);
     for service in named.filter_map(|id| state.services.get(id)) {
         let labelled = service.labels.get(SIDECAR_LABEL).map(String::as_str);
@@ -74,7 +77,8 @@ fn lack(sidecar: &SidecarState, stage: &PlacedStage, has_service: bool) -> Strin
 
 /// Whether two names differ only by case, by a typing error, or by words at one end.
 fn is_similar(one: &str, other: &str) -> bool {
-    let (one, other) = (one.to_lowercase(), other.to_lowercase());
+    let one = one.to_lowercase();
+    let other = other.to_lowercase();
     let extends = |long: &str, short: &str| {
         long.strip_prefix(short).is_some_and(|it| it.starts_with('-'))
             || long.strip_suffix(short).is_some_and(|it| it.ends_with('-'))

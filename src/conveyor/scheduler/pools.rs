@@ -134,7 +134,8 @@ impl Pools {
 
     /// The commands for the pools in use, and those that empty the others.
     pub(super) fn plan(&mut self, state: &RouterState, fleet: &Fleet) -> [Vec<RouterCommand>; 2] {
-        let (mut used, mut unused) = (Vec::new(), Vec::new());
+        let mut used = Vec::new();
+        let mut unused = Vec::new();
         let changed = std::mem::take(&mut self.changed);
         for id in std::mem::take(&mut self.touched) {
             let members = state.level2.pools.get(&id).into_iter().flat_map(|it| it.keys());
@@ -169,7 +170,8 @@ fn update(
     let has = |id: &Id| Some(&*members?.get(id)?.local_endpoints);
     let changes: Vec<_> = sidecars.filter(|(id, wanted)| has(id) != wanted.as_deref()).collect();
     for chunk in changes.chunks(CHUNK) {
-        let (mut joined, mut left) = (Vec::new(), Vec::new());
+        let mut joined = Vec::new();
+        let mut left = Vec::new();
         for (id, wanted) in chunk {
             match wanted.clone() {
                 Some(local_endpoints) => joined.push(Replica { sidecar_id: id.clone(), local_endpoints }),

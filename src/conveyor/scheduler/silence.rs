@@ -28,7 +28,8 @@ impl Silent {
             && !state.level2.draining.contains_key(id)
             && state.displaced_by(sidecar).is_none();
         // A rollout starts the new pod just before it stops the old one. Pods that started together are peers.
-        let (last_ms, margin_ms) = (sidecar.lease.last_heartbeat_ms, lost_us / 1000);
+        let last_ms = sidecar.lease.last_heartbeat_ms;
+        let margin_ms = lost_us / 1000;
         let started_ms = sidecar.registered_at_ms.saturating_add(margin_ms);
         is_silent.then(|| Self {
             endpoint: sidecar.endpoint.clone(),

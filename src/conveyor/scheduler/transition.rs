@@ -42,9 +42,11 @@ impl<'a> Step<'a> {
     pub(super) fn stop(mut self, may_resume: bool) -> Placement {
         self.next.revoke_all();
         if !may_resume {
-            (self.next.version, self.next.stages) = (0, Vec::new());
+            self.next.version = 0;
+            self.next.stages = Vec::new();
         }
-        let (state, fleet) = (self.known.state, self.fleet);
+        let state = self.known.state;
+        let fleet = self.fleet;
         self.finish(|id| may_resume && fleet.member(id).is_none() && state.sidecars.contains_key(id));
         self.next
     }
@@ -95,7 +97,8 @@ impl<'a> Step<'a> {
         if self.fleet.is_only_silent(runner) {
             return true;
         }
-        let (id, namespace) = (&runner.sidecar_id, namespace_of(self.known.pipeline));
+        let id = &runner.sidecar_id;
+        let namespace = namespace_of(self.known.pipeline);
         let own = self.next.stages.iter();
         let mut own = own.filter(|it| runner.state.is_routed() && runner.stages.contains(&it.stage_id));
         self.fleet.member(id).is_some_and(|member| member.endpoint == runner.endpoint)
@@ -126,7 +129,8 @@ impl<'a> Step<'a> {
 
     /// `lost` holds the stages of each runner that records passed until this step.
     fn advance(&mut self, goal: Placement, mut lost: Vec<Vec<Id>>) {
-        let (known, state) = (&*self.known.placement, self.known.state);
+        let known = &*self.known.placement;
+        let state = self.known.state;
         let was_running = takes_records(state, known);
         let is_same = was_running && has_same_parts(known, &goal);
         let is_ready = |wanted: &Runner| {
@@ -155,7 +159,9 @@ impl<'a> Step<'a> {
         self.merge(wanted);
         if switches {
             let next = &mut self.next;
-            (next.version, next.stages, next.sources) = (goal.version, goal.stages, goal.sources);
+            next.version = goal.version;
+            next.stages = goal.stages;
+            next.sources = goal.sources;
         }
     }
 

@@ -64,7 +64,8 @@ impl Calls {
     /// Waits until all streams have to end, because the edge closes or the node can no longer keep them current.
     /// Returns their status, with which the caller goes on at another node.
     pub(super) fn streams_end(&self) -> impl Future<Output = Status> + Send + use<> {
-        let (node, closing) = (self.node.clone(), self.closing.clone());
+        let node = self.node.clone();
+        let closing = self.closing.clone();
         let closed = async {
             match closing {
                 // An error means that the edge was dropped.
@@ -170,9 +171,12 @@ impl Calls {
         let permit = permit.map_err(|_| overloaded("the count of watches", 1000))?;
         let watched = Watched::new(self.node.clone(), prefixes);
         let mut watched = watched.map_err(|error| watch_refused(&error))?;
-        let (calls, (send, receive)) = (self.clone(), mpsc::channel(AHEAD));
+        let calls = self.clone();
+        let (send, receive) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
-            let (_permit, mut keys, mut end) = (permit, Vec::new(), pin!(calls.streams_end()));
+            let _permit = permit;
+            let mut keys = Vec::new();
+            let mut end = pin!(calls.streams_end());
             let status = loop {
                 // A slow caller must not hold the state.
                 let events = events(&*calls.node.state().await, &keys);
@@ -214,7 +218,8 @@ impl Calls {
         commands: impl IntoIterator<Item = RouterCommand>,
         deadline: Deadline,
     ) -> Result<Result<Vec<CommandOutput>, Rejection>, Status> {
-        let (mut outputs, mut line) = (Vec::new(), None::<Box<Audit>>);
+        let mut outputs = Vec::new();
+        let mut line = None::<Box<Audit>>;
         for command in commands {
             let earlier = std::mem::replace(&mut line, audit::begin(origin, &command));
             let response = self.respond(command, deadline).await;

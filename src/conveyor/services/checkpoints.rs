@@ -138,7 +138,7 @@ fn pipeline_checkpoints(
         let all = state.watermarks(source, None);
         all.map(|one| watermark(source, one))
     });
-    let checkpoints = (found.checkpoints.iter()).map(|checkpoint| ServiceCheckpoint {
+    let checkpoints = found.checkpoints.iter().map(|checkpoint| ServiceCheckpoint {
         service_id: (&checkpoint.service_id).into(),
         checkpoint_id: (&checkpoint.checkpoint_id).into(),
         data: checkpoint.data.clone(),
@@ -173,7 +173,7 @@ impl Checkpoints {
             let gets_owner = |group: &Arc<GroupState>| {
                 group.owners.contains_key(&request.partition) || (self.assign_partitions && is_ours(&state.view, group))
             };
-            if !(state.view.groups.get(request.group_id.as_str())).is_some_and(gets_owner) {
+            if !state.view.groups.get(request.group_id.as_str()).is_some_and(gets_owner) {
                 return Err(refused(&unowned));
             }
         }
@@ -183,7 +183,8 @@ impl Checkpoints {
 
     /// The same with a view of the state, for a partition without an owner and for clusters at feature level 1.
     async fn commit_by_state(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
-        let (id, partition) = (request.group_id.as_str(), request.partition);
+        let id = request.group_id.as_str();
+        let partition = request.partition;
         while !deadline.passed() {
             let state = self.calls.node.state().await;
             let group = state.groups.get(id);

@@ -93,7 +93,8 @@ pub(super) fn health_status(health: Health) -> HealthStatus {
 
 /// `HOST:PORT`, with brackets around an IPv6 address.
 pub(super) fn address(endpoint: &Endpoint) -> String {
-    let (host, port) = (&endpoint.host, endpoint.port);
+    let host = &endpoint.host;
+    let port = endpoint.port;
     if host.contains(':') && !host.starts_with('[') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -57,7 +57,8 @@ impl FleetService {
             ReadOptions { consistency: ReadConsistency::Linearizable, deadline: Some(Deadline::of(&request).left()) };
         let state = self.node.read_with(options).await;
         let state = state.map_err(|error| unread(&error, &self.node))?;
-        let (all, id) = (records(&state.view), request.into_inner().id);
+        let all = records(&state.view);
+        let id = request.into_inner().id;
         let found: Vec<_> = if id.is_empty() {
             all.values().cloned().collect()
         } else {
@@ -86,7 +87,8 @@ impl Fleet for FleetService {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<Self::DescribePipelinesStream>, Status> {
-        let (node, lost_us) = (self.node.clone(), self.lost_us);
+        let node = self.node.clone();
+        let lost_us = self.lost_us;
         let is_single = !request.get_ref().id.is_empty();
         let describe = move |state: &_, pipeline: &_| {
             let mut description = describe_pipeline(state, pipeline, node.committed_level());

@@ -197,7 +197,8 @@ impl HeartbeatStream {
         health: Option<Health>,
         deadline: Deadline,
     ) -> Result<Option<RouterCommand>, Status> {
-        let (calls, told) = (&self.calls, &self.services[id]);
+        let calls = &self.calls;
+        let told = &self.services[id];
         let health = health.map(|it| it.as_str().to_owned());
         if calls.level3(deadline).await? {
             return Ok(Some(told.renewal(id, health)));

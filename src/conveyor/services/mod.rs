@@ -183,7 +183,8 @@ impl Services {
             assign_partitions: self.planner.assign_partitions,
         };
         let pipelines = Pipelines { calls, pod_ordinals: self.pod_ordinals };
-        let (sidecars, checkpoints) = (Arc::new(sidecars), Arc::new(checkpoints));
+        let sidecars = Arc::new(sidecars);
+        let checkpoints = Arc::new(checkpoints);
         add_direct(direct, &sidecars, &checkpoints);
         let max = self.max_message_bytes;
         let routes = add!(routes, SidecarCoordinatorServer::from_arc(sidecars), max, check);

@@ -68,7 +68,8 @@ fn pipelines(state: &RouterState, request: &ListPipelinesRequest, effort: &Effor
 /// # Errors
 /// `INVALID_ARGUMENT`, with the first stage that is over a limit or has an invalid name.
 pub fn check_stages(stages: &[Stage]) -> Result<(), Status> {
-    let (count, most) = (stages.len(), limits::MAX_STAGES);
+    let count = stages.len();
+    let most = limits::MAX_STAGES;
     if count > most {
         let why = format!("are {count}, at most {most} fit in a pipeline");
         return Err(invalid("stages", why));
@@ -88,7 +89,8 @@ pub fn check_stages(stages: &[Stage]) -> Result<(), Status> {
             return Err(invalid("stages", format!("two have the id {:?}", stage.id)));
         }
         if stage.parallelism as usize > limits::MAX_PARTITIONS {
-            let (id, most) = (&stage.id, limits::MAX_PARTITIONS);
+            let id = &stage.id;
+            let most = limits::MAX_PARTITIONS;
             let why = format!("the parallelism of {id:?} is over the limit of {most}");
             return Err(invalid("stages", why));
         }
@@ -129,7 +131,9 @@ impl Pipelines {
         deadline: Deadline,
     ) -> Result<Result<u64, Rejection>, Status> {
         check_stages(&config.stages)?;
-        let (id, name, enabled) = (config.id.clone(), config.name.clone(), config.enabled);
+        let id = config.id.clone();
+        let name = config.name.clone();
+        let enabled = config.enabled;
         let config = encoded(config);
         loop {
             let old = self.current(&id, deadline).await?;
@@ -188,7 +192,8 @@ fn status(state: &RouterState, pipeline: &PipelineState, feature_level: u32) -> 
     }
     for wait in description.waits {
         let status = stage_statuses.entry(wait.stage_id).or_default();
-        (status.errors, status.waits_for) = (1, wait.reason);
+        status.errors = 1;
+        status.waits_for = wait.reason;
     }
     PipelineStatus {
         enabled: pipeline.enabled,
@@ -210,7 +215,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<CreatePipelineRequest>,
     ) -> Result<Response<CreatePipelineResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let config = request.into_inner().config;
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let pipeline_id = config.id.clone();
@@ -222,7 +228,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<UpdatePipelineRequest>,
     ) -> Result<Response<UpdatePipelineResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let UpdatePipelineRequest { pipeline_id, config } = request.into_inner();
         let config = config.ok_or_else(|| invalid("config", "is missing"))?;
         let config = PipelineConfig { id: pipeline_id, ..config };
@@ -238,7 +245,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DeletePipelineRequest>,
     ) -> Result<Response<DeletePipelineResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let state = self.calls.read(&request).await?;
         let DeletePipelineRequest { pipeline_id, force } = request.into_inner();
         let pipeline = state.view.pipelines.get(pipeline_id.as_str());
@@ -280,7 +288,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<EnablePipelineRequest>,
     ) -> Result<Response<EnablePipelineResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let error = self.set_enabled(&origin, request.into_inner().pipeline_id, true, deadline).await?;
         Ok(Response::new(EnablePipelineResponse { success: error.is_empty(), error }))
     }
@@ -289,7 +298,8 @@ impl RouterAdmin for Pipelines {
         &self,
         request: Request<DisablePipelineRequest>,
     ) -> Result<Response<DisablePipelineResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let error = self.set_enabled(&origin, request.into_inner().pipeline_id, false, deadline).await?;
         Ok(Response::new(DisablePipelineResponse { success: error.is_empty(), pending_records: 0, error }))
     }

@@ -131,7 +131,8 @@ impl ServiceRegistry for Registry {
     }
 
     async fn deregister(&self, request: Request<DeregisterRequest>) -> Result<Response<DeregisterResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let service_id = request.get_ref().service_id.clone();
         let registration_id = request.get_ref().registration_id.clone();
         let command = if is_any_registration(&service_id, &registration_id) {
@@ -192,7 +193,8 @@ impl ServiceRegistry for Registry {
     async fn join_group(&self, request: Request<JoinGroupRequest>) -> Result<Response<JoinGroupResponse>, Status> {
         let deadline = Deadline::of(&request);
         let request = request.into_inner();
-        let (service_id, group_id) = (request.service_id.clone(), request.group_id.clone());
+        let service_id = request.service_id.clone();
+        let group_id = request.group_id.clone();
         let stage_id = request.stage_id;
         let is_level2 = self.calls.level3(deadline).await? || self.calls.level2(deadline).await?;
         let command = if is_level2 {
@@ -205,7 +207,8 @@ impl ServiceRegistry for Registry {
             return Err(Status::internal("a join was answered like another command"));
         };
         let (generation, assigned_partitions) = if self.assign_partitions && is_level2 {
-            let (service, group) = (&request.service_id, &request.group_id);
+            let service = &request.service_id;
+            let group = &request.group_id;
             let assigned = assigned(&self.calls.node, service, group, generation);
             let assigned = tokio::time::timeout(deadline.left(), assigned).await;
             // `partitions` includes revoked ones, which the member must not take up again.
@@ -217,7 +220,8 @@ impl ServiceRegistry for Registry {
     }
 
     async fn leave_group(&self, request: Request<LeaveGroupRequest>) -> Result<Response<LeaveGroupResponse>, Status> {
-        let (origin, deadline) = (Origin::of(&request), Deadline::of(&request));
+        let origin = Origin::of(&request);
+        let deadline = Deadline::of(&request);
         let request = request.into_inner();
         let command = RouterCommand::LeaveGroup { service_id: request.service_id, group_id: request.group_id };
         let done = self.calls.propose_audited(&origin, [command], deadline);
@@ -300,7 +304,8 @@ impl Known {
             // The state was ahead of the keys, so that this change was told before.
             (false, false) => return None,
         };
-        (*revision, *health) = (service.revision, service.health);
+        *revision = service.revision;
+        *health = service.health;
         Some(event(happened, registered(state, service)))
     }
 

@@ -248,7 +248,8 @@ impl Sidecars {
 
     /// Reports a displaced sidecar that is still alive. Once the other has left, returns the command that ends this.
     fn check_endpoint(&self, state: &RouterState, sidecar: &SidecarState, second: u64) -> Option<RouterCommand> {
-        let (id, holder) = (&sidecar.sidecar_id, state.displaced_by(sidecar)?);
+        let id = &sidecar.sidecar_id;
+        let holder = state.displaced_by(sidecar)?;
         if !state.is_held(&sidecar.endpoint) {
             return Some(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: true });
         }
@@ -293,7 +294,8 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<RegisterSidecarRequest>,
     ) -> Result<Response<RegisterSidecarResponse>, Status> {
-        let (deadline, call) = (Deadline::of(&request), call_of(&request));
+        let deadline = Deadline::of(&request);
+        let call = call_of(&request);
         let origin = Origin::of(&request);
         let request = request.into_inner();
         self.use_levels(deadline).await?;
@@ -335,7 +337,8 @@ impl SidecarCoordinator for Sidecars {
         &self,
         request: Request<SidecarHeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, Status> {
-        let (deadline, mut call) = (Deadline::of(&request), call_of(&request));
+        let deadline = Deadline::of(&request);
+        let mut call = call_of(&request);
         let request = request.into_inner();
         self.use_levels(deadline).await?;
         self.until_able_to_answer(deadline).await?;
