@@ -12,17 +12,17 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
         return commands;
     };
     let mut others = state.sidecars_at(&sidecar.endpoint);
-    others.retain(|it| **it != id);
+    others.retain(|other| **other != id);
     if !state.level2.uses_level3 {
         // The state cannot yet mark them as displaced. A lost one matters only while it has tables.
-        others.retain(|it| {
-            let other = &state.sidecars[*it];
+        others.retain(|other_id| {
+            let other = &state.sidecars[*other_id];
             !other.assignments.is_empty() || Heard::of(state, other, lost_us) != Heard::Lost
         });
-        commands.extend(others.into_iter().map(|it| RouterCommand::deregister_sidecar(it.as_str())));
+        commands.extend(others.into_iter().map(|other| RouterCommand::deregister_sidecar(other.as_str())));
     } else if !others.is_empty()
         || state.displaced_by(sidecar).is_some()
-        || sidecar.assignments.keys().any(|it| is_withheld(state, id, it))
+        || sidecar.assignments.keys().any(|pipeline| is_withheld(state, id, pipeline))
     {
         commands.push(RouterCommand::ClaimEndpoint { sidecar_id: id.into(), if_vacant: false });
     }
@@ -35,9 +35,9 @@ pub(super) fn after_registration(state: &RouterState, id: &str, lost_us: Micros)
 /// The sidecar that gives way to a new one at the limit.
 pub(super) fn longest_lost(state: &RouterState, lost_us: Micros) -> Option<&Id> {
     // A sidecar without a lease was registered to stay.
-    let leased = state.sidecars.values().filter(|it| it.lease.lease_ms > 0);
-    let lost = leased.filter(|it| Heard::of(state, it, lost_us) == Heard::Lost);
+    let leased = state.sidecars.values().filter(|sidecar| sidecar.lease.lease_ms > 0);
+    let lost = leased.filter(|sidecar| Heard::of(state, sidecar, lost_us) == Heard::Lost);
     // One that has tables may still pass records.
-    let oldest = lost.min_by_key(|it| (!it.assignments.is_empty(), it.lease.renewed_us))?;
+    let oldest = lost.min_by_key(|sidecar| (!sidecar.assignments.is_empty(), sidecar.lease.renewed_us))?;
     Some(&oldest.sidecar_id)
 }

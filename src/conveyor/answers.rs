@@ -78,10 +78,10 @@ impl Answers {
         lost_us: Micros,
     ) -> BTreeSet<Id> {
         let last = self.last.replace(call);
-        let is_same_connection = last.is_some_and(|it| it.connection == call.connection);
+        let is_same_connection = last.is_some_and(|last| last.connection == call.connection);
         // A renewal in between was a call that failed, or that another node answered.
-        let is_next = last.is_some_and(|it| it.expiry_ms >= call.previous_expiry_ms);
-        let is_proved = is_same_connection && is_next && call.waits && last.is_some_and(|it| it.waits);
+        let is_next = last.is_some_and(|last| last.expiry_ms >= call.previous_expiry_ms);
+        let is_proved = is_same_connection && is_next && call.waits && last.is_some_and(|last| last.waits);
 
         let mut changes = self.changes(state, sidecar);
         if is_proved {
@@ -133,7 +133,7 @@ impl Answers {
         }
         let revoked = before.keys().filter(|id| !self.tables.contains_key(*id));
         let assigned = self.tables.iter();
-        let assigned = assigned.filter(|(id, now)| before.get(*id).is_none_or(|it| it.stages != now.stages));
+        let assigned = assigned.filter(|(id, now)| before.get(*id).is_none_or(|earlier| earlier.stages != now.stages));
         revoked.chain(assigned.map(|(id, _)| id)).cloned().collect()
     }
 
@@ -167,11 +167,11 @@ impl Answers {
     fn following(&self, state: &RouterState, sidecar: &SidecarState, after: Bound<&Id>, is_own: bool) -> Option<Id> {
         let rest = (after, Bound::Unbounded);
         if is_own {
-            return self.tables.range::<_, Id>(rest).next().map(|it| it.0.clone());
+            return self.tables.range::<_, Id>(rest).next().map(|(id, _)| id.clone());
         }
         let is_other = |id: &&Id| !self.tables.contains_key(*id);
         let delivery = state.level2.deliveries.get(&sidecar.sidecar_id).into_iter();
-        let revoked = delivery.flat_map(|it| it.pipelines.range::<_, Id>(rest));
+        let revoked = delivery.flat_map(|delivery| delivery.pipelines.range::<_, Id>(rest));
         let listed = state.pipelines.range::<_, Id>(rest);
         let firsts = [
             revoked.map(|(id, _)| id).find(is_other),
@@ -186,27 +186,28 @@ impl Answers {
     /// Time without a leader counts here. After a restore, a check would otherwise replace working routes by those to
     /// pods that have gone since the backup.
     fn has_silent_target(&self, state: &RouterState, lost_us: Micros) -> bool {
-        let routes = self.tables.values().flat_map(|it| &it.stages);
-        let mut targets = routes.filter_map(|it| match &it.target {
+        let routes = self.tables.values().flat_map(|table| &table.stages);
+        let mut targets = routes.filter_map(|route| match &route.target {
             StageTarget::Remote { sidecar_id, .. } => state.sidecars.get(sidecar_id.as_str()),
             StageTarget::Local { .. } => None,
         });
         let since_ms = state.clock.time_ms().saturating_sub(overdue_us(lost_us) / 1000);
-        targets.any(|it| it.lease.last_heartbeat_ms < since_ms)
+        targets.any(|target| target.lease.last_heartbeat_ms < since_ms)
     }
 }
 
 /// The pipelines whose table for a sidecar has changed within this many of its heartbeats.
 fn changed_within<'a>(state: &'a RouterState, sidecar: &Id, heartbeats: u8) -> impl Iterator<Item = &'a Id> + use<'a> {
     let delivery = state.level2.deliveries.get(sidecar).into_iter();
-    let counts = delivery.flat_map(|it| &it.pipelines);
+    let counts = delivery.flat_map(|delivery| &delivery.pipelines);
     counts.filter_map(move |(id, count)| (*count <= heartbeats).then_some(id))
 }
 
 /// Whether a sidecar that was silent has meanwhile lost a table that the leader may be about to give back.
 pub(super) fn may_regain(state: &RouterState, sidecar: &str) -> bool {
     state.sidecars.get(sidecar).is_some_and(|sidecar| {
-        changed_within(state, &sidecar.sidecar_id, 1)
-            .any(|id| !sidecar.assignments.contains_key(id) && state.pipelines.get(id).is_some_and(|it| it.enabled))
+        changed_within(state, &sidecar.sidecar_id, 1).any(|id| {
+            !sidecar.assignments.contains_key(id) && state.pipelines.get(id).is_some_and(|pipeline| pipeline.enabled)
+        })
     })
 }

@@ -10,11 +10,11 @@ pub(super) fn predecessors<'a>(
     placement: &'a Placement,
     sidecar: &'a SidecarState,
 ) -> impl Iterator<Item = &'a Runner> {
-    placement.runners.iter().filter(|it| {
+    placement.runners.iter().filter(|runner| {
         sidecar.lease.lease_ms == SIDECAR_LEASE_MS
-            && !it.entry
-            && is_same_address(&it.endpoint, &sidecar.endpoint)
-            && it.sidecar_id != sidecar.sidecar_id
+            && !runner.entry
+            && is_same_address(&runner.endpoint, &sidecar.endpoint)
+            && runner.sidecar_id != sidecar.sidecar_id
     })
 }
 
@@ -26,6 +26,6 @@ pub(super) fn is_withheld(state: &RouterState, sidecar: &str, pipeline: &str) ->
     };
     predecessors(placement, sidecar).any(|other| {
         let own = placement.runner(&sidecar.sidecar_id);
-        own.is_none_or(|it| it.entry || it.endpoint != sidecar.endpoint || it.stages != other.stages)
+        own.is_none_or(|own| own.entry || own.endpoint != sidecar.endpoint || own.stages != other.stages)
     })
 }

@@ -60,7 +60,7 @@ impl PipelineConfig {
     /// assert!(pipeline.is_run_by_host());
     /// ```
     pub fn is_run_by_host(&self) -> bool {
-        self.metadata.get(RUN_BY).is_some_and(|it| it == "host")
+        self.metadata.get(RUN_BY).is_some_and(|run_by| run_by == "host")
     }
 }
 
@@ -71,7 +71,7 @@ fn decode(id: &str, config: &[u8], enabled: bool) -> Option<PipelineConfig> {
 }
 
 pub(super) fn is_run_by_host(pipeline: &PipelineState) -> bool {
-    pipeline.description().is_some_and(|it| it.is_run_by_host())
+    pipeline.description().is_some_and(|config| config.is_run_by_host())
 }
 
 /// The service that runs a stage.
@@ -93,7 +93,7 @@ pub(super) fn stages(config: &PipelineConfig) -> Vec<PlacedStage> {
     let sources: Vec<_> = config.stages.iter().filter(is_source).collect();
     let reach: Vec<_> = match sources.len() {
         0 | 1 => Vec::new(),
-        _ => sources.iter().map(|it| (&it.id, reached(config, &it.id))).collect(),
+        _ => sources.iter().map(|source| (&source.id, reached(config, &source.id))).collect(),
     };
     let placed = |stage: &Stage| {
         let feeding = reach.iter().filter(|(_, reached)| reached.contains(&*stage.id));
@@ -128,11 +128,11 @@ fn type_word(stage_type: StageType) -> &'static str {
 /// Edges and routing rules, whatever their conditions: the sidecar evaluates none.
 fn edges(config: &PipelineConfig) -> impl Iterator<Item = (&str, &str)> {
     let rules = config.stages.iter().flat_map(|stage| {
-        let targets = stage.routing_rules.iter().flat_map(|it| &it.target_stages);
+        let targets = stage.routing_rules.iter().flat_map(|rule| &rule.target_stages);
         targets.map(|to| (&*stage.id, &**to))
     });
     let edges = config.edges.iter();
-    edges.map(|it| (&*it.from_stage, &*it.to_stage)).chain(rules)
+    edges.map(|edge| (&*edge.from_stage, &*edge.to_stage)).chain(rules)
 }
 
 /// The stages behind a source.

@@ -67,7 +67,7 @@ impl EdgeBuilder {
         {
             self.further_services = conveyor_services(self.options.backup.is_some());
             let taken = conveyor_services(true);
-            self.hosted.check(|name| taken.iter().any(|it| it == name))?;
+            self.hosted.check(|name| taken.iter().any(|service| service == name))?;
         }
         let reflection = Reflection::configure();
         #[cfg(feature = "conveyor")]

@@ -94,7 +94,7 @@ async fn lead(node: &RaftNode, options: Options) -> Option<()> {
         }
         if !failed.is_empty() || !plan.pipelines.is_empty() {
             let state = node.state().await;
-            failed.into_iter().for_each(|it| scheduler.failed(&state, it));
+            failed.into_iter().for_each(|command| scheduler.failed(&state, command));
             report.update(&state, &plan, options.lost_us());
         }
     }
@@ -133,7 +133,7 @@ struct Input<'a> {
 
 impl<'a> Input<'a> {
     fn new(node: &'a RaftNode, prefixes: &[&str]) -> Option<Self> {
-        let prefixes = prefixes.iter().map(|it| (*it).to_owned()).collect();
+        let prefixes = prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
         let watched = Watched::new(node.clone(), prefixes).ok()?;
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -168,9 +168,9 @@ pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<
     for command in commands {
         let tables = match &command {
             RouterCommand::PlacePipeline { placement, .. } => {
-                let members = placement.sources.iter().map(|it| {
-                    let present = state.level2.pools.get(&it.pool_id).map_or(0, |it| it.len());
-                    present + joining.get(it.pool_id.as_str()).unwrap_or(&0)
+                let members = placement.sources.iter().map(|source| {
+                    let present = state.level2.pools.get(&source.pool_id).map_or(0, |pool| pool.len());
+                    present + joining.get(source.pool_id.as_str()).unwrap_or(&0)
                 });
                 placement.runners.len() + members.sum::<usize>()
             }
@@ -200,7 +200,7 @@ async fn propose(node: &RaftNode, commands: Vec<RouterCommand>) -> Vec<RouterCom
         waiting.push((submit(node, &command).await, command));
     }
     for (submitted, command) in waiting {
-        let why = match async { submitted?.await }.await.map(|it| it.outcome) {
+        let why = match async { submitted?.await }.await.map(|response| response.outcome) {
             Ok(Outcome::Rejected(rejection)) => rejection.to_string(),
             Ok(_) => continue,
             Err(ProposeError::Invalid(error)) => {

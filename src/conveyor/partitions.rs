@@ -20,7 +20,7 @@ pub(super) fn is_ours(state: &RouterState, group: &GroupState) -> bool {
 pub(super) fn held(state: &RouterState, group: &GroupState, service: &str) -> Vec<u32> {
     let revoked = state.level2.revocations.get(&group.group_id);
     let own = group.members.get(service).into_iter().flat_map(|own| own.iter().copied());
-    own.filter(|it| revoked.is_none_or(|revoked| !revoked.contains_key(it))).collect()
+    own.filter(|partition| revoked.is_none_or(|revoked| !revoked.contains_key(partition))).collect()
 }
 
 /// Partitions by member: each member keeps its own up to a fair share, and the others go to those with the fewest.
@@ -68,7 +68,7 @@ pub(super) fn extended(group: &GroupState, partitions: &BTreeSet<u32>) -> BTreeM
     let members = group.members.iter();
     let mut assigned: BTreeMap<_, _> = members.map(|(id, own)| (String::from(id), own.to_vec())).collect();
     if let Some(fewest) = assigned.values_mut().min_by_key(|own| own.len()) {
-        fewest.extend(partitions.iter().filter(|it| !group.owners.contains_key(*it)));
+        fewest.extend(partitions.iter().filter(|partition| !group.owners.contains_key(*partition)));
     }
     assigned
 }

@@ -19,7 +19,7 @@ const HASH: &[u8] = b"456789bcdf";
 const DIGITS: &[u8] = b"0123456789";
 
 fn consists_of(part: &str, alphabet: &[u8]) -> bool {
-    !part.is_empty() && part.bytes().all(|it| alphabet.contains(&it))
+    !part.is_empty() && part.bytes().all(|byte| alphabet.contains(&byte))
 }
 
 /// Whether this may be a whole hash, or the minutes of a CronJob. Two hashes in a million are shorter than five
@@ -27,7 +27,7 @@ fn consists_of(part: &str, alphabet: &[u8]) -> bool {
 fn is_hash(part: &str) -> bool {
     match part.len() {
         5..=7 => consists_of(part, HASH),
-        8..=10 => consists_of(part, RANDOM) || part.bytes().all(|it| it.is_ascii_hexdigit()),
+        8..=10 => consists_of(part, RANDOM) || part.bytes().all(|byte| byte.is_ascii_hexdigit()),
         _ => false,
     }
 }
@@ -45,8 +45,8 @@ pub(super) fn cut_workload(name: &str) -> Option<&str> {
 
 /// The name of a pod without the suffix that Kubernetes adds.
 pub(super) fn workload(pod: &str) -> &str {
-    if let Some(prefix) = cut_pod(pod).filter(|it| !it.ends_with('-')) {
-        let begins_hash = |it: &str| it.len() <= 10 && (consists_of(it, HASH) || consists_of(it, DIGITS));
+    if let Some(prefix) = cut_pod(pod).filter(|prefix| !prefix.ends_with('-')) {
+        let begins_hash = |part: &str| part.len() <= 10 && (consists_of(part, HASH) || consists_of(part, DIGITS));
         return match prefix.rsplit_once('-') {
             Some((name, hash)) if begins_hash(hash) || is_hash(hash) => name,
             _ => prefix,
@@ -68,14 +68,15 @@ pub(super) fn workloads(pod: &str) -> impl Iterator<Item = &str> {
     let name = workload(pod);
     let longer = pod.rsplit_once('-').map(|(rest, _)| rest).filter(|rest| {
         let middle = rest.get(name.len() + 1..);
-        middle.is_some_and(|it| it.len() < 8 || !consists_of(it, HASH))
+        middle.is_some_and(|middle| middle.len() < 8 || !consists_of(middle, HASH))
     });
     [name].into_iter().chain(longer)
 }
 
 /// Whether Kubernetes may have given this name to a pod of that workload.
 pub(super) fn belongs_to(pod: &str, name: &str) -> bool {
-    workloads(pod).any(|it| it == name) || cut_pod(pod).is_some_and(|it| cut_workload(name) == Some(it))
+    workloads(pod).any(|workload| workload == name)
+        || cut_pod(pod).is_some_and(|prefix| cut_workload(name) == Some(prefix))
 }
 
 #[cfg(test)]

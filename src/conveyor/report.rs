@@ -53,7 +53,7 @@ impl Report {
         describe_gauge!(LOST, "registered sidecars whose heartbeats have ended");
         describe_counter!(MOVES, "times that stages moved to another sidecar");
         let [unplaced, outdated, silent, lost] =
-            [UNPLACED, OUTDATED, SILENT, LOST].map(|it| gauge!(it, &node.with(&[])));
+            [UNPLACED, OUTDATED, SILENT, LOST].map(|name| gauge!(name, &node.with(&[])));
         Self {
             node,
             behind: HashMap::new(),
@@ -64,7 +64,7 @@ impl Report {
             unplaced,
             outdated,
             lost,
-            moves: ["lost", "planned"].map(|it| counter!(MOVES, &node.with(&[("reason", it)]))),
+            moves: ["lost", "planned"].map(|reason| counter!(MOVES, &node.with(&[("reason", reason)]))),
         }
     }
 
@@ -79,10 +79,10 @@ impl Report {
         for id in &plan.pipelines {
             self.log_kept(state, id);
             self.note_silent(state, id, lost_us);
-            let enabled = state.pipelines.get(id).filter(|it| it.enabled && !is_run_by_host(it));
+            let enabled = state.pipelines.get(id).filter(|pipeline| pipeline.enabled && !is_run_by_host(pipeline));
             let behind = enabled.and_then(|pipeline| {
                 let running_version = running_version(state, pipeline);
-                let waits = state.placement(id).map(|it| it.waits.clone());
+                let waits = state.placement(id).map(|placement| placement.waits.clone());
                 (running_version != pipeline.version)
                     .then(|| Behind { running_version, waits: waits.unwrap_or_default() })
             });
@@ -129,7 +129,7 @@ impl Report {
     fn log_kept(&mut self, state: &RouterState, id: &Id) {
         let node = self.node.node;
         let before = self.kept.remove(id).unwrap_or_default();
-        for stage in state.placement(id).iter().flat_map(|it| &it.stages) {
+        for stage in state.placement(id).iter().flat_map(|placement| &placement.stages) {
             let Selector { name, kept } = Selector::parse(&stage.service);
             if kept.is_empty() {
                 continue;

@@ -17,7 +17,7 @@ pub(super) struct Selector<'a> {
 
 impl<'a> Selector<'a> {
     pub(super) fn parse(service: &'a str) -> Self {
-        match service.strip_suffix(')').and_then(|it| it.split_once(KEPT)) {
+        match service.strip_suffix(')').and_then(|rest| rest.split_once(KEPT)) {
             Some((name, kept)) => Self { name, kept: kept.split(", ").collect() },
             None => Self { name: service, kept: Vec::new() },
         }

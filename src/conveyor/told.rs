@@ -41,7 +41,7 @@ struct ToldGroup {
 impl Told {
     /// Notes the registration that a heartbeat names. A new one has heard nothing yet.
     pub(super) fn set_registration(&mut self, service: &str, registration: String) {
-        let registration = Some(registration).filter(|it| !is_any_registration(service, it));
+        let registration = Some(registration).filter(|registration| !is_any_registration(service, registration));
         if self.registration != registration {
             *self = Self { registration, ..Self::default() };
         }
@@ -59,19 +59,19 @@ impl Told {
 
     /// Notes that all commands so far are sent before the next heartbeat arrives.
     pub(super) fn mark_sent(&mut self) {
-        let revoking = self.groups.iter().filter(|(_, it)| !it.revoked.is_empty());
-        self.sent = revoking.map(|(id, it)| (id.into(), it.revoked.clone())).collect();
+        let revoking = self.groups.iter().filter(|(_, told)| !told.revoked.is_empty());
+        self.sent = revoking.map(|(id, told)| (id.into(), told.revoked.clone())).collect();
     }
 
     /// Whether no other registration has replaced that of the caller.
     pub(super) fn is_registered(&self, state: &RouterState, service: &str) -> bool {
         let registration = self.registration.as_ref();
-        registration.is_none_or(|it| state.has_registration(service, it))
+        registration.is_none_or(|registration| state.has_registration(service, registration))
     }
 
     /// Whether the service knows exactly these groups, up to their last change at `revision`.
     pub(super) fn knows(&self, groups: &[Id], revision: LogIndex) -> bool {
-        self.groups.keys().eq(groups) && self.groups.values().map(|it| it.revision).max().unwrap_or(0) == revision
+        self.groups.keys().eq(groups) && self.groups.values().map(|told| told.revision).max().unwrap_or(0) == revision
     }
 
     /// The commands for what has changed: in each group what the service has lost, then all that it has.
@@ -85,7 +85,7 @@ impl Told {
                 self.groups.insert(group.group_id.clone(), now);
             }
         }
-        let is_open = |id: &str| self.groups.get(id).is_some_and(|it| !it.revoked.is_empty());
+        let is_open = |id: &str| self.groups.get(id).is_some_and(|told| !told.revoked.is_empty());
         self.sent.retain(|id, _| is_open(id));
         commands.extend(revoke_all(state, before));
         commands
@@ -101,7 +101,7 @@ impl ToldGroup {
     fn new(state: &RouterState, group: &GroupState, service: &str) -> Self {
         let all = state.level2.revocations.get(&group.group_id);
         let own = group.members.get(service).into_iter().flat_map(|own| own.iter());
-        let revoked = own.filter_map(|it| Some((*it, *all?.get(it)?)));
+        let revoked = own.filter_map(|partition| Some((*partition, *all?.get(partition)?)));
         Self {
             revision: group.revision,
             generation: group.generation,
@@ -116,8 +116,8 @@ impl ToldGroup {
             None => group.owners.keys().copied().collect(),
             Some(before) => {
                 // The service may have these from `JoinGroup`, although this stream never assigned them.
-                let revoked = self.revoked.iter().filter(|(it, at)| before.revoked.get(it) != Some(at));
-                let revoked: Vec<u32> = revoked.map(|(it, _)| *it).collect();
+                let revoked = self.revoked.iter().filter(|(partition, at)| before.revoked.get(partition) != Some(at));
+                let revoked: Vec<u32> = revoked.map(|(partition, _)| *partition).collect();
                 let is_recent = self.generation < before.generation + REJOIN_GENERATIONS;
                 if is_recent && revoked.is_empty() && before.held == self.held {
                     return Vec::new();
@@ -140,7 +140,7 @@ impl ToldGroup {
 
 fn revoke_all(state: &RouterState, groups: BTreeMap<Id, ToldGroup>) -> impl Iterator<Item = Command> {
     groups.into_iter().filter_map(|(id, told)| {
-        let generation = state.groups.get(&id).map_or(0, |it| it.generation);
+        let generation = state.groups.get(&id).map_or(0, |group| group.generation);
         revoke(&id, told.held, generation)
     })
 }

@@ -55,8 +55,8 @@ pub(super) fn with_fields(origin: &Origin, command: &dyn Debug) -> Box<Audit> {
 pub(crate) fn settle(audit: Option<&mut Audit>, result: &Result<RouterResponse, Status>) {
     let Some(audit) = audit else { return };
     match result {
-        Ok(it) if matches!(it.outcome, Outcome::Applied(_)) && !it.duplicate => {
-            audit.changed(format!("done at index {}", it.index));
+        Ok(response) if matches!(response.outcome, Outcome::Applied(_)) && !response.duplicate => {
+            audit.changed(format!("done at index {}", response.index));
         }
         Ok(_) => audit.unchanged(),
         // Thousands of sidecars repeat their commands while there is no leader or no room.

@@ -50,9 +50,7 @@ impl Position {
     }
 
     pub(super) fn number(id: impl Into<String>, number: u32) -> Self {
-        let section = 0;
-        let id = id.into();
-        Self { section, id, number }
+        Self { section: 0, id: id.into(), number }
     }
 }
 
@@ -212,7 +210,7 @@ impl PinnedStates {
 
 impl PinTable {
     fn take(&mut self, index: LogIndex) -> Option<AppliedState> {
-        let at = self.states.iter().position(|(_, it)| it.id.index == index)?;
+        let at = self.states.iter().position(|(_, state)| state.id.index == index)?;
         Some(self.states.remove(at).1)
     }
 

@@ -157,7 +157,7 @@ impl List for proto::ListServicesRequest {
         };
         let candidates = page.effort.visit(state.service_candidates(&filter));
         let found = candidates.filter(|service| filter.matches(service));
-        let found = found.map(|it| (Position::id(&it.service_id), service(state, it)));
+        let found = found.map(|record| (Position::id(&record.service_id), service(state, record)));
         proto::ListServicesResponse { services: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -168,7 +168,7 @@ impl List for proto::ListPipelinesRequest {
             PipelineFilter { after: page.after_id(self.after.as_deref()).map(str::to_owned), enabled_only: false };
         let all = page.effort.visit(state.list_pipelines(&filter));
         let found = all.filter(|pipeline| pipeline.enabled || !self.enabled_only);
-        let found = found.map(|it| (Position::id(&it.pipeline_id), it.as_ref().into()));
+        let found = found.map(|pipeline| (Position::id(&pipeline.pipeline_id), pipeline.as_ref().into()));
         proto::ListPipelinesResponse { pipelines: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -179,7 +179,7 @@ impl List for proto::ListSidecarsRequest {
         let all = page.effort.visit(state.list_sidecars(&filter));
         let namespace = self.namespace.as_deref();
         let found = all.filter(|one| namespace.is_none_or(|wanted| *one.namespace == *wanted));
-        let found = found.map(|it| (Position::id(&it.sidecar_id), sidecar(it)));
+        let found = found.map(|record| (Position::id(&record.sidecar_id), sidecar(record)));
         proto::ListSidecarsResponse { sidecars: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -189,7 +189,7 @@ impl List for proto::GetAssignmentsRequest {
         let sidecar = state.sidecars.get(self.sidecar_id.as_str());
         let after = page.after_id(None).map(str::to_owned);
         let found = state.assignments_after(&self.sidecar_id, after.as_deref());
-        let found = found.map(|it| (Position::id(&it.pipeline_id), it.as_ref().into()));
+        let found = found.map(|assignment| (Position::id(&assignment.pipeline_id), assignment.as_ref().into()));
         proto::GetAssignmentsResponse {
             assignments: page.fill(found),
             assignments_revision: sidecar.map_or(0, |sidecar| sidecar.assignments_revision),
@@ -212,7 +212,7 @@ impl List for proto::LocateServiceRequest {
             Position { section, ..Position::id(id) }
         };
         let found = state.locations_after(&self.service_name, after.as_ref());
-        let found = found.map(|(key, it)| (place(&key), location(state, it)));
+        let found = found.map(|(key, located)| (place(&key), location(state, located)));
         proto::LocateServiceResponse { locations: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -221,7 +221,7 @@ impl List for proto::ListGroupsRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let after = page.after_id(self.after.as_deref()).map(str::to_owned);
         let found = state.list_groups(after.as_deref());
-        let found = found.map(|it| (Position::id(&it.group_id), it.as_ref().into()));
+        let found = found.map(|group| (Position::id(&group.group_id), group.as_ref().into()));
         proto::ListGroupsResponse { groups: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -239,7 +239,7 @@ fn range(page: &Page<'_>, wanted: Option<u32>) -> std::ops::RangeInclusive<u32> 
 impl List for proto::GetSourceOffsetsRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let found = state.source_offsets_in(&self.source_id, range(page, self.partition));
-        let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
+        let found = found.map(|(key, offset)| (Position::number("", key.partition), (key, offset).into()));
         proto::GetSourceOffsetsResponse { offsets: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -248,7 +248,7 @@ impl List for proto::GetWatermarksRequest {
     fn answer(self, state: &RouterState, page: &mut Page<'_>) -> Self::Answer {
         let source = &self.source_id;
         let found = state.watermarks_in(source, range(page, self.partition));
-        let found = found.map(|it| (Position::number("", it.0.partition), it.into()));
+        let found = found.map(|(key, watermark)| (Position::number("", key.partition), (key, watermark).into()));
         let slowest = state.global_watermark(source).map(|slowest| slowest.partition);
         let slowest = slowest.and_then(|nth| state.watermarks_in(source, nth..=nth).next());
         proto::GetWatermarksResponse {
@@ -264,7 +264,7 @@ impl List for proto::GetGroupOffsetsRequest {
         let after = page.after().cloned();
         let after = after.as_ref().map(|place| (place.id.as_str(), place.number));
         let found = state.group_offsets_after(&self.group_id, self.source_id.as_deref(), after);
-        let found = found.map(|it| (Position::number(&it.0.source_id, it.0.partition), it.into()));
+        let found = found.map(|(key, offset)| (Position::number(&key.source_id, key.partition), (key, offset).into()));
         proto::GetGroupOffsetsResponse { offsets: page.fill(found), ..Self::Answer::default() }
     }
 }
@@ -286,8 +286,10 @@ impl List for proto::GetPipelineCheckpointsRequest {
             .map(|checkpoint| (Position::id(&checkpoint.service_id), checkpoint))
             .filter(|(place, _)| is_behind(place))
             .map(|(place, checkpoint)| (place, checkpoint.as_ref().into()));
-        let offsets = page.effort.visit(found.offsets()).map(|it| (in_section(1, it.0), it.into()));
-        let watermarks = page.effort.visit(found.watermarks()).map(|it| (in_section(2, it.0), it.into()));
+        let offsets = page.effort.visit(found.offsets());
+        let offsets = offsets.map(|(key, offset)| (in_section(1, key), (key, offset).into()));
+        let watermarks = page.effort.visit(found.watermarks());
+        let watermarks = watermarks.map(|(key, watermark)| (in_section(2, key), (key, watermark).into()));
         proto::GetPipelineCheckpointsResponse {
             checkpoints: page.fill(checkpoints),
             source_offsets: page.fill(offsets.filter(|(place, _)| is_behind(place))),

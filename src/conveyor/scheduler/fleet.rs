@@ -62,7 +62,7 @@ impl Fleet {
 
     /// Whether a sidecar is a member that has missed no heartbeat.
     pub(super) fn is_heard(&self, id: &str) -> bool {
-        self.members.get(id).is_some_and(|it| !it.is_overdue)
+        self.members.get(id).is_some_and(|member| !member.is_overdue)
     }
 
     pub(super) fn silent(&self, id: &str) -> Option<&Silent> {
@@ -73,7 +73,7 @@ impl Fleet {
     /// may have expired for the same cause.
     pub(super) fn is_only_silent(&self, runner: &Runner) -> bool {
         let silent = self.silent(&runner.sidecar_id);
-        silent.is_some_and(|it| it.endpoint == runner.endpoint)
+        silent.is_some_and(|silent| silent.endpoint == runner.endpoint)
     }
 
     pub(super) fn set_silent(&mut self, id: &Id, silent: Option<Silent>) {
@@ -134,7 +134,7 @@ impl Fleet {
 
     pub(super) fn find(&self, need: &Need) -> Option<Match> {
         let found = need.0.iter().filter_map(|offers| {
-            let worst = offers.iter().filter_map(|it| self.supply(it)).min()?;
+            let worst = offers.iter().filter_map(|offer| self.supply(offer)).min()?;
             Some((worst, offers))
         });
         let (worst, offers) = found.min_by_key(|(worst, _)| *worst)?;
@@ -144,7 +144,7 @@ impl Fleet {
 
     /// The sidecars of a stage, by their rank.
     pub(super) fn candidates<'a>(&'a self, found: &'a Match) -> impl Iterator<Item = &'a Rank> {
-        let lists = found.offers.iter().filter_map(|it| self.ranks.get(it));
+        let lists = found.offers.iter().filter_map(|offer| self.ranks.get(offer));
         let mut lists: Vec<_> = lists.map(|ranks| ranks.iter().peekable()).collect();
         let merged = std::iter::from_fn(move || {
             let heads = lists.iter_mut().filter_map(|list| Some((*list.peek()?, list)));
@@ -155,14 +155,14 @@ impl Fleet {
 
     /// The local endpoint by which a sidecar runs a stage, if it is one of its candidates.
     pub(super) fn endpoint(&self, id: &str, found: &Match) -> Option<&Id> {
-        let member = self.members.get(id).filter(|it| it.standing <= found.worst)?;
-        found.offers.iter().find_map(|it| member.offers.get(it))
+        let member = self.members.get(id).filter(|member| member.standing <= found.worst)?;
+        found.offers.iter().find_map(|offer| member.offers.get(offer))
     }
 
     /// Whether a sidecar can run a stage by any rule, although others may be preferred.
     pub(super) fn satisfies(&self, id: &str, need: &Need) -> bool {
         let member = self.members.get(id);
-        member.is_some_and(|member| need.offers().any(|it| member.offers.contains_key(it)))
+        member.is_some_and(|member| need.offers().any(|offer| member.offers.contains_key(offer)))
     }
 
     /// Returns the busiest fresh sidecar that ranks before `before` under a key, if another has two pipelines fewer.
@@ -177,6 +177,6 @@ impl Fleet {
 
     /// The sum of the loads under a key.
     pub(super) fn load(&self, offer: &Offer) -> usize {
-        self.ranks.get(offer).into_iter().flatten().map(|it| it.load).sum()
+        self.ranks.get(offer).into_iter().flatten().map(|rank| rank.load).sum()
     }
 }

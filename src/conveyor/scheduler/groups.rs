@@ -134,10 +134,10 @@ impl Groups {
     /// The parallelism of a group's stage. Other namespaces count only if the group's own has no such stage, since its
     /// members may run a stage that is kept from there.
     fn parallelism(&self, state: &RouterState, group: &GroupState) -> u32 {
-        let members = group.members.keys().map(|it| state.service_namespace(it));
+        let members = group.members.keys().map(|member| state.service_namespace(member));
         let mut inside: BTreeSet<_> = members.chain([namespace_of(&group.group_id)]).collect();
         inside.insert("");
-        let asked = self.asked.get(&group.stage_id).into_iter().flat_map(|it| it.values().flatten());
+        let asked = self.asked.get(&group.stage_id).into_iter().flat_map(|by_pipeline| by_pipeline.values().flatten());
         let asked = asked.map(|(namespace, count)| (inside.len() == 1 || inside.contains(&**namespace), *count));
         let asked = asked.max().map(|(_, count)| count);
         asked.unwrap_or(1).clamp(1, MAX_PARTITIONS as u32)
@@ -155,15 +155,17 @@ impl Groups {
         let mut partitions: BTreeSet<u32> = (0..parallelism).chain(known).collect();
         let revoked = state.level2.revocations.get(id).filter(|_| state.level2.uses_level3);
         let mut surplus: Vec<u32> = group.owners.keys().copied().collect();
-        surplus.retain(|it| !partitions.contains(it) && revoked.is_none_or(|all| !all.contains_key(it)));
+        surplus.retain(|partition| {
+            !partitions.contains(partition) && revoked.is_none_or(|all| !all.contains_key(partition))
+        });
         if !surplus.is_empty() {
             self.surplus.insert(id.clone(), surplus_ticks);
-            let due_after = |it: u32| if it > highest { FIRST_OFFSET_TICKS } else { 1 };
-            partitions.extend(surplus.extract_if(.., |it| surplus_ticks < due_after(*it)));
+            let due_after = |partition: u32| if partition > highest { FIRST_OFFSET_TICKS } else { 1 };
+            partitions.extend(surplus.extract_if(.., |partition| surplus_ticks < due_after(*partition)));
         }
         let is_spread = group.assigned_generation == group.generation
             && surplus.is_empty()
-            && partitions.iter().all(|it| group.owners.contains_key(it))
+            && partitions.iter().all(|partition| group.owners.contains_key(partition))
             && !has_released(state, group);
         (!is_spread).then(|| spread_command(state, group, &partitions))
     }
@@ -171,7 +173,7 @@ impl Groups {
 
 fn has_released(state: &RouterState, group: &GroupState) -> bool {
     let revoked = state.level2.revocations.get(&group.group_id);
-    revoked.is_some_and(|all| all.keys().any(|it| state.is_released(group, *it)))
+    revoked.is_some_and(|all| all.keys().any(|partition| state.is_released(group, *partition)))
 }
 
 /// The command that spreads these partitions over the members of a group.

@@ -36,7 +36,7 @@ impl<'a> Known<'a> {
 
     pub(super) fn has_table(&self, sidecar: &str) -> bool {
         let sidecar = self.state.sidecars.get(sidecar);
-        sidecar.is_some_and(|it| it.assignments.contains_key(self.pipeline))
+        sidecar.is_some_and(|sidecar| sidecar.assignments.contains_key(self.pipeline))
     }
 
     /// The silent runners on which these stages can rest while no other sidecar is heard from.
@@ -44,40 +44,41 @@ impl<'a> Known<'a> {
     /// Replicas that share a dead router fall silent a few seconds apart, so routes can have moved to one that never
     /// got its table. They then return to the one that is leaving.
     pub(super) fn silent_runners(&self, fleet: &Fleet, entry: bool, stages: &[Id]) -> Vec<Id> {
-        let silent = self.placement.runners.iter().filter(|it| {
-            (it.state.is_routed() || (it.state == RunnerState::Leaving && self.has_one_version))
-                && it.stages == stages
-                && fleet.is_only_silent(it)
-                && !self.conflicts(&it.sidecar_id, entry, stages)
+        let silent = self.placement.runners.iter().filter(|runner| {
+            (runner.state.is_routed() || (runner.state == RunnerState::Leaving && self.has_one_version))
+                && runner.stages == stages
+                && fleet.is_only_silent(runner)
+                && !self.conflicts(&runner.sidecar_id, entry, stages)
         });
-        let rank = |it: &Runner| {
-            let heartbeats = self.state.level2.heartbeats_since(&it.sidecar_id, self.pipeline);
-            (heartbeats == Some(0), !it.state.is_routed())
+        let rank = |runner: &Runner| {
+            let heartbeats = self.state.level2.heartbeats_since(&runner.sidecar_id, self.pipeline);
+            (heartbeats == Some(0), !runner.state.is_routed())
         };
         let best = silent.clone().map(rank).min();
-        let best = silent.filter(|it| Some(rank(it)) == best);
-        best.map(|it| it.sidecar_id.clone()).collect()
+        let best = silent.filter(|runner| Some(rank(runner)) == best);
+        best.map(|runner| runner.sidecar_id.clone()).collect()
     }
 
     /// Whether a silent member of a pool runs all of these stages.
     pub(super) fn has_silent_entry(&self, fleet: &Fleet, stages: &[&Id]) -> bool {
         let sources = self.placement.sources.iter();
-        let sources = sources.filter(|it| stages.iter().all(|stage| it.stages.contains(stage)));
-        let pools = sources.filter_map(|it| self.state.level2.pools.get(&it.pool_id));
-        pools.flat_map(|it| it.keys()).any(|id| fleet.silent(id).is_some())
+        let sources = sources.filter(|source| stages.iter().all(|stage| source.stages.contains(stage)));
+        let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
+        pools.flat_map(|pool| pool.keys()).any(|id| fleet.silent(id).is_some())
     }
 
     /// Whether a silent sidecar runs a stage.
     pub(super) fn has_silent(&self, fleet: &Fleet, stage: &Id) -> bool {
-        let mut routed = self.placement.runners.iter().filter(|it| it.state.is_routed());
-        routed.any(|it| it.stages.contains(stage) && fleet.is_only_silent(it)) || self.has_silent_entry(fleet, &[stage])
+        let mut routed = self.placement.runners.iter().filter(|runner| runner.state.is_routed());
+        routed.any(|runner| runner.stages.contains(stage) && fleet.is_only_silent(runner))
+            || self.has_silent_entry(fleet, &[stage])
     }
 
     /// The number of members of the largest pool, silent ones included.
     pub(super) fn entries(&self) -> usize {
         let sources = self.placement.sources.iter();
-        let pools = sources.filter_map(|it| self.state.level2.pools.get(&it.pool_id));
-        pools.map(|it| it.len()).max().unwrap_or(0)
+        let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
+        pools.map(|pool| pool.len()).max().unwrap_or(0)
     }
 
     /// Whether a sidecar must first give up its earlier role, or wait for that of its address to end. While some
@@ -96,7 +97,7 @@ impl<'a> Known<'a> {
         predecessors(&self.placement, sidecar).find(|other| {
             let differs = entry || other.stages != stages;
             let own = self.placement.runner(id);
-            if own.is_some_and(|it| it.state != RunnerState::Revoked && it.endpoint == sidecar.endpoint) {
+            if own.is_some_and(|own| own.state != RunnerState::Revoked && own.endpoint == sidecar.endpoint) {
                 // Two sidecars that an earlier release let share an address must not revoke each other in turns.
                 differs && other.state == RunnerState::Revoked
             } else {
@@ -110,9 +111,9 @@ impl<'a> Known<'a> {
 /// or from another program, so routes may lead to any of these sidecars, unless none has a route.
 fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
     let holders = || state.sidecars_of(pipeline).filter_map(|id| state.sidecars.get(id));
-    let tables = holders().filter_map(|it| it.assignments.get(pipeline));
+    let tables = holders().filter_map(|sidecar| sidecar.assignments.get(pipeline));
     let mut routes = tables.flat_map(|table| &table.stages);
-    let entry = routes.all(|it| matches!(it.target, StageTarget::Local { .. }));
+    let entry = routes.all(|route| matches!(route.target, StageTarget::Local { .. }));
     let runners = holders().map(|sidecar| Runner {
         sidecar_id: sidecar.sidecar_id.clone(),
         endpoint: sidecar.endpoint.clone(),
@@ -126,14 +127,14 @@ fn adopted(state: &RouterState, pipeline: &Id) -> Placement {
 
 /// Whether a placement has an entry, and a sidecar for every stage behind it.
 pub(super) fn takes_records(state: &RouterState, placement: &Placement) -> bool {
-    let routed = || placement.runners.iter().filter(|it| it.state.is_routed());
+    let routed = || placement.runners.iter().filter(|runner| runner.state.is_routed());
     let sources = || placement.sources.iter();
-    let has_members = sources().any(|it| state.level2.pools.contains_key(&it.pool_id));
+    let has_members = sources().any(|source| state.level2.pools.contains_key(&source.pool_id));
     let is_run = |stage: &Id| {
-        let mut parts = sources().map(|it| &it.stages).chain(routed().map(|it| &it.stages));
+        let mut parts = sources().map(|source| &source.stages).chain(routed().map(|runner| &runner.stages));
         parts.any(|stages| stages.contains(stage))
     };
-    (has_members || routed().any(|it| it.entry)) && placement.stages.iter().all(|it| is_run(&it.stage_id))
+    (has_members || routed().any(|runner| runner.entry)) && placement.stages.iter().all(|stage| is_run(&stage.stage_id))
 }
 
 /// The version of a pipeline that takes records; 0 if none does.

@@ -51,7 +51,7 @@ impl<'a> Layout<'a> {
     /// Chooses sidecars for all stages, or says which have none.
     pub(super) fn choose(fleet: &'a Fleet, known: &'a Known<'a>, stages: &'a [PlacedStage]) -> Result<Self, Vec<Wait>> {
         let namespace = namespace_of(known.pipeline);
-        let needs: Vec<_> = stages.iter().map(|it| Need::new(it, namespace)).collect();
+        let needs: Vec<_> = stages.iter().map(|stage| Need::new(stage, namespace)).collect();
         let mut matches = Vec::new();
         let mut waits = Vec::new();
         let is_placed = known.placement.stages == stages;
@@ -95,7 +95,7 @@ impl<'a> Layout<'a> {
         earlier.sort_by_key(|runner| runner.state);
         if self.sources.is_empty() {
             let entry = earlier.iter().find(|runner| runner.entry);
-            let stages = entry.and_then(|it| self.positions(it, &left));
+            let stages = entry.and_then(|runner| self.positions(runner, &left));
             let stages = stages.filter(|stages| stages[0] == 0);
             if !stages.is_some_and(|stages| self.add_part(true, stages, &mut left)) {
                 self.add_part(true, vec![0], &mut left).then_some(()).ok_or(0_usize)?;
@@ -121,11 +121,11 @@ impl<'a> Layout<'a> {
 
     /// The stages of a runner, if they are all `left` and get the same records.
     fn positions(&self, runner: &Runner, left: &BTreeSet<usize>) -> Option<Vec<usize>> {
-        let position = |id: &Id| left.iter().copied().find(|it| self.stages[*it].stage_id == *id);
+        let position = |id: &Id| left.iter().copied().find(|stage| self.stages[*stage].stage_id == *id);
         let mut stages: Vec<usize> = runner.stages.iter().map(position).collect::<Option<_>>()?;
         stages.sort_unstable();
         let first = *stages.first()?;
-        let is_alike = |it: &usize| self.stages[*it].fed_by == self.stages[first].fed_by;
+        let is_alike = |stage: &usize| self.stages[*stage].fed_by == self.stages[first].fed_by;
         stages.iter().all(is_alike).then_some(stages)
     }
 
@@ -133,15 +133,15 @@ impl<'a> Layout<'a> {
         let mut part = Part { entry, stages, sidecars: Vec::new(), rests: false };
         let holder = self.holders(&part).into_iter().next();
         // A pod that is replaced says no goodbye, so a missed heartbeat is the first sign of it.
-        let is_overdue = |it: &Rank| !entry && it.standing == Standing::Overdue;
-        let overdue = holder.as_ref().filter(|it| is_overdue(it));
+        let is_overdue = |sidecar: &Rank| !entry && sidecar.standing == Standing::Overdue;
+        let overdue = holder.as_ref().filter(|holder| is_overdue(holder));
         let successor = overdue.and_then(|_| self.idlest(&part, usize::MAX));
         let found = successor.or(holder).or_else(|| self.pick(&part));
-        let is_heard = |it: &Rank| self.fleet.is_heard(&it.id);
+        let is_heard = |sidecar: &Rank| self.fleet.is_heard(&sidecar.id);
         let has_live = match &found {
             Some(sidecar) => is_heard(sidecar),
             // Live sidecars may take the stages in other parts.
-            None => part.stages.iter().all(|it| self.fleet.candidates(&self.matches[*it]).any(is_heard)),
+            None => part.stages.iter().all(|stage| self.fleet.candidates(&self.matches[*stage]).any(is_heard)),
         };
         if !has_live && self.rest(entry, &part.stages, left) {
             return true;
@@ -196,7 +196,7 @@ impl<'a> Layout<'a> {
         let feeds = |own: &[usize]| fed_by.is_empty() || fed_by.contains(&self.stages[own[0]].stage_id);
         let can = self.sources.iter().filter(|own| feeds(own)).all(|own| {
             let mut replicas = self.replicas(own).peekable();
-            let both = [own[0], stage].map(|it| &self.stages[it].stage_id);
+            let both = [own[0], stage].map(|stage| &self.stages[stage].stage_id);
             let rests = || self.is_placed && self.known.has_silent_entry(self.fleet, &both);
             if by_all && replicas.peek().is_some() {
                 replicas.all(|id| self.can_run(id, stage))
@@ -215,7 +215,7 @@ impl<'a> Layout<'a> {
 
     /// The replicas of a source that can run all of these stages, the first of which is the source.
     fn replicas<'s>(&'s self, own: &'s [usize]) -> impl Iterator<Item = &'s Id> {
-        let all = self.fleet.candidates(&self.matches[own[0]]).map(|it| &it.id);
+        let all = self.fleet.candidates(&self.matches[own[0]]).map(|rank| &rank.id);
         all.filter(|id| own[1..].iter().all(|stage| self.can_run(id, *stage)))
     }
 
@@ -227,11 +227,11 @@ impl<'a> Layout<'a> {
                 continue;
             }
             let stages = self.parts[nth].stages.iter();
-            let most = stages.map(|it| self.stages[*it].replicas).max().unwrap_or(1);
+            let most = stages.map(|stage| self.stages[*stage].replicas).max().unwrap_or(1);
             let counts = self.sources.iter().map(|own| self.replicas(own).take(most as usize).count());
             let mut holders = self.holders(&self.parts[nth]);
             if self.fleet.is_heard(&self.parts[nth].sidecars[0]) {
-                holders.retain(|it| self.fleet.is_heard(&it.id));
+                holders.retain(|holder| self.fleet.is_heard(&holder.id));
             }
             let kept = self.known.entries().min(most as usize).min(1 + holders.len());
             let wanted = counts.max().map_or(1, |live| live.max(kept));
@@ -249,7 +249,7 @@ impl<'a> Layout<'a> {
 
     /// Moves a sidecar's part to one that has at least two pipelines less, if there is one.
     pub(super) fn relieve(&mut self, from: &Rank) -> bool {
-        let Some(nth) = self.parts.iter().position(|it| it.sidecars.contains(&from.id)) else {
+        let Some(nth) = self.parts.iter().position(|part| part.sidecars.contains(&from.id)) else {
             return false;
         };
         let Some(to) = self.idlest(&self.parts[nth], from.load - 2) else {
@@ -277,7 +277,7 @@ impl<'a> Layout<'a> {
     }
 
     fn ids(&self, stages: &[usize]) -> Vec<Id> {
-        stages.iter().map(|it| self.stages[*it].stage_id.clone()).collect()
+        stages.iter().map(|stage| self.stages[*stage].stage_id.clone()).collect()
     }
 
     /// The runners in one of these states that could run a part without a pause, by their rank.
@@ -287,7 +287,7 @@ impl<'a> Layout<'a> {
             let id = &runner.sidecar_id;
             states.contains(&runner.state) && !self.known.conflicts(id, part.entry, &stages) && self.fits(id, part)
         });
-        let mut ranks: Vec<_> = runners.filter_map(|it| self.fleet.rank(&it.sidecar_id)).collect();
+        let mut ranks: Vec<_> = runners.filter_map(|runner| self.fleet.rank(&runner.sidecar_id)).collect();
         ranks.sort_unstable();
         ranks
     }
@@ -302,21 +302,22 @@ impl<'a> Layout<'a> {
         let stages = self.ids(&part.stages);
         let fitting = || {
             let candidates = self.fleet.candidates(&self.matches[part.stages[0]]);
-            candidates.filter(|it| self.fits(&it.id, part))
+            candidates.filter(|candidate| self.fits(&candidate.id, part))
         };
         let former = self.runners(part, &RunnerState::ALL);
-        let free = fitting().find(|it| !self.known.conflicts(&it.id, part.entry, &stages));
+        let free = fitting().find(|candidate| !self.known.conflicts(&candidate.id, part.entry, &stages));
         let choices = [former.first(), free, fitting().next()];
-        choices.into_iter().flatten().min_by_key(|it| it.standing).cloned()
+        choices.into_iter().flatten().min_by_key(|choice| choice.standing).cloned()
     }
 
     /// The fresh sidecar with the least load, at most `load`, that could run a part without a pause.
     fn idlest(&self, part: &Part, load: usize) -> Option<Rank> {
         let stages = self.ids(&part.stages);
         let candidates = self.fleet.candidates(&self.matches[part.stages[0]]);
-        let mut idle = candidates.take_while(|it| it.standing == Standing::Fresh && it.load <= load);
+        let mut idle =
+            candidates.take_while(|candidate| candidate.standing == Standing::Fresh && candidate.load <= load);
         let is_free = |id: &Id| self.fits(id, part) && !self.known.conflicts(id, part.entry, &stages);
-        idle.find(|it| is_free(&it.id)).cloned()
+        idle.find(|candidate| is_free(&candidate.id)).cloned()
     }
 
     /// The placement once every sidecar has taken up its part.
@@ -355,8 +356,8 @@ impl<'a> Layout<'a> {
     /// Pipelines whose entries run the same services share a pool. Its id is a hash, since the names may be long.
     fn pool_id(&self, own: &[usize]) -> Id {
         let mut key = namespace_of(self.known.pipeline).to_owned();
-        let sources = self.sources.iter().map(|it| &it[0]);
-        for (mark, stage) in own.iter().map(|it| ("\0", it)).chain(sources.map(|it| ("\n", it))) {
+        let sources = self.sources.iter().map(|stages| &stages[0]);
+        for (mark, stage) in own.iter().map(|stage| ("\0", stage)).chain(sources.map(|source| ("\n", source))) {
             let stage = &self.stages[*stage];
             key.extend([mark, &stage.service, mark, &stage.service_type]);
         }

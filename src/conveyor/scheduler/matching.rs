@@ -48,14 +48,14 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
     };
     let services = &sidecar.services;
     let pod = &*sidecar.pod_name;
-    let names = workloads(pod).map(|it| (Rule::Workload, Id::from(it)));
-    let names: Vec<_> = names.chain(cut_pod(pod).map(|it| (Rule::CutWorkload, it.into()))).collect();
-    for service in services.iter().filter(|it| it.health != Health::Unhealthy) {
+    let names = workloads(pod).map(|name| (Rule::Workload, Id::from(name)));
+    let names: Vec<_> = names.chain(cut_pod(pod).map(|prefix| (Rule::CutWorkload, prefix.into()))).collect();
+    for service in services.iter().filter(|service| service.health != Health::Unhealthy) {
         let kind = &service.service_type;
         let endpoint = &service.local_endpoint;
         add(Offer::new(Rule::Offered, &service.service_name, None), endpoint);
         // The pod's name says nothing about which of several services is meant.
-        let alike = services.iter().filter(|it| it.service_type == *kind).count();
+        let alike = services.iter().filter(|other| other.service_type == *kind).count();
         for (rule, name) in &names {
             if alike == 1 {
                 add(Offer::new(*rule, name, Some(kind)), endpoint);
@@ -72,7 +72,7 @@ pub(super) fn offers(state: &RouterState, sidecar: &SidecarState) -> BTreeMap<Of
     let bound = state.indexes.services_by_sidecar.of(&sidecar.sidecar_id);
     let bound = bound.filter_map(|id| state.services.get(id));
     let registered = state.list_services(&filter).chain(bound);
-    for service in registered.filter(|it| it.health != Health::Unhealthy) {
+    for service in registered.filter(|service| service.health != Health::Unhealthy) {
         add(Offer::new(Rule::Registered, &service.service_name, None), &service.endpoint);
     }
     offers
@@ -88,13 +88,13 @@ impl Need {
         let selector = Selector::parse(&stage.service);
         let scopes = selector.scopes(namespace).into_iter();
         let mut scopes: Vec<_> =
-            scopes.map(|(name, it)| (Id::from(name), (!it.is_empty()).then(|| Id::from(it)))).collect();
+            scopes.map(|(name, scope)| (Id::from(name), (!scope.is_empty()).then(|| Id::from(scope)))).collect();
         if !namespace.is_empty() {
             scopes.push((selector.name.into(), Some("".into())));
         }
         // Any rule in the pipeline's own namespace comes before those in a kept one.
-        let kept = selector.kept_scopes().map(|(name, it)| (name.into(), Some(it.into())));
-        let kind = Some(&stage.service_type).filter(|it| !it.is_empty());
+        let kept = selector.kept_scopes().map(|(name, scope)| (name.into(), Some(scope.into())));
+        let kind = Some(&stage.service_type).filter(|kind| !kind.is_empty());
         let rules =
             [(Rule::Offered, None), (Rule::Registered, None), (Rule::Workload, kind), (Rule::CutWorkload, kind)];
         let tiers = [scopes, kept.collect()].into_iter().flat_map(|scopes| {
@@ -109,7 +109,7 @@ impl Need {
                 Vec::from_iter(offers)
             })
         });
-        Self(tiers.filter(|it| !it.is_empty()).collect())
+        Self(tiers.filter(|tier| !tier.is_empty()).collect())
     }
 
     pub(super) fn offers(&self) -> impl Iterator<Item = &Offer> {
@@ -121,7 +121,7 @@ impl Need {
 pub(super) fn looked_for(stage: &PlacedStage, namespace: &str) -> String {
     let selector = Selector::parse(&stage.service);
     let (name, namespace) = selector.target(namespace);
-    let kept: String = selector.kept.iter().map(|it| format!(" or {it:?}")).collect();
+    let kept: String = selector.kept.iter().map(|namespace| format!(" or {namespace:?}")).collect();
     let service =
         if stage.service_type.is_empty() { "a single service".to_owned() } else { format!("a {}", stage.service_type) };
     let place = if namespace.is_empty() { String::new() } else { format!(" in the namespace {namespace:?}{kept}") };

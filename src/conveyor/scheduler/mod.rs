@@ -91,8 +91,8 @@ struct Pipeline {
 impl Pipeline {
     /// A runner that records do not pass may belong to another version, if there was one since it last had none such.
     fn note_versions(&mut self, placement: &Placement) {
-        let is_wanted = self.wanted.as_ref().is_some_and(|it| it.0 == placement.version);
-        let is_steady = placement.runners.iter().all(|it| it.state.is_routed());
+        let is_wanted = self.wanted.as_ref().is_some_and(|(version, _)| *version == placement.version);
+        let is_steady = placement.runners.iter().all(|runner| runner.state.is_routed());
         self.has_one_version = is_wanted && (self.has_one_version || is_steady);
     }
 }
@@ -135,8 +135,8 @@ impl Scheduler {
         }
         for (id, placed) in &state.level2.placements {
             let runners = placed.placement.runners.iter();
-            let runners = runners.filter(|it| it.state <= RunnerState::Active);
-            scheduler.set_sidecars(id, runners.map(|it| it.sidecar_id.clone()).collect());
+            let runners = runners.filter(|runner| runner.state <= RunnerState::Active);
+            scheduler.set_sidecars(id, runners.map(|runner| runner.sidecar_id.clone()).collect());
             scheduler.dirty.insert(id.clone());
         }
         for id in state.pipelines.keys() {
@@ -278,9 +278,9 @@ impl Scheduler {
         if !has_changed && old == new.as_ref() {
             return;
         }
-        let offers = old.into_iter().chain(&new).flat_map(|it| it.offers.keys());
-        let offers = offers.filter(|it| self.users.contains_key(it));
-        let offers: BTreeMap<_, _> = offers.map(|it| (it.clone(), self.fleet.supply(it))).collect();
+        let offers = old.into_iter().chain(&new).flat_map(|member| member.offers.keys());
+        let offers = offers.filter(|offer| self.users.contains_key(offer));
+        let offers: BTreeMap<_, _> = offers.map(|offer| (offer.clone(), self.fleet.supply(offer))).collect();
         self.fleet.set(id, new);
         for (offer, supply) in offers {
             let users = &self.users[&offer];
@@ -295,13 +295,13 @@ impl Scheduler {
     /// A lost sidecar is under no key, so the pipelines that rest on it are found by its placements and pools.
     fn note_silence(&mut self, state: &RouterState, id: &Id) {
         let sidecar = state.sidecars.get(id);
-        let new = sidecar.and_then(|it| Silent::of(state, it, self.heartbeats.lost_us));
+        let new = sidecar.and_then(|sidecar| Silent::of(state, sidecar, self.heartbeats.lost_us));
         let old = self.fleet.silent(id);
         let indexes = &state.level2.indexes;
         if old.is_none() && new.is_none() {
             return;
         }
-        for pool in old.into_iter().chain(&new).flat_map(|it| &it.pools) {
+        for pool in old.into_iter().chain(&new).flat_map(|silent| &silent.pools) {
             self.dirty.extend(indexes.pool_users.of(pool).cloned());
         }
         self.dirty.extend(indexes.runs.of(id).cloned());
@@ -311,7 +311,7 @@ impl Scheduler {
     fn note_service(&mut self, state: &RouterState, id: Id) {
         let sidecar = state.services.get(&id).and_then(|service| {
             let labelled = service.labels.get(SIDECAR_LABEL);
-            labelled.map(|it| it.as_str().into()).or(service.sidecar_id.clone())
+            labelled.map(|label| label.as_str().into()).or(service.sidecar_id.clone())
         });
         let before = match &sidecar {
             Some(sidecar) => self.services.insert(id, sidecar.clone()),
@@ -416,7 +416,7 @@ impl Scheduler {
         for sidecar in pipeline.sidecars.symmetric_difference(&sidecars) {
             let change = if sidecars.contains(sidecar) { 1 } else { -1 };
             self.fleet.add_load(sidecar, change);
-            let offers = self.fleet.member(sidecar).into_iter().flat_map(|it| it.offers.keys());
+            let offers = self.fleet.member(sidecar).into_iter().flat_map(|member| member.offers.keys());
             self.uneven.extend(offers.cloned());
         }
         let new = sidecars.difference(&pipeline.sidecars).count();
@@ -472,7 +472,7 @@ fn next(
     let step = Step::new(known, fleet);
     let running = &*known.placement;
     let mut waits = Vec::new();
-    let kept = wanted.and_then(|(version, it)| Some((*version, kept::inherited(known, fleet, it)?)));
+    let kept = wanted.and_then(|(version, stages)| Some((*version, kept::inherited(known, fleet, stages)?)));
     let chosen = kept.as_ref().or(wanted).and_then(|(version, stages)| {
         match Layout::choose(fleet, known, stages) {
             Ok(layout) => Some((*version, layout)),
@@ -491,7 +491,7 @@ fn next(
         }
         let mut runners = placement.runners.iter();
         let is_settling = placement.runners != running.runners
-            || runners.any(|it| wanted.is_none() || fleet.member(&it.sidecar_id).is_some());
+            || runners.any(|runner| wanted.is_none() || fleet.member(&runner.sidecar_id).is_some());
         return relieved.is_none().then_some(Next {
             placement,
             sidecars: BTreeSet::new(),
@@ -504,17 +504,17 @@ fn next(
         return None;
     }
     let goal = layout.goal(version);
-    let sidecars: BTreeSet<Id> = goal.runners.iter().map(|it| it.sidecar_id.clone()).collect();
+    let sidecars: BTreeSet<Id> = goal.runners.iter().map(|runner| runner.sidecar_id.clone()).collect();
     let sources = goal.sources.clone();
     let mut placement = step.towards(goal, |id| layout.is_source(id));
-    let states = || placement.runners.iter().map(|it| it.state);
+    let states = || placement.runners.iter().map(|runner| runner.state);
     // A runner that is forgotten frees its sidecar and its address for other stages.
     let is_settling = !placement.waits.is_empty()
         || (placement.version, &placement.sources) != (version, &sources)
         || sidecars.iter().any(|id| placement.runner(id).is_none())
         || (layout.is_short && !known.settled.is_empty())
-        || states().any(|it| matches!(it, RunnerState::Joining | RunnerState::Replaced));
-    let is_retiring = states().any(|it| it >= RunnerState::Leaving);
+        || states().any(|state| matches!(state, RunnerState::Joining | RunnerState::Replaced));
+    let is_retiring = states().any(|state| state >= RunnerState::Leaving);
     let is_short = layout.is_short || !waits.is_empty();
     placement.waits.splice(..0, waits);
     Some(Next { placement, sidecars, is_short, is_settling, is_retiring })

@@ -34,13 +34,13 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
             || theirs == namespace
             || selector.kept.contains(&theirs)
             || (theirs.is_empty() && name == selector.name);
-        let names = || sidecar.services.iter().map(|it| &*it.service_name);
-        let has_service = names().any(|it| it == name) || registered.contains(id.as_str());
+        let names = || sidecar.services.iter().map(|service| &*service.service_name);
+        let has_service = names().any(|offered| offered == name) || registered.contains(id.as_str());
         let is_lost = Heard::of(state, sidecar, lost_us) == Heard::Lost;
         if !has_service && !belongs_to(&sidecar.pod_name, name) {
             let mut names = names().chain([workload(&sidecar.pod_name)]);
-            let similar = names.find(|it| is_inside && !is_lost && is_similar(it, name));
-            misses.extend(similar.map(|it| (4, format!("{id} goes by the name {it:?}"))));
+            let similar = names.find(|other| is_inside && !is_lost && is_similar(other, name));
+            misses.extend(similar.map(|other| (4, format!("{id} goes by the name {other:?}"))));
         } else if !is_inside {
             let how = match theirs {
                 "" => "has no namespace".to_owned(),
@@ -49,14 +49,14 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
             misses.extend((!is_lost).then(|| (2, format!("{id} {how}"))));
         } else if is_lost {
             misses.push((3, format!("{id} is lost")));
-        } else if offers(state, sidecar).keys().any(|it| need.offers().any(|needed| needed == it)) {
+        } else if offers(state, sidecar).keys().any(|offer| need.offers().any(|needed| needed == offer)) {
             return None;
         } else {
             misses.push((0, format!("{id} {}", lack(sidecar, stage, has_service))));
         }
     }
     misses.sort_unstable();
-    let mut named: Vec<_> = misses.iter().take(MOST_NAMED).map(|(_, it)| it.clone()).collect();
+    let mut named: Vec<_> = misses.iter().take(MOST_NAMED).map(|(_, text)| text.clone()).collect();
     if misses.len() > MOST_NAMED {
         named.push(format!("and {} more", misses.len() - MOST_NAMED));
     }
@@ -66,8 +66,8 @@ pub(crate) fn near_misses(state: &RouterState, pipeline: &str, stage: &PlacedSta
 /// Why a live sidecar with the right name and namespace does not match.
 fn lack(sidecar: &SidecarState, stage: &PlacedStage, has_service: bool) -> String {
     let kind = &stage.service_type;
-    let kinds: Vec<_> = sidecar.services.iter().map(|it| &*it.service_type).collect();
-    match kinds.iter().filter(|it| kind.is_empty() || **it == kind.as_str()).count() {
+    let kinds: Vec<_> = sidecar.services.iter().map(|service| &*service.service_type).collect();
+    match kinds.iter().filter(|offered| kind.is_empty() || **offered == kind.as_str()).count() {
         count if has_service || count == 1 => "reports the service as unhealthy".to_owned(),
         0 if kinds.is_empty() => "has no services".to_owned(),
         0 => format!("has a {}, but no {kind}", kinds.join(" and a ")),
@@ -80,8 +80,8 @@ fn is_similar(one: &str, other: &str) -> bool {
     let one = one.to_lowercase();
     let other = other.to_lowercase();
     let extends = |long: &str, short: &str| {
-        long.strip_prefix(short).is_some_and(|it| it.starts_with('-'))
-            || long.strip_suffix(short).is_some_and(|it| it.ends_with('-'))
+        long.strip_prefix(short).is_some_and(|rest| rest.starts_with('-'))
+            || long.strip_suffix(short).is_some_and(|rest| rest.ends_with('-'))
     };
     let errors = if other.len() < 8 { 1 } else { 2 };
     extends(&one, &other)

@@ -36,28 +36,28 @@ struct Pool {
 
 impl Pool {
     fn is_excluded(&self, fleet: &Fleet, sidecar: &str) -> bool {
-        self.excluded.iter().any(|it| fleet.satisfies(sidecar, it))
+        self.excluded.iter().any(|need| fleet.satisfies(sidecar, need))
     }
 
     /// The local endpoints of a live replica.
     fn endpoints(&self, fleet: &Fleet, sidecar: &str) -> Option<Vec<Id>> {
         let matches = self.matches.as_ref();
         let each = matches.filter(|_| !self.is_excluded(fleet, sidecar))?.iter();
-        each.map(|it| fleet.endpoint(sidecar, it).cloned()).collect()
+        each.map(|found| fleet.endpoint(sidecar, found).cloned()).collect()
     }
 
     /// The sidecars that can run the source.
     fn candidates<'a>(&'a self, fleet: &'a Fleet) -> impl Iterator<Item = &'a Id> {
         let source = self.matches.iter().flatten().take(1);
-        source.flat_map(|it| fleet.candidates(it)).map(|it| &it.id)
+        source.flat_map(|found| fleet.candidates(found)).map(|rank| &rank.id)
     }
 
     /// Whether a silent member stays. Taking it out changes the routes of a live one, and its own when it returns. But
     /// the slots of dead members spread the routes unevenly, so it gives way to a successor, or once it is long lost.
     fn keeps(&self, fleet: &Fleet, sidecar: &str) -> bool {
         let is_live = |id: &Id| fleet.is_heard(id) && self.endpoints(fleet, id).is_some();
-        fleet.silent(sidecar).is_some_and(|it| {
-            let seems_dead = it.is_long_lost || self.newest_ms > it.succeeded_after_ms;
+        fleet.silent(sidecar).is_some_and(|silent| {
+            let seems_dead = silent.is_long_lost || self.newest_ms > silent.succeeded_after_ms;
             !(self.is_excluded(fleet, sidecar) || (seems_dead && self.candidates(fleet).any(is_live)))
         })
     }
@@ -81,7 +81,7 @@ impl Pool {
         }
         let members = state.level2.pools.get(pool);
         let staying = wanted.extract_if(.., |(id, endpoints)| {
-            endpoints.is_none() && members.is_some_and(|it| it.contains_key(&*id)) && self.keeps(fleet, id)
+            endpoints.is_none() && members.is_some_and(|members| members.contains_key(&*id)) && self.keeps(fleet, id)
         });
         self.silent = staying.map(|(id, _)| id).collect();
         wanted
@@ -106,13 +106,13 @@ impl Pools {
             self.touched.insert(pool_id);
         }
         for source in &placement.sources {
-            let stage = |own: &Id| placement.stages.iter().find(|it| it.stage_id == *own);
+            let stage = |own: &Id| placement.stages.iter().find(|stage| stage.stage_id == *own);
             let stages = source.stages.iter().filter_map(stage);
             let others = placement.stages.iter();
-            let others = others.filter(|it| it.is_source() && !source.stages.contains(&it.stage_id));
+            let others = others.filter(|stage| stage.is_source() && !source.stages.contains(&stage.stage_id));
             let pool = self.pools.entry(source.pool_id.clone()).or_insert_with(|| Pool {
-                needs: stages.map(|it| Need::new(it, namespace_of(id))).collect(),
-                excluded: others.map(|it| Need::new(it, namespace_of(id))).collect(),
+                needs: stages.map(|stage| Need::new(stage, namespace_of(id))).collect(),
+                excluded: others.map(|stage| Need::new(stage, namespace_of(id))).collect(),
                 matches: None,
                 users: BTreeSet::new(),
                 silent: BTreeSet::new(),
@@ -121,7 +121,7 @@ impl Pools {
             pool.users.insert(id.clone());
             self.touched.insert(source.pool_id.clone());
         }
-        placement.sources.iter().map(|it| it.pool_id.clone()).collect()
+        placement.sources.iter().map(|source| source.pool_id.clone()).collect()
     }
 
     /// Compares a whole pool again, since a command for it has failed.
@@ -138,17 +138,17 @@ impl Pools {
         let mut unused = Vec::new();
         let changed = std::mem::take(&mut self.changed);
         for id in std::mem::take(&mut self.touched) {
-            let members = state.level2.pools.get(&id).into_iter().flat_map(|it| it.keys());
-            let Some(pool) = self.pools.get_mut(&id).filter(|it| !it.users.is_empty()) else {
+            let members = state.level2.pools.get(&id).into_iter().flat_map(|pool| pool.keys());
+            let Some(pool) = self.pools.get_mut(&id).filter(|pool| !pool.users.is_empty()) else {
                 self.pools.remove(&id);
-                update(state, &id, members.map(|it| (it.clone(), None)), &mut unused);
+                update(state, &id, members.map(|member| (member.clone(), None)), &mut unused);
                 continue;
             };
-            let matches = pool.needs.iter().map(|it| fleet.find(it)).collect();
+            let matches = pool.needs.iter().map(|need| fleet.find(need)).collect();
             let before = std::mem::replace(&mut pool.matches, matches);
             let sidecars = if before.is_some() && before == pool.matches {
                 let offers = pool.needs.iter().take(1).flat_map(Need::offers);
-                offers.filter_map(|it| changed.get(it)).flatten().cloned().collect()
+                offers.filter_map(|offer| changed.get(offer)).flatten().cloned().collect()
             } else {
                 pool.candidates(fleet).cloned().chain(members.cloned()).collect()
             };

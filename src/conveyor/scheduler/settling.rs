@@ -29,7 +29,7 @@ impl Retiring {
         };
         let runners = &placement.runners;
         self.0.retain(|(runner, _)| runners.contains(runner));
-        for runner in runners.iter().filter(|it| it.state >= RunnerState::Leaving) {
+        for runner in runners.iter().filter(|runner| runner.state >= RunnerState::Leaving) {
             if !self.0.iter().any(|(known, _)| known == runner) {
                 let unconfirmed = state.level2.indexes.unconfirmed.of(pipeline);
                 self.0.push((runner.clone(), unconfirmed.cloned().collect()));
@@ -60,9 +60,9 @@ impl Retiring {
 
 /// Whether a silent sidecar may still send batches along its old routes.
 fn may_send(fleet: &Fleet, placement: &Placement, sidecar: &str) -> bool {
-    fleet.silent(sidecar).is_some_and(|it| {
-        let is_entry = placement.runner(sidecar).is_some_and(|it| it.entry);
-        is_entry || !it.pools.is_empty() || (it.has_source && !it.is_long_lost)
+    fleet.silent(sidecar).is_some_and(|silent| {
+        let is_entry = placement.runner(sidecar).is_some_and(|runner| runner.entry);
+        is_entry || !silent.pools.is_empty() || (silent.has_source && !silent.is_long_lost)
     })
 }
 
@@ -73,8 +73,8 @@ fn is_replica(fleet: &Fleet, pipeline: &str, placement: &Placement, runner: &Run
     match fleet.silent(id) {
         Some(silent) => !silent.is_long_lost,
         None => runner.stages.iter().all(|own| {
-            let stage = placement.stages.iter().find(|it| it.stage_id == *own);
-            stage.is_some_and(|it| fleet.satisfies(id, &Need::new(it, namespace_of(pipeline))))
+            let stage = placement.stages.iter().find(|stage| stage.stage_id == *own);
+            stage.is_some_and(|stage| fleet.satisfies(id, &Need::new(stage, namespace_of(pipeline))))
         }),
     }
 }

@@ -34,7 +34,7 @@ impl Silent {
         is_silent.then(|| Self {
             endpoint: sidecar.endpoint.clone(),
             pools: state.level2.indexes.pools_of.of(id).cloned().collect(),
-            has_source: sidecar.services.iter().any(|it| it.service_type == "source"),
+            has_source: sidecar.services.iter().any(|service| service.service_type == "source"),
             is_long_lost: is_long_lost(state, sidecar, lost_us),
             succeeded_after_ms: started_ms.clamp(last_ms.saturating_sub(margin_ms), last_ms),
         })
@@ -49,15 +49,15 @@ pub(crate) fn rests_on(state: &RouterState, pipeline: &str, lost_us: Micros) -> 
     };
     let is_lost = |id: &Id| {
         let sidecar = state.sidecars.get(id);
-        sidecar.is_some_and(|it| Heard::of(state, it, lost_us) == Heard::Lost)
+        sidecar.is_some_and(|sidecar| Heard::of(state, sidecar, lost_us) == Heard::Lost)
     };
-    for stage in placement.stages.iter().map(|it| &it.stage_id) {
+    for stage in placement.stages.iter().map(|stage| &stage.stage_id) {
         let sidecars = || {
-            let pools = placement.sources.iter().filter(|it| it.stages.contains(stage));
-            let pools = pools.filter_map(|it| state.level2.pools.get(&it.pool_id));
+            let pools = placement.sources.iter().filter(|source| source.stages.contains(stage));
+            let pools = pools.filter_map(|source| state.level2.pools.get(&source.pool_id));
             let runners = placement.runners.iter();
-            let runners = runners.filter(|it| it.state.is_routed() && it.stages.contains(stage));
-            pools.flat_map(|it| it.keys()).chain(runners.map(|it| &it.sidecar_id))
+            let runners = runners.filter(|runner| runner.state.is_routed() && runner.stages.contains(stage));
+            pools.flat_map(|pool| pool.keys()).chain(runners.map(|runner| &runner.sidecar_id))
         };
         if sidecars().all(is_lost) {
             lost.extend(sidecars().cloned());

@@ -33,7 +33,7 @@ impl<'a> Step<'a> {
     pub(super) fn new(known: &'a Known<'a>, fleet: &'a Fleet) -> Self {
         let mut next = Placement::clone(&known.placement);
         next.waits.clear();
-        next.runners.retain(|it| known.revision == 0 || *it != barred(&it.sidecar_id));
+        next.runners.retain(|runner| known.revision == 0 || *runner != barred(&runner.sidecar_id));
         Self { known, fleet, next }
     }
 
@@ -78,16 +78,16 @@ impl<'a> Step<'a> {
     /// their pool, which other pipelines share.
     fn bar_sources(&mut self, is_source: impl Fn(&str) -> bool) {
         let state = self.known.state;
-        let former = self.next.runners.iter().filter(|it| it.state == Revoked);
-        let newcomers: BTreeSet<&Id> = former.flat_map(|it| state.sidecars_at(&it.endpoint)).collect();
+        let former = self.next.runners.iter().filter(|runner| runner.state == Revoked);
+        let newcomers: BTreeSet<&Id> = former.flat_map(|runner| state.sidecars_at(&runner.endpoint)).collect();
         for id in newcomers {
             if is_source(id)
                 && self.next.runner(id).is_none()
                 && predecessors(&self.next, &state.sidecars[id]).next().is_some()
             {
                 self.next.runners.push(barred(id));
-                let source = self.next.stages.iter().find(|it| it.is_source());
-                self.next.waits.extend(source.map(|it| wait(it, reused_address(id))));
+                let source = self.next.stages.iter().find(|stage| stage.is_source());
+                self.next.waits.extend(source.map(|stage| wait(stage, reused_address(id))));
             }
         }
     }
@@ -100,7 +100,7 @@ impl<'a> Step<'a> {
         let id = &runner.sidecar_id;
         let namespace = namespace_of(self.known.pipeline);
         let own = self.next.stages.iter();
-        let mut own = own.filter(|it| runner.state.is_routed() && runner.stages.contains(&it.stage_id));
+        let mut own = own.filter(|stage| runner.state.is_routed() && runner.stages.contains(&stage.stage_id));
         self.fleet.member(id).is_some_and(|member| member.endpoint == runner.endpoint)
             && own.all(|stage| self.fleet.satisfies(id, &Need::new(stage, namespace)))
     }
@@ -112,7 +112,7 @@ impl<'a> Step<'a> {
             if !self.known.conflicts(id, wanted.entry, &wanted.stages) {
                 continue;
             }
-            match self.next.runners.iter_mut().find(|it| it.sidecar_id == *id) {
+            match self.next.runners.iter_mut().find(|runner| runner.sidecar_id == *id) {
                 Some(runner) => runner.state = Revoked,
                 None if self.known.has_table(id) => self.next.sources.clear(),
                 None => {}
@@ -121,7 +121,7 @@ impl<'a> Step<'a> {
                 Some(_) => reused_address(id),
                 None => format!("the heartbeats which show that the earlier table of {id:?} is no longer used"),
             };
-            let stages = goal.stages.iter().filter(|it| wanted.stages.contains(&it.stage_id));
+            let stages = goal.stages.iter().filter(|stage| wanted.stages.contains(&stage.stage_id));
             self.next.waits.extend(stages.map(|stage| wait(stage, reason.clone())));
         }
         !self.next.waits.is_empty()
@@ -135,7 +135,7 @@ impl<'a> Step<'a> {
         let is_same = was_running && has_same_parts(known, &goal);
         let is_ready = |wanted: &Runner| {
             let id = &wanted.sidecar_id;
-            let has_table = self.next.runner(id).is_some_and(|it| it.state != Revoked);
+            let has_table = self.next.runner(id).is_some_and(|runner| runner.state != Revoked);
             wanted.entry || (has_table && (self.known.has_confirmed(id) || self.fleet.member(id).is_none()))
         };
         // Other parts begin all at once: an entry cannot route to some of the old and some of the new ones.
@@ -143,7 +143,7 @@ impl<'a> Step<'a> {
         let mut wanted = goal.runners;
         wanted.retain(|runner| switches || !runner.entry);
         for runner in &mut wanted {
-            let routed = self.next.runner(&runner.sidecar_id).filter(|it| it.state.is_routed());
+            let routed = self.next.runner(&runner.sidecar_id).filter(|runner| runner.state.is_routed());
             let mut fills_a_gap = || {
                 let gap = lost.iter().position(|stages| *stages == runner.stages);
                 gap.map(|nth| lost.swap_remove(nth)).is_some()
@@ -167,17 +167,17 @@ impl<'a> Step<'a> {
 
     /// Steps down the runners that are not wanted.
     fn retire(&mut self, wanted: &[Runner], switches: bool) {
-        let mut joining: Vec<&Runner> = wanted.iter().filter(|it| it.state == Joining).collect();
+        let mut joining: Vec<&Runner> = wanted.iter().filter(|runner| runner.state == Joining).collect();
         for runner in &mut self.next.runners {
-            if wanted.iter().any(|it| it.sidecar_id == runner.sidecar_id) {
+            if wanted.iter().any(|other| other.sidecar_id == runner.sidecar_id) {
                 continue;
             }
             let mut is_awaited = || {
-                let replacement = joining.iter().position(|it| it.stages == runner.stages);
+                let replacement = joining.iter().position(|other| other.stages == runner.stages);
                 replacement.map(|nth| joining.swap_remove(nth)).is_some()
             };
             let is_deserted = !self.fleet.is_heard(&runner.sidecar_id)
-                && wanted.iter().any(|it| it.state == Active && it.stages == runner.stages);
+                && wanted.iter().any(|other| other.state == Active && other.stages == runner.stages);
             runner.state = match runner.state {
                 Joining => Revoked,
                 Active | Replaced if runner.entry => [Active, Revoked][usize::from(switches)],
@@ -190,10 +190,10 @@ impl<'a> Step<'a> {
 
     /// Puts a new runner beside the one that it replaces, so that the routes to all others stay as they are.
     fn merge(&mut self, wanted: Vec<Runner>) {
-        let mut taken: BTreeSet<Id> = wanted.iter().map(|it| it.sidecar_id.clone()).collect();
+        let mut taken: BTreeSet<Id> = wanted.iter().map(|runner| runner.sidecar_id.clone()).collect();
         let runners = &mut self.next.runners;
         for new in wanted {
-            if let Some(old) = runners.iter_mut().find(|it| it.sidecar_id == new.sidecar_id) {
+            if let Some(old) = runners.iter_mut().find(|runner| runner.sidecar_id == new.sidecar_id) {
                 let has_moved = !old.entry && old.endpoint != new.endpoint;
                 let old = std::mem::replace(old, new);
                 runners.extend(has_moved.then(|| vacated(old, self.known.revision)));
@@ -201,7 +201,7 @@ impl<'a> Step<'a> {
             }
             let replaced = runners.iter().position(|old| {
                 let before = self.known.placement.runner(&old.sidecar_id);
-                before.is_some_and(|it| it.state.is_routed() && it.stages == new.stages)
+                before.is_some_and(|before| before.state.is_routed() && before.stages == new.stages)
                     && taken.insert(old.sidecar_id.clone())
             });
             runners.insert(replaced.unwrap_or(runners.len()), new);
@@ -216,7 +216,7 @@ impl<'a> Step<'a> {
                 return true;
             }
             let before = self.known.placement.runner(&runner.sidecar_id);
-            match (before.map(|it| it.state), runner.state) {
+            match (before.map(|before| before.state), runner.state) {
                 (Some(Revoked), Revoked) => return keeps(&runner.sidecar_id),
                 (Some(Leaving), Leaving) => runner.state = Revoked,
                 _ => {}
@@ -251,8 +251,8 @@ fn vacated(old: Runner, revision: u64) -> Runner {
 /// Whether two placements differ only in the sidecars that run their parts.
 fn has_same_parts(one: &Placement, other: &Placement) -> bool {
     fn parts(placement: &Placement) -> BTreeSet<(bool, &[Id])> {
-        let routed = placement.runners.iter().filter(|it| it.state.is_routed());
-        routed.map(|it| (it.entry, &*it.stages)).collect()
+        let routed = placement.runners.iter().filter(|runner| runner.state.is_routed());
+        routed.map(|runner| (runner.entry, &*runner.stages)).collect()
     }
     one.stages == other.stages && one.sources == other.sources && parts(one) == parts(other)
 }

@@ -99,7 +99,7 @@ impl Calls {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            let is_closing = self.closing.as_ref().is_some_and(|it| *it.borrow());
+            let is_closing = self.closing.as_ref().is_some_and(|closing| *closing.borrow());
             if error.certainty() != Certainty::NotApplied {
                 in_doubt = Some(error.clone());
             }
@@ -164,7 +164,7 @@ impl Calls {
         mut events: impl FnMut(&RouterState, &[String]) -> Vec<E> + Send + 'static,
     ) -> Result<ReceiverStream<Result<E, Status>>, Status> {
         // The first events would take back what the caller has heard from another node.
-        if let Some(stale) = self.node.stale().filter(|it| *it != Stale::Stopped) {
+        if let Some(stale) = self.node.stale().filter(|stale| *stale != Stale::Stopped) {
             return Err(stale.into());
         }
         let permit = Arc::clone(&self.watches).try_acquire_owned();

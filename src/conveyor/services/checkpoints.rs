@@ -52,7 +52,7 @@ fn to_proto(offsets: impl IntoIterator<Item = (String, ByPartition)>) -> BTreeMa
 
 /// The stages of a pipeline, in its running and its current version.
 fn all_stages(state: &RouterState, pipeline: &str) -> Vec<PlacedStage> {
-    let config = state.pipelines.get(pipeline).and_then(|it| it.description());
+    let config = state.pipelines.get(pipeline).and_then(|pipeline| pipeline.description());
     let mut stages = placed_stages(state, pipeline);
     stages.extend(config.iter().flat_map(description::stages));
     stages
@@ -65,7 +65,7 @@ fn names_of<'a>(stages: &'a [PlacedStage], own: &'a str) -> BTreeSet<(&'a str, &
         let selector = Selector::parse(&stage.service);
         names.extend(selector.scopes(own).into_iter().chain(selector.kept_scopes()));
         let namespaces = selector.kept.iter().copied().chain([selector.target(own).1]);
-        names.extend(namespaces.map(|it| (&*stage.stage_id, it)));
+        names.extend(namespaces.map(|namespace| (&*stage.stage_id, namespace)));
     }
     names
 }
@@ -230,7 +230,7 @@ impl Checkpoints {
         let assigned = self.assign_in_turn(id, partition, &unowned, deadline).await;
         let mut all = lock(&self.unowned);
         drop(unowned);
-        all.retain(|_, it| Arc::strong_count(it) > 1);
+        all.retain(|_, waiting| Arc::strong_count(waiting) > 1);
         assigned
     }
 
@@ -327,7 +327,7 @@ impl CheckpointService for Checkpoints {
         };
         Ok(Response::new(WatermarkResponse {
             accepted: true,
-            current_global_watermark: global.map(|it| watermark(&given.source_id, it)),
+            current_global_watermark: global.map(|slowest| watermark(&given.source_id, slowest)),
         }))
     }
 

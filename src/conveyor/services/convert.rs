@@ -40,7 +40,7 @@ pub(super) fn milliseconds(duration: Option<prost_types::Duration>) -> Option<u6
 }
 
 pub(super) fn event_time(timestamp: Option<Timestamp>) -> Option<EventTime> {
-    timestamp.map(|it| EventTime { seconds: it.seconds, nanos: it.nanos })
+    timestamp.map(|timestamp| EventTime { seconds: timestamp.seconds, nanos: timestamp.nanos })
 }
 
 pub(super) fn watermark(source: &str, watermark: GlobalWatermark) -> Watermark {
@@ -48,7 +48,7 @@ pub(super) fn watermark(source: &str, watermark: GlobalWatermark) -> Watermark {
         source_id: source.to_owned(),
         partition: watermark.partition,
         position: watermark.position,
-        timestamp: watermark.event_time.map(|it| Timestamp { seconds: it.seconds, nanos: it.nanos }),
+        timestamp: watermark.event_time.map(|time| Timestamp { seconds: time.seconds, nanos: time.nanos }),
     }
 }
 
@@ -185,10 +185,10 @@ pub(super) fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> 
     let is_local = |stage: &StageAssignment| matches!(stage.target, StageTarget::Local { .. });
     let count = match state.placement(pipeline) {
         // A target never has all stages, although it may have as many as the version that it is to replace.
-        Some(placement) if placement.runner(sidecar).is_some_and(|it| !it.entry) => Some(0),
+        Some(placement) if placement.runner(sidecar).is_some_and(|runner| !runner.entry) => Some(0),
         Some(placement) => Some(placement.stages.len()),
         None => {
-            let config = state.pipelines.get(pipeline).and_then(|it| it.description());
+            let config = state.pipelines.get(pipeline).and_then(|pipeline| pipeline.description());
             config.map(|config| config.stages.len())
         }
     };

@@ -121,15 +121,15 @@ pub(super) fn describe_pipeline(
     let id = &pipeline.pipeline_id;
     let placement = state.placement(id);
     let mut sidecars = BTreeMap::<&str, Vec<_>>::new();
-    for sidecar in state.sidecars_of(id).filter_map(|it| state.sidecars.get(it)) {
-        let runner = placement.and_then(|it| it.runner(&sidecar.sidecar_id));
+    for sidecar in state.sidecars_of(id).filter_map(|holder| state.sidecars.get(holder)) {
+        let runner = placement.and_then(|placement| placement.runner(&sidecar.sidecar_id));
         let word = match runner.map(|runner| runner.state) {
             Some(RunnerState::Joining) => "joining",
             Some(RunnerState::Replaced | RunnerState::Leaving) => "leaving",
             _ => "active",
         };
-        let routes = sidecar.assignments.get(id).into_iter().flat_map(|it| &it.stages);
-        for own in routes.filter(|it| matches!(it.target, StageTarget::Local { .. })) {
+        let routes = sidecar.assignments.get(id).into_iter().flat_map(|table| &table.stages);
+        for own in routes.filter(|route| matches!(route.target, StageTarget::Local { .. })) {
             sidecars
                 .entry(&own.stage_id)
                 .or_default()
@@ -160,10 +160,10 @@ pub(super) fn describe_pipeline(
 }
 
 fn mark_silent(state: &RouterState, stages: &mut [StageDescription], lost_us: Micros) {
-    let sidecars = stages.iter_mut().flat_map(|it| &mut it.sidecars);
-    for shown in sidecars.filter(|it| it.state == "active") {
+    let sidecars = stages.iter_mut().flat_map(|stage| &mut stage.sidecars);
+    for shown in sidecars.filter(|shown| shown.state == "active") {
         let sidecar = state.sidecars.get(shown.sidecar_id.as_str());
-        if sidecar.is_some_and(|it| Heard::of(state, it, lost_us) == Heard::Lost) {
+        if sidecar.is_some_and(|sidecar| Heard::of(state, sidecar, lost_us) == Heard::Lost) {
             "silent".clone_into(&mut shown.state);
         }
     }
@@ -171,14 +171,14 @@ fn mark_silent(state: &RouterState, stages: &mut [StageDescription], lost_us: Mi
 
 fn add_near_misses(state: &RouterState, pipeline: &PipelineState, waits: &mut [Wait], lost_us: Micros) {
     let id = &pipeline.pipeline_id;
-    let placed = state.placement(id).map_or(&[][..], |it| &it.stages);
+    let placed = state.placement(id).map_or(&[][..], |placement| &placement.stages);
     for wanted in pipeline.description().iter().flat_map(description::stages) {
-        let is_same = |it: &&PlacedStage| {
-            wanted.service == Selector::parse(&it.service).name && wanted.service_type == it.service_type
+        let is_same = |stage: &&PlacedStage| {
+            wanted.service == Selector::parse(&stage.service).name && wanted.service_type == stage.service_type
         };
         // The placed stage knows the namespaces that it keeps.
         let stage = placed.iter().find(is_same).unwrap_or(&wanted);
-        if let Some(wait) = waits.iter_mut().find(|it| it.stage_id == wanted.stage_id.as_str())
+        if let Some(wait) = waits.iter_mut().find(|wait| wait.stage_id == wanted.stage_id.as_str())
             && let Some(misses) = near_misses(state, id, stage, lost_us)
         {
             wait.reason += &format!(". Near misses: {misses}");
@@ -189,10 +189,10 @@ fn add_near_misses(state: &RouterState, pipeline: &PipelineState, waits: &mut [W
 /// The stages without a sidecar, or all stages if the pipeline has changed since it was assigned.
 fn waits_at_level1(state: &RouterState, pipeline: &PipelineState, stages: &[StageDescription]) -> Vec<Wait> {
     let id = &pipeline.pipeline_id;
-    let holders = state.sidecars_of(id).filter_map(|it| state.sidecars.get(it));
-    let mut tables = holders.filter_map(|it| it.assignments.get(id));
-    let has_changed = tables.all(|it| it.revision < pipeline.revision);
-    let waiting = stages.iter().filter(|it| has_changed || it.sidecars.is_empty());
+    let holders = state.sidecars_of(id).filter_map(|holder| state.sidecars.get(holder));
+    let mut tables = holders.filter_map(|holder| holder.assignments.get(id));
+    let has_changed = tables.all(|table| table.revision < pipeline.revision);
+    let waiting = stages.iter().filter(|stage| has_changed || stage.sidecars.is_empty());
     let wait = |stage: &StageDescription| Wait {
         stage_id: stage.stage_id.clone(),
         service: stage.service.clone(),
@@ -203,7 +203,7 @@ fn waits_at_level1(state: &RouterState, pipeline: &PipelineState, stages: &[Stag
 
 fn describe_sidecar(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> SidecarDescription {
     let id = &sidecar.sidecar_id;
-    let told = state.level2.deliveries.get(id).into_iter().flat_map(|it| &it.pipelines);
+    let told = state.level2.deliveries.get(id).into_iter().flat_map(|delivery| &delivery.pipelines);
     let unconfirmed = told.filter(|(_, heartbeats)| **heartbeats < CONFIRMED);
     SidecarDescription {
         sidecar: Some(SidecarRecord {

@@ -34,7 +34,7 @@ impl Listeners {
     fn remove(&self, service: &str, stream: &Arc<Notify>) {
         let mut listeners = lock(&self.0);
         if let Some(streams) = listeners.get_mut(service) {
-            streams.retain(|it| !Arc::ptr_eq(it, stream));
+            streams.retain(|other| !Arc::ptr_eq(other, stream));
             if streams.is_empty() {
                 listeners.remove(service);
             }
@@ -138,7 +138,7 @@ impl HeartbeatStream {
                         Ok(None) | Err(_) => return,
                     },
                 };
-                has_unmarked |= answers.iter().flatten().any(|it| !it.commands.is_empty());
+                has_unmarked |= answers.iter().flatten().any(|answer| !answer.commands.is_empty());
                 if has_unmarked && early.is_none() {
                     tokio::select! {
                         biased;
@@ -199,7 +199,7 @@ impl HeartbeatStream {
     ) -> Result<Option<RouterCommand>, Status> {
         let calls = &self.calls;
         let told = &self.services[id];
-        let health = health.map(|it| it.as_str().to_owned());
+        let health = health.map(|health| health.as_str().to_owned());
         if calls.level3(deadline).await? {
             return Ok(Some(told.renewal(id, health)));
         }
@@ -266,7 +266,7 @@ impl HeartbeatStream {
 
 /// A heartbeat is acknowledged if it has renewed a lease.
 fn answer(lease_ms: Option<u32>, commands: Vec<Command>) -> HeartbeatResponse {
-    let commands = commands.into_iter().map(|it| ServiceCommand { command: Some(it) });
+    let commands = commands.into_iter().map(|command| ServiceCommand { command: Some(command) });
     HeartbeatResponse {
         acknowledged: lease_ms.is_some(),
         next_heartbeat_deadline: lease_ms.map(duration),

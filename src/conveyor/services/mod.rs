@@ -173,7 +173,7 @@ impl Services {
             closing,
             overload: self.overload,
             level_in_use: Arc::default(),
-            _background: Arc::new(Background(background.map(|it| it.abort_handle()).into())),
+            _background: Arc::new(Background(background.map(|task| task.abort_handle()).into())),
         };
         let sidecars = Sidecars::new(calls.clone(), self.planner.lost_us());
         let registry = Registry { listeners, calls: calls.clone(), assign_partitions: self.planner.assign_partitions };

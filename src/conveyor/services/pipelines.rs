@@ -157,7 +157,7 @@ impl Pipelines {
             match self.all(origin, commands, deadline).await? {
                 // Another caller came between the read and the command.
                 Err(Rejection::AlreadyExists { .. } | Rejection::NotFound { .. }) if !deadline.passed() => {}
-                done => return Ok(done.map(|new| new.or(old.map(|it| it.version)).unwrap_or(0))),
+                done => return Ok(done.map(|new| new.or(old.map(|old| old.version)).unwrap_or(0))),
             }
         }
     }
@@ -180,7 +180,7 @@ impl Pipelines {
 }
 
 fn text(rejection: Option<Rejection>) -> String {
-    rejection.map(|it| it.to_string()).unwrap_or_default()
+    rejection.map(|rejection| rejection.to_string()).unwrap_or_default()
 }
 
 /// Whether a pipeline runs, and which of its stages wait for what.
@@ -310,14 +310,15 @@ impl RouterAdmin for Pipelines {
     ) -> Result<Response<GetClusterStatusResponse>, Status> {
         let timeout = Deadline::of(&request).left().min(ASKING);
         let node = &self.calls.node;
-        let (members, status) = (node.status_of_all(timeout).await, node.status());
+        let members = node.status_of_all(timeout).await;
+        let status = node.status();
         let leader = status.leader.node.unwrap_or_default();
         let configuration = node.membership().map(|(_, configuration)| configuration);
-        let known = configuration.iter().flat_map(|it| it.members());
-        let addresses = known.map(|it| (it.replica.node, it.peer_address.as_str()));
+        let known = configuration.iter().flat_map(|configuration| configuration.members());
+        let addresses = known.map(|member| (member.replica.node, member.peer_address.as_str()));
         let addresses: BTreeMap<NodeId, &str> = addresses.collect();
-        let learners = configuration.iter().flat_map(|it| &it.learners);
-        let learners: Vec<NodeId> = learners.map(|it| it.replica.node).collect();
+        let learners = configuration.iter().flat_map(|configuration| &configuration.learners);
+        let learners: Vec<NodeId> = learners.map(|learner| learner.replica.node).collect();
         let shown = |id: NodeId| id.saturating_sub(self.pod_ordinals.into());
         let nodes: Vec<_> = members
             .into_iter()
@@ -358,7 +359,7 @@ impl RouterAdmin for Pipelines {
         ];
         let of_node = of_node.map(|(name, value)| (name, value as f64));
         let all = counts.chain(of_node);
-        let asked = all.filter(|(name, _)| names.is_empty() || names.iter().any(|it| it == name));
+        let asked = all.filter(|(name, _)| names.is_empty() || names.iter().any(|wanted| wanted == name));
         Ok(Response::new(GetMetricsResponse { metrics: asked.map(|(name, value)| (name.to_owned(), value)).collect() }))
     }
 }

@@ -147,7 +147,7 @@ impl Sidecars {
             callers.get(&state, id).answers = Answers::registered(&state, record, call);
         }
         let own = state.assignments(sidecar);
-        let own = own.filter_map(|it| assignment(&state, sidecar, &it.pipeline_id));
+        let own = own.filter_map(|table| assignment(&state, sidecar, &table.pipeline_id));
         Ok(own.collect())
     }
 
@@ -176,7 +176,7 @@ impl Sidecars {
         // Below level 3 that revision does not show a move to an address at which tables are withheld.
         let is_current = |state: &Arc<RouterState>| {
             let known = state.sidecars.get(sidecar).filter(|_| state.level2.uses_level3 || revision == 0);
-            known.is_some_and(|it| it.assignments_revision == revision)
+            known.is_some_and(|known| known.assignments_revision == revision)
         };
         if let Some(state) = self.shared_state().await.filter(is_current) {
             return Ok(state);
@@ -202,7 +202,7 @@ impl Sidecars {
             let index = state.index();
             drop(state);
             tokio::time::sleep(SHARED).await;
-            state = match self.shared_state().await.filter(|it| it.index() >= index) {
+            state = match self.shared_state().await.filter(|shared| shared.index() >= index) {
                 Some(state) => state,
                 None => self.calls.node.state().await,
             };
@@ -242,7 +242,7 @@ impl Sidecars {
             }),
         });
         let mut commands: Vec<_> = commands.collect();
-        commands.sort_by_key(|it| matches!(it.command, Some(Command::Assign(_))));
+        commands.sort_by_key(|command| matches!(command.command, Some(Command::Assign(_))));
         commands
     }
 
@@ -271,7 +271,7 @@ fn assignment(state: &RouterState, sidecar: &str, pipeline: &str) -> Option<Pipe
 /// The pipelines whose changed or revoked table a sidecar is still told of.
 fn undelivered<'a>(state: &'a RouterState, sidecar: &str) -> impl Iterator<Item = String> + use<'a> {
     let delivery = state.level2.deliveries.get(sidecar).into_iter();
-    delivery.flat_map(|it| it.pipelines.keys().map(String::from))
+    delivery.flat_map(|delivery| delivery.pipelines.keys().map(String::from))
 }
 
 fn assignments_of(sidecar: &str) -> Vec<String> {
@@ -299,10 +299,10 @@ impl SidecarCoordinator for Sidecars {
         let origin = Origin::of(&request);
         let request = request.into_inner();
         self.use_levels(deadline).await?;
-        let services = request.local_services.into_iter().map(|it| LocalService {
-            service_type: service_type(it.service_type()),
-            service_name: it.service_name,
-            local_endpoint: it.local_endpoint,
+        let services = request.local_services.into_iter().map(|service| LocalService {
+            service_type: service_type(service.service_type()),
+            service_name: service.service_name,
+            local_endpoint: service.local_endpoint,
         });
         let command = RouterCommand::RegisterSidecar {
             sidecar_id: request.sidecar_id.clone(),
@@ -394,7 +394,7 @@ impl SidecarCoordinator for Sidecars {
         let sidecar = request.into_inner().sidecar_id;
         let prefixes = assignments_of(&sidecar);
         let mut earlier = BTreeSet::from_iter(undelivered(&state.view, &sidecar));
-        earlier.extend(state.view.assignments(&sidecar).map(|it| String::from(&it.pipeline_id)));
+        earlier.extend(state.view.assignments(&sidecar).map(|table| String::from(&table.pipeline_id)));
         let mut watcher = Watcher { earlier, told: HashMap::new(), sidecar };
         let events = self.calls.watch(prefixes, move |state, keys| watcher.events(state, keys));
         events.map(Response::new)
