@@ -160,7 +160,8 @@ impl<'a> Input<'a> {
     }
 }
 
-/// Cuts commands into batches that are quick to apply. A placement is small, but derives a table for each of its sidecars.
+/// Cuts commands into batches that are quick to apply. A placement is small, but derives a table for each of its
+/// sidecars.
 pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<Vec<RouterCommand>> {
     let mut batches = Vec::<Vec<_>>::new();
     let mut room = 0;

@@ -9,9 +9,9 @@
 //! | `conveyor_etl.backup.BackupService` | backups; by [`serve`](crate::grpc::serve) only |
 //! | `conveyor.raft.v1.Fleet` | where pipelines run, for operators; by [`serve`](crate::grpc::serve) only |
 //!
-//! Each of Conveyor's is served under its earlier name too, which begins with `conveyor.`. Every node answers all calls and forwards
-//! commands to the leader, which also assigns pipelines to sidecars and partitions to members of groups. These
-//! services need the feature `conveyor`.
+//! Each of Conveyor's is served under its earlier name too, which begins with `conveyor.`. Every node answers all calls
+//! and forwards commands to the leader, which also assigns pipelines to sidecars and partitions to members of groups.
+//! These services need the feature `conveyor`.
 //!
 //! [`serve`](crate::grpc::serve) has them beside `conveyor.raft.v1`, and
 //! [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) puts your own services on the same port. A tonic

@@ -97,7 +97,8 @@ impl Report {
                 (Some(behind), _) => {
                     let running_version = behind.running_version;
                     for Wait { stage_id, service, reason } in &behind.waits {
-                        tracing::warn!(node, pipeline = ?id, stage = ?stage_id, ?service, running_version, "a stage waits for {reason}");
+                        tracing::warn!(node, pipeline = ?id, stage = ?stage_id, ?service, running_version,
+                            "a stage waits for {reason}");
                     }
                     self.count(id, &behind, 1.0);
                     self.behind.insert(id.clone(), behind);
@@ -116,7 +117,8 @@ impl Report {
         match lost.first() {
             Some(sidecar) if self.resting.insert(id.clone()) => {
                 tracing::warn!(node, pipeline = ?id, ?sidecar, others = lost.len() - 1,
-                    "the pipeline rests on a silent sidecar. Its routes stay, because no live sidecar can take the stage");
+                    "the pipeline rests on a silent sidecar. Its routes stay, because no live sidecar can take the \
+                     stage");
             }
             None if self.resting.remove(id) => {
                 tracing::info!(node, pipeline = ?id, "the pipeline no longer rests on a silent sidecar");

@@ -11,8 +11,8 @@ use crate::proto::conveyor_etl::registry::{AssignPartitions, RevokePartitions};
 use crate::router::{GroupState, Id, RELEASED, RouterCommand, RouterState};
 use crate::types::{LogIndex, Micros};
 
-/// Within this many generations a member can leave, join with fewer partitions and get its earlier ones back. The stream
-/// would see no change, so it repeats the assignment.
+/// Within this many generations a member can leave, join with fewer partitions and get its earlier ones back. The
+/// stream would see no change, so it repeats the assignment.
 const REJOIN_GENERATIONS: u64 = 4;
 
 /// Whether a caller names no particular registration. Earlier releases answered one with the id of the service.

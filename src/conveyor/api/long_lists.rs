@@ -1,9 +1,9 @@
 //! Keeps long lists off the runtime's workers, where they would hold up every other call of the node.
 //!
-//! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A short
-//!    list ends here.
-//! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for so long
-//!    that it would be late leaves the thread to the next. In a long queue, every list would otherwise be built too late.
+//! 1. A handler builds its answer through [`Lists::answer`]. That tries it on the worker, with a small [`Effort`]. A
+//!    short list ends here.
+//! 2. Otherwise the list waits for one of a few threads, and is built there. One that has waited for so long that it
+//!    would be late leaves the thread to the next. In a long queue, every list would otherwise be built too late.
 //! 3. Tonic would encode it on the worker. So [`EncodeLongLists`] wraps the service, and does that on the thread too.
 //! 4. The thread's permit is released before the list is sent, so a caller that stops reading holds up no other.
 
@@ -137,7 +137,8 @@ impl Lists {
         })
     }
 
-    /// Answers a call with what `build` returns. That runs a second time if the list is long, so it must have no effects.
+    /// Answers a call with what `build` returns. That runs a second time if the list is long, so it must have no
+    /// effects.
     pub(crate) async fn answer<A: Message + 'static>(
         &self,
         deadline: Option<Instant>,

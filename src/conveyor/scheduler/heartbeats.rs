@@ -29,8 +29,8 @@ pub(crate) fn overdue_us(lost_us: Micros) -> Micros {
     lost_us / 5 * 2
 }
 
-/// Whether a sidecar has been silent for 40 times as long as makes it lost, by default 20 minutes. Linux gives up a dead
-/// connection after about 15, so a sidecar that only hung in a heartbeat is back by then.
+/// Whether a sidecar has been silent for 40 times as long as makes it lost, by default 20 minutes. Linux gives up a
+/// dead connection after about 15, so a sidecar that only hung in a heartbeat is back by then.
 pub(super) fn is_long_lost(state: &RouterState, sidecar: &SidecarState, lost_us: Micros) -> bool {
     Heard::of(state, sidecar, lost_us.saturating_mul(40)) == Heard::Lost
 }

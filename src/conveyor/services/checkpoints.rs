@@ -152,8 +152,8 @@ fn pipeline_checkpoints(
 }
 
 impl Checkpoints {
-    /// Commits an offset for the member that owns the partition: Conveyor's callers do not say who they are. A partition
-    /// that no member has yet is assigned first.
+    /// Commits an offset for the member that owns the partition: Conveyor's callers do not say who they are. A
+    /// partition that no member has yet is assigned first.
     async fn commit_for_group(&self, request: &CommitGroupOffsetRequest, deadline: Deadline) -> Result<(), Status> {
         if self.calls.level2(deadline).await? {
             let commit = RouterCommand::CommitPartitionOffset {

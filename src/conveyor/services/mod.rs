@@ -87,14 +87,15 @@ impl Services {
         }
     }
 
-    /// Whether the leader assigns partitions to the members of groups that joined here, the default. Without it, an assigner of your own
-    /// proposes [`AssignPartitions`](crate::router::RouterCommand::AssignPartitions).
+    /// Whether the leader assigns partitions to the members of groups that joined here, the default. Without it, an
+    /// assigner of your own proposes [`AssignPartitions`](crate::router::RouterCommand::AssignPartitions).
     pub fn assign_partitions(mut self, assign_partitions: bool) -> Self {
         self.planner.assign_partitions = assign_partitions;
         self
     }
 
-    /// A sidecar without a heartbeat for this long loses the stages that others can run. Default 30 s, three heartbeats.
+    /// A sidecar without a heartbeat for this long loses the stages that others can run. Default 30 s, three
+    /// heartbeats.
     pub fn lost_after(mut self, lost_after: Duration) -> Self {
         self.planner.lost_after = lost_after;
         self
@@ -123,8 +124,8 @@ impl Services {
         self
     }
 
-    /// The services for a tonic server. They check no identities: every program that reaches the server may call them. Needs a tokio
-    /// runtime; the leader's assignments end once the routes are dropped.
+    /// The services for a tonic server. They check no identities: every program that reaches the server may call them.
+    /// Needs a tokio runtime; the leader's assignments end once the routes are dropped.
     ///
     /// They lack health, backups, the fast path and what the program's commands call. To have those beside your own
     /// services, use [`EdgeBuilder::add_service`](crate::grpc::EdgeBuilder::add_service) instead.

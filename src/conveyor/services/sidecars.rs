@@ -88,8 +88,10 @@ impl Sidecars {
         let mut turn = None;
         loop {
             let response = self.calls.respond(command.clone(), deadline).await?;
-            if !matches!(&response.outcome, Outcome::Rejected(Rejection::LimitExceeded { which, .. }) if which == "sidecars")
-            {
+            if !matches!(
+                &response.outcome,
+                Outcome::Rejected(Rejection::LimitExceeded { which, .. }) if which == "sidecars"
+            ) {
                 return Ok(response);
             }
             if turn.is_none() {
@@ -125,7 +127,8 @@ impl Sidecars {
         drop(state);
         for command in commands {
             if let RouterCommand::DeregisterSidecar { sidecar_id } = &command {
-                tracing::warn!(node = self.calls.node.id(), sidecar = ?sidecar_id, displaced_by = ?sidecar, "a sidecar is removed, because another has registered at its endpoint");
+                tracing::warn!(node = self.calls.node.id(), sidecar = ?sidecar_id, displaced_by = ?sidecar,
+                    "a sidecar is removed, because another has registered at its endpoint");
             }
             let index = self.respond_audited(origin, command, deadline).await?.index;
             self.calls.read_at(index, deadline).await?;
@@ -257,7 +260,10 @@ impl Sidecars {
         let caller = callers.get(state, id);
         if second.abs_diff(caller.warned) >= WARNING_INTERVAL {
             caller.warned = second;
-            tracing::warn!(node = self.calls.node.id(), sidecar = ?id, displaced_by = ?holder, endpoint = ?sidecar.endpoint, "a displaced sidecar still sends heartbeats, and gets no stages: give each sidecar an endpoint of its own");
+            tracing::warn!(node = self.calls.node.id(), sidecar = ?id, displaced_by = ?holder,
+                endpoint = ?sidecar.endpoint,
+                "a displaced sidecar still sends heartbeats, and gets no stages: give each sidecar an endpoint of \
+                 its own");
         }
         None
     }
