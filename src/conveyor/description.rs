@@ -27,8 +27,8 @@ impl PipelineState {
     ///
     /// ```
     /// # fn example(state: &conveyor_raft::RouterState) {
-    /// let described = state.pipelines.values().filter_map(|it| it.description());
-    /// for pipeline in described.filter(|it| it.enabled && it.is_run_by_host()) {
+    /// let described = state.pipelines.values().filter_map(|pipeline| pipeline.description());
+    /// for pipeline in described.filter(|pipeline| pipeline.enabled && pipeline.is_run_by_host()) {
     ///     println!("{} has {} stages", pipeline.id, pipeline.stages.len());
     /// }
     /// # }

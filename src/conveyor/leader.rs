@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::error::ProposeError;
 use crate::node::OwnWatch;
 use crate::node::{NodeView, Proposal, ProposeOptions, RaftNode, RaftRole};
-use crate::router::{Outcome, RouterCommand, RouterState};
+use crate::router::{OrderedMap, Outcome, RouterCommand, RouterState};
 use crate::types::Micros;
 
 use super::report::Report;
@@ -170,7 +170,7 @@ pub(super) fn batches(state: &RouterState, commands: Vec<RouterCommand>) -> Vec<
         let tables = match &command {
             RouterCommand::PlacePipeline { placement, .. } => {
                 let members = placement.sources.iter().map(|source| {
-                    let present = state.level2.pools.get(&source.pool_id).map_or(0, |pool| pool.len());
+                    let present = state.level2.pools.get(&source.pool_id).map_or(0, OrderedMap::len);
                     present + joining.get(source.pool_id.as_str()).unwrap_or(&0)
                 });
                 placement.runners.len() + members.sum::<usize>()

@@ -178,7 +178,7 @@ impl List for proto::ListSidecarsRequest {
         let filter = SidecarFilter { after: page.after_id(self.after.as_deref()).map(str::to_owned), namespace: None };
         let all = page.effort.visit(state.list_sidecars(&filter));
         let namespace = self.namespace.as_deref();
-        let found = all.filter(|one| namespace.is_none_or(|wanted| *one.namespace == *wanted));
+        let found = all.filter(|record| namespace.is_none_or(|wanted| *record.namespace == *wanted));
         let found = found.map(|record| (Position::id(&record.sidecar_id), sidecar(record)));
         proto::ListSidecarsResponse { sidecars: page.fill(found), ..Self::Answer::default() }
     }

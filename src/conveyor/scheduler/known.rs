@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use super::fleet::Fleet;
 use super::settling::has_confirmed;
 use crate::conveyor::delivery::predecessors;
-use crate::router::{Id, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget};
+use crate::router::{Id, OrderedMap, PipelineState, Placement, RouterState, Runner, RunnerState, StageTarget};
 use crate::types::LogIndex;
 
 pub(super) struct Known<'a> {
@@ -64,7 +64,7 @@ impl<'a> Known<'a> {
         let sources = self.placement.sources.iter();
         let sources = sources.filter(|source| stages.iter().all(|stage| source.stages.contains(stage)));
         let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
-        pools.flat_map(|pool| pool.keys()).any(|id| fleet.silent(id).is_some())
+        pools.flat_map(OrderedMap::keys).any(|id| fleet.silent(id).is_some())
     }
 
     /// Whether a silent sidecar runs a stage.
@@ -78,7 +78,7 @@ impl<'a> Known<'a> {
     pub(super) fn entries(&self) -> usize {
         let sources = self.placement.sources.iter();
         let pools = sources.filter_map(|source| self.state.level2.pools.get(&source.pool_id));
-        pools.map(|pool| pool.len()).max().unwrap_or(0)
+        pools.map(OrderedMap::len).max().unwrap_or(0)
     }
 
     /// Whether a sidecar must first give up its earlier role, or wait for that of its address to end. While some

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::fleet::{Fleet, Match};
 use super::matching::{Need, Offer};
 use crate::conveyor::description::namespace_of;
-use crate::router::{Id, Placement, Replica, RouterCommand, RouterState};
+use crate::router::{Id, OrderedMap, Placement, Replica, RouterCommand, RouterState};
 
 /// Members in one command, which keeps it below the limit of its size.
 const CHUNK: usize = 500;
@@ -138,7 +138,7 @@ impl Pools {
         let mut unused = Vec::new();
         let changed = std::mem::take(&mut self.changed);
         for id in std::mem::take(&mut self.touched) {
-            let members = state.level2.pools.get(&id).into_iter().flat_map(|pool| pool.keys());
+            let members = state.level2.pools.get(&id).into_iter().flat_map(OrderedMap::keys);
             let Some(pool) = self.pools.get_mut(&id).filter(|pool| !pool.users.is_empty()) else {
                 self.pools.remove(&id);
                 update(state, &id, members.map(|member| (member.clone(), None)), &mut unused);

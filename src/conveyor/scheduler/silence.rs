@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::heartbeats::{Heard, is_long_lost};
-use crate::router::{Id, RouterState, SidecarState};
+use crate::router::{Id, OrderedMap, RouterState, SidecarState};
 use crate::types::Micros;
 
 /// An overdue or lost sidecar that is neither drained nor displaced.
@@ -57,7 +57,7 @@ pub(crate) fn rests_on(state: &RouterState, pipeline: &str, lost_us: Micros) -> 
             let pools = pools.filter_map(|source| state.level2.pools.get(&source.pool_id));
             let runners = placement.runners.iter();
             let runners = runners.filter(|runner| runner.state.is_routed() && runner.stages.contains(stage));
-            pools.flat_map(|pool| pool.keys()).chain(runners.map(|runner| &runner.sidecar_id))
+            pools.flat_map(OrderedMap::keys).chain(runners.map(|runner| &runner.sidecar_id))
         };
         if sidecars().all(is_lost) {
             lost.extend(sidecars().cloned());

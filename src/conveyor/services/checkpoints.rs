@@ -98,7 +98,7 @@ fn watermarks(state: &RouterState, request: &GetWatermarkRequest, effort: &Effor
     let all = state.watermarks(source, request.partition);
     let global = state.global_watermark(source);
     GetWatermarkResponse {
-        watermarks: effort.collect(all.map(|one| watermark(source, one))),
+        watermarks: effort.collect(all.map(|of_partition| watermark(source, of_partition))),
         global_watermark: global.map(|slowest| watermark(source, slowest)),
     }
 }
@@ -136,7 +136,7 @@ fn pipeline_checkpoints(
     }
     let watermarks = effort.visit(found.sources.iter()).flat_map(|source| {
         let all = state.watermarks(source, None);
-        all.map(|one| watermark(source, one))
+        all.map(|of_partition| watermark(source, of_partition))
     });
     let checkpoints = found.checkpoints.iter().map(|checkpoint| ServiceCheckpoint {
         service_id: (&checkpoint.service_id).into(),
