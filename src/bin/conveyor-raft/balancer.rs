@@ -69,8 +69,8 @@ async fn reach_any(client: &Client, endpoint: &str) -> Option<Reached> {
 
 /// The other nodes that answer at the endpoint of `first`. The search ends early once every member is found or `known`.
 async fn others_behind(client: &Client, first: &Reached, known: &BTreeSet<u64>) -> Vec<Reached> {
-    let members = (first.view.in_force.iter()).flat_map(|configuration| &configuration.members);
-    let own = (members.clone()).filter(|member| member.client_endpoint == first.endpoint);
+    let members = first.view.in_force.iter().flat_map(|configuration| &configuration.members);
+    let own = members.clone().filter(|member| member.client_endpoint == first.endpoint);
     // Members that all publish one address are behind a balancer.
     let is_own = own.map(|member| member.node_id).eq([first.view.node_id]);
     if is_own || first.endpoint.starts_with("unix:") {

@@ -232,8 +232,9 @@ impl FromSecret {
 }
 
 pub(crate) fn run(args: CertsArgs) -> Result<(), Failure> {
-    let (command, dir, json) = (args.command, args.dir, args.format.json());
-    let (report, next) = match command {
+    let dir = args.dir;
+    let json = args.format.json();
+    let (report, next) = match args.command {
         CertsCommand::Secret { out } => return secret(out.as_deref(), json),
         CertsCommand::Init { cluster, new } => {
             let options = InitOptions { label: cluster, hosts: new.hosts(), nodes: new.nodes, days: new.validity.days };
@@ -294,7 +295,8 @@ fn secret(out: Option<&Path>, json: bool) -> Result<(), Failure> {
 }
 
 fn print_report(report: &CertsReport, next: &str, json: bool) {
-    let (cluster, files) = (report.cluster.to_string(), names(&report.files));
+    let cluster = report.cluster.to_string();
+    let files = names(&report.files);
     if json {
         say!("{}", output::document(json!({ "cluster_id": cluster, "files": files })));
         return;

@@ -132,7 +132,9 @@ impl Client {
             None => Settings::default(),
         };
         let endpoints = if args.endpoints.is_empty() { file.endpoints } else { args.endpoints };
-        let (ca, cert, key) = (args.ca.or(file.ca), args.cert.or(file.cert), args.key.or(file.key));
+        let ca = args.ca.or(file.ca);
+        let cert = args.cert.or(file.cert);
+        let key = args.key.or(file.key);
         let files = match (args.certs, ca, cert, key) {
             (Some(dir), ..) => Some(EdgeFiles {
                 ca: dir.join("client-ca.pem"),
@@ -301,11 +303,12 @@ impl Client {
             return Failure::new(why).with(Exit::Unavailable);
         }
         if failed.exit() == Exit::Denied
-            && self.endpoints.iter().all(|it| it.starts_with("unix:"))
+            && self.endpoints.iter().all(|endpoint| endpoint.starts_with("unix:"))
             && let Ok(status) = self.at_any(async |node| self.status(node).await).await
             && ![0, status.node_id].contains(&status.leader_id)
         {
-            let (node, leader) = (status.node_id, status.leader_id);
+            let node = status.node_id;
+            let leader = status.leader_id;
             let why = format!(
                 "this call needs the leader, and the socket of node {node} gives no role there: \
                  run it at the operator socket of node {leader} ({failed})"
@@ -319,11 +322,11 @@ impl Client {
     pub(crate) async fn why_leader_is_out_of_reach(&self) -> Option<String> {
         let asked = self.at_any(async |node| self.status(node).await);
         let status = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
-        let leader = (status.peers.iter()).find(|peer| peer.node_id == status.leader_id)?;
+        let leader = status.peers.iter().find(|peer| peer.node_id == status.leader_id)?;
         // A follower also names a leader that has just died or is frozen.
         let asked = self.at_any(async |node| self.status_of_all(node).await);
         let all = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
-        let relayed = (all.nodes.iter()).find(|member| member.node_id == leader.node_id)?;
+        let relayed = all.nodes.iter().find(|member| member.node_id == leader.node_id)?;
         if !matches!(relayed.answer, Some(Answer::Status(_))) {
             return None;
         }
@@ -354,7 +357,8 @@ impl Client {
         ask: impl AsyncFn(Channel) -> Result<T, Failure>,
         text: impl Fn(&str, &T),
     ) -> Result<(), Failure> {
-        let (mut failed, mut exit) = (Vec::new(), Exit::Failed);
+        let mut failed = Vec::new();
+        let mut exit = Exit::Failed;
         for endpoint in &self.endpoints {
             let asked = async { ask(self.channel(endpoint).await?).await };
             match asked.await {
@@ -395,7 +399,7 @@ impl Client {
         let response = response.map_err(|status| unread(&status))?;
         let progress = response.metadata().get(COPY_PROGRESS);
         Ok(FullStatus {
-            copy_progress: progress.and_then(|it| it.to_str().ok().map(str::to_owned)),
+            copy_progress: progress.and_then(|header| header.to_str().ok().map(str::to_owned)),
             status: response.into_inner(),
         })
     }
@@ -468,8 +472,8 @@ pub(crate) fn gravest(failures: Vec<Failure>) -> Result<(), Failure> {
     failures.into_iter().min_by_key(is_certain).map_or(Ok(()), Err)
 }
 
-/// The failure of a run that has applied so many commands. A script repeats the whole run after [`Exit::Unavailable`], and
-/// would apply them twice.
+/// The failure of a run that has applied so many commands. A script repeats the whole run after [`Exit::Unavailable`],
+/// and would apply them twice.
 pub(crate) fn after_applying(applied: u64, failure: Failure) -> Failure {
     if applied == 0 || failure.exit() != Exit::Unavailable {
         return failure;
@@ -555,7 +559,8 @@ pub(crate) fn unread(status: &Status) -> Failure {
 
 /// The failure of a change.
 pub(crate) fn failure_of(status: &Status) -> Failure {
-    let (mut text, exit) = (text_of(status), exit_of(status));
+    let mut text = text_of(status);
+    let exit = exit_of(status);
     // The text may read like a refusal.
     if exit == Exit::Unknown && !text.contains("unknown") {
         text.push_str("; the outcome is unknown");

@@ -37,7 +37,8 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     clap_complete::generate(args.shell, &mut Cli::command(), NAME, &mut text);
     let mut text = String::from_utf8(text)?;
     if args.shell == Shell::Bash {
-        // Workaround: clap_complete 4.6 mixes two names for commands with a hyphen, and then completes nothing below them.
+        // Workaround: clap_complete 4.6 mixes two names for commands with a hyphen, and then
+        // completes nothing below them.
         text = text.replace("__subcmd__", "__");
     }
     print(text.as_bytes());

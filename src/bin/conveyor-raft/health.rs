@@ -40,7 +40,7 @@ pub(crate) async fn run(args: HealthArgs) -> Result<(), Failure> {
     if answer.get_ref().status() == ServingStatus::Serving {
         return client.print(&json!({ word: true }), |_| say!("{word}"));
     }
-    let reason = answer.metadata().get(HEALTH_REASON).and_then(|it| it.to_str().ok());
+    let reason = answer.metadata().get(HEALTH_REASON).and_then(|header| header.to_str().ok());
     client.print(&json!({ word: false, "reason": reason }), |_| ())?;
     // Nodes of older releases give none.
     let reason = reason.unwrap_or("see `status`");

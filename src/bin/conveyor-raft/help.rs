@@ -17,7 +17,8 @@ const GROUPS: [(&str, &str); 6] = [
 pub(crate) fn grouped(program: Command) -> Command {
     let header = *program.get_styles().get_header();
     let list = program.clone().help_template("{subcommands}").render_help();
-    let (plain, styled) = (list.to_string(), list.ansi().to_string());
+    let plain = list.to_string();
+    let styled = list.ansi().to_string();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (plain, styled) in plain.lines().zip(styled.lines()) {
         // The further lines of a description are indented more, and so yield an empty name.

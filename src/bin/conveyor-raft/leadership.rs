@@ -61,7 +61,7 @@ pub(crate) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
         Ok(answer) => answer.into_inner(),
         Err(error) => return Err(client.failure_at_leader(error).await),
     };
-    client.print(&transferred, |it| say!("node {} leads", it.leader_id))
+    client.print(&transferred, |response| say!("node {} leads", response.leader_id))
 }
 
 pub(crate) async fn leave(args: LeaveArgs) -> Result<(), Failure> {

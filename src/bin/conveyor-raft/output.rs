@@ -25,9 +25,9 @@ pub(crate) fn width_of(text: &str) -> usize {
 
 /// The width that `COLUMNS` gives, or that of the terminal. Output to a file or a pipe has no limit otherwise.
 pub(crate) fn terminal_width() -> Option<usize> {
-    let given = std::env::var("COLUMNS").ok().and_then(|it| it.parse().ok());
+    let given = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
     let measured = || console::Term::stdout().size_checked();
-    (given.filter(|width| *width > 0)).or_else(|| measured().map(|(_, width)| width.into()))
+    given.filter(|width| *width > 0).or_else(|| measured().map(|(_, width)| width.into()))
 }
 
 /// Escapes control characters: ids come from clients, and must not steer the operator's terminal.
@@ -85,12 +85,13 @@ pub(crate) fn fitted_table<const N: usize>(
     mut rows: Vec<[String; N]>,
     width: Option<usize>,
 ) -> String {
-    let (mut widths, mut least) = (titles.map(width_of), titles.map(|it| width_of(it).max(NARROWEST)));
+    let mut widths = titles.map(width_of);
+    let mut least = titles.map(|title| width_of(title).max(NARROWEST));
     for row in &mut rows {
         for (at, cell) in row.iter_mut().enumerate() {
             *cell = if cell.is_empty() { "-".to_owned() } else { printable(cell) };
             widths[at] = widths[at].max(width_of(cell));
-            if cell.bytes().all(|it| it.is_ascii_digit()) {
+            if cell.bytes().all(|byte| byte.is_ascii_digit()) {
                 least[at] = least[at].max(cell.len());
             }
         }
@@ -124,7 +125,7 @@ fn without_middle(text: &str, width: usize) -> String {
     let room = width - "...".len();
     let head = fitting(&mut text.chars(), room.div_ceil(2));
     let tail = fitting(&mut text.chars().rev(), room / 2);
-    (head.into_iter().chain(['.'; 3]).chain(tail.into_iter().rev())).collect()
+    head.into_iter().chain(['.'; 3]).chain(tail.into_iter().rev()).collect()
 }
 
 /// Aligned columns under their titles, without trailing spaces.

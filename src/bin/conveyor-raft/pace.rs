@@ -16,7 +16,8 @@ impl Pace {
         Self { factor, begun: None }
     }
 
-    /// How long to wait before the next command. Commands without a time, or with one that has passed, are sent at once.
+    /// How long to wait before the next command. Commands without a time, or with one that has
+    /// passed, are sent at once.
     pub(crate) fn wait(&mut self, at_ms: Option<u64>, now: Instant) -> Duration {
         let Some(at_ms) = at_ms else {
             return Duration::ZERO;

@@ -347,8 +347,8 @@ impl<C: Command> Run<'_, C> {
         match outcome {
             CommandOutcome::Unknown { .. } => self.unknown += 1,
             CommandOutcome::Denied { .. } => self.denied += 1,
-            CommandOutcome::Rejected(it) => {
-                self.rejected.add(place, format_args!("{}: {}", it.reason, it.message));
+            CommandOutcome::Rejected(rejection) => {
+                self.rejected.add(place, format_args!("{}: {}", rejection.reason, rejection.message));
             }
             CommandOutcome::Invalid { why } => {
                 if let Some(problem) = self.invalid.add(place, why) {

@@ -36,7 +36,7 @@ pub(crate) struct SnapshotArgs {
 
 pub(crate) async fn run(args: SnapshotArgs, matches: &ArgMatches) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
-    let source = (matches.subcommand()).and_then(|(_, own)| own.value_source("timeout"));
+    let source = matches.subcommand().and_then(|(_, own)| own.value_source("timeout"));
     let timeout = match source {
         Some(ValueSource::DefaultValue) => DEFAULT_TIMEOUT,
         _ => client.timeout(),

@@ -1,8 +1,8 @@
 //! Detects nodes that serve separate clusters under one cluster id, as after a backup was restored on several of them.
 //!
-//! Two configurations of one cluster share a replica, because a configuration also lists the replicas that were removed.
-//! That holds for a deposed leader, a removed node and a node that is far behind. Each restore or founding begins with
-//! new incarnations, so its configurations share none with those of another.
+//! Two configurations of one cluster share a replica, because a configuration also lists the replicas that were
+//! removed. That holds for a deposed leader, a removed node and a node that is far behind. Each restore or founding
+//! begins with new incarnations, so its configurations share none with those of another.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,8 @@ use crate::failure::Failure;
 
 /// How long the check waits for an endpoint that the command itself does not need.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Connections to a single endpoint. A balancer that picks one of three nodes at random hides a split once in 2,000 times.
+/// Connections to a single endpoint. A balancer that picks one of three nodes at random hides a split
+/// once in 2,000 times.
 const CONNECTIONS: usize = 8;
 
 /// Fails if the endpoints that answer belong to separate clusters with one id.
@@ -55,7 +56,7 @@ pub(crate) async fn check(client: &Client, nodes: &[Reached]) -> Result<(), Fail
         return Ok(());
     }
     // Clusters with different ids are separate on purpose.
-    let statuses = (separate.iter()).map(|node| client.status(node.channel.clone()));
+    let statuses = separate.iter().map(|node| client.status(node.channel.clone()));
     let ids = join_all(statuses).await.into_iter();
     let ids: Vec<_> = ids.map(|status| Some(status.ok()?.cluster_id)).collect();
     for id in ids.iter().flatten() {
@@ -67,7 +68,8 @@ pub(crate) async fn check(client: &Client, nodes: &[Reached]) -> Result<(), Fail
             return Err(Failure::new(format!(
                 "the cluster is split: {} separate clusters have the id {id}, each with a leader and a state of its \
                  own ({}). This happens if a backup is restored on more than one node. Stop the clients and keep one \
-                 of them. Start the other nodes with an empty directory and join = true, and run `members add` for each",
+                 of them. Start the other nodes with an empty directory and join = true, and run `members add` for \
+                 each",
                 parts.len(),
                 parts.join(", ")
             )));
@@ -89,7 +91,7 @@ fn are_separate(one: &MembershipResponse, other: &MembershipResponse) -> bool {
 fn replicas(view: &MembershipResponse) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
     if let Some(configuration) = &view.in_force {
-        let present = (configuration.members.iter()).chain(&configuration.old_voters);
+        let present = configuration.members.iter().chain(&configuration.old_voters);
         all.extend(present.map(|member| format!("{}@{}", member.node_id, member.incarnation)));
         all.extend(configuration.removed.iter().cloned());
     }

@@ -56,7 +56,8 @@ pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
         (_, Consistency::Lease) => proto::Consistency::Lease,
         (_, Consistency::Linearizable) => proto::Consistency::Linearizable,
     };
-    let (at_least_index, consistency) = (args.at_least.unwrap_or_default(), consistency as i32);
+    let at_least_index = args.at_least.unwrap_or_default();
+    let consistency = consistency as i32;
     if args.full {
         let request = GetStateRequest { at_least_index, consistency };
         return full(&client, &mut router, request).await;
@@ -77,7 +78,8 @@ async fn full(
     let mut first = true;
     while let Some(part) = parts.message().await.map_err(|status| unread(&status))? {
         if std::mem::take(&mut first) && !client.json {
-            let (index, term) = (part.index, part.term);
+            let index = part.index;
+            let term = part.term;
             output::written(writeln!(out, "# state at index {index}, term {term}"));
         }
         for record in part.records.iter().flat_map(|record| &record.record) {

@@ -57,7 +57,7 @@ async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
         note!("node {node} has no members yet; this is the status of the endpoints:");
         return of_endpoints(client, links).await;
     }
-    let progress = join_all(all.nodes.iter().map(|it| copy_progress(client, it))).await;
+    let progress = join_all(all.nodes.iter().map(|member| copy_progress(client, member))).await;
     if are_out_of_reach(&all.nodes) {
         relay(client, &mut all.nodes).await;
     }
@@ -97,10 +97,10 @@ async fn copy_progress(client: &Client, member: &MemberStatus) -> Option<String>
 /// If any member does, a silent client port is a fault of its member, which a relayed status would hide.
 fn are_out_of_reach(members: &[MemberStatus]) -> bool {
     let is_shared = |member: &MemberStatus| {
-        (members.iter()).any(|other| other.node_id != member.node_id && other.endpoint == member.endpoint)
+        members.iter().any(|other| other.node_id != member.node_id && other.endpoint == member.endpoint)
     };
     // The client has relayed the statuses without an endpoint already.
-    (members.iter()).all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
+    members.iter().all(|member| member.status.is_err() || member.endpoint.is_empty() || is_shared(member))
 }
 
 /// Has an endpoint ask the members that did not answer. If it cannot be asked, they keep their errors.
@@ -140,7 +140,7 @@ pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String
     let peer = leader.peers.iter().rfind(|peer| peer.node_id == node);
     let peer = peer.filter(|peer| !peer.connected)?;
     let failed = peer.links.iter().find(|link| !link.downs.is_empty());
-    let reasons = failed.map_or_else(String::new, |it| format!(" ({})", counted(&it.downs)));
+    let reasons = failed.map_or_else(String::new, |link| format!(" ({})", counted(&link.downs)));
     Some(format!(
         "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open. \
          If the address is wrong, run `conveyor-raft members update {node} --address HOST:PORT` and correct its \
@@ -218,7 +218,8 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
         say!("  refused     {}", counted(&status.refusals));
     }
     for certificate in &status.certificates {
-        let (name, days) = (&certificate.name, certificate.days_left);
+        let name = &certificate.name;
+        let days = certificate.days_left;
         match days {
             0.. => say!("  certificate {name}: {days} days left"),
             _ => say!("  certificate {name}: expired"),

@@ -27,7 +27,8 @@ const COLUMNS: usize = 80;
 /// One line per member, found through the endpoints: role, term, applied index, committed entries that it has not
 /// applied, entries applied per second, and time since the leader last heard from it. A terminal is redrawn; other
 /// outputs get one table after another or, with -o json, one array per line. With --once the exit code is 3 if one of
-/// the given endpoints did not answer, and 1 if they are split into separate clusters. A line below the table counts Conveyor's pipelines by state.
+/// the given endpoints did not answer, and 1 if they are split into separate clusters. A line below the table counts
+/// Conveyor's pipelines by state.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft top --endpoint http://127.0.0.1:50051\n  \
@@ -172,7 +173,8 @@ impl View {
         }
     }
 
-    /// Whether the only node that answers has contact with other members, although none of them answers at its own address.
+    /// Whether the only node that answers has contact with other members, although none of them
+    /// answers at its own address.
     fn are_others_hidden(&self) -> bool {
         let mut answers = self.nodes.values().filter_map(|node| node.now.as_ref());
         match (answers.next(), answers.next()) {
@@ -194,8 +196,8 @@ impl View {
     /// The endpoints of the members that answer at none of those `given`, by the node with the newest log.
     fn other_members(&self, given: &[String]) -> Option<BTreeSet<String>> {
         let answers = self.nodes.iter().filter_map(|(at, node)| Some((at, &node.now.as_ref()?.status)));
-        let (at, newest) = answers.clone().max_by_key(|(_, it)| (it.last_term, it.last_index))?;
-        let is_given = |id| answers.clone().any(|(at, it)| it.node_id == id && given.contains(at));
+        let (at, newest) = answers.clone().max_by_key(|(_, status)| (status.last_term, status.last_index))?;
+        let is_given = |id| answers.clone().any(|(at, status)| status.node_id == id && given.contains(at));
         let peers = newest.peers.iter().map(|peer| (peer.node_id, &peer.client_endpoint));
         let members = peers.chain([(newest.node_id, at)]);
         let others = members.filter(|(id, at)| !at.is_empty() && !is_given(*id));
@@ -217,7 +219,8 @@ impl View {
                         copy_progress: full.copy_progress,
                         at: Instant::now(),
                     });
-                    (node.channel, node.silent) = (Some(channel), None);
+                    node.channel = Some(channel);
+                    node.silent = None;
                 }
                 Err(failure) => {
                     let silent = Some(failure.to_string());
@@ -270,7 +273,8 @@ impl View {
         text
     }
 
-    /// Fails if the cluster is split, or if a given endpoint did not answer. Other members may be out of this client's reach.
+    /// Fails if the cluster is split, or if a given endpoint did not answer. Other members may be out of
+    /// this client's reach.
     fn complete(&self, given: &[String]) -> Result<(), Failure> {
         if let Some(split) = &self.split {
             return Err(split.clone());
@@ -322,7 +326,7 @@ fn versions(rows: &[Row]) -> String {
             nodes.entry(version).or_default().push(node);
         }
     }
-    (nodes.iter()).map(|(version, nodes)| note_lines(&format!("version {version}: {}", nodes.join(", ")))).collect()
+    nodes.iter().map(|(version, nodes)| note_lines(&format!("version {version}: {}", nodes.join(", ")))).collect()
 }
 
 /// The lines of a note below or above the table.

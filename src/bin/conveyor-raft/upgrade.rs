@@ -29,8 +29,8 @@ enum UpgradeCommand {
     /// End a held upgrade. Afterwards no node can go back.
     ///
     /// All members must be connected, run the new program and have applied the log with it. Advice, such as that about
-    /// differing digests, is shown but prevents nothing, so read `upgrade status` first. Works at any member, and is safe
-    /// to repeat. Needs an operator certificate.
+    /// differing digests, is shown but prevents nothing, so read `upgrade status` first. Works at any member, and is
+    /// safe to repeat. Needs an operator certificate.
     #[command(
         visible_alias = "finalise",
         after_help = "Example:\n  \
@@ -66,7 +66,7 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
         if finalizes {
             let request = client.request(FinalizeRequest {});
             let done = answer(UpgradeClient::new(node).finalize(request).await);
-            status = done.inspect_err(|_| advice.iter().for_each(|it| note!("{}", printable(it))))?;
+            status = done.inspect_err(|_| advice.iter().for_each(|line| note!("{}", printable(line))))?;
         } else if status.pending.is_some() {
             status.pending = members.iter().find_map(pending_at_leader).or(status.pending);
         }
@@ -78,8 +78,8 @@ pub(crate) async fn run(args: UpgradeArgs) -> Result<(), Failure> {
 fn advice_of(member: &MemberStatus) -> Vec<String> {
     let node = member.node_id;
     match &member.answer {
-        Some(Answer::Status(it)) => {
-            (it.failure.iter().chain(&it.advice)).map(|text| format!("node {node}: {text}")).collect()
+        Some(Answer::Status(status)) => {
+            status.failure.iter().chain(&status.advice).map(|text| format!("node {node}: {text}")).collect()
         }
         Some(Answer::Unreachable(why)) => {
             vec![format!("node {node}: its advice is not known: {why}")]
@@ -91,7 +91,7 @@ fn advice_of(member: &MemberStatus) -> Vec<String> {
 /// Only the leader knows whose state machine an upgrade waits for.
 fn pending_at_leader(member: &MemberStatus) -> Option<String> {
     match &member.answer {
-        Some(Answer::Status(it)) if it.leader_id == it.node_id => it.upgrade.as_ref()?.pending.clone(),
+        Some(Answer::Status(status)) if status.leader_id == status.node_id => status.upgrade.as_ref()?.pending.clone(),
         _ => None,
     }
 }
@@ -106,15 +106,15 @@ pub(crate) fn in_use(status: &UpgradeStatus) -> String {
 
 fn print(Report { status, advice }: &Report) {
     say!("in use: {}", in_use(status));
-    let rows = status.members.iter().map(|it| {
+    let rows = status.members.iter().map(|member| {
         let known = |text: String| {
-            if it.feature_level > 0 { text } else { "-".to_owned() }
+            if member.feature_level > 0 { text } else { "-".to_owned() }
         };
         [
-            it.node_id.to_string(),
-            known(it.feature_level.to_string()),
-            known(it.machine_version.to_string()),
-            known(if it.holds_upgrades { "yes" } else { "no" }.to_owned()),
+            member.node_id.to_string(),
+            known(member.feature_level.to_string()),
+            known(member.machine_version.to_string()),
+            known(if member.holds_upgrades { "yes" } else { "no" }.to_owned()),
         ]
     });
     let titles = ["NODE", "NEWEST LEVEL", "NEWEST VERSION", "HOLDS"];

@@ -88,8 +88,8 @@ enum PayloadForm {
 /// Runs the checks of a starting node without changing anything. The exit code is 0 if the log would open, 1 if it
 /// would be refused or if its snapshot is damaged or missing. The store of a state machine on disk is not checked.
 ///
-/// Releases before 0.1.7 did not record whether the state is in memory or on disk. If only such releases have started the
-/// directory, a missing snapshot gives only a warning, unless the log is the router's.
+/// Releases before 0.1.7 did not record whether the state is in memory or on disk. If only such releases have started
+/// the directory, a missing snapshot gives only a warning, unless the log is the router's.
 ///
 /// The log of a running node may change during the check; a write in progress is not reported as damage. Such a log
 /// is reported as unclean, because it has not been closed.
@@ -340,7 +340,7 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
     if args.format.json() {
         let mut verdict = verdict_json(&verified, live);
         match &snapshot {
-            Ok(last) => verdict["snapshot_index"] = last.map(|it| it.index).into(),
+            Ok(last) => verdict["snapshot_index"] = last.map(|position| position.index).into(),
             Err(why) => {
                 verdict["verdict"] = "refused".into();
                 verdict["what"] = why.to_string().into();
@@ -348,7 +348,8 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
         }
         say!("{}", output::document(verdict));
     }
-    let (verified, snapshot) = (verified?, snapshot?);
+    let verified = verified?;
+    let snapshot = snapshot?;
     if !args.format.json() {
         print_verified(&verified, snapshot, live);
     }
@@ -448,7 +449,7 @@ fn print_verified(log: &Verified, snapshot: Option<LogId>, live: bool) {
     say!("  last entry  {}", log.last);
     say!("  committed   {} at least", log.commit);
     if let Some(floor) = log.repairing {
-        let floor = Some(floor).filter(|it| it.index > 0).unwrap_or_default();
+        let floor = Some(floor).filter(|floor| floor.index > 0).unwrap_or_default();
         say!("  under repair, floor {floor}: it neither votes nor counts until it has caught up");
     }
     for segment in &log.segments {

@@ -41,9 +41,9 @@ const REMINDER: Duration = Duration::from_secs(600);
 /// A service with a state machine of its own must call `serve_watches`. Its values are converted from MessagePack to
 /// JSON, unless you give --raw.
 ///
-/// The router's keys are /sidecars/ID, /services/ID, /pipelines/ID, /assignments/SIDECAR/PIPELINE, /locations/NAME/SIDECAR,
-/// /groups/ID, /offsets/source/SOURCE/PARTITION, /offsets/group/GROUP/SOURCE/PARTITION, /watermarks/SOURCE/PARTITION
-/// and /checkpoints/SERVICE; in an id, / is written %2F and % is written %25.
+/// The router's keys are /sidecars/ID, /services/ID, /pipelines/ID, /assignments/SIDECAR/PIPELINE,
+/// /locations/NAME/SIDECAR, /groups/ID, /offsets/source/SOURCE/PARTITION, /offsets/group/GROUP/SOURCE/PARTITION,
+/// /watermarks/SOURCE/PARTITION and /checkpoints/SERVICE; in an id, / is written %2F and % is written %25.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft watch --endpoint http://127.0.0.1:50051\n  \
@@ -174,7 +174,8 @@ async fn wait_for<T>(event: impl Future<Output = T>, due: Option<Instant>) -> Op
         if has_reported {
             let minutes = begun.elapsed().as_secs() / 60;
             note!(
-                "no node has served the watch for {minutes} minutes; still trying. If the nodes were replaced, give the new endpoints"
+                "no node has served the watch for {minutes} minutes; still trying. If the nodes were replaced, \
+                 give the new endpoints"
             );
         } else {
             note!("no node serves the watch; still trying");

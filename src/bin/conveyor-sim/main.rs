@@ -231,7 +231,8 @@ impl Worker<'_> {
 
     fn show_small(&self, first: &Failure, small: &Failure) {
         let machine = self.options.machine.name();
-        let (before, after) = (first.plan.strikes(), small.plan.strikes());
+        let before = first.plan.strikes();
+        let after = small.plan.strikes();
         println!("shrunk to {after} of {before} faults, fails with: {}", small.what);
         println!("----- script: conveyor-sim --machine {machine} --script FILE");
         print!("# {}\n{}", small.what, small.plan);

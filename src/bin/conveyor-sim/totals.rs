@@ -86,7 +86,7 @@ impl Totals {
             ("forwarded command lost", report.forwarded(ForwardResult::Lost)),
             ("forwarded command refused", report.forwarded(ForwardResult::NotLeader)),
         ];
-        missing.extend(rare.iter().filter(|it| it.1 == 0).map(|it| it.0));
+        missing.extend(rare.iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name));
         let coverage_wanted = coverage_wanted || self.seeds >= COVERAGE_FROM;
         let uncovered = coverage_wanted && !missing.is_empty();
         if uncovered {

@@ -98,8 +98,9 @@ enum BackupCommand {
     },
     /// Delete a backup.
     ///
-    /// If the first endpoint that answers has no backup of this name or cannot read its directory, deletes the newest at
-    /// another endpoint. Deletes unconfirmed-NAME only if no endpoint that answers has NAME or an unreadable directory.
+    /// If the first endpoint that answers has no backup of this name or cannot read its directory, deletes the
+    /// newest at another endpoint. Deletes unconfirmed-NAME only if no endpoint that answers has NAME or an
+    /// unreadable directory.
     Delete {
         #[command(flatten)]
         client: ClientArgs,
@@ -293,7 +294,8 @@ fn print_deleted(client: &Client, id: &str, deleted: bool) {
 
 async fn cleanup(args: ClientArgs, keep: u64, prefix: &str, dry_run: bool) -> Result<(), Failure> {
     let (client, mut backup) = open(args).await?;
-    let (mut confirmed, mut unconfirmed) = (Vec::new(), Vec::new());
+    let mut confirmed = Vec::new();
+    let mut unconfirmed = Vec::new();
     for one in backups(&mut backup).await?.snapshots {
         let matches = one.snapshot_id.starts_with(prefix);
         match one.snapshot_id.strip_prefix(BackupId::UNCONFIRMED) {

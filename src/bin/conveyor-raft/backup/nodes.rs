@@ -22,7 +22,8 @@ use crate::output::note;
 /// Creates a backup at the first endpoint that can confirm it. If none can, the one with the newest state makes an
 /// unconfirmed backup, unless a confirmed one has the name.
 pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) -> Result<SnapshotMetadata, Failure> {
-    let (mut last, mut unconfirmed) = (Failure::new("no endpoint given"), Vec::new());
+    let mut last = Failure::new("no endpoint given");
+    let mut unconfirmed = Vec::new();
     for (nth, endpoint) in client.endpoints().iter().enumerate() {
         let (node, state) = match state_at(client, endpoint).await {
             Ok(found) => found,
@@ -63,7 +64,7 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
     if !unconfirmed.is_empty() && !name.is_empty() && !name.starts_with(BackupId::UNCONFIRMED) {
         refuse_if_taken(client, &name).await?;
     }
-    unconfirmed.sort_by_key(|it| Reverse(it.2.commit_index));
+    unconfirmed.sort_by_key(|(_, _, state)| Reverse(state.commit_index));
     for (endpoint, node, state) in unconfirmed {
         let dated = format!("at-{:015}-index-{}", state.timestamp, state.commit_index);
         request.snapshot_id = unconfirmed_name(if name.is_empty() { &dated } else { &name });
@@ -77,7 +78,7 @@ pub(super) async fn create(client: &Client, mut request: CreateSnapshotRequest) 
                 warn_of_failure(client, endpoint, &status);
             }
             made => {
-                return answer(made).inspect(|it| warn_if_unconfirmed(&it.snapshot_id, endpoint));
+                return answer(made).inspect(|backup| warn_if_unconfirmed(&backup.snapshot_id, endpoint));
             }
         }
     }
@@ -123,7 +124,7 @@ fn warn_of_failure(client: &Client, endpoint: &str, status: &Status) {
 async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
     let found = backups_named(client, &[name]).await.found;
     // A damaged file names no cluster. It must not prevent what may be the last copy of the state.
-    let whole = found.iter().find(|it| !it.backup.cluster_id.is_empty());
+    let whole = found.iter().find(|candidate| !candidate.backup.cluster_id.is_empty());
     let Some(Found { endpoint, .. }) = whole else {
         return Ok(());
     };
@@ -135,8 +136,11 @@ async fn refuse_if_taken(client: &Client, name: &str) -> Result<(), Failure> {
 /// Deletes the unconfirmed backups of this name whose commands `made` holds too. The node has done so in its own
 /// directory, unless its release is 0.1.4 or earlier.
 async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
-    // A search behind a balancer would slow every `create`. A backup that it misses is older, so `fetch` passes over it.
-    let connections = (client.endpoints().iter())
+    // A search behind a balancer would slow every `create`. A backup that it misses is older, so
+    // `fetch` passes over it.
+    let connections = client
+        .endpoints()
+        .iter()
         .map(|endpoint| async move { Some((endpoint.as_str(), client.channel(endpoint).await.ok()?)) });
     let nodes = join_all(connections).await.into_iter().flatten().collect();
     let search = backups_at(client, nodes, &[&unconfirmed_name(&made.snapshot_id)]).await;
@@ -144,7 +148,8 @@ async fn delete_replaced(client: &Client, made: &SnapshotMetadata) {
         if old.backup.cluster_id != made.cluster_id || old.backup.commit_index > made.commit_index {
             continue;
         }
-        let (name, endpoint) = (&old.backup.snapshot_id, old.endpoint);
+        let name = &old.backup.snapshot_id;
+        let endpoint = old.endpoint;
         let request = client.request(DeleteSnapshotRequest { snapshot_id: name.clone() });
         match old.node.delete_snapshot(request).await {
             Ok(_) => note!("note: the backup replaces {name} at {endpoint}"),
@@ -189,7 +194,7 @@ async fn create_confirmed(
 }
 
 fn has_reason(status: &Status, reason: &str) -> bool {
-    detail::<BackupFailed>(status).is_some_and(|it| it.reason == reason)
+    detail::<BackupFailed>(status).is_some_and(|failed| failed.reason == reason)
 }
 
 /// Finds the backup that a name means, and returns its node and its name there. If there is none, it returns the first
@@ -200,7 +205,7 @@ pub(super) async fn find(client: &Client, name: &str) -> Result<(BackupClient<Ch
     let Search { found, unread } = both_forms(client, name).await;
     let all = found.into_iter().rev();
     // Of two with the same state, it takes the confirmed one.
-    let Some(found) = all.max_by_key(|it| (it.position(), it.backup.snapshot_id == name)) else {
+    let Some(found) = all.max_by_key(|candidate| (candidate.position(), candidate.backup.snapshot_id == name)) else {
         refuse_if_unread(client, &unread)?;
         return Ok((BackupClient::new(client.any().await?), name.to_owned()));
     };
@@ -208,8 +213,8 @@ pub(super) async fn find(client: &Client, name: &str) -> Result<(BackupClient<Ch
     Ok((found.node, found.backup.snapshot_id))
 }
 
-/// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only if
-/// there is none does it take the unconfirmed form. Returns the name of the deleted backup.
+/// Deletes the backup of this exact name at the first endpoint that responds, or else the newest at another one. Only
+/// if there is none does it take the unconfirmed form. Returns the name of the deleted backup.
 pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failure> {
     let request = |name: &str| DeleteSnapshotRequest { snapshot_id: name.to_owned() };
     let mut first = BackupClient::new(client.any().await?);
@@ -220,8 +225,9 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
     let is_elsewhere = if has_reason(status, "Directory") {
         match list(client, &mut first).await {
             // A read-only directory fails whether or not it has the backup.
-            Ok(all) => all.iter().all(|it| it.snapshot_id != name),
-            // `create` passes over this node as over one that is down, and a script must be able to delete what it made.
+            Ok(all) => all.iter().all(|backup| backup.snapshot_id != name),
+            // `create` passes over this node as over one that is down, and a script must be able to
+            // delete what it made.
             Err(status) => has_reason(&status, "Directory"),
         }
     } else {
@@ -233,14 +239,14 @@ pub(super) async fn delete(client: &Client, name: &str) -> Result<String, Failur
         return Err(failure_of(status));
     }
     let Search { found, unread } = both_forms(client, name).await;
-    let is_exact = |it: &Found<'_>| it.backup.snapshot_id == name;
+    let is_exact = |candidate: &Found<'_>| candidate.backup.snapshot_id == name;
     if !found.iter().any(is_exact) {
         refuse_if_unread(client, &unread)?;
     }
     for (endpoint, _) in unread {
         warn_of_directory(client, endpoint);
     }
-    let newest = (found.into_iter().rev()).max_by_key(|it| (is_exact(it), it.position()));
+    let newest = found.into_iter().rev().max_by_key(|candidate| (is_exact(candidate), candidate.position()));
     let mut found = newest.ok_or_else(|| failure_of(status))?;
     let name = found.backup.snapshot_id;
     answer(found.node.delete_snapshot(request(&name)).await)?;
@@ -297,7 +303,7 @@ async fn backups_at<'a>(client: &Client, nodes: Vec<(&'a str, Channel)>, names: 
     for (endpoint, listed, node) in join_all(nodes.into_iter().map(ask)).await {
         match listed {
             Ok(mut all) => {
-                all.retain(|it| names.contains(&&*it.snapshot_id));
+                all.retain(|backup| names.contains(&&*backup.snapshot_id));
                 search.found.extend(all.into_iter().map(|backup| Found { backup, endpoint, node: node.clone() }));
             }
             Err(status) if has_reason(&status, "Directory") => search.unread.push((endpoint, status)),
@@ -314,7 +320,7 @@ async fn list(client: &Client, node: &mut BackupClient<Channel>) -> Result<Vec<S
     let damaged = all
         .damaged
         .into_iter()
-        .map(|it| SnapshotMetadata { snapshot_id: it.snapshot_id, ..SnapshotMetadata::default() });
+        .map(|file| SnapshotMetadata { snapshot_id: file.snapshot_id, ..SnapshotMetadata::default() });
     Ok(all.snapshots.into_iter().chain(damaged).collect())
 }
 

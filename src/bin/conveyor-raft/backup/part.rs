@@ -1,8 +1,8 @@
 //! `FILE.part`, which holds a download until it is whole.
 //!
-//! A lock keeps other runs out, but on a share it may not reach other machines. So two runs that do write to one file write
-//! the same bytes to the same offsets: only its creator begins a file, and another run continues it only after it has
-//! compared that beginning with its own backup.
+//! A lock keeps other runs out, but on a share it may not reach other machines. So two runs that do write to one file
+//! write the same bytes to the same offsets: only its creator begins a file, and another run continues it only after it
+//! has compared that beginning with its own backup.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek};
@@ -89,7 +89,9 @@ impl Part {
 
     /// The length and hash of the file. The next write continues after these bytes.
     pub(super) fn read(&self) -> Result<(u64, Hash), Failure> {
-        let (mut file, mut len, mut hash) = (&self.file, 0, Hash::new(&SHA256));
+        let mut file = &self.file;
+        let mut len = 0;
+        let mut hash = Hash::new(&SHA256);
         let mut buffer = vec![0; 256 << 10];
         file.rewind().context(self.path.display())?;
         loop {
@@ -125,7 +127,8 @@ impl Part {
             return changed();
         }
         rename_new(&self.path, out).context(out.display())?;
-        // The part may have been replaced just now. Inodes cannot tell, since a rename changes them in a mounted bucket.
+        // The part may have been replaced just now. Inodes cannot tell, since a rename changes them
+        // in a mounted bucket.
         if fs::metadata(out).context(out.display())?.len() != len {
             fs::remove_file(out).context(out.display())?;
             return changed();

@@ -121,10 +121,12 @@ impl<'a, W: Write> Fetching<'a, W> {
 
     /// Downloads the rest, over broken connections. Returns the size and hash of the whole backup.
     async fn run(mut self) -> Result<(u64, Vec<u8>), Failure> {
-        let (mut furthest, mut since) = (self.at, Instant::now());
+        let mut furthest = self.at;
+        let mut since = Instant::now();
         while let Some(why) = self.go_on().await? {
             if self.at > furthest {
-                (furthest, since) = (self.at, Instant::now());
+                furthest = self.at;
+                since = Instant::now();
             }
             if since.elapsed() >= IDLE_TIMEOUT {
                 return Err(why);
@@ -198,7 +200,8 @@ impl<'a, W: Write> Fetching<'a, W> {
         let failure = match self.at {
             0 => failure,
             at => {
-                let (why, at) = (failure.to_string(), count(at));
+                let why = failure.to_string();
+                let at = count(at);
                 let text = format!("{why}; {at} bytes were received, and the same command continues from there");
                 Failure::new(text).with(failure.exit())
             }

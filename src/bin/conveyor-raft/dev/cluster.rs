@@ -61,8 +61,8 @@ impl DevCluster {
         indexes.max().unwrap_or_default()
     }
 
-    /// Waits for a leader that has applied an entry of its own term, and with it everything committed before (Raft paper,
-    /// section 8).
+    /// Waits for a leader that has applied an entry of its own term, and with it everything committed before
+    /// (Raft paper, section 8).
     pub(super) async fn wait_until_ready(&self, timeout: Duration) -> Result<(), Failure> {
         let ready = |leader: &&RaftNode| leader.applied().id.term == leader.current_term();
         let found = self.wait_for(timeout, || self.leader().filter(ready));

@@ -98,7 +98,8 @@ impl<'a> Feeder<'a> {
     /// and rejected line.
     pub(super) fn new(cluster: &'a DevCluster, size: Option<u64>, list_all: bool) -> Self {
         let mut tally = Tally::default();
-        (tally.invalid.keep_all, tally.rejected.keep_all) = (list_all, list_all);
+        tally.invalid.keep_all = list_all;
+        tally.rejected.keep_all = list_all;
         Self {
             cluster,
             route: None,
@@ -129,7 +130,8 @@ impl<'a> Feeder<'a> {
                 && let Some(error) = self.broken.take()
             {
                 // All earlier commands have outcomes, so the refused ones are next.
-                (self.route, self.refused) = (None, 0);
+                self.route = None;
+                self.refused = 0;
                 self.pause(&error).await?;
             }
         }
@@ -173,10 +175,10 @@ impl<'a> Feeder<'a> {
                     item
                 }
             }?;
-            // The first check is that of the client edge, which these commands do not pass. The node repeats the second,
-            // but its refusal would break the pipeline.
+            // The first check is that of the client edge, which these commands do not pass. The node repeats the
+            // second, but its refusal would break the pipeline.
             let checked = item.value.and_then(|line| {
-                let valid = (line.command.validate_names()).and_then(|()| line.command.validate());
+                let valid = line.command.validate_names().and_then(|()| line.command.validate());
                 valid.map(|()| line).map_err(|error| error.to_string())
             });
             match checked {
@@ -220,13 +222,13 @@ impl<'a> Feeder<'a> {
 
     /// Waits for answers, and counts them in the order of the input.
     async fn receive(&mut self) {
-        let (route, mut answers) = (self.route.as_mut(), Vec::new());
-        let route = route.expect("commands in flight have a route");
+        let route = self.route.as_mut().expect("commands in flight have a route");
+        let mut answers = Vec::new();
         route.outcomes.receive(&mut answers, WINDOW).await;
         for (ticket, answer) in answers {
             self.under_way[(ticket - self.first_ticket) as usize].answer = Some(answer);
         }
-        while let Some(answer) = self.under_way.front_mut().and_then(|it| it.answer.take())
+        while let Some(answer) = self.under_way.front_mut().and_then(|pending| pending.answer.take())
             && let Some(Pending { command, since, .. }) = self.under_way.pop_front()
         {
             self.first_ticket += 1;

@@ -16,8 +16,8 @@ const DEV_FILE: &str = "dev.toml";
 const SECRET: &str = "secret";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "dev";
-/// Below the ports that the system hands out by itself. Any new socket could get one of those before its node has started, or
-/// between two runs.
+/// Below the ports that the system hands out by itself. Any new socket could get one of those before its node has
+/// started, or between two runs.
 const PORTS: Range<u16> = 10_000..20_000;
 
 /// A directory, removed on drop if it is temporary.
@@ -61,7 +61,8 @@ impl Folder {
     }
 
     pub(super) fn credentials(&self, node: u64) -> Result<Credentials, Failure> {
-        let (secret, certs) = (self.path.join(SECRET), self.path.join(CERTS));
+        let secret = self.path.join(SECRET);
+        let certs = self.path.join(CERTS);
         // The logs of an earlier release belong to the cluster id in its certificates.
         if !secret.exists() && certs.join("node-1").exists() {
             return Ok(Credentials::load(&CredentialFiles::in_dir(certs, node))?);

@@ -46,17 +46,18 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     }
     tell_what_is_ignored(&manifests);
     let editor = Editor::new(args.change)?;
-    let stored = (editor.client.cluster).list_pipelines(PipelineFilter::default(), CURRENT);
+    let stored = editor.client.cluster.list_pipelines(PipelineFilter::default(), CURRENT);
     let read = stored.with_size(PAGE).all_with_endpoint().await;
     let (stored, endpoint) = read.map_err(unanswered)?;
     let mut answered = Answered::at(endpoint);
     let stored = stored.pipelines;
-    let stored: HashMap<_, _> = stored.iter().map(|it| (&it.pipeline_id, it)).collect();
-    let (mut changes, mut outcome) = (Vec::new(), Ok(()));
+    let stored: HashMap<_, _> = stored.iter().map(|record| (&record.pipeline_id, record)).collect();
+    let mut changes = Vec::new();
+    let mut outcome = Ok(());
     for (id, config) in &manifests.pipelines {
-        let before = stored.get(id).map(|it| PipelineConfig {
-            enabled: it.enabled,
-            ..PipelineConfig::decode(&*it.config).unwrap_or_default()
+        let before = stored.get(id).map(|record| PipelineConfig {
+            enabled: record.enabled,
+            ..PipelineConfig::decode(&*record.config).unwrap_or_default()
         });
         let is_same = before.as_ref() == Some(config);
         let action = match before {
@@ -73,7 +74,7 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
         }
         let updated = before.filter(|_| !is_same);
         changes.push(Change {
-            differences: updated.map_or_else(Vec::new, |it| differences::between(&it, config)),
+            differences: updated.map_or_else(Vec::new, |old| differences::between(&old, config)),
             ..Change::new("pipeline", id, action)
         });
     }
@@ -89,12 +90,13 @@ fn check(config: &PipelineConfig) -> Result<(), Failure> {
         config: config.encode_to_vec(),
     };
     create.validate_names().and_then(|()| create.validate())?;
-    let (count, most) = (config.stages.len(), conveyor_raft::router::limits::MAX_STAGES);
+    let count = config.stages.len();
+    let most = conveyor_raft::router::limits::MAX_STAGES;
     if count > most {
         let why = format!("it has {count} stages, and at most {most} are allowed");
         return Err(Failure::new(why));
     }
-    for name in config.stages.iter().flat_map(|it| [&it.name, &it.id]) {
+    for name in config.stages.iter().flat_map(|stage| [&stage.name, &stage.id]) {
         let assign = RouterCommand::assign_pipeline("pipeline", "sidecar", [name.as_str()]);
         let valid = assign.validate_names().and_then(|()| assign.validate());
         valid.map_err(|error| Failure::new(format!("stage {name:?}: {}", error.why)))?;
@@ -117,14 +119,15 @@ fn tell_what_is_ignored(manifests: &Manifests) {
 /// Makes the call that Conveyor's operator makes.
 async fn write(client: &Client, answered: &mut Answered, config: &PipelineConfig, exists: bool) -> Result<(), Failure> {
     let call = async |node| {
-        let (mut admin, pipeline_id) = (RouterAdminClient::new(node), config.id.clone());
+        let mut admin = RouterAdminClient::new(node);
+        let pipeline_id = config.id.clone();
         let config = Some(config.clone());
         let (success, error) = if exists {
             let request = client.request(UpdatePipelineRequest { pipeline_id, config });
-            answer(admin.update_pipeline(request).await).map(|it| (it.success, it.error))?
+            answer(admin.update_pipeline(request).await).map(|response| (response.success, response.error))?
         } else {
             let request = client.request(CreatePipelineRequest { config });
-            answer(admin.create_pipeline(request).await).map(|it| (it.success, it.error))?
+            answer(admin.create_pipeline(request).await).map(|response| (response.success, response.error))?
         };
         success.then_some(()).ok_or_else(|| Failure::new(error))
     };

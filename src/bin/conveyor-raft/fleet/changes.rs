@@ -47,8 +47,8 @@ impl Change {
 
     /// Names the record.
     pub(super) fn subject(&self) -> String {
-        let source = self.source.iter().map(|it| format!(", source {it}"));
-        let partition = self.partition.map(|it| format!(", partition {it}"));
+        let source = self.source.iter().map(|source| format!(", source {source}"));
+        let partition = self.partition.map(|partition| format!(", partition {partition}"));
         let more: String = source.chain(partition).collect();
         format!("{} {}{more}", self.kind, self.id)
     }
@@ -80,13 +80,13 @@ impl Step {
     }
 
     fn is_needed(&self) -> bool {
-        self.1.iter().any(|it| it.action != Change::UNCHANGED)
+        self.1.iter().any(|change| change.action != Change::UNCHANGED)
     }
 
     fn subject(&self) -> String {
         match &self.1[..] {
             [one] => one.subject(),
-            all => all.iter().take(1).map(|it| format!("{} {}", it.kind, it.id)).collect(),
+            all => all.iter().take(1).map(|change| format!("{} {}", change.kind, change.id)).collect(),
         }
     }
 }
@@ -127,7 +127,7 @@ impl Editor {
 
     /// Uses a session, so that a change of leader neither loses nor repeats a command.
     async fn propose(&self, steps: &[Step], made: &mut [bool]) -> Result<(), Failure> {
-        let mut needed: Vec<_> = steps.iter().zip(made).filter(|it| it.0.is_needed()).collect();
+        let mut needed: Vec<_> = steps.iter().zip(made).filter(|(step, _)| step.is_needed()).collect();
         if needed.is_empty() {
             return Ok(());
         }

@@ -18,7 +18,7 @@ pub(super) struct Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [from, to] = [&self.from, &self.to].map(|it| it.as_deref().unwrap_or("(none)"));
+        let [from, to] = [&self.from, &self.to].map(|side| side.as_deref().unwrap_or("(none)"));
         write!(f, "{}: {from} -> {to}", self.field)?;
         for (verb, steps) in [("removes", &self.removed), ("adds", &self.added)] {
             if !steps.is_empty() {
@@ -31,14 +31,14 @@ impl fmt::Display for Difference {
 
 /// The service that runs a stage.
 pub(super) fn service_of(stage: &Stage) -> &str {
-    let selected = stage.service_selector.iter().map(|it| &it.service_name);
-    let service = selected.chain([&stage.name]).find(|it| !it.is_empty());
+    let selected = stage.service_selector.iter().map(|selector| &selector.service_name);
+    let service = selected.chain([&stage.name]).find(|name| !name.is_empty());
     service.unwrap_or(&stage.id)
 }
 
 fn services<'a>(config: &'a PipelineConfig, types: &[StageType]) -> Vec<&'a str> {
     let stages = config.stages.iter();
-    stages.filter(|it| types.contains(&it.stage_type())).map(service_of).collect()
+    stages.filter(|stage| types.contains(&stage.stage_type())).map(service_of).collect()
 }
 
 fn steps(config: &PipelineConfig) -> Vec<&str> {
@@ -69,7 +69,7 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
             set("group_id", selector.group_id.clone());
         }
     }
-    let edges = config.edges.iter().map(|it| (&it.from_stage, &it.to_stage, it.condition.is_some()));
+    let edges = config.edges.iter().map(|edge| (&edge.from_stage, &edge.to_stage, edge.condition.is_some()));
     let chain = config.stages.array_windows().map(|[a, b]| (&a.id, &b.id, false));
     let shown = |(from, to, has_condition)| {
         if has_condition { format!("{from} to {to} on a condition") } else { format!("{from} to {to}") }
@@ -88,7 +88,7 @@ fn fields(config: &PipelineConfig) -> BTreeMap<String, String> {
 fn without(all: &[&str], others: &[&str]) -> Vec<String> {
     let mut left = all.to_vec();
     for other in others {
-        if let Some(at) = left.iter().position(|it| it == other) {
+        if let Some(at) = left.iter().position(|service| service == other) {
             left.remove(at);
         }
     }
@@ -96,16 +96,17 @@ fn without(all: &[&str], others: &[&str]) -> Vec<String> {
 }
 
 pub(super) fn between(before: &PipelineConfig, after: &PipelineConfig) -> Vec<Difference> {
-    let (mut from, mut to) = (fields(before), fields(after));
+    let mut from = fields(before);
+    let mut to = fields(after);
     if from == to {
         // Only details can differ, such as the ids of stages.
         for (fields, config) in [(&mut from, before), (&mut to, after)] {
             let stages = config.stages.iter().enumerate();
-            fields.extend(stages.map(|(nth, it)| (format!("stages.{nth}"), format!("{it:?}"))));
+            fields.extend(stages.map(|(nth, stage)| (format!("stages.{nth}"), format!("{stage:?}"))));
         }
     }
     let all: BTreeSet<_> = from.keys().chain(to.keys()).collect();
-    let changed = all.into_iter().filter(|it| from.get(*it) != to.get(*it));
+    let changed = all.into_iter().filter(|field| from.get(*field) != to.get(*field));
     let difference = |field: &String| {
         let [old, new] = match &**field {
             "steps" => [before, after].map(steps),

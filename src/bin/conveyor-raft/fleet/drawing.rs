@@ -30,8 +30,8 @@ pub(super) fn draw(stages: &[Stage], width: Option<usize>) -> String {
         let below = stages.get(at + 1);
         let is_chain = below.is_some_and(|below| stage.next == [&*below.id]);
         let margin = if is_chain { "  |   " } else { "      " };
-        let kind = Some(&stage.service_type).filter(|it| !it.is_empty());
-        let kind = kind.map(|it| format!("{it}, ")).unwrap_or_default();
+        let kind = Some(&stage.service_type).filter(|kind| !kind.is_empty());
+        let kind = kind.map(|kind| format!("{kind}, ")).unwrap_or_default();
         let title = format!("{} ({kind}stage {})", stage.service, stage.id);
         lines.push(wrapped("  ", margin, &title, width));
         let mut add = |text: &str| lines.push(wrapped(margin, &format!("{margin}  "), text, width));

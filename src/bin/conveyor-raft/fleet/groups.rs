@@ -190,7 +190,7 @@ impl Group {
         let found = client.cluster.get_group(id, CURRENT).await;
         let Some(record) = found.map_err(unanswered)?.group else {
             let all = all(client).await?;
-            return Err(not_found("group", id, all.iter().map(|it| &*it.id)));
+            return Err(not_found("group", id, all.iter().map(|group| &*group.id)));
         };
         Self::from(record).with_offsets(client).await
     }
@@ -198,10 +198,10 @@ impl Group {
     async fn with_offsets(self, client: &Client) -> Result<Self, Failure> {
         let pages = client.cluster.get_group_offsets(&self.id, None, CURRENT);
         let offsets = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
-        let offsets = offsets.into_iter().map(|it| Offset {
-            source: it.source_id,
-            partition: it.partition,
-            offset: it.offset,
+        let offsets = offsets.into_iter().map(|record| Offset {
+            source: record.source_id,
+            partition: record.partition,
+            offset: record.offset,
             source_offset: None,
             lag: None,
         });
@@ -213,7 +213,9 @@ impl Group {
         let Some(member) = self.members.first() else {
             return Ok(());
         };
-        let (id, count, one) = (&self.id, self.members.len(), &member.service_id);
+        let id = &self.id;
+        let count = self.members.len();
+        let one = &member.service_id;
         Err(Failure::new(format!(
             "group {id} has members ({count}, such as {one}): stop them, and wait until they have left or expired; \
              nothing was changed"
@@ -262,21 +264,21 @@ async fn all(client: &Client) -> Result<Vec<Group>, Failure> {
 
 /// Reads each source once, however many groups share it.
 async fn read_lag(client: &Client, groups: &mut [Group]) -> Result<(), Failure> {
-    let offsets = groups.iter().flat_map(|it| &it.offsets);
-    let sources: BTreeSet<_> = offsets.map(|it| it.source.clone()).collect();
+    let offsets = groups.iter().flat_map(|group| &group.offsets);
+    let sources: BTreeSet<_> = offsets.map(|offset| offset.source.clone()).collect();
     let reads = stream::iter(sources).map(async |source| {
         let pages = client.cluster.get_source_offsets(&source, None, CURRENT);
         let ends = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
-        let ends: BTreeMap<_, _> = ends.iter().map(|it| (it.partition, it.offset)).collect();
+        let ends: BTreeMap<_, _> = ends.iter().map(|end| (end.partition, end.offset)).collect();
         Ok::<_, Failure>((source, ends))
     });
     let ends: BTreeMap<_, _> = reads.buffered(CONCURRENT).try_collect().await?;
     for group in groups {
-        for it in &mut group.offsets {
-            it.source_offset = ends[&it.source].get(&it.partition).copied();
-            it.lag = it.source_offset.map(|end| end.saturating_sub(it.offset));
+        for committed in &mut group.offsets {
+            committed.source_offset = ends[&committed.source].get(&committed.partition).copied();
+            committed.lag = committed.source_offset.map(|end| end.saturating_sub(committed.offset));
         }
-        let lags = group.offsets.iter().filter_map(|it| it.lag);
+        let lags = group.offsets.iter().filter_map(|offset| offset.lag);
         group.lag = lags.reduce(u64::saturating_add);
     }
     Ok(())
@@ -284,26 +286,26 @@ async fn read_lag(client: &Client, groups: &mut [Group]) -> Result<(), Failure> 
 
 async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = all(&view.client).await?;
-    all.retain(|it| {
-        let has = |member: &String| it.members.iter().any(|it| it.service_id == *member);
-        contains(&it.id, args.text.as_deref())
-            && passes(&args.state, &it.state)
-            && passes(args.stage.as_slice(), &it.stage)
+    all.retain(|group| {
+        let has = |member: &String| group.members.iter().any(|joined| joined.service_id == *member);
+        contains(&group.id, args.text.as_deref())
+            && passes(&args.state, &group.state)
+            && passes(args.stage.as_slice(), &group.stage)
             && args.member.as_ref().is_none_or(has)
     });
-    let reads = stream::iter(all).map(|it| it.with_offsets(&view.client));
+    let reads = stream::iter(all).map(|group| group.with_offsets(&view.client));
     let mut all: Vec<_> = reads.buffered(CONCURRENT).try_collect().await?;
     read_lag(&view.client, &mut all).await?;
-    all.iter_mut().for_each(|it| it.offsets.clear());
+    all.iter_mut().for_each(|group| group.offsets.clear());
     let titles = ["GROUP", "STATE", "MEMBERS", "GENERATION", "STAGE", "LAG"];
-    view.list("groups", &all, titles, |it| {
+    view.list("groups", &all, titles, |group| {
         [
-            it.id.clone(),
-            word(&it.state),
-            it.members.len().to_string(),
-            it.generation.to_string(),
-            it.stage.clone(),
-            it.lag.map(|it| it.to_string()).unwrap_or_default(),
+            group.id.clone(),
+            word(&group.state),
+            group.members.len().to_string(),
+            group.generation.to_string(),
+            group.stage.clone(),
+            group.lag.map(|lag| lag.to_string()).unwrap_or_default(),
         ]
     })
 }
@@ -316,23 +318,23 @@ fn describe(group: &Group, view: &View) {
     if !group.members.is_empty() {
         say!("");
         let rows = group.members.iter();
-        let rows = rows.map(|it| [it.service_id.clone(), ranges(&it.partitions)]);
+        let rows = rows.map(|member| [member.service_id.clone(), ranges(&member.partitions)]);
         view.table(["MEMBER", "PARTITIONS"], rows);
     }
     if group.offsets.is_empty() {
         return;
     }
-    let number = |it: Option<u64>| it.map(|it| it.to_string()).unwrap_or_default();
-    let rows = group.offsets.iter().map(|it| {
+    let number = |known: Option<u64>| known.map(|number| number.to_string()).unwrap_or_default();
+    let rows = group.offsets.iter().map(|offset| {
         let mut members = group.members.iter();
-        let owner = members.find(|member| member.partitions.contains(&it.partition));
+        let owner = members.find(|member| member.partitions.contains(&offset.partition));
         [
-            it.source.clone(),
-            it.partition.to_string(),
-            it.offset.to_string(),
-            number(it.source_offset),
-            number(it.lag),
-            owner.map(|it| it.service_id.clone()).unwrap_or_default(),
+            offset.source.clone(),
+            offset.partition.to_string(),
+            offset.offset.to_string(),
+            number(offset.source_offset),
+            number(offset.lag),
+            owner.map(|member| member.service_id.clone()).unwrap_or_default(),
         ]
     });
     say!("");
@@ -340,20 +342,22 @@ fn describe(group: &Group, view: &View) {
 }
 
 async fn reset(args: ResetArgs) -> Result<(), Failure> {
-    let (editor, selection) = (Editor::new(args.change)?, &args.selection);
+    let editor = Editor::new(args.change)?;
+    let selection = &args.selection;
     let group = Group::read(&editor.client, &args.group).await?;
     group.refuse_if_in_use()?;
-    let place = |it: &Offset| (it.source.clone(), it.partition);
-    let current: BTreeMap<_, _> = group.offsets.iter().map(|it| (place(it), it.offset)).collect();
+    let place = |offset: &Offset| (offset.source.clone(), offset.partition);
+    let current: BTreeMap<_, _> = group.offsets.iter().map(|committed| (place(committed), committed.offset)).collect();
     let mut wanted = BTreeMap::new();
     if let Some(file) = &args.target.from_file {
         let saved = saved::<Saved>(file, "groups describe")?;
-        let saved = saved.iter().flat_map(|it| &it.offsets);
-        wanted.extend(saved.filter(|it| selection.has(it)).map(|it| (place(it), it.offset)));
+        let saved = saved.iter().flat_map(|group| &group.offsets);
+        let selected = saved.filter(|offset| selection.has(offset));
+        wanted.extend(selected.map(|committed| (place(committed), committed.offset)));
     } else {
         let named = selection.source.iter();
-        let named = named.flat_map(|source| selection.partitions.iter().map(|it| (source.clone(), *it)));
-        let existing = group.offsets.iter().filter(|it| selection.has(it));
+        let named = named.flat_map(|source| selection.partitions.iter().map(|partition| (source.clone(), *partition)));
+        let existing = group.offsets.iter().filter(|offset| selection.has(offset));
         for place in existing.map(place).chain(named) {
             let record = group.offset(&place.0, place.1);
             let offset = args.target.of(current.get(&place).copied(), &record)?;
@@ -363,9 +367,11 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
     if wanted.is_empty() {
         return Err(group.nothing_selected());
     }
-    let (mut offsets, mut changes) = (BTreeMap::<_, BTreeMap<_, _>>::new(), Vec::new());
+    let mut offsets = BTreeMap::<_, BTreeMap<_, _>>::new();
+    let mut changes = Vec::new();
     for (place, offset) in wanted {
-        let (from, (source, partition)) = (current.get(&place).map(u64::to_string), place);
+        let from = current.get(&place).map(u64::to_string);
+        let (source, partition) = place;
         changes.push(set(group.offset(&source, partition), from, offset.to_string()));
         offsets.entry(source).or_default().insert(partition, offset);
     }
@@ -374,15 +380,18 @@ async fn reset(args: ResetArgs) -> Result<(), Failure> {
 }
 
 async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
-    let (editor, mut steps) = (Editor::new(args.change)?, Vec::new());
+    let editor = Editor::new(args.change)?;
+    let mut steps = Vec::new();
     args.groups.sort();
     args.groups.dedup();
     for id in args.groups {
         let group = Group::read(&editor.client, &id).await?;
         group.refuse_if_in_use()?;
-        let deleted =
-            |it: &Offset| Change { from: Some(it.offset.to_string()), ..group.offset(&it.source, it.partition) };
-        let selected: Vec<_> = group.offsets.iter().filter(|it| args.selection.has(it)).collect();
+        let deleted = |committed: &Offset| Change {
+            from: Some(committed.offset.to_string()),
+            ..group.offset(&committed.source, committed.partition)
+        };
+        let selected: Vec<_> = group.offsets.iter().filter(|offset| args.selection.has(offset)).collect();
         if args.selection.source.is_none() {
             let changes = selected.into_iter().map(deleted);
             let changes = changes.chain([Change::new("group", &id, "deleted")]).collect();
@@ -392,13 +401,13 @@ async fn delete(mut args: DeleteArgs) -> Result<(), Failure> {
         if selected.is_empty() {
             return Err(group.nothing_selected());
         }
-        steps.extend(selected.into_iter().map(|it| {
+        steps.extend(selected.into_iter().map(|offset| {
             let command = RouterCommand::DeleteGroupOffsets {
                 group_id: id.clone(),
-                source_id: it.source.clone(),
-                partition: Some(it.partition),
+                source_id: offset.source.clone(),
+                partition: Some(offset.partition),
             };
-            Step(command, vec![deleted(it)])
+            Step(command, vec![deleted(offset)])
         }));
     }
     editor.run(steps).await

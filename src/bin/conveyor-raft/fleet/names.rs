@@ -59,8 +59,9 @@ impl NamespaceArgs {
         let mut found = Vec::new();
         for name in names {
             let ids = self.ids(name);
-            let position = |wanted: &String| all.iter().position(|it| id(it) == wanted);
-            let (at, wanted) = (ids.iter().find_map(position), ids.last().unwrap_or(name));
+            let position = |wanted: &String| all.iter().position(|record| id(record) == wanted);
+            let at = ids.iter().find_map(position);
+            let wanted = ids.last().unwrap_or(name);
             let at = at.ok_or_else(|| not_found(kind, wanted, all.iter().map(&id)))?;
             if !found.contains(&at) {
                 found.push(at);

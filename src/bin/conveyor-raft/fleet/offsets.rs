@@ -126,21 +126,22 @@ impl Selection {
         let ids = if partition.is_some() { &self.sources } else { &self.services };
         (!self.names_ids() || ids.contains(id))
             && passes(&self.kinds, kind)
-            && partition.map_or(self.partitions.is_empty(), |it| passes(&self.partitions, &it))
+            && partition.map_or(self.partitions.is_empty(), |partition| passes(&self.partitions, &partition))
     }
 
     fn among(&self, all: impl IntoIterator<Item = Position>) -> Positions {
-        let all = all.into_iter().map(|it| (it.key(), it));
+        let all = all.into_iter().map(|position| (position.key(), position));
         all.filter(|(key, _)| self.has(key)).collect()
     }
 
     async fn read(&self, client: &Client) -> Result<Positions, Failure> {
         if !self.names_ids() {
             // No call lists these records alone.
-            let pick = |record| Position::of(record).filter(|it| self.has(&it.key()));
+            let pick = |record| Position::of(record).filter(|position| self.has(&position.key()));
             return Ok(self.among(reads::records(client, pick).await?));
         }
-        let (cluster, mut all) = (&client.cluster, Vec::new());
+        let cluster = &client.cluster;
+        let mut all = Vec::new();
         for source in &self.sources {
             let pages = cluster.get_source_offsets(source, None, CURRENT);
             let offsets = pages.with_size(PAGE).all().await.map_err(unanswered)?.offsets;
@@ -189,9 +190,10 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     };
     let found: Vec<_> = found.into_values().collect();
     let titles = ["ID", "KIND", "PARTITION", "VALUE", "TIME"];
-    view.list("records", &found, titles, |it| {
-        let ((kind, id, partition), (value, time)) = (it.key(), it.shown());
-        let partition = partition.map(|it| it.to_string()).unwrap_or_default();
+    view.list("records", &found, titles, |position| {
+        let (kind, id, partition) = position.key();
+        let (value, time) = position.shown();
+        let partition = partition.map(|partition| partition.to_string()).unwrap_or_default();
         [id, word(&kind), partition, value, time.unwrap_or_default()]
     })
 }
@@ -200,15 +202,15 @@ async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
 async fn of_pipeline(client: &Client, namespace: &NamespaceArgs, name: String) -> Result<Vec<Position>, Failure> {
     let ids = async |id: &str| {
         let pipelines = reads::pipelines(client, id).await?.into_iter();
-        Ok(pipelines.filter_map(|it| Some(it.pipeline?.pipeline_id)).collect())
+        Ok(pipelines.filter_map(|description| Some(description.pipeline?.pipeline_id)).collect())
     };
     let mut own = Selection::default();
     for id in namespace.read("pipeline", &[name], ids, String::as_str).await? {
         // This answer lacks the offsets inside checkpoints, so only its ids are taken.
         let found = reads::pipeline_checkpoints(client, &id).await?;
-        let marked = found.watermarks.into_iter().map(|it| it.source_id);
+        let marked = found.watermarks.into_iter().map(|watermark| watermark.source_id);
         own.sources.extend(found.source_offsets.into_keys().chain(marked).collect::<BTreeSet<_>>());
-        own.services.extend(found.service_checkpoints.into_iter().map(|it| it.service_id));
+        own.services.extend(found.service_checkpoints.into_iter().map(|checkpoint| checkpoint.service_id));
     }
     if own.names_ids() { Ok(own.read(client).await?.into_values().collect()) } else { Ok(Vec::new()) }
 }
@@ -275,7 +277,8 @@ fn numbered(
     let each = keys.into_iter().map(|key| {
         let before = current.get(&key).and_then(Position::number);
         let number = target.of(before, &positions::change(&key))?;
-        let (source, partition) = (key.1.clone(), key.2.unwrap_or_default());
+        let source = key.1.clone();
+        let partition = key.2.unwrap_or_default();
         let position = match key.0 {
             Kind::Watermark => Position::Watermark { source, partition, position: number, event_time },
             _ => Position::Offset(Offset { source, partition, offset: number }),

@@ -181,15 +181,15 @@ impl From<PipelineDescription> for Pipeline {
             _ if waits.is_empty() => State::Updating,
             _ => State::Outdated,
         };
-        let is_resting = |it: &&StageDescription| it.sidecars.iter().all(|it| it.state != "active");
+        let is_resting = |stage: &&StageDescription| stage.sidecars.iter().all(|sidecar| sidecar.state != "active");
         let rests_on = silent(description.stages.iter().filter(is_resting));
         let silent = silent(description.stages.iter());
         let mut placed: Vec<_> = description.stages.into_iter().map(placed_stage).collect();
-        let mut stages: Vec<_> = (config.stages.iter()).map(|it| described_stage(it, &config)).collect();
+        let mut stages: Vec<_> = config.stages.iter().map(|stage| described_stage(stage, &config)).collect();
         for stage in &mut stages {
-            let own = waits.extract_if(.., |it| it.stage_id == stage.id);
-            stage.waits_for = own.map(|it| it.reason).reduce(|a, b| format!("{a}, and for {b}"));
-            let same = |it: &&mut Stage| it.id == stage.id && it.service == stage.service;
+            let own = waits.extract_if(.., |wait| wait.stage_id == stage.id);
+            stage.waits_for = own.map(|wait| wait.reason).reduce(|a, b| format!("{a}, and for {b}"));
+            let same = |other: &&mut Stage| other.id == stage.id && other.service == stage.service;
             if let Some(placed) = placed.iter_mut().find(same).filter(|_| !is_behind) {
                 stage.sidecars = std::mem::take(&mut placed.sidecars);
                 stage.kept_in = std::mem::take(&mut placed.kept_in);
@@ -215,15 +215,15 @@ impl From<PipelineDescription> for Pipeline {
             rests_on,
             silent,
             shared_ports: Vec::new(),
-            waits_for: waits.into_iter().map(|it| it.reason).collect(),
+            waits_for: waits.into_iter().map(|wait| wait.reason).collect(),
         }
     }
 }
 
 fn silent<'a>(stages: impl Iterator<Item = &'a StageDescription>) -> BTreeSet<String> {
-    let sidecars = stages.flat_map(|it| &it.sidecars);
-    let silent = sidecars.filter(|it| it.state == "silent");
-    silent.map(|it| it.sidecar_id.clone()).collect()
+    let sidecars = stages.flat_map(|stage| &stage.sidecars);
+    let silent = sidecars.filter(|sidecar| sidecar.state == "silent");
+    silent.map(|sidecar| sidecar.sidecar_id.clone()).collect()
 }
 
 /// Names the first of some silent sidecars, and counts the others.
@@ -247,7 +247,7 @@ fn placed_stage(stage: StageDescription) -> Stage {
 }
 
 fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
-    let edges = config.edges.iter().filter(|it| it.from_stage == stage.id);
+    let edges = config.edges.iter().filter(|edge| edge.from_stage == stage.id);
     let service_type = match stage.stage_type() {
         StageType::Unspecified => "",
         StageType::Source => "source",
@@ -258,7 +258,7 @@ fn described_stage(stage: &described::Stage, config: &PipelineConfig) -> Stage {
         id: stage.id.clone(),
         service: service_of(stage).to_owned(),
         service_type: service_type.to_owned(),
-        next: edges.map(|it| it.to_stage.clone()).collect(),
+        next: edges.map(|edge| edge.to_stage.clone()).collect(),
         ..Stage::default()
     }
 }
@@ -271,25 +271,26 @@ pub(crate) async fn run(args: PipelinesArgs) -> Result<(), Failure> {
             view.run(async || list(&args, &view).await).await
         }
         Command::Describe { pipeline, namespace, view } => {
-            let (view, names) = (View::new(view)?, [pipeline]);
+            let view = View::new(view)?;
+            let names = [pipeline];
             let show = async || {
                 for mut found in find(&view.client, &namespace, &names).await? {
                     let sidecars = reads::sidecars(&view.client, ALL).await?;
-                    let records = sidecars.iter().filter_map(|it| it.sidecar.as_ref());
+                    let records = sidecars.iter().filter_map(|description| description.sidecar.as_ref());
                     found.shared_ports = shared_ports(
                         found.stages.iter().chain(&found.running_stages),
-                        records.map(|it| (&*it.sidecar_id, &*it.endpoint)),
+                        records.map(|record| (&*record.sidecar_id, &*record.endpoint)),
                     );
-                    view.print(&found, |it| describe(it, &view))?;
+                    view.print(&found, |pipeline| describe(pipeline, &view))?;
                 }
                 Ok(())
             };
             view.run(show).await
         }
         Command::Apply(args) => apply::run(args).await,
-        Command::Enable(named) => change(named, |it| Ok(switch(it, true))).await,
-        Command::Disable(named) => change(named, |it| Ok(switch(it, false))).await,
-        Command::Delete { named, force } => change(named, |it| delete(it, force)).await,
+        Command::Enable(named) => change(named, |pipeline| Ok(switch(pipeline, true))).await,
+        Command::Disable(named) => change(named, |pipeline| Ok(switch(pipeline, false))).await,
+        Command::Delete { named, force } => change(named, |pipeline| delete(pipeline, force)).await,
     }
 }
 
@@ -302,7 +303,7 @@ async fn read(client: &Client, id: &str) -> Result<Vec<Pipeline>, Failure> {
 pub(crate) async fn summary(client: &Client) -> Result<String, Failure> {
     let all = read(client, ALL).await?;
     let counts = State::value_variants().iter().filter_map(|state| {
-        let count = all.iter().filter(|it| it.state == *state).count() as u64;
+        let count = all.iter().filter(|pipeline| pipeline.state == *state).count() as u64;
         (count > 0).then(|| format!("{} {}", output::count(count), word(state)))
     });
     let counts = counts.reduce(|a, b| format!("{a}, {b}"));
@@ -311,35 +312,35 @@ pub(crate) async fn summary(client: &Client) -> Result<String, Failure> {
 
 async fn find(client: &Client, namespace: &NamespaceArgs, names: &[String]) -> Result<Vec<Pipeline>, Failure> {
     let read = async |id: &str| read(client, id).await;
-    namespace.read("pipeline", names, read, |it| &it.id).await
+    namespace.read("pipeline", names, read, |pipeline| &pipeline.id).await
 }
 
 async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = read(&view.client, ALL).await?;
-    all.retain(|it| {
-        let namespace = it.id.split_once('/').map(|(namespace, _)| namespace);
-        let has_label = |(key, value): &(String, String)| it.labels.get(key) == Some(value);
-        let runs = |service: &String| it.stages.iter().any(|it| it.service == *service);
-        contains(&it.id, args.text.as_deref())
+    all.retain(|pipeline| {
+        let namespace = pipeline.id.split_once('/').map(|(namespace, _)| namespace);
+        let has_label = |(key, value): &(String, String)| pipeline.labels.get(key) == Some(value);
+        let runs = |service: &String| pipeline.stages.iter().any(|stage| stage.service == *service);
+        contains(&pipeline.id, args.text.as_deref())
             && (args.namespace.is_none() || args.namespace.as_deref() == namespace)
             && args.selector.iter().all(has_label)
-            && passes(&args.state, &it.state)
+            && passes(&args.state, &pipeline.state)
             && args.service.as_ref().is_none_or(runs)
     });
     let titles = ["PIPELINE", "STATE", "VERSION", "STAGES", "SIDECARS", "WAITS FOR"];
-    view.list("pipelines", &all, titles, |it| {
-        let stages = it.stages.iter().chain(&it.running_stages);
-        let sidecars = stages.flat_map(|it| &it.sidecars).map(|it| &it.sidecar_id);
-        let waiting = it.stages.iter().filter(|it| it.waits_for.is_some());
+    view.list("pipelines", &all, titles, |pipeline| {
+        let stages = pipeline.stages.iter().chain(&pipeline.running_stages);
+        let sidecars = stages.flat_map(|stage| &stage.sidecars).map(|sidecar| &sidecar.sidecar_id);
+        let waiting = pipeline.stages.iter().filter(|stage| stage.waits_for.is_some());
         let waiting = waiting
-            .map(|it| it.service.clone())
-            .chain(it.waits_for.iter().cloned())
-            .chain(it.silent.iter().map(|id| format!("{id} (silent)")));
+            .map(|stage| stage.service.clone())
+            .chain(pipeline.waits_for.iter().cloned())
+            .chain(pipeline.silent.iter().map(|id| format!("{id} (silent)")));
         [
-            it.id.clone(),
-            word(&it.state),
-            it.version.to_string(),
-            it.stages.len().to_string(),
+            pipeline.id.clone(),
+            word(&pipeline.state),
+            pipeline.version.to_string(),
+            pipeline.stages.len().to_string(),
             sidecars.collect::<BTreeSet<_>>().len().to_string(),
             match &waiting.collect::<Vec<_>>()[..] {
                 [first, more @ ..] if !more.is_empty() && view.width.is_some() => {

@@ -60,25 +60,27 @@ impl Position {
     /// `None` for the other records of the state.
     pub(super) fn of(record: Record) -> Option<Self> {
         Some(match record {
-            Record::SourceOffset(it) => {
-                Self::Offset(Offset { source: it.source_id, partition: it.partition, offset: it.offset })
-            }
-            Record::Watermark(it) => Self::Watermark {
-                source: it.source_id,
-                partition: it.partition,
-                position: it.position,
-                event_time: it.event_time.map(|it| EventTime { seconds: it.seconds, nanos: it.nanos }),
+            Record::SourceOffset(committed) => Self::Offset(Offset {
+                source: committed.source_id,
+                partition: committed.partition,
+                offset: committed.offset,
+            }),
+            Record::Watermark(watermark) => Self::Watermark {
+                source: watermark.source_id,
+                partition: watermark.partition,
+                position: watermark.position,
+                event_time: watermark.event_time.map(|time| EventTime { seconds: time.seconds, nanos: time.nanos }),
             },
-            Record::Checkpoint(it) => {
-                let offsets = it.source_offsets.iter().flat_map(|(source, all)| {
+            Record::Checkpoint(checkpoint) => {
+                let offsets = checkpoint.source_offsets.iter().flat_map(|(source, all)| {
                     all.offsets.iter().map(|(&partition, &offset)| Offset { source: source.clone(), partition, offset })
                 });
                 Self::Checkpoint {
                     offsets: offsets.collect(),
-                    service: it.service_id,
-                    checkpoint_id: it.checkpoint_id,
-                    created_at: output::time(it.created_at_ms),
-                    data_base64: STANDARD.encode(it.data),
+                    service: checkpoint.service_id,
+                    checkpoint_id: checkpoint.checkpoint_id,
+                    created_at: output::time(checkpoint.created_at_ms),
+                    data_base64: STANDARD.encode(checkpoint.data),
                 }
             }
             _ => return None,
@@ -87,7 +89,7 @@ impl Position {
 
     pub(super) fn key(&self) -> Key {
         match self {
-            Self::Offset(it) => (Kind::Offset, it.source.clone(), Some(it.partition)),
+            Self::Offset(offset) => (Kind::Offset, offset.source.clone(), Some(offset.partition)),
             Self::Watermark { source, partition, .. } => (Kind::Watermark, source.clone(), Some(*partition)),
             Self::Checkpoint { service, .. } => (Kind::Checkpoint, service.clone(), None),
         }
@@ -96,7 +98,7 @@ impl Position {
     /// The offset, or the position of a watermark.
     pub(super) fn number(&self) -> Option<u64> {
         match self {
-            Self::Offset(it) => Some(it.offset),
+            Self::Offset(committed) => Some(committed.offset),
             Self::Watermark { position, .. } => Some(*position),
             Self::Checkpoint { .. } => None,
         }
@@ -105,7 +107,7 @@ impl Position {
     /// The value as text, and the time that belongs to it, if any.
     pub(super) fn shown(&self) -> (String, Option<String>) {
         match self {
-            Self::Offset(it) => (it.offset.to_string(), None),
+            Self::Offset(committed) => (committed.offset.to_string(), None),
             Self::Watermark { position, event_time, .. } => (position.to_string(), event_time.map(time)),
             Self::Checkpoint { checkpoint_id, created_at, .. } => (checkpoint_id.clone(), Some(created_at.clone())),
         }
@@ -122,10 +124,10 @@ impl Position {
     /// The command that gives the record this value, whether it is lower or higher.
     pub(super) fn set(self) -> Result<RouterCommand, Failure> {
         Ok(match self {
-            Self::Offset(it) => RouterCommand::CommitSourceOffset {
-                source_id: it.source,
-                partition: it.partition,
-                offset: it.offset,
+            Self::Offset(committed) => RouterCommand::CommitSourceOffset {
+                source_id: committed.source,
+                partition: committed.partition,
+                offset: committed.offset,
                 rewind: true,
             },
             Self::Watermark { source, partition, position, event_time } => {
@@ -133,8 +135,8 @@ impl Position {
             }
             Self::Checkpoint { service, checkpoint_id, data_base64, offsets, .. } => {
                 let mut source_offsets = BTreeMap::<_, BTreeMap<_, _>>::new();
-                for it in offsets {
-                    source_offsets.entry(it.source).or_default().insert(it.partition, it.offset);
+                for committed in offsets {
+                    source_offsets.entry(committed.source).or_default().insert(committed.partition, committed.offset);
                 }
                 let data = STANDARD.decode(data_base64);
                 RouterCommand::SaveServiceCheckpoint {
@@ -178,7 +180,8 @@ pub(super) fn event_time(text: &str) -> Result<EventTime, String> {
     let time = text.parse::<jiff::Timestamp>();
     let time = time.map_err(|_| "expected a time with its zone, such as 2026-03-01T12:00:00Z")?;
     // Before the epoch, jiff's fraction is negative.
-    let (seconds, nanos) = (time.as_second(), time.subsec_nanosecond());
+    let seconds = time.as_second();
+    let nanos = time.subsec_nanosecond();
     Ok(EventTime { seconds: seconds - i64::from(nanos < 0), nanos: nanos.rem_euclid(1_000_000_000) })
 }
 

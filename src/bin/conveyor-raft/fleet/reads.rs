@@ -58,7 +58,7 @@ pub(super) async fn records<T>(client: &Client, pick: impl Fn(Record) -> Option<
     };
     let picked = collect(client, call, |part| {
         let records = part.records.into_iter();
-        records.filter_map(|it| it.record).filter_map(&pick)
+        records.filter_map(|entry| entry.record).filter_map(&pick)
     });
     picked.await
 }

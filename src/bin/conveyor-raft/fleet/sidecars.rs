@@ -174,29 +174,29 @@ struct Work {
 }
 
 impl From<SidecarDescription> for Sidecar {
-    fn from(it: SidecarDescription) -> Self {
-        let record = it.sidecar.unwrap_or_default();
-        let state = match it.draining {
-            _ if it.lost => State::Lost,
-            _ if !it.displaced_by.is_empty() => State::Displaced,
+    fn from(description: SidecarDescription) -> Self {
+        let record = description.sidecar.unwrap_or_default();
+        let state = match description.draining {
+            _ if description.lost => State::Lost,
+            _ if !description.displaced_by.is_empty() => State::Displaced,
             false => State::Live,
-            true if it.pipelines.is_empty() && it.unconfirmed.is_empty() => State::Drained,
+            true if description.pipelines.is_empty() && description.unconfirmed.is_empty() => State::Drained,
             true => State::Draining,
         };
         Self {
             id: record.sidecar_id,
             state,
-            draining: it.draining,
+            draining: description.draining,
             namespace: record.namespace,
             pod: record.pod_name,
-            workload: it.workload,
+            workload: description.workload,
             endpoint: record.endpoint,
-            displaced_by: it.displaced_by,
+            displaced_by: description.displaced_by,
             registered_at: output::time(record.registered_at_ms),
-            silent_ms: it.silent_ms,
+            silent_ms: description.silent_ms,
             services: record.services,
-            pipelines: it.pipelines,
-            unconfirmed: it.unconfirmed,
+            pipelines: description.pipelines,
+            unconfirmed: description.unconfirmed,
             stages: Vec::new(),
         }
     }
@@ -207,7 +207,7 @@ impl Sidecar {
     fn routes(&self) -> Option<String> {
         let mut all = self.pipelines.iter().chain(&self.unconfirmed);
         let first = all.next().filter(|_| self.state != State::Lost)?;
-        let more = all.any(|it| it != first).then_some(" and of other pipelines");
+        let more = all.any(|pipeline| pipeline != first).then_some(" and of other pipelines");
         let more = more.unwrap_or_default();
         Some(format!("sidecar {} still has routes of {first}{more}", self.id))
     }
@@ -221,11 +221,12 @@ pub(crate) async fn run(args: SidecarsArgs) -> Result<(), Failure> {
             view.run(async || list(&args, &view).await).await
         }
         Command::Describe { sidecar, namespace, view } => {
-            let (view, names) = (View::new(view)?, [sidecar]);
+            let view = View::new(view)?;
+            let names = [sidecar];
             let show = async || {
                 for mut sidecar in find(&view.client, &namespace, &names).await? {
                     sidecar.stages = stages_of(&view.client, &sidecar.id).await?;
-                    view.print(&sidecar, |it| describe(it, &view))?;
+                    view.print(&sidecar, |sidecar| describe(sidecar, &view))?;
                 }
                 Ok(())
             };
@@ -243,7 +244,7 @@ async fn read(client: &Client, id: &str) -> Result<Vec<Sidecar>, Failure> {
 
 async fn find(client: &Client, namespace: &NamespaceArgs, names: &[String]) -> Result<Vec<Sidecar>, Failure> {
     let read = async |id: &str| read(client, id).await;
-    namespace.read("sidecar", names, read, |it| &it.id).await
+    namespace.read("sidecar", names, read, |sidecar| &sidecar.id).await
 }
 
 async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure> {
@@ -251,7 +252,7 @@ async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure>
     for description in reads::pipelines(client, ALL).await? {
         let pipeline = description.pipeline.unwrap_or_default().pipeline_id;
         for stage in description.stages {
-            let own = stage.sidecars.into_iter().find(|it| it.sidecar_id == sidecar);
+            let own = stage.sidecars.into_iter().find(|placed| placed.sidecar_id == sidecar);
             found.extend(own.map(|own| Work {
                 pipeline: pipeline.clone(),
                 stage: stage.stage_id,
@@ -265,20 +266,20 @@ async fn stages_of(client: &Client, sidecar: &str) -> Result<Vec<Work>, Failure>
 
 async fn list(args: &ListArgs, view: &View) -> Result<(), Failure> {
     let mut all = read(&view.client, ALL).await?;
-    all.retain(|it| {
-        contains(&it.id, args.text.as_deref())
-            && passes(args.namespace.as_slice(), &it.namespace)
-            && passes(&args.state, &it.state)
-            && args.pipeline.iter().all(|id| it.pipelines.contains(id))
+    all.retain(|sidecar| {
+        contains(&sidecar.id, args.text.as_deref())
+            && passes(args.namespace.as_slice(), &sidecar.namespace)
+            && passes(&args.state, &sidecar.state)
+            && args.pipeline.iter().all(|id| sidecar.pipelines.contains(id))
     });
     let titles = ["SIDECAR", "STATE", "SILENT", "PIPELINES", "SERVICES"];
-    view.list("sidecars", &all, titles, |it| {
-        let services = it.services.iter().map(|it| &*it.service_name);
+    view.list("sidecars", &all, titles, |sidecar| {
+        let services = sidecar.services.iter().map(|service| &*service.service_name);
         [
-            it.id.clone(),
-            word(&it.state),
-            age(it.silent_ms),
-            it.pipelines.len().to_string(),
+            sidecar.id.clone(),
+            word(&sidecar.state),
+            age(sidecar.silent_ms),
+            sidecar.pipelines.len().to_string(),
             services.collect::<Vec<_>>().join(","),
         ]
     })
@@ -300,16 +301,15 @@ fn describe(sidecar: &Sidecar, view: &View) {
     view.field("Unconfirmed", &sidecar.unconfirmed.join(", "));
     if !sidecar.services.is_empty() {
         say!("");
-        let rows = sidecar
-            .services
-            .iter()
-            .map(|it| [&it.service_name, &it.service_type, &it.health, &it.local_endpoint].map(String::clone));
+        let rows = sidecar.services.iter().map(|service| {
+            [&service.service_name, &service.service_type, &service.health, &service.local_endpoint].map(String::clone)
+        });
         view.table(["SERVICE", "TYPE", "HEALTH", "ENDPOINT"], rows);
     }
     if !sidecar.stages.is_empty() {
         say!("");
         let rows = sidecar.stages.iter();
-        let rows = rows.map(|it| [&it.pipeline, &it.stage, &it.service, &it.state].map(String::clone));
+        let rows = rows.map(|work| [&work.pipeline, &work.stage, &work.service, &work.state].map(String::clone));
         view.table(["PIPELINE", "STAGE", "SERVICE", "STATE"], rows);
     }
 }
@@ -328,14 +328,15 @@ async fn patiently<T>(give_up: Instant, read: impl AsyncFn() -> Result<T, Failur
 }
 
 async fn drain(args: DrainArgs) -> Result<(), Failure> {
-    let (editor, undo) = (Editor::new(args.change)?, args.undo);
+    let editor = Editor::new(args.change)?;
+    let undo = args.undo;
     let give_up = Instant::now() + Duration::from_secs(args.wait.unwrap_or(0).into());
     let named = async || find(&editor.client, &args.namespace, &args.sidecars).await;
     let found = patiently(give_up, named).await?;
-    let steps = found.iter().map(|it| {
-        let sidecar_id = it.id.clone();
-        let change = Change::new("sidecar", &it.id, if undo { "undrained" } else { "draining" });
-        Step::when(it.draining == undo, RouterCommand::DrainSidecar { sidecar_id, undo }, change)
+    let steps = found.iter().map(|sidecar| {
+        let sidecar_id = sidecar.id.clone();
+        let change = Change::new("sidecar", &sidecar.id, if undo { "undrained" } else { "draining" });
+        Step::when(sidecar.draining == undo, RouterCommand::DrainSidecar { sidecar_id, undo }, change)
     });
     editor.run(steps.collect()).await?;
     let Some(seconds) = args.wait.filter(|_| !editor.dry_run) else {
@@ -369,7 +370,7 @@ async fn remove(args: RemoveArgs) -> Result<(), Failure> {
     if args.lost {
         found = read(&editor.client, ALL).await?;
         let namespace = args.namespace.namespace.as_slice();
-        found.retain(|it| it.state == State::Lost && passes(namespace, &it.namespace));
+        found.retain(|sidecar| sidecar.state == State::Lost && passes(namespace, &sidecar.namespace));
         if found.is_empty() {
             output::note!("no lost sidecars found");
         }
@@ -381,9 +382,9 @@ async fn remove(args: RemoveArgs) -> Result<(), Failure> {
             "{routes}, and would keep them: drain it first, or give --force; nothing was changed"
         )));
     }
-    let steps = found.iter().map(|it| {
-        let change = Change::new("sidecar", &it.id, "removed");
-        Step(RouterCommand::deregister_sidecar(&it.id), vec![change])
+    let steps = found.iter().map(|sidecar| {
+        let change = Change::new("sidecar", &sidecar.id, "removed");
+        Step(RouterCommand::deregister_sidecar(&sidecar.id), vec![change])
     });
     editor.run(steps.collect()).await
 }

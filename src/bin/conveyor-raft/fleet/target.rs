@@ -57,7 +57,8 @@ pub(super) fn saved<T: DeserializeOwned>(path: &Path, command: &str) -> Result<V
     let items = source.items.map(|item| {
         let value = item.value.map_err(Failure::new);
         let read = value.and_then(|value| Ok(serde_json::from_value(value)?));
-        let (file, place) = (path.display(), item.place);
+        let file = path.display();
+        let place = item.place;
         read.context(format!("{file}, {place}, is not as `{command} -o json` prints it"))
     });
     items.collect()

@@ -69,7 +69,8 @@ impl View {
             return Ok(());
         }
         let watch = async {
-            let (mut pause, mut is_failing) = (POLL, false);
+            let mut pause = POLL;
+            let mut is_failing = false;
             while !output::is_closed() {
                 tokio::time::sleep(pause).await;
                 let began = Instant::now();
@@ -143,7 +144,7 @@ impl View {
 fn without_clock(value: Value) -> Value {
     match value {
         Value::Array(records) => records.into_iter().map(without_clock).collect(),
-        Value::Object(fields) => fields.into_iter().filter(|it| it.0 != "silent_ms").collect(),
+        Value::Object(fields) => fields.into_iter().filter(|(name, _)| name != "silent_ms").collect(),
         other => other,
     }
 }
@@ -155,7 +156,7 @@ fn fitted<const N: usize>(
     width: Option<usize>,
     now: Timestamp,
 ) -> String {
-    if let Some((at, width)) = titles.iter().position(|it| *it == "TIME").zip(width) {
+    if let Some((at, width)) = titles.iter().position(|title| *title == "TIME").zip(width) {
         let whole = output::fitted_table(titles, rows.clone(), None);
         if whole.lines().all(|line| output::width_of(line) <= width) {
             return whole;

@@ -28,7 +28,7 @@ impl List {
         let mut list = Self::default();
         for path in paths {
             for item in Source::open(path)?.items {
-                let added = item.value.map_err(Failure::new).and_then(|it| list.add(&it));
+                let added = item.value.map_err(Failure::new).and_then(|json| list.add(&json));
                 added.context(format!("{}, {}", path.display(), item.place))?;
             }
         }

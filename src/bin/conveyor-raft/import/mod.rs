@@ -94,7 +94,7 @@ pub(crate) async fn run(args: ImportArgs) -> Result<(), Failure> {
     writer.write(&old, &new, &named).await?;
     // It would expire anyway.
     let _ = writer.session.close().await;
-    let copied = old.keys().filter(|it| !writer.refused.contains_key(*it)).count() as u64;
+    let copied = old.keys().filter(|name| !writer.refused.contains_key(*name)).count() as u64;
 
     let (again, new) = both().await?;
     old.extend(again);
@@ -130,9 +130,9 @@ impl Writer {
                 RouterCommand::deregister_service(MEMBER),
             ];
             let name = format!("group {group:?}");
-            self.send(commands.map(|it| (&name, it))).await?;
+            self.send(commands.map(|command| (&name, command))).await?;
         }
-        let (small, large): (Vec<_>, Vec<_>) = due.iter().partition(|it| it.1.progress().is_some());
+        let (small, large): (Vec<_>, Vec<_>) = due.iter().partition(|(_, record)| record.progress().is_some());
         // Pipelines sort last, so that none starts before its offsets and checkpoints are there.
         for batch in small.chunks(BATCH).chain(large.chunks(1)) {
             let commands = batch.iter().flat_map(|&(name, record)| {
@@ -160,10 +160,10 @@ impl Writer {
         for (name, result) in names.into_iter().zip(results.map_err(failure)?) {
             match result {
                 Ok(_) | Err(ClientError::AnswerNotKept) => {}
-                Err(ClientError::Rejected(it)) => match it.reason.as_str() {
+                Err(ClientError::Rejected(rejection)) => match rejection.reason.as_str() {
                     "Behind" => {}
                     "FenceRequired" => refuse(name, "consumers use the group already".to_owned()),
-                    _ => refuse(name, it.message),
+                    _ => refuse(name, rejection.message),
                 },
                 Err(error @ ClientError::Invalid { .. }) => refuse(name, error.to_string()),
                 Err(error) => failures.push(failure(error)),
@@ -175,7 +175,9 @@ impl Writer {
 
 /// What the old cluster did not tell.
 fn unknown(named: &List, old: &Records) -> Vec<String> {
-    let (mut found, mut notes, mut watermarks) = (BTreeSet::new(), BTreeSet::new(), false);
+    let mut found = BTreeSet::new();
+    let mut notes = BTreeSet::new();
+    let mut watermarks = false;
     for record in old.values() {
         match record {
             Record::Offset { group: Some(group), .. } => {
@@ -198,7 +200,7 @@ fn unknown(named: &List, old: &Records) -> Vec<String> {
     let sources = named.sources.iter().map(|id| ("source", id));
     let services = named.services.iter().map(|id| ("service", id));
     let groups = named.groups.keys().map(|id| ("group", id));
-    let absent = sources.chain(services).chain(groups).filter(|it| !found.contains(it));
+    let absent = sources.chain(services).chain(groups).filter(|subject| !found.contains(subject));
     notes.extend(absent.map(|(kind, id)| format!("{kind} {id:?}: the old node has nothing under this id")));
     let general = [
         found.is_empty().then_some("all offsets: a restarted old node shows none before its next commit"),

@@ -74,7 +74,7 @@ impl<'a> Reader<'a> {
     /// Adds the ids that the node can list.
     pub(super) async fn discover(&mut self, list: &mut List) -> Result<(), Failure> {
         let listed: ListServicesResponse = self.call(SERVICES, ListServicesRequest::default()).await?;
-        for service in listed.services.into_iter().filter_map(|it| it.identity) {
+        for service in listed.services.into_iter().filter_map(|service| service.identity) {
             if service.service_type() == ServiceType::Source {
                 list.sources.extend([service.service_id.clone(), service.name]);
             }
@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
         let request = GetPipelineCheckpointsRequest::default();
         let all: GetPipelineCheckpointsResponse = self.call(SOURCES, request).await?;
         list.sources.extend(all.source_offsets.into_keys());
-        list.sources.extend(all.watermarks.into_iter().map(|it| it.source_id));
+        list.sources.extend(all.watermarks.into_iter().map(|watermark| watermark.source_id));
         list.sources.remove("");
         list.groups.remove("");
         Ok(())
@@ -122,7 +122,7 @@ impl<'a> Reader<'a> {
             };
             records.extend(config.map(Record::Pipeline));
         }
-        Ok(records.into_iter().map(|it| (it.to_string(), it)).collect())
+        Ok(records.into_iter().map(|record| (record.to_string(), record)).collect())
     }
 
     async fn of_source(&mut self, source: &str) -> Result<Vec<Record>, Failure> {
@@ -132,12 +132,12 @@ impl<'a> Reader<'a> {
         let request = GetWatermarkRequest { source_id: source.to_owned(), partition: None };
         let answer: GetWatermarkResponse = self.call(WATERMARKS, request).await?;
         // An old node also returns those of sources whose ids begin alike.
-        let own = answer.watermarks.into_iter().filter(|it| it.source_id == source);
-        let watermarks = own.map(|it| Record::Watermark {
-            source: it.source_id,
-            partition: it.partition,
-            position: it.position,
-            event_time: it.timestamp.map(|time| EventTime { seconds: time.seconds, nanos: time.nanos }),
+        let own = answer.watermarks.into_iter().filter(|watermark| watermark.source_id == source);
+        let watermarks = own.map(|watermark| Record::Watermark {
+            source: watermark.source_id,
+            partition: watermark.partition,
+            position: watermark.position,
+            event_time: watermark.timestamp.map(|time| EventTime { seconds: time.seconds, nanos: time.nanos }),
         });
         Ok(offsets.chain(watermarks).collect())
     }

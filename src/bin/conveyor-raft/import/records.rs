@@ -50,7 +50,7 @@ impl fmt::Display for Record {
         match self {
             Self::Offset { group, source, partition, .. } => {
                 write!(f, "offset of {source:?}, partition {partition}")?;
-                group.iter().try_for_each(|it| write!(f, ", group {it:?}"))
+                group.iter().try_for_each(|group| write!(f, ", group {group:?}"))
             }
             Self::Watermark { source, partition, .. } => write!(f, "watermark of {source:?}, partition {partition}"),
             Self::Checkpoint { service, .. } => write!(f, "checkpoint of {service:?}"),
@@ -115,7 +115,7 @@ impl Record {
                     service_id: service,
                     checkpoint_id: saved.checkpoint_id,
                     data: saved.data,
-                    source_offsets: offsets.map(|(id, it)| (id, it.offsets)).collect(),
+                    source_offsets: offsets.map(|(id, partitions)| (id, partitions.offsets)).collect(),
                 }
             }
             Self::Pipeline(config) => return pipeline_commands(config, exists),
@@ -131,7 +131,9 @@ fn pipeline_commands(mut pipeline: PipelineConfig, exists: bool) -> Vec<RouterCo
     } else {
         RouterCommand::DisablePipeline { pipeline_id }
     };
-    let (config, pipeline_id, name) = (pipeline.encode_to_vec(), pipeline.id, pipeline.name);
+    let config = pipeline.encode_to_vec();
+    let pipeline_id = pipeline.id;
+    let name = pipeline.name;
     let write = if exists {
         RouterCommand::UpdatePipeline { pipeline_id, config, expected_version: None }
     } else {

@@ -84,7 +84,7 @@ impl Source {
         let of_file = |file| Self::of_file(file, shape);
         if path == Path::new("-") {
             let file = io::stdin().as_fd().try_clone_to_owned().map(File::from);
-            return (file.and_then(of_file)).context("cannot read standard input");
+            return file.and_then(of_file).context("cannot read standard input");
         }
         let opened = File::open(path).and_then(of_file);
         opened.context(format!("cannot read {}", path.display()))
@@ -96,8 +96,8 @@ impl Source {
         let mut bytes = Vec::new();
         text::decode(file)?.read_to_end(&mut bytes)?;
         // No line of JSON looks like the start of a YAML document or list item.
-        let mut lines = bytes.split(|it| *it == b'\n').map(<[u8]>::trim_ascii);
-        if lines.any(|it| it == b"---" || it.starts_with(b"- ")) {
+        let mut lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+        if lines.any(|line| line == b"---" || line.starts_with(b"- ")) {
             bytes = serde_json::to_vec(&serde_yaml_ng::from_slice::<Value>(&bytes)?)?;
         }
         Ok(Self { items: Box::new(items(Box::new(io::Cursor::new(bytes)), Shape::Object)), size: None })
@@ -188,7 +188,8 @@ fn items_of_argument(text: &str, shape: Shape) -> Vec<Item<Value>> {
 /// Finds what is wrong with a file as a whole, rather than with one of its lines.
 fn check(bytes: Bytes, shape: Shape) -> io::Result<()> {
     let mut values = Values::new(text::decode(bytes)?, shape);
-    let (mut first_error, mut has_json) = (None, false);
+    let mut first_error = None;
+    let mut has_json = false;
     loop {
         match values.next_value() {
             Err(error) => return Err(unreadable(format!("line {}: {error}", values.line))),

@@ -61,6 +61,6 @@ impl Problems {
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.total())?;
-        self.kept.iter().try_for_each(|it| write!(f, "\n  {it}"))
+        self.kept.iter().try_for_each(|problem| write!(f, "\n  {problem}"))
     }
 }

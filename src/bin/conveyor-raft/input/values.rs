@@ -50,7 +50,8 @@ impl Values {
     pub(super) fn next_value(&mut self) -> io::Result<Option<(Place, Parsed)>> {
         loop {
             let next = self.skip_blanks()?;
-            let (line, item) = (self.line, self.items.map(|items| items + 1));
+            let line = self.line;
+            let item = self.items.map(|items| items + 1);
             let place = Place { line, item };
             match (next, item) {
                 (None, None) => return Ok(None),
@@ -105,7 +106,8 @@ impl Values {
             match self.text.fill_buf()?.first().copied() {
                 Some(b'\n' | b'#') => {
                     self.text.skip_until(b'\n')?;
-                    (self.line, self.indent) = (self.line + 1, 0);
+                    self.line += 1;
+                    self.indent = 0;
                 }
                 Some(b' ' | b'\t') => {
                     self.text.consume(1);
@@ -121,8 +123,10 @@ impl Values {
         let mut bytes = Vec::from(start);
         let mut limited = self.text.by_ref().take(MAX_VALUE);
         let read = limited.read_until(b'\n', &mut bytes)? as u64;
-        let (line, indent) = (self.line, self.indent);
-        (self.line, self.indent) = (line + 1, 0);
+        let line = self.line;
+        let indent = self.indent;
+        self.line += 1;
+        self.indent = 0;
         if read == MAX_VALUE && bytes.last() != Some(&b'\n') {
             self.text.skip_until(b'\n')?;
             let why = format!("the line is longer than {MAX_VALUE} bytes");
@@ -132,8 +136,8 @@ impl Values {
             return Ok(Some(Err(NOT_UTF8.to_owned())));
         };
         // Files that were joined have byte-order marks inside, and by Windows' `copy` a Ctrl-Z at the end.
-        let text = text.trim_matches(|it: char| it.is_whitespace() || "\u{feff}\x1a".contains(it));
-        if text.is_empty() || ["#", "//", "```"].iter().any(|it| text.starts_with(it)) {
+        let text = text.trim_matches(|character: char| character.is_whitespace() || "\u{feff}\x1a".contains(character));
+        if text.is_empty() || ["#", "//", "```"].iter().any(|marker| text.starts_with(marker)) {
             return Ok(None);
         }
         let is_object = self.shape == Shape::Object || text.starts_with('{');

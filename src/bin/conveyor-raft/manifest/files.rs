@@ -61,7 +61,8 @@ impl Manifests {
             let resources = separate(document);
             if let count @ 2.. = resources.len() {
                 self.warnings.push(format!(
-                    "document {nth} has {count} resources, of which kubectl would read only the last: separate them by lines of ---"
+                    "document {nth} has {count} resources, of which kubectl would read only the last: \
+                     separate them by lines of ---"
                 ));
             }
             for resource in &resources {
@@ -96,7 +97,7 @@ impl Manifests {
         if is("List") || (is_ours && is("PipelineList")) {
             let implied = if is("List") { "" } else { "Pipeline" };
             let mut items = (1..).zip(top.get("items").items("items")?);
-            return items.try_for_each(|(nth, it)| self.add(it, implied).context(format!("item {nth}")));
+            return items.try_for_each(|(nth, resource)| self.add(resource, implied).context(format!("item {nth}")));
         }
         let name = if !is_ours {
             format!("{kind} ({version})")
@@ -116,7 +117,7 @@ impl Manifests {
         let namespace = self.namespace.as_deref();
         let config = resource.config(namespace.unwrap_or(DEFAULT_NAMESPACE))?;
         let id = config.id.clone();
-        if let Some(given) = namespace.filter(|it| id != format!("{it}/{}", config.name)) {
+        if let Some(given) = namespace.filter(|namespace| id != format!("{namespace}/{}", config.name)) {
             return Err(Failure::new(format!("pipeline {id} is not in the namespace {given} of --namespace")));
         }
         match self.pipelines.get(&id) {
@@ -126,7 +127,7 @@ impl Manifests {
             Some(_) => Ok(()),
             None => {
                 let warnings = resource.warnings().into_iter().chain(names::warnings(&config));
-                self.warnings.extend(warnings.map(|it| format!("pipeline {id}: {it}")));
+                self.warnings.extend(warnings.map(|warning| format!("pipeline {id}: {warning}")));
                 self.with_dlq.extend(resource.has_dlq().then(|| id.clone()));
                 self.pipelines.insert(id, config);
                 Ok(())
@@ -172,7 +173,7 @@ fn files(path: &Path, recursive: bool) -> Result<Vec<PathBuf>, Failure> {
             if recursive {
                 found.extend(files(&entry.path(), recursive)?);
             }
-        } else if [".yaml", ".yml", ".json"].iter().any(|it| name.ends_with(it)) {
+        } else if [".yaml", ".yml", ".json"].iter().any(|extension| name.ends_with(extension)) {
             found.push(entry.path());
         }
     }

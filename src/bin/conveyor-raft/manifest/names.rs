@@ -3,11 +3,11 @@
 use conveyor_raft::proto::conveyor_etl::router::PipelineConfig;
 
 fn is_word(text: &str, longest: usize, inside: &str) -> bool {
-    let is_plain = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit();
+    let is_plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
     text.len() <= longest
         && text.starts_with(is_plain)
         && text.ends_with(is_plain)
-        && text.chars().all(|it| is_plain(it) || inside.contains(it))
+        && text.chars().all(|character| is_plain(character) || inside.contains(character))
 }
 
 fn is_subdomain(text: &str) -> bool {
@@ -31,10 +31,10 @@ pub(super) fn warnings(config: &PipelineConfig) -> Vec<String> {
             "Kubernetes would refuse the {what} {text:?}: use at most {rule}, with a letter or digit at each end"
         ));
     };
-    let services = config.stages.iter().map(|it| &it.name);
+    let services = config.stages.iter().map(|stage| &stage.name);
     for full in [&config.id].into_iter().chain(services) {
         let (namespace, name) = full.split_once('/').unzip();
-        if let Some(namespace) = namespace.filter(|it| !is_word(it, 63, "-")) {
+        if let Some(namespace) = namespace.filter(|namespace| !is_word(namespace, 63, "-")) {
             warn("namespace", namespace, "63 of a-z, 0-9 and '-'");
         }
         let name = name.unwrap_or(full);

@@ -73,7 +73,8 @@ impl<'a> Resource<'a> {
             let why = || format!("expected fields as KEY: VALUE, indented below {key} or merged by <<: *ANCHOR");
             Fields::of(parent.get(key)).ok_or_else(|| Failure::new(why()))
         };
-        let (metadata, spec) = (below(&top, "metadata")?, below(&top, "spec")?);
+        let metadata = below(&top, "metadata")?;
+        let spec = below(&top, "spec")?;
         Ok(Self { labels: below(&metadata, "labels")?, dlq: below(&spec, "dlq")?, top, metadata, spec })
     }
 
@@ -85,19 +86,20 @@ impl<'a> Resource<'a> {
     /// unprocessed.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let unknown = |field: &str, place: &str, known: &[&str]| {
-            let (known, cure) = (known.join(", "), pasted_character(field).unwrap_or_default());
+            let known = known.join(", ");
+            let cure = pasted_character(field).unwrap_or_default();
             Err(Failure::new(format!(
                 "unknown field {field:?} {place}, which has {known}: check its spelling and indentation {cure}"
             )))
         };
         let check = |fields: &Fields<'_>, place, known: &[&str], ignored: &[&str]| {
-            if let Some(field) = fields.repeated.filter(|it| known.contains(it)) {
+            if let Some(field) = fields.repeated.filter(|key| known.contains(key)) {
                 return Err(Failure::new(format!(
                     "duplicate field {field:?} {place}: remove one, or separate resources by a line of ---"
                 )));
             }
             let mut keys = fields.values.keys();
-            let field = keys.find(|it| !known.contains(it) && !ignored.contains(it));
+            let field = keys.find(|key| !known.contains(key) && !ignored.contains(key));
             field.map_or(Ok(()), |field| unknown(field, place, known))
         };
         let known = ["apiVersion", "kind", "metadata", "spec"];
@@ -108,22 +110,23 @@ impl<'a> Resource<'a> {
         check(&self.spec, "in spec", &known, &[])?;
         // Nothing in `dlq` affects routes, unless it belongs to `spec`.
         let mut keys = self.dlq.values.keys();
-        let misplaced = keys.find(|it| strsim::osa_distance(it, "steps") <= 1);
+        let misplaced = keys.find(|key| strsim::osa_distance(key, "steps") <= 1);
         misplaced.map_or(Ok(()), |field| unknown(field, "in spec.dlq", &DLQ))
     }
 
     /// What is accepted, but may not be what the author meant.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let (metadata, spec) = (&self.metadata, &self.spec);
-        let unknown = self.dlq.values.keys().filter(|it| !DLQ.contains(it));
-        let mut all = Vec::from_iter(unknown.map(|it| format!("unknown field {it:?} in spec.dlq")));
+        let metadata = &self.metadata;
+        let spec = &self.spec;
+        let unknown = self.dlq.values.keys().filter(|key| !DLQ.contains(key));
+        let mut all = Vec::from_iter(unknown.map(|key| format!("unknown field {key:?} in spec.dlq")));
         if is_on(self.dlq.get("enabled"), "").is_ok_and(|on| !on) && !spec.values.contains_key("enabled") {
             all.push("enabled is indented below dlq, so the pipeline itself is enabled".to_owned());
         }
         for fields in [&self.top, metadata, &self.labels, spec] {
             all.extend(
-                fields.replaced.map(|it| {
-                    format!("the << below {it:?} replaces its value, as in kubectl: put << first to keep it")
+                fields.replaced.map(|key| {
+                    format!("the << below {key:?} replaces its value, as in kubectl: put << first to keep it")
                 }),
             );
         }
@@ -140,7 +143,8 @@ impl<'a> Resource<'a> {
     /// The pipeline with the ids and defaults that Conveyor's operator sends, so that it later finds nothing to change.
     /// `namespace` applies if the resource names none.
     pub(super) fn config(&self, namespace: &str) -> Result<PipelineConfig, Failure> {
-        let (metadata, spec) = (&self.metadata, &self.spec);
+        let metadata = &self.metadata;
+        let spec = &self.spec;
         let name = required(metadata.get("name"), "metadata.name")?;
         let source = required(spec.get("source"), "spec.source")?;
         let sink = required(spec.get("sink"), "spec.sink")?;

@@ -54,7 +54,7 @@ fn explain(error: &serde_yaml_ng::Error, text: &str) -> Failure {
     } else {
         // After a key with a wrong space, the parser fails only on the next line.
         let above = at.and_then(|at| text.lines().nth(at.checked_sub(1)?));
-        let above = above.and_then(pasted_character).map(|it| it.replace("the line", "the line above"));
+        let above = above.and_then(pasted_character).map(|cure| cure.replace("the line", "the line above"));
         pasted_character(line).or(above).unwrap_or_default()
     };
     Failure::new(format!("{error} {cure}"))
@@ -73,7 +73,8 @@ pub(super) struct Fields<'a> {
 impl<'a> Fields<'a> {
     /// `None` unless the node, and all that it merges, is a mapping or empty.
     pub(super) fn of(node: &'a Node) -> Option<Self> {
-        let (mut all, mut own) = (Self::default(), std::collections::BTreeSet::new());
+        let mut all = Self::default();
+        let mut own = std::collections::BTreeSet::new();
         let Node::Map(entries) = node else {
             return matches!(node, Node::Null).then_some(all);
         };
@@ -90,7 +91,7 @@ impl<'a> Fields<'a> {
             };
             for other in merged.iter().rev() {
                 let other = Self::of(other)?;
-                let replaced = other.values.keys().copied().find(|it| own.contains(it));
+                let replaced = other.values.keys().copied().find(|key| own.contains(key));
                 all.replaced = all.replaced.or(replaced).or(other.replaced);
                 all.repeated = all.repeated.or(other.repeated);
                 all.values.extend(other.values);

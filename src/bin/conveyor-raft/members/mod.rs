@@ -302,7 +302,7 @@ async fn update(args: MembersUpdateArgs) -> Result<(), Failure> {
     let view = look(&client).await?;
     let before = member(&view, args.node)?;
     // Fields that are not given keep their values, unless the members have changed since.
-    let seen = view.in_force.as_ref().map(|it| it.index);
+    let seen = view.in_force.as_ref().map(|configuration| configuration.index);
     let requested = Change::Update(Member {
         address: args.address.unwrap_or(before.address),
         client_endpoint: args.client_endpoint.unwrap_or(before.client_endpoint),
@@ -326,7 +326,7 @@ async fn look_for(
     let mut view = look(client).await?;
     loop {
         let added = added(&view).await;
-        let waits = view.waiting.iter().any(|it| it.node_id == node);
+        let waits = view.waiting.iter().any(|member| member.node_id == node);
         let found = waits || added.is_some() || new.incarnation.is_some();
         if found || !new.wait || Instant::now() >= give_up {
             return Ok((view, added));
@@ -341,7 +341,7 @@ async fn look_for(
 
 /// The member with this id; of two incarnations the new one.
 fn member(view: &MembershipResponse, node: u64) -> Result<Member, Failure> {
-    let members = view.in_force.iter().flat_map(|it| it.members.iter().rev());
+    let members = view.in_force.iter().flat_map(|configuration| configuration.members.iter().rev());
     let mut wanted = members.filter(|member| member.node_id == node);
     let none = || Failure::new(format!("node {node} is not a member; see `members show`"));
     wanted.next().cloned().ok_or_else(none)
@@ -349,12 +349,12 @@ fn member(view: &MembershipResponse, node: u64) -> Result<Member, Failure> {
 
 /// The new member: as the waiting node reports itself, unless the arguments say otherwise.
 fn new_member(view: &MembershipResponse, node: u64, args: NewMemberArgs) -> Result<Member, Failure> {
-    let waiting: Vec<_> = view.waiting.iter().filter(|it| it.node_id == node).collect();
+    let waiting: Vec<_> = view.waiting.iter().filter(|member| member.node_id == node).collect();
     let reported = match (&args.incarnation, waiting.as_slice()) {
         (Some(incarnation), _) => Member { node_id: node, incarnation: incarnation.clone(), ..Member::default() },
         (None, [one]) => (*one).clone(),
         (None, []) => {
-            let first = loopback_advice(view).map_or(String::new(), |it| format!("{it}; then "));
+            let first = loopback_advice(view).map_or(String::new(), |advice| format!("{advice}; then "));
             return Err(Failure::new(format!(
                 "node {node} does not wait at any of the endpoints: {first}start node {node} with an empty directory, \
                  join = true and these members in its list; or identify it with --incarnation and --address. \
@@ -376,7 +376,7 @@ fn new_member(view: &MembershipResponse, node: u64, args: NewMemberArgs) -> Resu
 
 fn is_loopback(address: &str) -> bool {
     let address = address.parse::<SocketAddr>();
-    address.is_ok_and(|it| it.ip().is_loopback())
+    address.is_ok_and(|address| address.ip().is_loopback())
 }
 
 /// What a cluster of one needs before it can grow, if it still has a loopback address, as it does by default.
@@ -395,7 +395,8 @@ fn loopback_advice(view: &MembershipResponse) -> Option<String> {
 
 // ---- changing ----
 
-/// The member that an earlier call has added, whose response may have been lost. A waiting node of this id is another one.
+/// The member that an earlier call has added, whose response may have been lost. A waiting node of
+/// this id is another one.
 fn known_member(view: &MembershipResponse, node: u64, args: &NewMemberArgs) -> Option<Member> {
     let known = member(view, node).ok()?;
     let same = match &args.incarnation {
@@ -413,15 +414,15 @@ fn replaces(view: &MembershipResponse, member: &Member, old: u64) -> bool {
     if member.node_id != old {
         return self::member(view, old).is_err();
     }
-    let mut removed = view.in_force.iter().flat_map(|it| &it.removed);
+    let mut removed = view.in_force.iter().flat_map(|configuration| &configuration.removed);
     removed.any(|replica| replica.starts_with(&format!("{old}@")))
 }
 
-/// Whether `member` runs with the data directory that the configuration names. Its own endpoint may be out of reach from
-/// here, so the other members ask it.
+/// Whether `member` runs with the data directory that the configuration names. Its own endpoint may be out of reach
+/// from here, so the other members ask it.
 async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bool {
-    let leader = Some(&view.leader_endpoint).filter(|it| !client.endpoints().contains(it));
-    let is_it = |it: &StatusResponse| it.incarnation == member.incarnation;
+    let leader = Some(&view.leader_endpoint).filter(|endpoint| !client.endpoints().contains(endpoint));
+    let is_it = |status: &StatusResponse| status.incarnation == member.incarnation;
     find_status(client, leader, is_it).await.is_some()
 }
 
@@ -459,7 +460,7 @@ async fn already_done(client: &Client, view: &MembershipResponse, member: Member
     if wait {
         wait_until_it_votes(client, &member, Instant::now() + client.timeout()).await?;
     }
-    let index = view.in_force.as_ref().map_or(0, |it| it.index);
+    let index = view.in_force.as_ref().map_or(0, |configuration| configuration.index);
     match (client.json, votes || wait) {
         (true, _) => say!("{}", output::document(serde_json::json!({ "index": index }))),
         (false, true) => say!("node {} votes already", member.node_id),
@@ -512,7 +513,7 @@ async fn propose(client: &Client, request: &ChangeMembersRequest, give_up: Insta
             return Err(Failure::new(invalid.why));
         }
         let busy = refusal.and_then(detail::<ChangeRefused>);
-        if busy.is_some_and(|it| it.reason == "Busy") && Instant::now() < give_up {
+        if busy.is_some_and(|refused| refused.reason == "Busy") && Instant::now() < give_up {
             tokio::time::sleep(POLL).await;
         } else {
             return Err(client.failure_at_leader(error).await);
@@ -534,7 +535,7 @@ async fn wait_until_it_votes(client: &Client, new: &Member, give_up: Instant) ->
         return Ok(());
     }
     let node = new.node_id;
-    let leader = find_status(client, None, |it| it.node_id == it.leader_id).await;
+    let leader = find_status(client, None, |status| status.node_id == status.leader_id).await;
     let cause = leader.and_then(|leader| why_unreached(&leader, node));
     let cause = cause.as_deref().unwrap_or("it becomes a voter once it has stored the leader's log");
     Err(Failure::new(format!("node {node} does not vote yet: {cause}; see `members show`")))
@@ -566,5 +567,6 @@ fn votes(view: &MembershipResponse, new: &Member) -> bool {
     let is_new = |one: &Member| (one.node_id, &one.incarnation) == (new.node_id, &new.incarnation);
     let votes = |one: &Member| one.standing() == Standing::Voter && is_new(one);
     let committed = view.committed.as_ref();
-    committed.is_some_and(|it| it.old_voters.is_empty() && it.members.iter().any(votes))
+    committed
+        .is_some_and(|configuration| configuration.old_voters.is_empty() && configuration.members.iter().any(votes))
 }

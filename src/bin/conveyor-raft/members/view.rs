@@ -71,7 +71,7 @@ pub(super) async fn look_again(client: &Client) -> Result<MembershipResponse, Fa
 
 /// Whether the replica is listed as a member or as waiting.
 fn is_listed(view: &MembershipResponse, member: &Member) -> bool {
-    let members = view.in_force.iter().flat_map(|it| &it.members);
+    let members = view.in_force.iter().flat_map(|configuration| &configuration.members);
     let mut all = members.chain(&view.waiting);
     all.any(|one| (one.node_id, &one.incarnation) == (member.node_id, &member.incarnation))
 }
@@ -136,7 +136,7 @@ pub(super) async fn show(client: &Client) -> Result<(), Failure> {
 }
 
 fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases) {
-    let committed = view.committed.as_ref().map(|it| it.index);
+    let committed = view.committed.as_ref().map(|configuration| configuration.index);
     let state = if committed == Some(current.index) { "committed" } else { "not committed yet" };
     say!("members at index {}, {state}", current.index);
     for member in &current.members {
@@ -154,7 +154,7 @@ fn print(view: &MembershipResponse, current: &Configuration, releases: &Releases
 }
 
 fn print_member(member: &Member, release: Option<&String>, note: &str) {
-    let release = release.map_or_else(String::new, |it| format!("version {it} "));
+    let release = release.map_or_else(String::new, |release| format!("version {release} "));
     let standing = match member.replaces {
         0 => member.standing().word().to_owned(),
         old => format!("joining for {old}"),
