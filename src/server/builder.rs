@@ -95,8 +95,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         Self { host: Host::new(machines, Handlers::of::<S>()), machine: PhantomData }
     }
 
-    /// Answers the [queries of clients](crate::client::Client::query), as in the [module's example](super). `answer` may
-    /// block. The router has reads of its own, and does not use it.
+    /// Answers the [queries of clients](crate::client::Client::query), as in the [module's example](super). `answer`
+    /// may block. The router has reads of its own, and does not use it.
     pub fn queries(
         mut self,
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
@@ -119,9 +119,9 @@ impl<S: StateMachine> ServerBuilder<S> {
         self.services(|edge, _| edge.serve_watches())
     }
 
-    /// Checks each command that a client sends to this node, before it reaches the log. If `check` returns an error, the
-    /// client gets `PERMISSION_DENIED` with that text. A panic refuses the command too. If you add several checks, all
-    /// must pass.
+    /// Checks each command that a client sends to this node, before it reaches the log. If `check` returns an error,
+    /// the client gets `PERMISSION_DENIED` with that text. A panic refuses the command too. If you add several
+    /// checks, all must pass.
     ///
     /// `check` must not block. It does not see the commands that your own services and tasks propose. Conveyor's router
     /// does not start with a check, because its services make commands that no client has sent.
@@ -196,8 +196,9 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
-    /// Adds your gRPC services to the client edge, or sets other options of it. `add` is called on the runtime for each
-    /// node that the server starts. The server does not end tasks that `add` spawns, so use [`task`](Self::task) for those.
+    /// Adds your gRPC services to the client edge, or sets other options of it. `add` is called on the runtime for
+    /// each node that the server starts. The server does not end tasks that `add` spawns, so use
+    /// [`task`](Self::task) for those.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
@@ -225,8 +226,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
-    /// Reads this settings file, unless `--config` or `CONVEYOR_RAFT_CONFIG` names another. Under Conveyor's operator, a
-    /// file has to say `from = "conveyor-operator"` in `[peers]`.
+    /// Reads this settings file, unless `--config` or `CONVEYOR_RAFT_CONFIG` names another. Under Conveyor's operator,
+    /// a file has to say `from = "conveyor-operator"` in `[peers]`.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
@@ -261,8 +262,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
-    /// Names the cluster in metrics and log lines, as [`label_cluster`](crate::label_cluster) does. Set it if the process
-    /// has nodes of several clusters.
+    /// Names the cluster in metrics and log lines, as [`label_cluster`](crate::label_cluster) does. Set it if the
+    /// process has nodes of several clusters.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
@@ -274,9 +275,9 @@ impl<S: StateMachine> ServerBuilder<S> {
         self
     }
 
-    /// Has `/metrics` show the text of your own Prometheus recorder. Without this, [`run`](Self::run) installs a recorder,
-    /// while after [`start`](Self::start) only `/live` and `/ready` are served. The alerts need a recorder that has the
-    /// [`histogram_buckets`](crate::histogram_buckets).
+    /// Has `/metrics` show the text of your own Prometheus recorder. Without this, [`run`](Self::run) installs a
+    /// recorder, while after [`start`](Self::start) only `/live` and `/ready` are served. The alerts need a recorder
+    /// that has the [`histogram_buckets`](crate::histogram_buckets).
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {

@@ -60,7 +60,8 @@ impl SecretSource {
 impl Certificates {
     pub(super) fn new(config: &Config, node: NodeId) -> Result<Self, Failure> {
         let company_peers = CompanyPeers::new(config)?;
-        let (peers, edge) = (peer_source(config)?, &config.edge);
+        let peers = peer_source(config)?;
+        let edge = &config.edge;
         let has_tls = edge.plaintext == Plaintext::Off;
         let edge = match (&edge.client_ca, &edge.cert, &edge.key, &peers) {
             _ if !has_tls => None,
@@ -132,8 +133,8 @@ impl Certificates {
         edge_reload::decide(old, offer, refusal.as_ref(), Clock::system().now()).map(Some)
     }
 
-    /// A CA that one section knows as the company's must not be the cluster's own in the other. Each section reports its
-    /// own unusable files.
+    /// A CA that one section knows as the company's must not be the cluster's own in the other. Each section reports
+    /// its own unusable files.
     fn check_trusts_are_apart(&self) -> Result<(), Failure> {
         let check = |key: &str, own: &PathBuf, company: &CompanyFiles| {
             if let Ok(Some(company)) = company.cas()
@@ -223,7 +224,8 @@ impl Certificates {
     /// The clients' intermediates are not known, but often they are those of the edge's own certificate.
     fn lacks_list(&self) -> Option<String> {
         let company = self.company_edge.as_ref()?;
-        let (cas, certificate) = (company.cas().ok()??, company.certificate().ok()??);
+        let cas = company.cas().ok()??;
+        let certificate = company.certificate().ok()??;
         let verified = cas.verify(Chain::of(certificate.chain())?, Usage::Server, UnixTime::now());
         let warning = format!("[edge] company_crl refuses a client with the issuers of company_cert: {NO_LIST}");
         (explain(verified.err()?) == NO_LIST).then_some(warning)
@@ -270,7 +272,8 @@ fn peer_source(config: &Config) -> Result<Option<Source<CredentialFiles>>, Failu
 
 /// `[edge] hosts`, and each host that the settings give for this node.
 fn hosts(config: &Config, node: NodeId) -> Vec<String> {
-    let (peers, edge) = (&config.peers, &config.edge);
+    let peers = &config.peers;
+    let edge = &config.edge;
     let listed = peers.list.iter().filter(|peer| peer.id == node);
     let addresses = listed.map(|peer| &peer.addr).chain([&edge.listen]);
     let addresses = addresses.chain(&peers.advertise).chain(&edge.advertise);

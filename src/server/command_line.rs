@@ -46,12 +46,12 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// [module's example](super). The commands are `serve`, `config check`, `backup verify`, `backup restore` and
     /// `recover`, with the flags and the output of the `conveyor-raft` program. Without arguments it prints its help.
     ///
-    /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber. `serve`
-    /// also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these things to
-    /// yourself, use [`start`](Self::start).
+    /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber.
+    /// `serve` also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these
+    /// things to yourself, use [`start`](Self::start).
     ///
-    /// The runtime of `serve` has a worker for each core, or as many as `TOKIO_WORKER_THREADS` says, but at most a third
-    /// of the threads that the process can start. `serve` exits with 1 if it had to
+    /// The runtime of `serve` has a worker for each core, or as many as `TOKIO_WORKER_THREADS` says, but at most a
+    /// third of the threads that the process can start. `serve` exits with 1 if it had to
     /// [cancel a task](Self::task_stop_timeout) when it stopped.
     pub fn run(self) -> ExitCode {
         self.run_with(std::env::args_os().skip(1))
@@ -131,5 +131,5 @@ fn with_examples_of(host: &str, mut command: clap::Command) -> clap::Command {
         }
         command = command.after_help(text);
     }
-    command.mut_subcommands(|it| with_examples_of(host, it))
+    command.mut_subcommands(|subcommand| with_examples_of(host, subcommand))
 }

@@ -106,7 +106,8 @@ pub(super) async fn options(config: &Config, identity: Option<EdgeIdentity>) -> 
 }
 
 fn limits(config: &Config) -> Result<EdgeLimits, Failure> {
-    let (edge, more) = (&config.edge, &config.limits);
+    let edge = &config.edge;
+    let more = &config.limits;
     let calls = more.max_calls_per_connection;
     for (key, value) in [
         ("[edge] max_message_bytes", edge.max_message_bytes),

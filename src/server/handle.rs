@@ -29,8 +29,8 @@ fn has_stopped() -> ServerError {
     ServerError(Failure::new("the server has stopped"))
 }
 
-/// A running server, from [`ServerBuilder::start`], which has an example. Clones share the server. Dropping the last one
-/// stops it in the background.
+/// A running server, from [`ServerBuilder::start`], which has an example. Clones share the server. Dropping the last
+/// one stops it in the background.
 #[must_use = "the server stops when its handle is dropped"]
 pub struct Server<S> {
     phase: watch::Receiver<Phase>,

@@ -45,7 +45,7 @@ pub(crate) fn filter(text: &str) -> Result<EnvFilter, Failure> {
 
 /// Logs events that pass `filter`, and panics of any thread, unless the host has installed a subscriber.
 pub(crate) fn init(filter: EnvFilter, format: Format) -> Result<(), Failure> {
-    if tracing::dispatcher::get_default(|it| !it.is::<NoSubscriber>()) {
+    if tracing::dispatcher::get_default(|dispatch| !dispatch.is::<NoSubscriber>()) {
         return Ok(());
     }
     let resumed = |dropped| tracing::warn!(dropped, "log lines were dropped: standard error was blocked");

@@ -43,8 +43,8 @@ where
     F: Fn(&Path) -> Result<D, StoreError> + Send + Sync + 'static,
 {
     fn of_node(&self, data_dir: &Path) -> io::Result<AnyReplica> {
-        // The log is locked only later, and a store may have no lock of its own. Holding the lock while the store is opened
-        // keeps the readers of a stopped node from opening it first.
+        // The log is locked only later, and a store may have no lock of its own. Holding the lock while the store is
+        // opened keeps the readers of a stopped node from opening it first.
         let locked = DirReader::open(data_dir).and_then(|dir| dir.lock());
         if let Err(error @ OpenError::Locked { .. }) = &locked {
             return Err(io::Error::other(error.to_string()));
@@ -58,7 +58,8 @@ where
             File::open(data_dir)?.sync_all()?;
             OnDisk::new(store)
         };
-        let (open_again, closed) = (Arc::clone(&self.0), ClosedStore::new(data_dir));
+        let open_again = Arc::clone(&self.0);
+        let closed = ClosedStore::new(data_dir);
         let reopen = Box::new(move || closed.open(&*open_again));
         let opened = open().map(|store| any_replica(store.reopened_by(reopen)));
         opened.map_err(|why| io::Error::other(format!("cannot open the store in {}: {why}", dir.display())))
@@ -69,7 +70,7 @@ where
             // Other users may be able to read `parent`. Some file systems for backups have no modes.
             let _ = fs::set_permissions(dir, Permissions::from_mode(0o700));
             // A restored directory has no store before its first start.
-            if let Some(store) = copy_of.map(|it| it.join(STORE))
+            if let Some(store) = copy_of.map(|data_dir| data_dir.join(STORE))
                 && store.try_exists()?
             {
                 copy_content(&store, dir)?;
@@ -99,7 +100,8 @@ impl ClosedStore {
     fn open<D>(&self, open: impl Fn(&Path) -> Result<D, StoreError>) -> Result<(D, File), StoreError> {
         let locked = self.lock();
         self.was_in_use.store(locked.is_err(), Ordering::Relaxed);
-        let (locked, dir) = (locked?, self.data_dir.join(STORE));
+        let locked = locked?;
+        let dir = self.data_dir.join(STORE);
         // `open` would create a new store.
         if !fs::read_dir(&dir).is_ok_and(|mut files| files.next().is_some()) {
             return Err(format!("there is no store in {}", dir.display()).into());
@@ -121,7 +123,8 @@ impl ClosedStore {
 fn copy_content(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        let (from, to) = (from.join(&name), to.join(&name));
+        let from = from.join(&name);
+        let to = to.join(&name);
         if from.is_dir() {
             fs::create_dir(&to)?;
             copy_content(&from, &to)?;

@@ -155,7 +155,8 @@ async fn accept(listener: &TcpListener, render: Render, health: &Arc<Mutex<Healt
                 continue;
             }
         };
-        let (render, health) = (Arc::clone(&render), Arc::clone(health));
+        let render = Arc::clone(&render);
+        let health = Arc::clone(health);
         let serving = async move {
             let answers = service_fn(|request: Request<Incoming>| {
                 let health = *health.lock().unwrap_or_else(PoisonError::into_inner);
@@ -186,7 +187,7 @@ async fn render(host: &Host, node: &AnyNode) -> Option<String> {
         return Some(text);
     };
     let waiting = node.waiting_nodes();
-    let is_peer = |id| members.member(id).is_some() || waiting.iter().any(|it| it.replica.node == id);
+    let is_peer = |id| members.member(id).is_some() || waiting.iter().any(|waiter| waiter.replica.node == id);
     Some(without_former_peers(&text, node.labels().with(&[]), is_peer))
 }
 
@@ -207,9 +208,9 @@ fn warn_of_summaries(text: &str) {
 fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> bool) -> String {
     fn label<'a>(line: &'a str, key: &str) -> Option<&'a str> {
         let mut labels = line.split(['{', ',', '}']);
-        labels.find_map(|it| it.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
+        labels.find_map(|pair| pair.strip_prefix(key)?.strip_prefix("=\"")?.strip_suffix('"'))
     }
-    let own = |key| own.iter().find(|it| it.0 == key).map(|it| it.1.as_str());
+    let own = |key| own.iter().find(|(name, _)| *name == key).map(|(_, value)| value.as_str());
     let lines = text.split_inclusive('\n').filter(|line| {
         let peer = label(line, "peer").and_then(|id| id.parse().ok());
         peer.is_none_or(&is_peer)
@@ -241,7 +242,8 @@ async fn answer(
     render: impl Future<Output = Option<String>>,
     health: Health,
 ) -> Response<Full<Bytes>> {
-    let (mut status, mut kind) = (StatusCode::OK, "text/plain; charset=utf-8");
+    let mut status = StatusCode::OK;
+    let mut kind = "text/plain; charset=utf-8";
     let known = ["/metrics", "/live", "/ready"].contains(&path);
     let text = match path {
         _ if known && *method != Method::GET && *method != Method::HEAD => {

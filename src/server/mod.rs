@@ -1,7 +1,8 @@
 //! Runs a node as `conveyor-raft serve` does, for Conveyor's router or for your own state machine.
 //!
-//! Your program, the *host*, gets the same settings file and variables (`docs/configuration.md`), identity in
-//! Kubernetes, TLS, reload of certificates, probes, metrics, automatic backups and graceful stop. This is a whole service:
+//! Your program, the *host*, gets the same settings file and variables (`docs/configuration.md`),
+//! identity in Kubernetes, TLS, reload of certificates, probes, metrics, automatic backups and graceful
+//! stop. This is a whole service:
 //!
 //! ```no_run
 //! use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, server::ServerBuilder};

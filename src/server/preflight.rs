@@ -1,5 +1,5 @@
-//! Whether `serve` could open its listeners and its directory of backups. The node may be running, so an address that is
-//! in use is no error.
+//! Whether `serve` could open its listeners and its directory of backups. The node may be running, so an address that
+//! is in use is no error.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -48,7 +48,7 @@ pub(super) async fn check(config: &Config) -> Result<(), Failure> {
     ] {
         let Some(at) = at else { continue };
         let address = own_address(key, at).await?;
-        if let Some((other, _)) = taken.iter().find(|(_, it)| collide(*it, address)) {
+        if let Some((other, _)) = taken.iter().find(|(_, used)| collide(*used, address)) {
             return Err(Failure::new(format!("{key}: cannot listen on {address}: {other} has that port")));
         }
         taken.push((key, address));
@@ -72,7 +72,7 @@ fn collide(a: SocketAddr, b: SocketAddr) -> bool {
 
 fn socket(path: &Path) -> io::Result<()> {
     std::os::unix::net::SocketAddr::from_pathname(path)?;
-    if (path.symlink_metadata()).is_ok_and(|file| !file.file_type().is_socket()) {
+    if path.symlink_metadata().is_ok_and(|file| !file.file_type().is_socket()) {
         return Err(io::Error::other("it exists and is not a unix socket"));
     }
     let mut dir = std::path::absolute(path)?;

@@ -53,7 +53,8 @@ fn content(path: &Path) -> Content {
 /// Checks the files every two seconds. Changed files are loaded once they have been stable for that long, so that a
 /// certificate is not loaded without its key. A request loads all files at once.
 ///
-/// It also renews an edge certificate from a secret if its dates do not fit the clock. The transport does so for the peers.
+/// It also renews an edge certificate from a secret if its dates do not fit the clock. The transport
+/// does so for the peers.
 pub(super) async fn run(
     certificates: &Certificates,
     started_with: Seen,
@@ -61,7 +62,8 @@ pub(super) async fn run(
     node: &AnyNode,
     edge: &Edge,
 ) -> Infallible {
-    let (mut before, mut installed) = (started_with.clone(), started_with.clone());
+    let mut before = started_with.clone();
+    let mut installed = started_with.clone();
     let mut peers = Watched::new("peers", started_with.peers);
     let mut clients = Watched::new("clients", started_with.edge);
     let mut last_kept = None;
@@ -116,7 +118,8 @@ impl Watched {
             return Ok(());
         }
         let result = reload();
-        (self.last, self.refused) = (now, result.is_err());
+        self.last = now;
+        self.refused = result.is_err();
         if let (true, Err(why)) = (new, &result) {
             tracing::error!(of = self.of, %why, "certificates refused: the old ones stay in force");
         }

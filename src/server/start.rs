@@ -50,7 +50,7 @@ async fn check(config: &Config) -> Result<Checked, Failure> {
     config.limits.budgets().validate().context("[limits]")?;
     if config.node.large_commands {
         log_options(config).for_large_commands().context("[wal]")?;
-        (config.limits.budgets().for_large_commands()).context("[limits]")?;
+        config.limits.budgets().for_large_commands().context("[limits]")?;
     }
     let builder = node_builder(config, raft.clone());
     builder.validate().context("[raft]")?;
@@ -151,7 +151,8 @@ pub(super) async fn release(store: Option<ReleaseStore>) {
 
 /// Puts a restored data directory in place, and makes the state machine. Both may block.
 async fn open(host: &Host, config: &Config) -> Result<AnyReplica, Failure> {
-    let (machines, dir) = (Arc::clone(&host.machines), config.node.data_dir.clone());
+    let machines = Arc::clone(&host.machines);
+    let dir = config.node.data_dir.clone();
     let span = tracing::Span::current();
     let open = move || {
         if replace_blank(&dir)? {

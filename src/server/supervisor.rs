@@ -107,7 +107,8 @@ impl Supervisor {
         }
     }
 
-    /// Returns when the node is closed, with the reason and whether tasks were cancelled. Probes are answered until then.
+    /// Returns when the node is closed, with the reason and whether tasks were cancelled. Probes are
+    /// answered until then.
     async fn serve(
         &mut self,
         node: &AnyNode,

@@ -55,7 +55,7 @@ pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
 
 /// Names a character of `line` that comes with pasting and looks like a valid one.
 pub fn pasted_character(line: &str) -> Option<String> {
-    let is_odd = |it: &char| matches!(it, '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}');
+    let is_odd = |character: &char| matches!(character, '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}');
     let odd = u32::from(line.chars().find(is_odd)?);
     Some(format!("(the line has U+{odd:04X}: type its spaces and quotes again)"))
 }

@@ -11,7 +11,8 @@ use crate::server::failure::{Context, Failure};
 /// # Errors
 /// Names the first key with an invalid value.
 pub(super) fn check(config: &Config) -> Result<(), String> {
-    let (peers, edge) = (&config.peers, &config.edge);
+    let peers = &config.peers;
+    let edge = &config.edge;
     let dialled = peers.list.iter().map(|peer| ("[peers] list", &peer.addr));
     let advertised = peers.advertise.iter().map(|at| ("[peers] advertise", at));
     for (key, address) in dialled.chain(advertised) {

@@ -290,7 +290,8 @@ pub(crate) struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        let (budgets, edge) = (Budgets::default(), EdgeLimits::default());
+        let budgets = Budgets::default();
+        let edge = EdgeLimits::default();
         Self {
             queued: budgets.queued,
             uncommitted_bytes: budgets.uncommitted_bytes,

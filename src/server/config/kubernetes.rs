@@ -82,7 +82,8 @@ pub(super) fn fill(settings: &mut Settings, env: &BTreeMap<String, String>, has_
         let port = listen.and_then(|listen| listen.rsplit_once(':'));
         port.map_or(default, |(_, port)| port).to_owned()
     };
-    let (peers, clients) = (port("peers", "50052"), port("edge", "50051"));
+    let peers = port("peers", "50052");
+    let clients = port("edge", "50051");
     let own = pod.name_of(pod.ordinal);
     let from = "POD_NAME, HEADLESS_SERVICE, NAMESPACE";
     settings.set_default("peers", "advertise", format!("{own}:{peers}"), from)?;
@@ -182,7 +183,8 @@ impl Pod {
             }
         };
         let pod = given("POD_NAME")?;
-        let (namespace, set) = (label("NAMESPACE")?, label("CLUSTER_NAME")?);
+        let namespace = label("NAMESPACE")?;
+        let set = label("CLUSTER_NAME")?;
         let replicas = given("REPLICAS")?;
         let service = label("HEADLESS_SERVICE")?;
         let ordinal = pod.strip_prefix(&set).and_then(|rest| rest.strip_prefix('-'));

@@ -77,7 +77,7 @@ pub struct ServeArgs {
 impl ServeArgs {
     /// What a command line without flags gives.
     pub(crate) fn without_flags() -> Self {
-        let file = std::env::var_os(FILE_VARIABLE).filter(|it| !it.is_empty());
+        let file = std::env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty());
         Self { config: file.map(PathBuf::from), ..Self::default() }
     }
 

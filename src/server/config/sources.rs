@@ -32,7 +32,8 @@ pub(super) fn load(
         None => (Table::new(), "the settings".to_owned()),
     };
     let mut settings = Settings::new(table, &source);
-    let (mut pod, mut secret) = (BTreeMap::new(), None);
+    let mut pod = BTreeMap::new();
+    let mut secret = None;
     // Aliases first, so that a key's own variable wins.
     let (env, others): (Vec<_>, Vec<_>) = env.into_iter().partition(|(name, _)| is_own(name));
     for (name, value) in others {
@@ -55,7 +56,8 @@ pub(super) fn load(
         }
     }
     for (name, value) in env {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy();
         let set = settings.set_by_variable(&name, unquoted(&value));
         set.map_err(|why| Failure::new(format!("environment: {name}: {why}")))?;
     }
@@ -91,7 +93,7 @@ fn parse(
     base: Option<&Path>,
 ) -> Result<(Config, Origins), Failure> {
     let hidden = settings.overridden_by(aliases::DATA_DIR, "node", "data_dir");
-    let hidden = hidden.and_then(|it| it.as_str()).map(PathBuf::from);
+    let hidden = hidden.and_then(|setting| setting.as_str()).map(PathBuf::from);
     let parsed: Result<Config, _> = settings.table.try_into();
     let mut config = parsed.map_err(|error| {
         let error = error.to_string();
@@ -112,7 +114,7 @@ fn parse(
 fn check_no_log_is_left(hidden: &Path, chosen: &Path) -> Result<(), Failure> {
     let has_log = |dir: &Path| {
         let places = [dir.to_owned(), restored_directory(dir)];
-        places.iter().any(|it| it.join(META_FILE).exists())
+        places.iter().any(|place| place.join(META_FILE).exists())
     };
     if !has_log(hidden) || has_log(chosen) {
         return Ok(());

@@ -55,7 +55,8 @@ fn defaults_fill_what_the_file_leaves_out_and_paths_follow_the_file() {
 #[test]
 fn durations_and_sizes_may_have_units() {
     let file = format!(
-        "{FILE}[wal]\nsegment_bytes = '16MiB'\nhot_bytes = '32MiB'\n[backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
+        "{FILE}[wal]\nsegment_bytes = '16MiB'\nhot_bytes = '32MiB'\n\
+         [backup]\nevery_s = '6h'\nbytes_per_second = '8MiB/s'\n"
     );
     let env =
         [("CONVEYOR_RAFT__RAFT__ELECTION_TIMEOUT_MAX_MS", "2s"), ("CONVEYOR_RAFT__EDGE__MAX_MESSAGE_BYTES", "8 MiB")];

@@ -44,7 +44,8 @@ pub struct FileArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
         conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
-        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   # instead, with a secret\n  \
+        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   \
+        # instead, with a secret\n  \
         conveyor-raft backup restore nightly-1.snapshot --data-dir /var/lib/conveyor-raft \
         --certs new-certs --node 1 --address 10.0.0.1:50052 \
         --client-endpoint https://10.0.0.1:50051\n\
@@ -147,7 +148,7 @@ impl FileArgs {
         let machine = &mut replica.state().machine;
         let verified = verify_file_into(&self.file, machine, limits).context(self.file.display())?;
         let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
-        let counts = sections.map(|it| (it, machine.count_section(it))).collect();
+        let counts = sections.map(|section| (section, machine.count_section(section))).collect();
         Ok((Backup { verified, counts }, replica))
     }
 
@@ -175,7 +176,8 @@ struct Backup {
 impl Backup {
     /// What is printed as JSON.
     fn fields(&self) -> Value {
-        let (backup, info) = (&self.verified, &self.verified.info);
+        let backup = &self.verified;
+        let info = &self.verified.info;
         let mut fields = json!({
             "size_bytes": backup.size,
             "compression": backup.compression.to_string(),

@@ -59,7 +59,8 @@ pub fn document(value: Value) -> impl fmt::Display {
 pub fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
         "json" => arg.requires("decided"),
-        "output" => (arg.requires_ifs([("json", "decided"), ("yaml", "decided")]))
+        "output" => arg
+            .requires_ifs([("json", "decided"), ("yaml", "decided")])
             .help("Output format; json and yaml need --yes or --dry-run"),
         _ => arg,
     }

@@ -33,7 +33,8 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
 #[command(after_help = "Examples:\n  \
         conveyor-raft recover /var/lib/conveyor-raft --dry-run\n  \
         conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
-        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   # instead, with a secret\n  \
+        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   \
+        # instead, with a secret\n  \
         conveyor-raft recover /var/lib/conveyor-raft --into /var/lib/conveyor-raft-2 \
         --certs new-certs\n\
         All steps: docs/recovery.md")]

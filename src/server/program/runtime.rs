@@ -33,7 +33,8 @@ pub(super) fn start(wanted: usize) -> Result<Runtime, Failure> {
     // Another process may take the threads first. Tokio then panics, and while it unwinds it waits for ever for the
     // workers that it has started, unless it is called from within a runtime.
     let outer = Builder::new_current_thread().build();
-    let built = (outer.context("cannot start the runtime")?)
+    let built = outer
+        .context("cannot start the runtime")?
         .block_on(async { catch_unwind(AssertUnwindSafe(|| builder.build())) });
     let built = built.map_err(|_| Failure::new(NO_THREADS))?;
     built.context("cannot start the runtime")
@@ -52,12 +53,13 @@ fn free_threads(most: usize) -> usize {
         let started: Vec<_> = (0..most).map_while(start).collect();
         drop(closed);
         // The end of the scope would wait only for their functions, and not until the threads are gone.
-        started.into_iter().filter_map(|it| it.join().ok()).count()
+        started.into_iter().filter_map(|thread| thread.join().ok()).count()
     })
 }
 
 pub(super) fn warn_of_missing_workers() {
-    let (workers, wanted) = (Handle::current().metrics().num_workers(), full_size());
+    let workers = Handle::current().metrics().num_workers();
+    let wanted = full_size();
     if workers < wanted {
         tracing::warn!(
             workers,

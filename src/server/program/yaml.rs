@@ -20,7 +20,7 @@ fn block(value: &Value) -> String {
         _ => format!("{}: {}", string(key), block(value)),
     };
     let lines: Vec<_> = match value {
-        Value::Array(all) if !all.is_empty() => all.iter().map(|it| format!("- {}", indented(it))).collect(),
+        Value::Array(all) if !all.is_empty() => all.iter().map(|element| format!("- {}", indented(element))).collect(),
         Value::Object(all) if !all.is_empty() => all.iter().map(field).collect(),
         Value::String(text) => return string(text),
         other => return other.to_string(),
@@ -29,9 +29,9 @@ fn block(value: &Value) -> String {
 }
 
 fn string(text: &str) -> String {
-    let is_plain = text.starts_with(|it: char| it.is_ascii_alphabetic())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./".contains(it))
-        && !KEYWORDS.iter().any(|it| text.eq_ignore_ascii_case(it));
+    let is_plain = text.starts_with(|character: char| character.is_ascii_alphabetic())
+        && text.chars().all(|character| character.is_ascii_alphanumeric() || "-_./".contains(character))
+        && !KEYWORDS.iter().any(|keyword| text.eq_ignore_ascii_case(keyword));
     if is_plain {
         return text.to_owned();
     }
