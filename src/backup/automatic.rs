@@ -166,9 +166,9 @@ fn automatic_backups_of(store: &BackupStore, cluster: ClusterId) -> Result<Vec<L
     Ok(own)
 }
 
-/// All but the newest `keep`, the oldest first. They are sorted by log time, since a restored cluster has lower indexes
-/// than the last backups of the old one. [Unconfirmed](BackupId::is_unconfirmed) backups are counted separately, and follow
-/// the others.
+/// All but the newest `keep`, the oldest first. They are sorted by log time, since a restored cluster has lower
+/// indexes than the last backups of the old one. [Unconfirmed](BackupId::is_unconfirmed) backups are counted
+/// separately, and follow the others.
 pub fn outdated(all: Vec<Listed>, keep: usize) -> Vec<BackupId> {
     let (confirmed, unconfirmed) = all.into_iter().partition(|one| !one.id.is_unconfirmed());
     let old = [confirmed, unconfirmed].map(|kind| all_but_newest(kind, keep));

@@ -28,8 +28,8 @@ pub struct BackupLimits {
     pub max_ratio: u64,
     /// Rate at which backups are written and sent, all together, bytes a second. Default 64 MiB.
     pub bytes_per_second: u64,
-    /// How long an interrupted upload is kept, so that it can be resumed; zero for not at all. At most four are kept, of
-    /// `max_bytes` together. Default one hour.
+    /// How long an interrupted upload is kept, so that it can be resumed; zero for not at all. At most four are kept,
+    /// of `max_bytes` together. Default one hour.
     pub keep_uploads: Duration,
 }
 

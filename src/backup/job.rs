@@ -86,7 +86,7 @@ impl Job {
     /// The bytes that a job [`within`](Self::within) a limit has tried to write.
     #[cfg(feature = "grpc")]
     pub(crate) fn written(&self) -> u64 {
-        (self.space.as_ref()).map_or(0, |space| space.written.load(Ordering::Relaxed))
+        self.space.as_ref().map_or(0, |space| space.written.load(Ordering::Relaxed))
     }
 
     /// Counts `bytes` that were written outside the rate limit.
@@ -117,7 +117,7 @@ impl Job {
             return Err(cancelled());
         }
         match &self.space {
-            Some(it) if it.refused.load(Ordering::Relaxed) => Err(io::ErrorKind::StorageFull.into()),
+            Some(space) if space.refused.load(Ordering::Relaxed) => Err(io::ErrorKind::StorageFull.into()),
             _ => Ok(()),
         }
     }

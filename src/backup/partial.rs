@@ -1,7 +1,7 @@
 //! Files that are still being written. A lock tells them from those that a crashed process left behind.
 //!
-//! On some shares a lock does not reach other machines, so a node may remove a file that another is writing. No two files
-//! ever have the same name, so that writer then fails, and cannot publish another's file in place of its own.
+//! On some shares a lock does not reach other machines, so a node may remove a file that another is writing. No two
+//! files ever have the same name, so that writer then fails, and cannot publish another's file in place of its own.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -194,13 +194,15 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
 /// next, and a call after a crash continues: the old META is removed after all else of the blank log, and the new one
 /// arrives after all else of the new log.
 fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
-    let (old, new) = (data_dir.join(META_FILE), restored.join(META_FILE));
+    let old = data_dir.join(META_FILE);
+    let new = restored.join(META_FILE);
     if !new.try_exists()? {
         return fs::remove_dir_all(restored);
     }
     if old.try_exists()? {
         for entry in fs::read_dir(data_dir)? {
-            let (entry, prefixes) = (entry?, ["seg-", "pool-", "snap-", "HINT"]);
+            let entry = entry?;
+            let prefixes = ["seg-", "pool-", "snap-", "HINT"];
             let name = entry.file_name().into_string().unwrap_or_default();
             if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
                 fs::remove_file(entry.path())?;

@@ -38,8 +38,8 @@ impl Verified<()> {
 /// Restores a backup from a file, which may be compressed as a whole, into `machine`, which is new.
 ///
 /// # Errors
-/// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit into
-/// memory, otherwise those of the file.
+/// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit
+/// into memory, otherwise those of the file.
 pub fn verify_file<S: StateMachine>(path: &Path, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
     Ok(verify_file_into(path, &mut machine, limits)?.with(machine))
 }
@@ -103,7 +103,8 @@ fn verify_into(
     let mut head = [0; HEAD_LEN];
     input.read_exact(&mut head).map_err(cut_short)?;
     let head = Head::open(&head).map_err(|error| invalid(error.to_string()))?;
-    let (info, body) = (head.info(), head.body());
+    let info = head.info();
+    let body = head.body();
     let versions = Versions::unpack(info.feature_level);
     let supported = machine.info().check_versions(versions, READ_LEVEL);
     supported.map_err(|why| invalid(why.to_string()))?;

@@ -37,7 +37,8 @@ impl BackupStore {
     /// `check` restores what was written, so that a backup which cannot be restored is reported now, and returns its
     /// contents. The state stays uncompressed if its compression exceeds the limits for reading.
     ///
-    /// `check` gets one pass over the state, which is too few for a large serde state that borrows strings from its input.
+    /// `check` gets one pass over the state, which is too few for a large serde state that borrows
+    /// strings from its input.
     ///
     /// # Errors
     /// If the name is taken, on an error of the disk or of `check`, if `check` runs short of memory, or if the job is
@@ -106,12 +107,13 @@ impl BackupStore {
     /// Receives the file of a backup, which may be compressed as a whole, and restores it into `machine`, which is new,
     /// to check it. It is durable when this returns.
     ///
-    /// `from` is the offset of `input` in the file: 0, or where [`upload`](Self::upload) says that an interrupted upload of
-    /// the same file ends.
+    /// `from` is the offset of `input` in the file: 0, or where [`upload`](Self::upload) says that an interrupted
+    /// upload of the same file ends.
     ///
     /// # Errors
-    /// If the name is taken, on an error of the disk, if the file is not the announced one, or if `from` is wrong. Nothing of
-    /// this call is left behind then. An interrupted upload ([`Cancelled`](BackupError::Cancelled)) is kept for a while.
+    /// If the name is taken, on an error of the disk, if the file is not the announced one, or if `from` is
+    /// wrong. Nothing of this call is left behind then. An interrupted upload
+    /// ([`Cancelled`](BackupError::Cancelled)) is kept for a while.
     pub fn receive<S: StateMachine>(
         &self,
         id: &BackupId,
