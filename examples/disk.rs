@@ -132,7 +132,8 @@ impl DiskStateMachine for Map {
         let mut parts = BufReader::new(parts);
         // In pieces: a sync of the whole state would hold up the log on the same disk.
         while !parts.fill_buf()?.is_empty() {
-            let (transaction, mut bytes) = (self.begin()?, 0);
+            let transaction = self.begin()?;
+            let mut bytes = 0;
             let mut pairs = transaction.open_table(PAIRS)?;
             while bytes < 8 << 20 && !parts.fill_buf()?.is_empty() {
                 let Put(key, value) = read_pair(&mut parts)?;

@@ -10,7 +10,8 @@ type Answer = http::Response<Body>;
 /// Stands in for a server that tonic generates: it answers with the number of a source's partitions.
 async fn partitions<E>(node: RaftNode, call: http::Request<Body>) -> Result<Answer, E> {
     let answer = service_fn(|source: Request<String>| async {
-        let (source, state) = (source.into_inner(), node.state().await);
+        let source = source.into_inner();
+        let state = node.state().await;
         let count = state.source_offsets(&source, None).count();
         Ok(Response::new(count as u64))
     });
@@ -24,7 +25,8 @@ async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     let watch_all = || node.watch(["/pipelines/"], WatchFrom::State);
-    let (mut watch, mut running) = (watch_all()?, Vec::new());
+    let mut watch = watch_all()?;
+    let mut running = Vec::new();
     loop {
         match watch.next().await {
             Ok(WatchEvent::Progress { .. }) => continue,
@@ -33,11 +35,11 @@ async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
             Err(WatchEnded::Stopped { .. }) => return Ok(()),
         }
         let state = node.state().await;
-        let all = state.pipelines.values().filter_map(|it| it.description());
-        let own = Vec::from_iter(all.filter(|it| it.enabled && it.is_run_by_host()));
+        let all = state.pipelines.values().filter_map(|pipeline| pipeline.description());
+        let own = Vec::from_iter(all.filter(|config| config.enabled && config.is_run_by_host()));
         if own != running {
             running = own;
-            let ids = Vec::from_iter(running.iter().map(|it| &it.id));
+            let ids = Vec::from_iter(running.iter().map(|config| &config.id));
             println!("running {ids:?}");
         }
     }

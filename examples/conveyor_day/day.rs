@@ -267,13 +267,14 @@ impl Generator {
         self.deregister(sidecar);
     }
 
-    /// Deregisters the crashed sidecars. Zombies still commit with the old generation, and a source replays old offsets;
-    /// then the sidecars return.
+    /// Deregisters the crashed sidecars. Zombies still commit with the old generation, and a source replays old
+    /// offsets; then the sidecars return.
     fn recover(&mut self) {
         let crashed = self.crashed;
         let mut zombies = Vec::new();
         for sidecar in crashed {
-            let (member, group) = (self.world.member(sidecar), self.world.sidecars[sidecar].group);
+            let member = self.world.member(sidecar);
+            let group = self.world.sidecars[sidecar].group;
             let state = &self.world.groups[group];
             zombies.push((member, group, state.generation));
             self.deregister(sidecar);
@@ -365,7 +366,8 @@ impl Generator {
         if tick % 3 == 1 {
             events.push(Event::Health);
         }
-        let (from, span) = (self.at(12), self.at(40).max(1));
+        let from = self.at(12);
+        let span = self.at(40).max(1);
         let each = (40 * self.scale).div_ceil(span);
         if let Some(step) = tick.checked_sub(from) {
             let gone = step * each..(step + 1) * each;
@@ -476,7 +478,8 @@ impl Generator {
             let watermarks = all.map(mark).collect();
             self.push(RouterCommand::ReportSource { source_id: word(source), offsets, watermarks });
             let state = &self.world.groups[source];
-            let (generation, members) = (state.generation, state.members.clone());
+            let generation = state.generation;
+            let members = state.members.clone();
             for (service_id, partitions) in members {
                 let mine = partitions.first();
                 if mine.is_none_or(|first| !self.world.speaks(source, *first)) {

@@ -3,8 +3,8 @@
 //! ```text
 //! cargo run --release --example conveyor_day -- --seed 1 > examples/conveyor-day.ndjson
 //! ```
-//! `--sidecars N` (a multiple of 40) and `--hours H` (at least 3) set the size; `--plural` commits offsets and watermarks
-//! with the batch commands.
+//! `--sidecars N` (a multiple of 40) and `--hours H` (at least 3) set the size; `--plural` commits offsets and
+//! watermarks with the batch commands.
 
 mod day;
 mod random;

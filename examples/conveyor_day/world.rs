@@ -144,7 +144,8 @@ impl World {
     /// Registers a sidecar.
     pub(crate) fn register_sidecar(&mut self, number: usize) -> RouterCommand {
         let sidecar = &mut self.sidecars[number];
-        (sidecar.present, sidecar.silent) = (true, false);
+        sidecar.present = true;
+        sidecar.silent = false;
         let service = |(nth, (name, kind)): (usize, (&str, &str))| LocalService {
             service_name: name.into(),
             service_type: kind.into(),
@@ -247,7 +248,8 @@ impl World {
 
     /// A sidecar's member joins its group.
     pub(crate) fn join(&mut self, sidecar: usize) -> RouterCommand {
-        let (member, group) = (self.member(sidecar), self.sidecars[sidecar].group);
+        let member = self.member(sidecar);
+        let group = self.sidecars[sidecar].group;
         let state = &mut self.groups[group];
         state.members.insert(member.clone(), Vec::new());
         state.generation += 1;
@@ -256,7 +258,8 @@ impl World {
 
     /// A sidecar's member leaves its group.
     pub(crate) fn leave(&mut self, sidecar: usize) -> RouterCommand {
-        let (member, group) = (self.member(sidecar), self.sidecars[sidecar].group);
+        let member = self.member(sidecar);
+        let group = self.sidecars[sidecar].group;
         let state = &mut self.groups[group];
         state.members.remove(&member);
         state.generation += 1;

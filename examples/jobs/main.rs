@@ -1,5 +1,6 @@
-//! A job queue with an HTTP API at every node, whose leader does the jobs. `jobs serve` takes the settings of
-//! `conveyor-raft serve`, and `JOBS_LISTEN` is the address of the API. `queue.rs` has the state machine and the handlers.
+//! A job queue with an HTTP API at every node, whose leader does the jobs. `jobs serve` takes the
+//! settings of `conveyor-raft serve`, and `JOBS_LISTEN` is the address of the API. `queue.rs` has the
+//! state machine and the handlers.
 pub(crate) mod queue;
 
 use conveyor_raft::server::{ServerBuilder, StopSignal, TaskError};
@@ -34,7 +35,8 @@ async fn serve_connection(stream: TcpStream, node: Node, stop: StopSignal) {
 /// A task: does the jobs whenever this node leads.
 async fn lead(node: Node, stop: StopSignal) -> Result<(), TaskError> {
     while let Some(leadership) = stop.until_requested(node.wait_until_leading()).await {
-        let (leadership, work) = (leadership?, stop.until_requested(queue::work(&node)));
+        let leadership = leadership?;
+        let work = stop.until_requested(queue::work(&node));
         tokio::select! { () = leadership.ended() => {}, _ = work => {} }
     }
     Ok(())

@@ -83,7 +83,7 @@ fn unavailable(error: impl ToString) -> (StatusCode, String) {
 /// Does the jobs in order, until it is cancelled. A job that is not finished by then is done again by the next leader.
 pub(crate) async fn work(node: &Node) -> Infallible {
     loop {
-        let next = (node.state().await.waiting.first_key_value()).map(|(n, job)| (*n, job.clone()));
+        let next = node.state().await.waiting.first_key_value().map(|(n, job)| (*n, job.clone()));
         if let Some((number, name)) = next {
             println!("doing job {number}: {name}");
             match node.propose_once(Command::Finish(number)).await {

@@ -20,8 +20,8 @@ pub(super) fn open_checked(file: &Path) -> Result<Connection> {
     }
 }
 
-/// The first finding in one table, or in all. The full check would look each row up in each index, which takes many times as
-/// long as the copy.
+/// The first finding in one table, or in all. The full check would look each row up in each index, which takes many
+/// times as long as the copy.
 fn quick_check(db: &Connection, table: Option<&str>) -> rusqlite::Result<Option<String>> {
     // A full-text index may lag behind its content on purpose.
     let sql = "SELECT * FROM pragma_quick_check(?)

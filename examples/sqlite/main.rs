@@ -22,7 +22,8 @@ async fn main() -> Result<ExitCode> {
     let client = |endpoint: &str| Client::new(ClientOptions::new([endpoint.to_owned()], None));
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["write", endpoint, sql] => {
-            let (client, sql) = (client(endpoint)?, sql.into());
+            let client = client(endpoint)?;
+            let sql = sql.into();
             let response = client.propose_to::<OnDisk<Sqlite>>(&sql).await?;
             outcome(&sql, response)?;
         }

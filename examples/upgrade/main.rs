@@ -25,14 +25,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     new.assert_converged().await;
     new.node(3).take_snapshot(timeout).await?;
     old.restart(3).await;
-    let jobs = old.assert_converged_by(|it| it.jobs.clone()).await;
-    assert_eq!(jobs, new.assert_converged_by(|it| it.jobs.clone()).await);
+    let jobs = old.assert_converged_by(|queue| queue.jobs.clone()).await;
+    assert_eq!(jobs, new.assert_converged_by(|queue| queue.jobs.clone()).await);
 
     new.restart(3).await;
     new.node(3).finalize_upgrade(timeout).await?;
     new.propose(push("first", true)).await?;
     new.propose(push("", false)).await?;
-    let jobs = new.assert_converged_by(|it| it.jobs.clone()).await;
+    let jobs = new.assert_converged_by(|queue| queue.jobs.clone()).await;
     assert_eq!(Vec::from_iter(jobs.values()), ["first", ""]);
     println!("{}", old.try_restart(3).await.expect_err("too old"));
     Ok(())

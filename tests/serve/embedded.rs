@@ -147,7 +147,7 @@ fn for_writers() -> EdgeBuilder {
 #[tokio::test]
 async fn the_commands_and_the_hosts_service_share_a_port() {
     let _guard = common::waiting_guard();
-    assert!(include_str!("../../examples/router.rs").lines().count() <= 60);
+    assert!(include_str!("../../examples/router.rs").lines().count() <= 65);
     let (host, server) = Host::start().await;
     let commit = json!({ "CommitSourceOffset": { "source_id": "no", "partition": 3, "offset": 7 } });
     for (args, said) in [
