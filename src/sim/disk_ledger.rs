@@ -58,7 +58,8 @@ impl DiskLedger {
     }
 
     fn replay(&mut self, mut rest: &[u8], hash: u64) -> Result<(), StoreError> {
-        (self.end, self.hash) = (self.end + 16 + rest.len() as u64, hash);
+        self.end += 16 + rest.len() as u64;
+        self.hash = hash;
         while let Ok(kind) = rest.try_get_u8() {
             match kind {
                 COMMAND => {
@@ -67,7 +68,8 @@ impl DiskLedger {
                     self.ledger.apply(&context, command);
                 }
                 PUT => {
-                    let (key, len) = (rest.get_u64(), rest.get_u64() as usize);
+                    let key = rest.get_u64();
+                    let len = rest.get_u64() as usize;
                     self.records.insert(key, rest.copy_to_bytes(len).into());
                 }
                 REMOVE => drop(self.records.remove(&rest.get_u64())),
@@ -110,7 +112,8 @@ impl DiskStateMachine for DiskLedger {
     }
 
     fn apply(&mut self, batch: Batch<'_, u64, u64>) -> Result<(), StoreError> {
-        let (mut ledger, mut out) = (self.ledger.clone(), Vec::new());
+        let mut ledger = self.ledger.clone();
+        let mut out = Vec::new();
         let changes = batch.run(|context, command| {
             let words = [context.index, context.term, context.time_us, command];
             operation(&mut out, COMMAND, &words, &[]);
@@ -135,7 +138,8 @@ impl DiskStateMachine for DiskLedger {
     }
 
     fn export(view: &Ledger, mut from: &[u8], out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
-        let (nth, mut all) = (from.try_get_u64().unwrap_or(0), Vec::new());
+        let nth = from.try_get_u64().unwrap_or(0);
+        let mut all = Vec::new();
         view.freeze().write(&mut all)?;
         let mut parts = all.chunks(PART).skip(nth as usize);
         out.extend_from_slice(parts.next().unwrap_or_default());

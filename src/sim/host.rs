@@ -230,7 +230,8 @@ impl<S: StateMachine> Host<S> {
         network: &Network,
         rates: &Rates,
     ) -> Result<(), StartFailure> {
-        let (id, life) = (self.node, self.life + 1);
+        let id = self.node;
+        let life = self.life + 1;
         let inbox: Arc<Inbox> = Arc::default();
         let medium = Memory::stepped(&self.disk, log_sink(&inbox));
         let stepper = medium.stepper();
@@ -250,7 +251,8 @@ impl<S: StateMachine> Host<S> {
         let network = network.attach(me, life, facts.clone());
         let made = NodeParts { me, nodes, log, network, facts, restored, knows_level: self.knows_level };
         let context = made.context(inbox, state);
-        let (jobs, snapshots) = (Jobs::default(), Queue::default());
+        let jobs = Jobs::default();
+        let snapshots = Queue::default();
         let folder = SnapshotFolder::new(made.log.files());
         let driver = made.driver(&context, into_queue(&jobs), into_queue(&snapshots), rates);
         self.process = Some(Box::new(Process {
@@ -366,7 +368,8 @@ struct NodeParts {
 
 impl NodeParts {
     fn context<S: StateMachine>(&self, inbox: Arc<Inbox>, state: ReplicaState<S>) -> Arc<NodeContext> {
-        let (address, clock) = (([127, 0, 0, 1], 1).into(), Clock::start());
+        let address = ([127, 0, 0, 1], 1).into();
+        let clock = Clock::start();
         let applied = self.restored.applied;
         let view = Arc::new(StateView::new(state, applied));
         let mut context = NodeContext::new(self.me, CLUSTER, address, clock, inbox, view, applied);
@@ -455,7 +458,7 @@ impl<S: StateMachine> Process<S> {
     /// `status_consistency`: the status, the events, the log and the driver's memory agree with the core
     /// after the last burst.
     pub(crate) fn check_driver(&mut self) -> Result<(), String> {
-        let checked = (self.observer).check(&self.driver, self.last_burst, self.deadline);
+        let checked = self.observer.check(&self.driver, self.last_burst, self.deadline);
         checked.map_err(|what| format!("status_consistency: {} {what}", self.me))
     }
 

@@ -65,7 +65,8 @@ impl<W: Workload> World<W> {
                 self.check_survival()?;
             }
             self.counted.faults.count_in(strike.fault, state);
-            let (name, long) = (strike.fault.name(), strike.long);
+            let name = strike.fault.name();
+            let long = strike.long;
             let state = state.name();
             self.record(|| format!("{name} at node {node}, {state} (other {other}), for {long} us"));
         }
@@ -121,7 +122,8 @@ impl<W: Workload> World<W> {
         let Some(process) = process.filter(|process| !process.diverged) else {
             return false;
         };
-        let (me, diverged) = (process.me, process.diverge(|machine| workload.spoil(machine)));
+        let me = process.me;
+        let diverged = process.diverge(|machine| workload.spoil(machine));
         if diverged {
             self.invariants.diverged.insert(me);
         }

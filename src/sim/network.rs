@@ -313,9 +313,11 @@ impl Links {
         }
         self.next_epoch += 1;
         let epoch = self.next_epoch;
-        let (life, replica) = (from.life, to.replica);
+        let life = from.life;
+        let replica = to.replica;
         let facts = PeerFacts { facts: to.facts.clone(), remote: None };
-        let (latency, now) = (self.rates.latency.clone(), self.now);
+        let latency = self.rates.latency.clone();
+        let now = self.now;
         let at = now + 1 + self.link(dialler, peer).random.within(&latency);
         let peer_life = self.ports.get(&peer).map_or(0, |port| port.life);
         let stream = Stream { epoch, dialler: life, peer: peer_life, arrives: [at, at] };
@@ -349,11 +351,13 @@ impl Links {
 
     /// Sends over an open stream.
     fn carry(&mut self, key: StreamKey, from: ReplicaId, to: NodeId, received: &Received) {
-        let (now, rates) = (self.now, self.rates.clone());
+        let now = self.now;
+        let rates = self.rates.clone();
         self.archive(from, to, received);
         let link = self.link(from.node, to);
         let class = key.2 as usize;
-        let (cut, clogged) = (link.cut_until[class] > now, link.clogged_until);
+        let cut = link.cut_until[class] > now;
+        let clogged = link.clogged_until;
         let slow = link.slow_until[class] > now;
         let lost = link.happens(rates.drop);
         let long = link.happens(rates.delay);
@@ -387,7 +391,8 @@ impl Links {
             at = at.max(*arrives);
             *arrives = at;
         }
-        let (epoch, life) = (stream.epoch, if key.0 == to { stream.dialler } else { stream.peer });
+        let epoch = stream.epoch;
+        let life = if key.0 == to { stream.dialler } else { stream.peer };
         for at in std::iter::once(at).chain(twice.then_some(again)) {
             let event = message_event(from, received);
             self.deliver(at, (to, life), Some((key, epoch)), event);
@@ -407,12 +412,14 @@ impl Links {
             self.archive.pop_front();
         }
         self.archive.push_back(Archived { from, to: replica, received: received.clone() });
-        let (rate, many) = (self.rates.replay, self.archive.len() as u64);
+        let rate = self.rates.replay;
+        let many = self.archive.len() as u64;
         let link = self.link(from.node, to);
         if !link.happens(rate) {
             return;
         }
-        let (nth, wait) = (link.random.below(many), link.random.below(50_000));
+        let nth = link.random.below(many);
+        let wait = link.random.below(50_000);
         let Some(old) = self.archive.get(nth as usize) else {
             return;
         };
@@ -420,7 +427,8 @@ impl Links {
         let Some(port) = port.filter(|port| port.replica == old.to) else {
             return;
         };
-        let (to, event) = (old.to.node, message_event(old.from, &old.received));
+        let to = old.to.node;
+        let event = message_event(old.from, &old.received);
         self.deliver(self.now + 1 + wait, (to, port.life), None, event);
         self.faults.count(FaultKind::Replay);
     }
@@ -479,7 +487,8 @@ impl RaftNetwork for Endpoint {
         if request && class == Class::Data && state.refuses(key, epoch) {
             return SendOutcome::Full;
         }
-        let (own, theirs) = (state.frame_limits(self.me.node), state.frame_limits(to));
+        let own = state.frame_limits(self.me.node);
+        let theirs = state.frame_limits(to);
         match through_the_codec(message, body, own) {
             // A node without large commands closes a stream that brings one.
             Ok(_) if theirs != own && carry(message, body, theirs).is_err() => {
@@ -517,7 +526,8 @@ impl RaftNetwork for Endpoint {
     }
 
     fn want_bulk(&mut self, to: NodeId, wanted: bool) {
-        let (me, mut state) = (self.me.node, self.network.state());
+        let me = self.me.node;
+        let mut state = self.network.state();
         let Some(port) = state.ports.get_mut(&me) else {
             return;
         };

@@ -40,8 +40,10 @@ impl<W: Workload> World<W> {
         let state = self.host(node).state();
         self.crash(node, Crash::PowerCut);
         let host = self.host(node);
-        (host.disk, host.store) = (copy.disk, copy.store);
-        (host.repairing, host.loss) = (true, Some(Loss::Unnoticed));
+        host.disk = copy.disk;
+        host.store = copy.store;
+        host.repairing = true;
+        host.loss = Some(Loss::Unnoticed);
         self.invariants.mark_vote_lost(copy.of);
         self.counted.faults.count_in(FaultKind::OldCopy, state);
         self.record(|| format!("node {node} gets a copy that ends at {}", copy.last));

@@ -110,7 +110,8 @@ impl<W: Workload> World<W> {
     /// The replica of a node that runs with an empty directory.
     fn blank_replica(&mut self, node: NodeId) -> Option<MemberInfo> {
         let host = self.host(node);
-        let (process, knows) = (host.process.as_deref()?, host.knows_level);
+        let process = host.process.as_deref()?;
+        let knows = host.knows_level;
         process.driver.core().is_blank().then(|| MemberInfo {
             replica: process.me,
             peer_address: format!("node-{node}"),
@@ -169,8 +170,7 @@ impl<W: Workload> World<W> {
             return false;
         };
         let reply = Reply::Indexed(oneshot::channel().0);
-        let (kind, body) = (EntryKind::Command, payload.clone());
-        let proposal = PendingProposal::new(kind, body, reply, Micros::MAX);
+        let proposal = PendingProposal::new(EntryKind::Command, payload.clone(), reply, Micros::MAX);
         process.context.inbox.propose(proposal);
         self.invariants.add_poison(&payload);
         self.schedule_driver(at, 0);
@@ -280,7 +280,8 @@ impl<W: Workload> World<W> {
         let damaged = matches!(error, StartFailure::Log(OpenError::Corrupt(_)));
         let chosen = self.repairs.chance(REPAIRED);
         let interrupted = self.repairs.chance(INTERRUPTED);
-        let (stamp, draw) = (self.repairs.next(), self.repairs.next());
+        let stamp = self.repairs.next();
+        let draw = self.repairs.next();
         if !damaged || !chosen {
             return false;
         }
@@ -306,7 +307,8 @@ impl<W: Workload> World<W> {
         }
         self.counted.repairs += u64::from(done.is_ok());
         self.record(|| {
-            let (kept, lost) = (plan.kept, plan.lost_upto);
+            let kept = plan.kept;
+            let lost = plan.lost_upto;
             format!("node {node} is repaired, kept up to {kept} of {lost}: {done:?}, {crash:?}")
         });
         let takes = 100_000 + self.repairs.within(&self.rates.work);
@@ -317,7 +319,8 @@ impl<W: Workload> World<W> {
     /// `durable_promises`, once a repair has ended: the replica counts again, and its disk says so.
     pub(crate) fn check_repair(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
-        let (me, repairs) = (process.me, process.driver.core().is_repairing());
+        let me = process.me;
+        let repairs = process.driver.core().is_repairing();
         let noticed = process.driver.core().announces_repair();
         let host = self.host(at.node);
         if noticed && host.loss.is_some() {
@@ -326,7 +329,8 @@ impl<W: Workload> World<W> {
         if !host.repairing || repairs || host.loss == Some(Loss::Unnoticed) {
             return Ok(());
         }
-        (host.repairing, host.loss) = (false, None);
+        host.repairing = false;
+        host.loss = None;
         self.invariants.lost_replicas.remove(&me);
         self.counted.rejoined += 1;
         if self.disk_image(at.node)?.repairing {

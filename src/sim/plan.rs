@@ -174,7 +174,8 @@ impl Plan {
         let nodes = options.nodes.unwrap_or(drawn);
         let mut random = Random::named(seed, "swarm", 0);
         let spares = if random.chance(500) { 2 } else { 0 };
-        let (all, chaos) = ((nodes + spares) as u64, options.chaos_us);
+        let all = (nodes + spares) as u64;
+        let chaos = options.chaos_us;
         let mut rates = Rates::draw(&mut random, chaos);
         rates.draw_snapshots(&mut Random::named(seed, "snapshots", 0));
         rates.draw_work(&mut Random::named(seed, "work", 0));
@@ -395,7 +396,8 @@ fn aimed(seed: u64, chaos: Micros) -> impl Iterator<Item = Strike> {
     let pairs = (AIMED.len() * STATES.len()) as u64;
     (0..AIMED_EACH).map(move |nth| {
         let pair = (seed.wrapping_mul(AIMED_EACH).wrapping_add(nth) % pairs) as usize;
-        let (fault, state) = (AIMED[pair / STATES.len()], STATES[pair % STATES.len()]);
+        let fault = AIMED[pair / STATES.len()];
+        let state = STATES[pair % STATES.len()];
         Strike {
             other: 1 + random.below(8),
             long: random.below(LONGEST) >> random.below(6),
@@ -484,7 +486,8 @@ impl fmt::Display for Plan {
 
 impl fmt::Display for Strike {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (at, fault) = (self.at, self.fault.name());
+        let at = self.at;
+        let fault = self.fault.name();
         write!(f, "at {at} {fault} ")?;
         match self.target {
             Target::Node(node) => write!(f, "{node}")?,
@@ -492,7 +495,9 @@ impl fmt::Display for Strike {
             Target::In(state) => write!(f, "next-{}", state.name())?,
             Target::Installing => f.write_str("next-installing")?,
         }
-        let (other, long, draw) = (self.other, self.long, self.draw);
+        let other = self.other;
+        let long = self.long;
+        let draw = self.draw;
         write!(f, " other {other} for {long} draw {draw}")
     }
 }

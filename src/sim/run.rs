@@ -99,7 +99,8 @@ impl<W: Workload> World<W> {
         self.network.set_rates(self.rates.links.clone());
         self.quiet_until = 0;
         self.waiting_strikes.clear();
-        let (now, nodes) = (self.now, self.hosts.len() as NodeId);
+        let now = self.now;
+        let nodes = self.hosts.len() as NodeId;
         for host in &mut self.hosts {
             host.stalled_until = 0;
             host.slow_until = 0;
@@ -254,7 +255,8 @@ impl<W: Workload> World<W> {
     }
 
     pub(super) fn check_answers_within(&mut self, time: Micros, who: &str) -> Result<(), String> {
-        let (end, acked) = (self.now + time, self.clients.acked);
+        let end = self.now + time;
+        let acked = self.clients.acked;
         if !self.run(end, |world| world.clients.acked > acked)? {
             return Err(format!("{who} does not serve: {}", self.roles()));
         }
@@ -355,7 +357,9 @@ impl<W: Workload> World<W> {
             None => format!("{}: down", host.node),
             Some(process) => {
                 let core = process.driver.core();
-                let (term, commit, last) = (core.term(), core.commit(), core.last());
+                let term = core.term();
+                let commit = core.commit();
+                let last = core.last();
                 let applied = process.context.applied_index();
                 let wiped = if host.wiped { " (wiped)" } else { "" };
                 let role = core.role();

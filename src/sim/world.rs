@@ -218,13 +218,15 @@ impl<W: Workload> World<W> {
     // ---- processes ----
 
     pub(crate) fn start(&mut self, node: NodeId) -> Result<(), String> {
-        let (now, nodes) = (self.now, self.plan.nodes);
+        let now = self.now;
+        let nodes = self.plan.nodes;
         if self.kept_down.contains(&node) || self.running(node).is_some() {
             return Ok(());
         }
         let machine = self.workload.machine_on(&self.hosts[node as usize - 1].store);
         let machine = machine.map_err(|why| format!("the store of node {node}: {why}"))?;
-        let (network, rates) = (self.network.clone(), self.rates.clone());
+        let network = self.network.clone();
+        let rates = self.rates.clone();
         let host = self.host(node);
         let fault = host.damage.is_some() || host.disk_faults || host.full_until > now;
         match host.start(now, nodes, machine, &network, &rates) {
@@ -260,7 +262,8 @@ impl<W: Workload> World<W> {
             Damage::BitRotAnywhere(before) => Some(before),
             Damage::LostSync(_) | Damage::None => None,
         };
-        let (before, draw) = (before.or(host.promised.take()), host.random.next());
+        let before = before.or(host.promised.take());
+        let draw = host.random.next();
         if !self.repair(node, error, before.as_ref()) {
             self.replace_directory(node, before, draw);
         }
@@ -270,8 +273,8 @@ impl<W: Workload> World<W> {
         let life = self.host(node).life;
         let at = At { node, life };
         let process = self.live(at);
-        let (who, off) = (process.me, process.clock_is_off());
-        if off {
+        let who = process.me;
+        if process.clock_is_off() {
             let state = self.host(node).state();
             self.counted.faults.count_in(FaultKind::ClockRate, state);
         }
@@ -478,7 +481,8 @@ impl<W: Workload> World<W> {
 
     fn deliver(&mut self, packet: Packet) {
         let at = At { node: packet.to, life: packet.life };
-        let (now, verbose) = (self.now, self.verbose);
+        let now = self.now;
+        let verbose = self.verbose;
         if self.network.is_deliverable(&packet)
             && let Some(process) = self.process(at)
         {
@@ -516,7 +520,9 @@ impl<W: Workload> World<W> {
 
     /// A client with a session talks to a node, if it runs.
     fn act_in_session(&mut self) -> Result<(), String> {
-        let (now, leader, nodes) = (self.now, self.leader(), self.hosts.len() as u64);
+        let now = self.now;
+        let leader = self.leader();
+        let nodes = self.hosts.len() as u64;
         let Some(node) = self.clients.sessions.draw(nodes, leader) else {
             return Ok(());
         };
@@ -525,7 +531,8 @@ impl<W: Workload> World<W> {
             return Ok(());
         };
         let times = (now, process.local(now));
-        let (workload, invariants) = (&self.workload, &mut self.invariants);
+        let workload = &self.workload;
+        let invariants = &mut self.invariants;
         self.clients.act_in_session(workload, invariants, &process.context, at.life, times, route)?;
         self.schedule_driver(at, 0);
         Ok(())
@@ -533,7 +540,8 @@ impl<W: Workload> World<W> {
 
     /// A client reads at a node, if it runs.
     fn read(&mut self) -> Result<(), String> {
-        let (now, nodes) = (self.now, self.hosts.len() as u64);
+        let now = self.now;
+        let nodes = self.hosts.len() as u64;
         let Some(node) = self.clients.readers.draw(nodes) else {
             return Ok(());
         };
@@ -554,7 +562,8 @@ impl<W: Workload> World<W> {
         let Some((at, process)) = process_on(&self.hosts, node) else {
             return Ok(());
         };
-        let (context, local) = (&process.context, process.local(self.now));
+        let context = &process.context;
+        let local = process.local(self.now);
         self.clients.propose(&self.workload, &mut self.invariants, context, at.life, local, route)?;
         self.schedule_driver(at, 0);
         Ok(())

@@ -128,7 +128,8 @@ impl<S: StateMachine> TestCluster<S> {
     /// Waits for a leader that a quorum can reach and follows. A former leader that is cut off is never returned,
     /// even if it has not noticed yet. A leader of [another version](Self::with_version) is made to hand over.
     pub async fn leader(&self) -> RaftNode<S> {
-        let (begun, mut attempts) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut attempts = 0;
         loop {
             let leader = self.wait("a leader", || self.find_leader()).await;
             if let Some(leader) = typed(&leader) {
@@ -234,7 +235,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// # Panics
     /// If the node refuses to start.
     pub async fn start_blank(&mut self, id: NodeId) -> RaftNode<S> {
-        if (self.hosts.all().get(&id)).is_some_and(|host| host.node.is_some()) {
+        if self.hosts.all().get(&id).is_some_and(|host| host.node.is_some()) {
             self.kill(id).await;
         }
         self.hosts.wipe(id);
@@ -245,7 +246,8 @@ impl<S: StateMachine> TestCluster<S> {
     pub async fn add(&mut self) -> RaftNode<S> {
         let id = self.hosts.all().into_keys().next_back().unwrap_or(0) + 1;
         let node = self.start_blank(id).await;
-        let (me, begun) = (node.status().id, Instant::now());
+        let me = node.status().id;
+        let begun = Instant::now();
         let mut refusal = None;
         loop {
             let leader = self.leader().await;
@@ -272,7 +274,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
     pub async fn assert_converged(&self) {
         let digests = self.digests().await;
-        let conflicts = |one| (digests.iter()).any(|it| digests_conflict(one, it.1, S::DIGEST_TAG));
+        let conflicts = |one| digests.iter().any(|it| digests_conflict(one, it.1, S::DIGEST_TAG));
         if digests.iter().any(|it| conflicts(it.1)) {
             assert_equal("digests", digests);
         }
@@ -283,7 +285,8 @@ impl<S: StateMachine> TestCluster<S> {
         drop(states);
         let begun = Instant::now();
         loop {
-            let (mut indexes, mut hashes) = (Vec::new(), Vec::new());
+            let mut indexes = Vec::new();
+            let mut hashes = Vec::new();
             for node in self.settled().await.iter().filter_map(typed::<S>) {
                 let cut = node.freeze().await.expect("the state machine runs");
                 let mut hash = Xxh3::new();
@@ -327,7 +330,8 @@ impl<S: StateMachine> TestCluster<S> {
             election_timeout_max_ms: 1_000,
             heartbeat_interval_ms: 50,
         });
-        let (settings, hub) = (self.settings(id), self.hub.clone());
+        let settings = self.settings(id);
+        let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));
         let started = builder.start_in_memory(replica, settings, disk, hub);
         let node = started.await?.into_typed();
@@ -339,7 +343,8 @@ impl<S: StateMachine> TestCluster<S> {
     fn settings(&self, id: NodeId) -> Cluster {
         let credentials = Credentials::from_secret(&self.secret, "test", id);
         let credentials = credentials.expect("the name and the ID are valid");
-        let (listen, address) = (([127, 0, 0, 1], 0).into(), |id| format!("node-{id}:1"));
+        let listen = ([127, 0, 0, 1], 0).into();
+        let address = |id| format!("node-{id}:1");
         let others = (1..=self.founders).map(|id| (id, address(id)));
         let all = self.hosts.all().into_keys().map(|id| (id, address(id)));
         let settings = match self.founders {
@@ -368,7 +373,8 @@ impl<S: StateMachine> TestCluster<S> {
     async fn settled(&self) -> Vec<Arc<dyn AnyNode>> {
         self.wait("all members to catch up", || {
             let leader = self.find_leader()?;
-            let (status, members) = (leader.status(), leader.members()?);
+            let status = leader.status();
+            let members = leader.members()?;
             let mut nodes = self.hosts.running();
             nodes.retain(|node| members.members().any(|one| one.replica == node.status().id));
             let mut has_all = status.last.term == status.term;
@@ -387,7 +393,8 @@ impl<S: StateMachine> TestCluster<S> {
     async fn digests(&self) -> Vec<(NodeId, u128)> {
         let begun = Instant::now();
         loop {
-            let (mut indexes, mut digests) = (Vec::new(), Vec::new());
+            let mut indexes = Vec::new();
+            let mut digests = Vec::new();
             for node in self.settled().await {
                 let (index, digest) = node.digest().await;
                 indexes.push(index);

@@ -132,14 +132,16 @@ where
 
     /// Applies a command from its bytes, as a node does.
     fn apply(&self, machine: &mut S, nth: usize) -> Checked<S::Response> {
-        let (payload, changes) = (&self.payloads[nth], &mut Changes::disabled());
+        let payload = &self.payloads[nth];
+        let changes = &mut Changes::disabled();
         let applied = machine.apply_payload(&context(nth), payload, changes);
         Rule::Encoding.works("decode", applied)
     }
 
     /// Requires the state after `count` commands.
     pub(super) fn expect(&self, machine: &S, count: usize, rule: Rule, when: &str) -> Checked {
-        let ((state, digest), expected) = (self.state(machine), &self.states[count]);
+        let (state, digest) = self.state(machine);
+        let expected = &self.states[count];
         let what = |it| format!("{when}, {it} after {count} commands");
         rule.equal(&what("the state"), &state, &expected.0)?;
         Rule::Digest.equal(&what("the digest"), &digest, &expected.1)
@@ -161,7 +163,8 @@ where
     }
 
     fn originals(&self, commands: Vec<S::Command>) -> Checked {
-        let (mut machine, when) = (self.after(0)?, "with commands that were never encoded");
+        let mut machine = self.after(0)?;
+        let when = "with commands that were never encoded";
         for (nth, command) in commands.into_iter().enumerate() {
             let response = machine.apply(&context(nth), command);
             let what = format!("{when}, the response to command {}", nth + 1);
@@ -223,7 +226,8 @@ where
 
     /// Begins a term after `count` commands and lets time pass, on a watched replica and on one from its snapshot.
     fn timers(&self, count: usize) -> Checked {
-        let (mut watched, mut restored) = (Watched::new(self.after(count)?)?, (self.new)()?);
+        let mut watched = Watched::new(self.after(count)?)?;
+        let mut restored = (self.new)()?;
         let mut bytes = Vec::new();
         Rule::Snapshot.works("write", watched.machine.freeze().write(&mut bytes))?;
         let result = with_second_pass(|_| restored.restore(&mut bytes.as_slice()));
@@ -250,7 +254,8 @@ where
         same("`begin_term`", &restored, &watched.machine)?;
         for time_us in times {
             if let Some(payload) = due(&watched.machine, time_us)? {
-                (at.index, at.time_us) = (at.index + 1, time_us);
+                at.index += 1;
+                at.time_us = time_us;
                 watched.apply(&at, &payload, DUE)?;
                 let applied = restored.apply_payload(&at, &payload, &mut Changes::disabled());
                 Rule::Encoding.works("decode", applied)?;
@@ -284,7 +289,8 @@ where
             if watched.machine.due(time_us).is_some() {
                 continue;
             }
-            let (records, before) = (watched.copy.clone(), self.state(&watched.machine).0);
+            let records = watched.copy.clone();
+            let before = self.state(&watched.machine).0;
             watched.apply(&next(), &payload, DUE)?;
             let once = self.state(&watched.machine).0;
             watched.apply(&next(), &payload, DUE)?;
@@ -298,8 +304,10 @@ where
 
     /// Takes a view and a snapshot after `count` commands, and uses them after all the others, as a node does.
     fn view_and_snapshot(&self, count: usize) -> Checked {
-        let (mut machine, last) = (self.after(count)?, self.payloads.len());
-        let (view, frozen) = (machine.view(), machine.freeze());
+        let mut machine = self.after(count)?;
+        let last = self.payloads.len();
+        let view = machine.view();
+        let frozen = machine.freeze();
         (count..last).try_for_each(|nth| self.apply(&mut machine, nth).map(drop))?;
         let what = format!("after later commands, the view of the state after {count} commands");
         Rule::View.equal(&what, &(self.read)(&view), &self.states[count].0)?;
@@ -350,7 +358,9 @@ fn due<S: StateMachine>(machine: &S, time_us: u64) -> Checked<Option<Vec<u8>>> {
 
 fn encode<S: StateMachine>((nth, command): (usize, &S::Command)) -> Checked<Vec<u8>> {
     const BEFORE: &[u8] = b"envelope";
-    let (rule, number, mut out) = (Rule::Encoding, nth + 1, BEFORE.to_vec());
+    let rule = Rule::Encoding;
+    let number = nth + 1;
+    let mut out = BEFORE.to_vec();
     rule.guard(&format!("with command {number}"), || rule.works("encode", S::encode(command, &mut out)))?;
     let overwritten = || rule.broken("`encode` changed what its buffer held, instead of appending");
     let payload = out.strip_prefix(BEFORE).ok_or_else(overwritten)?;

@@ -90,7 +90,8 @@ where
         commands: Range<usize>,
         apply: &mut Apply<'_, D::Command, D::Response>,
     ) -> Result<Vec<D::Response>, StoreError> {
-        let (payloads, changes) = (&self.reference.payloads, &mut Changes::disabled());
+        let payloads = &self.reference.payloads;
+        let changes = &mut Changes::disabled();
         let responses = commands.map(|nth| apply(&context(nth), D::decode(&payloads[nth])?, changes));
         responses.collect()
     }
@@ -111,7 +112,8 @@ where
     }
 
     fn emptiness(&self) -> Checked {
-        let (dir, rule) = (directory(), Rule::Emptiness);
+        let dir = directory();
+        let rule = Rule::Emptiness;
         let mut store = self.open(&dir)?;
         Rule::Records.require(records(&mut store)?.is_empty(), "a new store has records")?;
         let empty = rule.works("is_empty", store.is_empty())?;
@@ -125,7 +127,9 @@ where
     }
 
     fn transactions(&self) -> Checked {
-        let (dir, rule, all) = (directory(), Rule::Transaction, 0..self.count());
+        let dir = directory();
+        let rule = Rule::Transaction;
+        let all = 0..self.count();
         let mut store = upgraded(self.open(&dir)?);
         self.commit(&mut store, 0..0, put(some_records(b"first")))?;
         let what = "after a batch without commands, the table of records";
@@ -153,7 +157,9 @@ where
     }
 
     fn reopening(&self) -> Checked {
-        let (dir, rule, half) = (directory(), Rule::Reopening, self.count().div_ceil(2));
+        let dir = directory();
+        let rule = Rule::Reopening;
+        let half = self.count().div_ceil(2);
         let mut store = upgraded(self.open(&dir)?);
         self.commit(&mut store, 0..half, put(some_records(b"kept")))?;
         rule.works("sync", store.sync())?;
@@ -165,10 +171,13 @@ where
     }
 
     fn export_and_import(&self) -> Checked {
-        let (dirs, rule) = ([directory(), directory()], Rule::Snapshot);
-        let (mut sender, mut receiver) = (upgraded(self.open(&dirs[0])?), self.open(&dirs[1])?);
+        let dirs = [directory(), directory()];
+        let rule = Rule::Snapshot;
+        let mut sender = upgraded(self.open(&dirs[0])?);
+        let mut receiver = self.open(&dirs[1])?;
         self.commit(&mut sender, 0..self.count(), put(some_records(MARK)))?;
-        let (view, mut bytes) = (sender.view(), Vec::new());
+        let view = sender.view();
+        let mut bytes = Vec::new();
         rule.works("export", D::export_stream(&view, &mut bytes))?;
         let carried = bytes.windows(MARK.len()).any(|window| window == MARK);
         Rule::Records.require(!carried, "an export contains a record of its sender")?;
@@ -198,7 +207,8 @@ where
 
 /// All parts of an export. Each is read twice, the second time in reverse order, as transfers that resume do.
 fn parts<D: DiskStateMachine>(view: &D::View) -> Checked<Vec<u8>> {
-    let (mut positions, mut parts) = (vec![Vec::new()], Vec::new());
+    let mut positions = vec![Vec::new()];
+    let mut parts = Vec::new();
     while let Some(from) = positions.last() {
         match Rule::Snapshot.works("export", D::export(view, from, &mut Vec::new()))? {
             Some(next) => positions.push(next),

@@ -77,7 +77,8 @@ impl<S: StateMachine> Watched<S> {
         let some = self.copy.keys().step_by(self.copy.len() / KEYS + 1);
         let parents = some.clone().filter_map(|key| Some(&key[..=key.rfind('/')?]));
         for prefix in some.map(String::as_str).chain(parents).chain(["/"]) {
-            let (all, what) = (keys(prefix, None, usize::MAX)?, format!("the scan of {prefix:?}"));
+            let all = keys(prefix, None, usize::MAX)?;
+            let what = format!("the scan of {prefix:?}");
             let mut sorted = Vec::from_iter(&all);
             sorted.sort();
             let expected = self.copy.keys().filter(|key| key.starts_with(prefix));

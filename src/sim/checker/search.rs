@@ -158,7 +158,8 @@ impl Search {
         while self.low < self.answered && self.is_done(self.low) {
             self.low += 1;
         }
-        let (mut first_answer, mut open) = (usize::MAX, Vec::new());
+        let mut first_answer = usize::MAX;
+        let mut open = Vec::new();
         let answered = self.operations.iter().enumerate().take(self.answered);
         for (nth, one) in answered.skip(self.low) {
             if one.invoked > first_answer {

@@ -75,7 +75,8 @@ fn take_answered<P, T>(
     node: NodeId,
     local: Micros,
 ) -> Result<Vec<(P, T)>, String> {
-    let (mut nth, mut answered) = (0, Vec::new());
+    let mut nth = 0;
+    let mut answered = Vec::new();
     while let Some(one) = all.get_mut(nth) {
         match request(one).poll(node, local)? {
             Some(answer) => answered.push((all.swap_remove(nth), answer)),

@@ -271,7 +271,8 @@ impl<W: Workload> Clients<W> {
         one: &Attempt<Response<W>>,
         answer: Result<Response<W>, ProposeError>,
     ) -> Result<(), String> {
-        let (session, seq) = (one.session, one.seq);
+        let session = one.session;
+        let seq = one.seq;
         let mut clients = self.sessions.clients.iter_mut();
         let Some(client) = clients.find(|client| client.session == Some(session)) else {
             // The client has left the session.
@@ -383,7 +384,8 @@ fn put_system(
     route: Route,
 ) -> oneshot::Receiver<Result<LogIndex, ProposeError>> {
     let (reply, answer) = oneshot::channel();
-    let (payload, reply) = (entry.encode(), Reply::System(reply));
+    let payload = entry.encode();
+    let reply = Reply::System(reply);
     let mut proposal = PendingProposal::new(EntryKind::System, payload, reply, deadline);
     route.set_on(&mut proposal);
     context.inbox.propose(proposal);

@@ -119,7 +119,8 @@ impl Image {
     /// Whether entries, or term and vote, of `before` are gone.
     pub(crate) fn lacks_of(&self, before: &Self) -> bool {
         let last = before.chain.last();
-        let (now, then) = (self.hard, before.hard);
+        let now = self.hard;
+        let then = before.hard;
         let forgot = now.term < then.term || now.term == then.term && now != then;
         self.chain.hash_at(last) != before.chain.hash_at(last) || forgot
     }
@@ -177,7 +178,8 @@ pub(crate) fn start_with_store<S: StateMachine>(
     limits: Limits,
     removed: &[LogId],
 ) -> Result<(LogIndex, u128), String> {
-    let (log, mut state) = (without(disk, node, limits, removed)?, ReplicaState::new(store));
+    let log = without(disk, node, limits, removed)?;
+    let mut state = ReplicaState::new(store);
     let restored = restore_replica(&log, &mut state, identity(node), u32::MAX);
     let restored = restored.map_err(|why| why.to_string())?;
     Ok((restored.applied.0.index, state.digest()))

@@ -27,7 +27,8 @@ impl<W: Workload> World<W> {
         let Some(process) = host.process.as_deref() else {
             return Ok(());
         };
-        let (me, core) = (process.me, process.driver.core());
+        let me = process.me;
+        let core = process.driver.core();
         if let Some(what) = core.contradiction() {
             return Err(format!("leader_state: {me} {what}"));
         }
@@ -75,7 +76,8 @@ impl<W: Workload> World<W> {
         let Some(follower) = peer.process.as_deref() else {
             return Ok(());
         };
-        let (theirs, matched) = (follower.driver.core(), view.matched);
+        let theirs = follower.driver.core();
+        let matched = view.matched;
         // Until an installed snapshot is durable in the log, a power cut leaves the log before it.
         let installs = theirs.log_start().index > theirs.durable();
         let holds = leader.chain.hash_at(matched) == follower.chain.hash_at(matched)
@@ -167,7 +169,9 @@ fn says_what_is(core: &RaftCore, facts: &LocalFacts) -> Result<(), String> {
     if right && facts.repairing == repairing {
         return Ok(());
     }
-    let (me, genesis, level) = (core.me(), core.genesis(), core.feature_level());
+    let me = core.me();
+    let genesis = core.genesis();
+    let level = core.feature_level();
     Err(format!(
         "hello_facts: {me} says {facts:?}, it is blank {blank}, under repair {repairing}, of {genesis} at level {level}"
     ))

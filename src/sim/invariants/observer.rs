@@ -85,8 +85,10 @@ impl<W: Workload> World<W> {
     /// the entries that its log is about to drop.
     fn check_store(&mut self, at: At, removed: &[LogId]) -> Result<(), String> {
         let process = self.live(at);
-        let (me, core) = (process.me, process.driver.core());
-        let (start, installs) = (core.log_start(), core.log_start().index > core.durable());
+        let me = process.me;
+        let core = process.driver.core();
+        let start = core.log_start();
+        let installs = start.index > core.durable();
         process.seen.log_start = start;
         let host = &self.hosts[at.node as usize - 1];
         if host.disk_faults || host.damage.is_some() {
@@ -167,11 +169,17 @@ impl<W: Workload> World<W> {
         }
         let process = self.live(at);
         let from = process.chain.follow(process.driver.log())?;
-        let (core, me) = (process.driver.core(), process.me);
-        let (term, commit, last) = (core.term(), core.commit(), process.chain.last());
-        let (role, leading) = (core.role(), core.is_leader());
-        let (level, knows) = (core.feature_level(), core.packed_support());
-        let (configurations, durable) = (core.configurations().to_vec(), core.durable());
+        let core = process.driver.core();
+        let me = process.me;
+        let term = core.term();
+        let commit = core.commit();
+        let last = process.chain.last();
+        let role = core.role();
+        let leading = core.is_leader();
+        let level = core.feature_level();
+        let knows = core.packed_support();
+        let configurations = core.configurations().to_vec();
+        let durable = core.durable();
         let seen = process.seen;
         process.seen.term = term;
         process.seen.commit = commit;
@@ -216,7 +224,8 @@ impl<W: Workload> World<W> {
 
     fn count_snapshots(&mut self, at: At) {
         let process = self.live(at);
-        let (now, seen) = (process.driver.snapshot_counters(), process.seen.snapshots);
+        let now = process.driver.snapshot_counters();
+        let seen = process.seen.snapshots;
         process.seen.snapshots = now;
         self.counted.snapshots += now.taken - seen.taken;
         self.counted.installs += now.installed - seen.installed;
@@ -256,8 +265,10 @@ impl<W: Workload> World<W> {
     /// `election_safety`, `single_vote` and `leader_completeness` at an election, `commit_rule` at a commit.
     fn check_leader(&mut self, at: At, commits: bool) -> Result<(), String> {
         let process = self.live(at);
-        let (me, core) = (process.me, process.driver.core());
-        let (term, commit) = (core.term(), core.commit());
+        let me = process.me;
+        let core = process.driver.core();
+        let term = core.term();
+        let commit = core.commit();
         let configuration = core.configuration().cloned();
         let configurations = core.configurations().to_vec();
         let first_seen = process.seen.led != term;
@@ -312,7 +323,8 @@ impl<W: Workload> World<W> {
     pub(crate) fn check_applied(&mut self, at: At) -> Result<(), String> {
         let process = self.live(at);
         let applied = process.context.applied::<W::Machine>();
-        let (me, index) = (process.me, applied.id.index);
+        let me = process.me;
+        let index = applied.id.index;
         if index < process.seen.applied || index > process.driver.core().commit() {
             return Err(format!("monotonic_state: {me} has applied {index}, before {:?}", process.seen));
         }

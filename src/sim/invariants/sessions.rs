@@ -117,7 +117,8 @@ impl SessionModel {
     }
 
     fn expire(&mut self) {
-        let (before, now) = (self.open.len(), self.active_us);
+        let before = self.open.len();
+        let now = self.active_us;
         self.open.retain(|_, one| now - one.used_us <= SESSION_LIMITS.idle_us);
         self.counts.expired += (before - self.open.len()) as u64;
     }

@@ -107,7 +107,8 @@ impl Forwarding {
 
     /// A request as the leader's driver gets it.
     fn received(&self, request: ForwardRequest, payload: Bytes) -> Forward {
-        let (id, answers) = (request.id, Arc::clone(&self.answers));
+        let id = request.id;
+        let answers = Arc::clone(&self.answers);
         Forward {
             term: request.term,
             kind: request.kind,
@@ -167,9 +168,11 @@ impl Links {
         let life = self.ports.get(&from.node).map_or(0, |port| port.life);
         let follower = (from.node, life);
         let connection = self.connect(follower, to);
-        let (all, mut requests) = (&mut self.forwarding, Vec::new());
+        let all = &mut self.forwarding;
+        let mut requests = Vec::new();
         for forward in forwards {
-            let (id, kind) = (all.next_request, forward.kind);
+            let id = all.next_request;
+            let kind = forward.kind;
             all.next_request += 1;
             let timeout = (forward.patience + FORWARD_GRACE).as_micros() as Micros;
             all.events.push(match connection {
@@ -228,7 +231,8 @@ impl Links {
         let random = &mut self.forwarding.random;
         let class = random.pick(&[Class::Control, Class::Bulk])?;
         let extensions = Extensions { lz4: random.chance(200), forward_batches: random.chance(800) };
-        let (own, peer) = (self.ports.get(&follower.0)?, self.ports.get(&to)?);
+        let own = self.ports.get(&follower.0)?;
+        let peer = self.ports.get(&to)?;
         if !own.dials.contains(&to) || !own.accepts(peer) || self.is_cut((follower.0, to, class)) {
             return None;
         }
@@ -243,12 +247,17 @@ impl Links {
     /// When the next frame in this direction arrives, unless it is lost.
     fn arrival(&mut self, number: u64, direction: usize) -> Option<Micros> {
         let connection = self.forwarding.connections.get(&number)?;
-        let (previous, class) = (connection.arrives[direction]?, connection.class as usize);
-        let (now, ends) = (self.now, connection.ends);
+        let previous = connection.arrives[direction]?;
+        let class = connection.class as usize;
+        let now = self.now;
+        let ends = connection.ends;
         let link = self.link(ends[direction].0, ends[1 - direction].0);
-        let (is_cut, is_slow) = (link.cut_until[class] > now, link.slow_until[class] > now);
-        let (factor, earliest) = (link.factor, previous.max(link.clogged_until));
-        let (rates, random) = (&self.rates, &mut self.forwarding.random);
+        let is_cut = link.cut_until[class] > now;
+        let is_slow = link.slow_until[class] > now;
+        let factor = link.factor;
+        let earliest = previous.max(link.clogged_until);
+        let rates = &self.rates;
+        let random = &mut self.forwarding.random;
         let mut at = now + 1 + random.within(&rates.latency);
         if is_slow || random.chance(rates.delay * factor) {
             at += random.within(&SLOW_DELAY);
@@ -294,7 +303,8 @@ fn carry_requests(
 
 /// Encodes an answer and decodes it again.
 fn carry_answer(id: u64, outcome: ForwardOutcome) -> Result<ForwardEvent, Malformed> {
-    let (mut frame, limits) = (BytesMut::new(), FrameLimits::default());
+    let mut frame = BytesMut::new();
+    let limits = FrameLimits::default();
     let body = encode_reply(id, outcome, &limits, &mut frame);
     frame.extend_from_slice(&body);
     let mut assembler = ForwardAssembler::new(LinkClass::Forward, true, limits);
