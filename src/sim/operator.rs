@@ -66,7 +66,8 @@ impl<W: Workload> World<W> {
         let (_, current) = self.invariants.committed_configuration().unwrap_or_default();
         let beyond = |host: &Host<W::Machine>| {
             let process = host.process.as_deref();
-            let asked = process.is_some_and(|it| it.change_pending_until >= self.now || it.driver.holds_change());
+            let asked = process
+                .is_some_and(|process| process.change_pending_until >= self.now || process.driver.holds_change());
             // The next leader has the newest committed entry.
             let last = process.map(|process| process.driver.core().last());
             let lost = last.is_some_and(|last| last.term < self.invariants.committed_term());

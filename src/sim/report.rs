@@ -76,9 +76,9 @@ pub struct Failure {
 impl Failure {
     /// The invariant that was broken, such as `commit_rule`, or the first words of the failure.
     pub fn kind(&self) -> String {
-        let is_name = |word: &str| word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+        let is_name = |word: &str| word.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_');
         // The name may follow the place of the failure, as in "node 2: log_recovery: ...".
-        let mut prefixes = self.what.split_inclusive(": ").filter_map(|it| it.strip_suffix(": "));
+        let mut prefixes = self.what.split_inclusive(": ").filter_map(|part| part.strip_suffix(": "));
         if let Some(name) = prefixes.find(|word| is_name(word)) {
             return name.to_owned();
         }

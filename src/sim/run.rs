@@ -208,7 +208,7 @@ impl<W: Workload> World<W> {
             let give_up = self.now + LIVENESS_TIMEOUT;
             let is_member = |world: &Self| {
                 let configuration = world.invariants.committed_configuration();
-                configuration.is_some_and(|(_, it)| it.member(lost).is_some())
+                configuration.is_some_and(|(_, members)| members.member(lost).is_some())
             };
             while is_member(self) {
                 if self.now > give_up {
@@ -227,7 +227,7 @@ impl<W: Workload> World<W> {
     /// Requests a change as soon as a leader takes one, and gives it time to decide.
     fn try_change(&mut self, change: Change) -> Result<(), String> {
         let takes_changes = |world: &Self| {
-            let leader = world.leader().and_then(|it| process_on(&world.hosts, it));
+            let leader = world.leader().and_then(|node| process_on(&world.hosts, node));
             leader.is_some_and(|(_, process)| process.driver.core().may_change())
         };
         self.check_soon("changes_keep_quorum: no leader takes changes", takes_changes)?;

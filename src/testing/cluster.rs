@@ -149,7 +149,7 @@ impl<S: StateMachine> TestCluster<S> {
         self.wait("a leader, and a node of this version", || {
             let leader = self.find_leader()?;
             let id = leader.status().id.node;
-            let follows = |it: &RaftNode<S>| it.leader_id() == Some(id) && self.hub.reaches(it.id(), id);
+            let follows = |node: &RaftNode<S>| node.leader_id() == Some(id) && self.hub.reaches(node.id(), id);
             typed(&leader).or_else(|| self.nodes().into_iter().find(follows))
         })
         .await
@@ -252,7 +252,7 @@ impl<S: StateMachine> TestCluster<S> {
         loop {
             let leader = self.leader().await;
             let committed = leader.committed_membership();
-            if committed.is_some_and(|(_, it)| it.is_voter(me) && it.outgoing.is_empty()) {
+            if committed.is_some_and(|(_, members)| members.is_voter(me) && members.outgoing.is_empty()) {
                 return node;
             }
             let mut waiting = leader.waiting_nodes().into_iter();
@@ -274,8 +274,8 @@ impl<S: StateMachine> TestCluster<S> {
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
     pub async fn assert_converged(&self) {
         let digests = self.digests().await;
-        let conflicts = |one| digests.iter().any(|it| digests_conflict(one, it.1, S::DIGEST_TAG));
-        if digests.iter().any(|it| conflicts(it.1)) {
+        let conflicts = |one| digests.iter().any(|&(_, other)| digests_conflict(one, other, S::DIGEST_TAG));
+        if digests.iter().any(|&(_, digest)| conflicts(digest)) {
             assert_equal("digests", digests);
         }
         let states = self.states().await;
@@ -308,7 +308,7 @@ impl<S: StateMachine> TestCluster<S> {
     /// As `assert_converged`.
     pub async fn assert_converged_by<T: PartialEq + Debug>(&self, read: impl Fn(&S::View) -> T) -> T {
         let states = self.states().await;
-        let found = states.iter().map(|(id, it)| (*id, read(&it.view)));
+        let found = states.iter().map(|(id, state)| (*id, read(&state.view)));
         assert_equal("states", found.collect());
         read(&states.first().expect("a member runs this version").1.view)
     }
@@ -361,8 +361,8 @@ impl<S: StateMachine> TestCluster<S> {
         nodes.into_iter().zip(&all).find_map(|(node, status)| {
             let id = status.id.node;
             let follows = |other| {
-                let mut seen = all.iter().map(|it| (it.id.node, it.leader.node, it.term));
-                seen.any(|it| it == (other, Some(id), status.term)) && self.hub.reaches(other, id)
+                let mut seen = all.iter().map(|theirs| (theirs.id.node, theirs.leader.node, theirs.term));
+                seen.any(|claim| claim == (other, Some(id), status.term)) && self.hub.reaches(other, id)
             };
             let leads = status.role == RaftRole::Leader;
             (leads && node.members()?.is_quorum(|who| follows(who.node))).then_some(node)
@@ -446,7 +446,7 @@ fn is_transient(error: &ProposeError) -> bool {
 }
 
 fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>) {
-    let equal = found.iter().all(|(_, it)| *it == found[0].1);
+    let equal = found.iter().all(|(_, state)| *state == found[0].1);
     assert!(equal, "the nodes have diverged; {what} by node: {:#?}", BTreeMap::from_iter(found));
 }
 

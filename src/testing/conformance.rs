@@ -142,7 +142,7 @@ where
     pub(super) fn expect(&self, machine: &S, count: usize, rule: Rule, when: &str) -> Checked {
         let (state, digest) = self.state(machine);
         let expected = &self.states[count];
-        let what = |it| format!("{when}, {it} after {count} commands");
+        let what = |subject| format!("{when}, {subject} after {count} commands");
         rule.equal(&what("the state"), &state, &expected.0)?;
         Rule::Digest.equal(&what("the digest"), &digest, &expected.1)
     }
@@ -180,7 +180,7 @@ where
             let Some(bytes) = S::encode_response(response) else {
                 continue;
             };
-            let again = S::decode_response(&bytes).and_then(|it| S::encode_response(&it));
+            let again = S::decode_response(&bytes).and_then(|decoded| S::encode_response(&decoded));
             let what = format!("the response to command {number}, decoded and encoded again,");
             Rule::Encoding.equal(&what, &again, &Some(bytes))?;
         }

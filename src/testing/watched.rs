@@ -53,7 +53,7 @@ impl<S: StateMachine> Watched<S> {
             let key = change.key.into_owned();
             let prefixes = if changes.is_deferred(nth) { S::DEFERRED_PREFIXES } else { &["/"] };
             let found = format!("{what} reported the key {key:?}, which starts with none of {prefixes:?}");
-            Rule::Watch.require(prefixes.iter().any(|it| key.starts_with(it)), found)?;
+            Rule::Watch.require(prefixes.iter().any(|prefix| key.starts_with(prefix)), found)?;
             match change.value {
                 Some(value) => self.copy.insert(key, value.into_owned()),
                 None => self.copy.remove(&key),
