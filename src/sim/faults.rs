@@ -1,4 +1,5 @@
-//! The kinds of faults, and how often each was injected into a node in each state. Also what became of forwarded commands.
+//! The kinds of faults, and how often each was injected into a node in each state.
+//! Also what became of forwarded commands.
 
 use std::collections::BTreeMap;
 
@@ -156,7 +157,8 @@ names! {
     ForwardResult {
         /// The leader answered that it was applied.
         Applied = "applied",
-        /// It was applied outside a session, and the follower had no response for its caller. It also counts as `Applied`.
+        /// It was applied outside a session, and the follower had no response for its caller. It
+        /// also counts as `Applied`.
         NoResponse = "applied-without-response",
         /// The leader appended it, and answered that the outcome is unknown.
         Unknown = "unknown",

@@ -40,8 +40,8 @@ impl Limits {
         (self.command_bytes - DEFAULT_COMMAND_BYTES).next_multiple_of(4096)
     }
 
-    /// Small segments, so that some hundred entries or two of the largest rotate them, and little stays mapped. The ready
-    /// window must hold two of the largest entries beyond the reserve, or proposals wait for ever.
+    /// Small segments, so that some hundred entries or two of the largest rotate them, and little stays mapped. The
+    /// ready window must hold two of the largest entries beyond the reserve, or proposals wait for ever.
     pub(crate) fn log_options(self) -> LogOptions {
         let extra = self.extra_bytes();
         LogOptions {

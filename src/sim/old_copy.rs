@@ -10,7 +10,8 @@ use super::world::{Event, World, process_on};
 use crate::types::{Micros, NodeId};
 use crate::wal::Crash;
 
-/// Shorter than the time after a start in which a replica gives no vote. Its first may be for itself, at its first timeout.
+/// Shorter than the time after a start in which a replica gives no vote. Its first may be for
+/// itself, at its first timeout.
 const NOTICE_WITHIN: Micros = ELECTION_MIN * 5 / 6;
 
 impl<W: Workload> World<W> {

@@ -3,9 +3,9 @@
 //! A plan is drawn from a seed before the run, so a fault can be removed from it without moving the
 //! others: that is how a failing run is made small.
 //!
-//! Each seed leaves out about half of the kinds of faults, which is known as swarm testing. A quarter of the faults hit the
-//! leader. Others wait until a node installs a snapshot or is in a certain state, and successive seeds go through all pairs
-//! of fault and state.
+//! Each seed leaves out about half of the kinds of faults, which is known as swarm testing. A quarter of the faults hit
+//! the leader. Others wait until a node installs a snapshot or is in a certain state, and successive seeds go through
+//! all pairs of fault and state.
 //!
 //! A plan prints as a script, one fact a line; `#` begins a comment. A fault is
 //! `at TIME FAULT TARGET other OFFSET for LONG draw NUMBER`, times in microseconds.

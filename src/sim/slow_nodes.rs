@@ -37,7 +37,8 @@ impl<W: Workload> World<W> {
         self.schedule.add(now + THROTTLE_PERIOD, Event::Throttle(node));
     }
 
-    /// `slow_leader`: the leader of a healthy cluster becomes slow. It must notice, and hand over only with the setting.
+    /// `slow_leader`: the leader of a healthy cluster becomes slow. It must notice, and hand
+    /// over only with the setting.
     pub(super) fn check_slow_leader(&mut self) -> Result<(), String> {
         let leader = self.replaceable_leader();
         let Some((at, process)) = leader.and_then(|node| process_on(&self.hosts, node)) else {

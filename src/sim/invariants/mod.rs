@@ -66,7 +66,8 @@
 //!   it (by upgrades and downgrades, in a third of the seeds). No large command is appended below level 4.
 //! * `quorum_serves`: A quorum serves while the other nodes are down (after the faults).
 //! * `changes_keep_quorum`: No change of members ends the quorum (with lost voters, in every second seed).
-//! * `liveness`: The healed cluster serves, also at followers, on slow disks and on long links (at the end of each seed).
+//! * `liveness`: The healed cluster serves, also at followers, on slow disks and on long links (at the end of each
+//!   seed).
 //! * `changes_finish`, `convergence`, `bounded_terms`: The healed cluster finishes changes of members and converges,
 //!   within 20 terms (at the end of each seed).
 //! * `stable_leader`: A slow cluster keeps its leader under load (in a quarter of the seeds).

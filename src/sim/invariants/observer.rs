@@ -17,7 +17,8 @@ use crate::wal::Crash;
 const BROKEN: [&str; 4] = ["leads term", "differs from", "too large", "the log wants"];
 /// Part of the failure reason of a replica whose state differs.
 const DIVERGED: &str = "state digest differs from the quorum's";
-/// Reading a disk back reads its whole log: it happens more rarely each time that this many entries have been committed.
+/// Reading a disk back reads its whole log: it happens more rarely each time that this many
+/// entries have been committed.
 const LONG_LOG: LogIndex = 1_000;
 /// One batch or one append may begin below a bound and end above it.
 const OVERHANG: usize = 4 << 20;
