@@ -61,7 +61,8 @@ fn generate(descriptors: FileDescriptorSet, builder: Builder) -> BTreeMap<String
     };
     let files = fs::read_dir(out.path()).expect("generated files").map(read);
 
-    // A node has either the service `Machine` or `Router`, `Fleet` only with Conveyor's services, and reflection lists what it has.
+    // A node has either the service `Machine` or `Router`, `Fleet` only with Conveyor's services, and
+    // reflection lists what it has.
     let mut sets = BTreeMap::<_, FileDescriptorSet>::new();
     for mut file in descriptors.file {
         file.source_code_info = None;

@@ -21,7 +21,8 @@ not a command
 {"CommitSourceOffset":{"source_id":"orders","partition":3,"offset":9}}
 "#;
 
-/// Held while `dev` runs. Its ports are free until its nodes start, and between two runs, so another `dev` could choose them.
+/// Held while `dev` runs. Its ports are free until its nodes start, and between two runs, so
+/// another `dev` could choose them.
 pub(crate) fn ports_guard() -> common::TestGuard {
     common::guard_at(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("dev"))
 }

@@ -12,8 +12,8 @@ fn pause(begun: Instant, timeout: Duration, why: impl Display) -> Duration {
     (waited / 10).clamp(Duration::from_millis(2), Duration::from_millis(20))
 }
 
-/// Blocks until an attempt succeeds. A failure of the test names the last error. A slow attempt, such as one that starts
-/// a program, is followed by a longer pause, so that waiting leaves the processors to other tests.
+/// Blocks until an attempt succeeds. A failure of the test names the last error. A slow attempt, such as one that
+/// starts a program, is followed by a longer pause, so that waiting leaves the processors to other tests.
 pub(crate) fn retry<T, E: Display>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> T {
     let begun = Instant::now();
     loop {

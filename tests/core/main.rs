@@ -13,8 +13,8 @@
 //! | `{1,2}->{1,3}+{4}` | joint configuration, old voters first, and a learner |
 //! | `4^`, `4^3` | a learner that becomes a voter, or replaces node 3, once it has stored the leader's log |
 //!
-//! A script always fails if a term has two leaders, if nodes commit different entries at one index, if a node votes twice
-//! in a term, or if a vote or acknowledgement is sent before it is durable.
+//! A script always fails if a term has two leaders, if nodes commit different entries at one index, if a node votes
+//! twice in a term, or if a vote or acknowledgement is sent before it is durable.
 //!
 //! To add a script, write its comments, commands and lines of dashes into a new file. Then rewrite the file, and review
 //! the results that are filled in.

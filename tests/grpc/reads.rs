@@ -21,11 +21,14 @@ use tonic::{Code, Request, Status};
 use crate::support::{One, identity, propose, sidecar};
 
 /// Two sidecars and a service bound to one of them, two pipelines, a group, and how far they are.
-const STATE: &str = r#"
+const STATE: &str = concat!(
+    r#"
 {"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","services":["orders"],"namespace":"shop","lease_ms":60000}}
 {"RegisterSidecar":{"sidecar_id":"ware/b","endpoint":"b:1","services":["orders","stock"],"namespace":"ware"}}
-{"RegisterService":{"service_id":"mask-0","service_type":"transform","endpoint":"m:1","service_name":"mask","labels":{"team":"x"},"group_id":"mask","sidecar_id":"shop/a"}}
-{"RegisterService":{"service_id":"mask-1","service_type":"transform","endpoint":"m:2","service_name":"mask","labels":{"team":"y"},"lease_ms":0}}
+{"RegisterService":{"service_id":"mask-0","service_type":"transform","endpoint":"m:1","service_name":"mask","#,
+    r#""labels":{"team":"x"},"group_id":"mask","sidecar_id":"shop/a"}}
+{"RegisterService":{"service_id":"mask-1","service_type":"transform","endpoint":"m:2","service_name":"mask","#,
+    r#""labels":{"team":"y"},"lease_ms":0}}
 {"RegisterService":{"service_id":"orders-9","service_type":"source","endpoint":"o:1","service_name":"orders"}}
 {"UpdateServiceHealth":{"service_id":"mask-1","health":"degraded"}}
 {"CreatePipeline":{"pipeline_id":"p-1","config":"one"}}
@@ -35,14 +38,18 @@ const STATE: &str = r#"
 {"AssignPipeline":{"pipeline_id":"p-2","sidecar_id":"shop/a","stages":["stock"]}}
 {"JoinGroup":{"service_id":"mask-0","group_id":"g","stage_id":"mask"}}
 {"AssignPartitions":{"group_id":"g","assignments":{"mask-0":[0,7]},"generation":2}}
-{"CommitGroupOffset":{"group_id":"g","source_id":"orders","partition":7,"offset":5,"service_id":"mask-0","generation":2}}
+{"CommitGroupOffset":{"group_id":"g","source_id":"orders","partition":7,"offset":5,"service_id":"mask-0","#,
+    r#""generation":2}}
 {"CommitGroupOffset":{"group_id":"g","source_id":"other","partition":0,"offset":6,"service_id":"mask-0","generation":2}}
-{"ReportSource":{"source_id":"orders","offsets":{"0":10,"4294967295":11},"watermarks":{"0":{"position":10,"event_time":{"seconds":9,"nanos":0}},"3":{"position":12,"event_time":{"seconds":8,"nanos":0}}}}}
+{"ReportSource":{"source_id":"orders","offsets":{"0":10,"4294967295":11},"#,
+    r#""watermarks":{"0":{"position":10,"event_time":{"seconds":9,"nanos":0}},"#,
+    r#""3":{"position":12,"event_time":{"seconds":8,"nanos":0}}}}}
 {"ReportSource":{"source_id":"order","offsets":{"0":1}}}
 {"ReportSource":{"source_id":"late","offsets":{"1":3}}}
 {"SaveServiceCheckpoint":{"service_id":"mask-0","checkpoint_id":"cp-0","data":"here","source_offsets":{"late":{"1":2}}}}
 {"SaveServiceCheckpoint":{"service_id":"stock","checkpoint_id":"cp-s","data":"there"}}
-"#;
+"#
+);
 
 async fn fill(one: &One) -> u64 {
     let mut index = 0;

@@ -111,7 +111,8 @@ impl Service {
         let listen = self.address(node);
         let settings = format!(
             "node = {{ id = {node}, data_dir = '{cluster}-{node}' }}
-             peers = {{ cluster = '{cluster}', secret_file = 'secret', listen = '{listen}', list = [{list}], join = {join} }}
+             peers = {{ cluster = '{cluster}', secret_file = 'secret', listen = '{listen}', \
+                 list = [{list}], join = {join} }}
              edge = {{ listen = 'unix:{node}.sock', plaintext = 'unix', plaintext_role = 'operator' }}
              wal = {{ segment_bytes = 8388608, allow_unsupported_fs = true }}
              backup.dir = 'backups-{node}'"
@@ -152,7 +153,10 @@ impl Service {
         let verified = self.own("backup verify nightly");
         assert!(verified.contains("passed") && !verified.contains("sidecars"));
         let (address, endpoint) = (self.address(1), self.endpoint(1));
-        self.own(&format!("backup restore nightly --data-dir copy-1 --certs copy --node 1 --address {address} --client-endpoint {endpoint}"));
+        self.own(&format!(
+            "backup restore nightly --data-dir copy-1 --certs copy --node 1 --address {address} \
+             --client-endpoint {endpoint}"
+        ));
         self.own("recover copy-1 --dry-run");
         let nodes = self.start("copy", true);
         write("restored");

@@ -216,7 +216,8 @@ impl Proxy {
             let folders = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
             let folders = folders.map(|name| format!("{name}_temp_path temp;")).concat();
             config = format!(
-                "daemon off; pid pid; events {{ worker_connections 4096; }} http {{ access_log off; {folders} {extra} {config} }}"
+                "daemon off; pid pid; events {{ worker_connections 4096; }} \
+                 http {{ access_log off; {folders} {extra} {config} }}"
             );
             command.args(["-e", "stderr", "-p"]).arg(site.dir.path()).arg("-c");
         } else {

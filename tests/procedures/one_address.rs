@@ -11,7 +11,8 @@ use crate::common::{self, ports};
 use crate::support::client::{Caller, Fate};
 use crate::support::metrics::until;
 
-/// Starts three nodes, of which the `hidden` publish a closed port. The ports that they listen on serve as port-forwards.
+/// Starts three nodes, of which the `hidden` publish a closed port. The ports that they listen
+/// on serve as port-forwards.
 fn start(hidden: &[u64]) -> (Site, Vec<Running>) {
     let site = Site::new(3);
     for &node in hidden {

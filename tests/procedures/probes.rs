@@ -70,8 +70,8 @@ impl Hanging {
         panic!("{name}: the others stand still whenever it does");
     }
 
-    /// Holds the applier until the node reports that commands wait. Unlike a state machine that hangs, the applier may be
-    /// stopped with a lock of the driver. The node then reports the driver, and the applier is held anew.
+    /// Holds the applier until the node reports that commands wait. Unlike a state machine that hangs, the applier may
+    /// be stopped with a lock of the driver. The node then reports the driver, and the applier is held anew.
     async fn hold_applier(&self, node: &Running) -> Option<Held> {
         for _ in 0..5 {
             let held = self.hold(node, "raft-1-apply", hold_at_work).await?;

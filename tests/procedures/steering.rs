@@ -228,12 +228,19 @@ async fn a_replay_sets_every_record_back_and_can_be_undone() {
     let _guard = common::waiting_guard();
     let cluster = Cluster::start();
     let commands = [
-        json!({ "RegisterService": { "service_id": "mask-0", "service_type": "transform", "endpoint": "a:1", "lease_ms": 0 } }),
+        json!({ "RegisterService": {
+            "service_id": "mask-0", "service_type": "transform", "endpoint": "a:1", "lease_ms": 0
+        } }),
         json!({ "CommitSourceOffset": { "source_id": "kafka", "partition": 0, "offset": 9000 } }),
         json!({ "CommitSourceOffset": { "source_id": "kafka", "partition": 1, "offset": u64::MAX - 1 } }),
         json!({ "CommitSourceOffset": { "source_id": "other", "partition": 0, "offset": 7 } }),
-        json!({ "AdvanceWatermark": { "source_id": "kafka", "partition": 0, "position": 9000, "event_time": { "seconds": 60, "nanos": 0 } } }),
-        json!({ "SaveServiceCheckpoint": { "service_id": "mask-0", "checkpoint_id": "c9", "data": "base64:/wA=", "source_offsets": { "kafka": { "0": 8000 } } } }),
+        json!({ "AdvanceWatermark": {
+            "source_id": "kafka", "partition": 0, "position": 9000, "event_time": { "seconds": 60, "nanos": 0 }
+        } }),
+        json!({ "SaveServiceCheckpoint": {
+            "service_id": "mask-0", "checkpoint_id": "c9", "data": "base64:/wA=",
+            "source_offsets": { "kafka": { "0": 8000 } }
+        } }),
     ];
     let join = json!({ "JoinGroup": { "service_id": "mask-0", "group_id": "maskers", "stage_id": "mask" } });
     let [register, commits @ ..] = commands.map(|it| it.to_string());

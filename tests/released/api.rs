@@ -566,7 +566,8 @@ impl<'a> Api<'a> {
     }
 }
 
-/// Whether an item is a generated client or server. Their methods follow from the descriptors, which `proto.rs` compares.
+/// Whether an item is a generated client or server. Their methods follow from the descriptors,
+/// which `proto.rs` compares.
 fn is_of_a_service(path: &str) -> bool {
     path.starts_with("c::proto::") && (path.contains("_client::") || path.contains("_server::"))
 }

@@ -34,7 +34,11 @@ fn one_line_of_each_command_is_applied() {
     assert_eq!(state.group_offset("mask", "orders", 0).expect("there").offset, 7);
 }
 
-const SIDECAR: &str = r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","services":[{"service_name":"orders","service_type":"source","local_endpoint":"l:1"},{"service_name":"lake","local_endpoint":"l:2"}]}}"#;
+const SIDECAR: &str = concat!(
+    r#"{"RegisterSidecar":{"sidecar_id":"shop/a","endpoint":"a:1","#,
+    r#""services":[{"service_name":"orders","service_type":"source","local_endpoint":"l:1"},"#,
+    r#"{"service_name":"lake","local_endpoint":"l:2"}]}}"#,
+);
 
 #[test]
 fn services_are_registered_renewed_and_removed() {
@@ -166,8 +170,14 @@ fn a_source_has_the_watermark_of_its_slowest_partition() {
 #[test]
 fn plural_commands_list_stale_partitions() {
     let mut router = Router::new();
-    router.applied(r#"{"ReportSource":{"source_id":"s","offsets":{"0":5,"1":6},"watermarks":{"0":{"position":5,"event_time":"1970-01-01T00:00:09Z"}}}}"#);
-    let answer = router.applied(r#"{"ReportSource":{"source_id":"s","offsets":{"0":4,"1":7},"watermarks":{"0":{"position":4},"1":{"position":1,"event_time":"1970-01-01T00:00:10Z"}}}}"#);
+    router.applied(concat!(
+        r#"{"ReportSource":{"source_id":"s","offsets":{"0":5,"1":6},"#,
+        r#""watermarks":{"0":{"position":5,"event_time":"1970-01-01T00:00:09Z"}}}}"#,
+    ));
+    let answer = router.applied(concat!(
+        r#"{"ReportSource":{"source_id":"s","offsets":{"0":4,"1":7},"#,
+        r#""watermarks":{"0":{"position":4},"1":{"position":1,"event_time":"1970-01-01T00:00:10Z"}}}}"#,
+    ));
     let CommandOutput::SourceReported { behind, global } = answer else {
         panic!("{answer:?}");
     };
@@ -181,7 +191,10 @@ fn plural_commands_list_stale_partitions() {
 #[test]
 fn a_checkpoint_keeps_the_offsets_of_five_partitions() {
     let mut router = Router::new();
-    let line = r#"{"SaveServiceCheckpoint":{"service_id":"s","checkpoint_id":"c","data":"base64:AAEC","source_offsets":{"o":{"0":1,"1":2,"2":3,"3":4,"4":5}}}}"#;
+    let line = concat!(
+        r#"{"SaveServiceCheckpoint":{"service_id":"s","checkpoint_id":"c","data":"base64:AAEC","#,
+        r#""source_offsets":{"o":{"0":1,"1":2,"2":3,"3":4,"4":5}}}}"#,
+    );
     let saved = router.applied(line);
     assert_eq!(router.unchanged(line), saved);
     let checkpoint = &router.state().checkpoints.service_checkpoints["s"];
@@ -203,7 +216,13 @@ fn group_of_two(router: &mut Router) {
 
 fn commit(service: &str, generation: u64, offset: u64) -> String {
     format!(
-        r#"{{"CommitGroupOffset":{{"group_id":"g","source_id":"s","partition":1,"offset":{offset},"service_id":"{service}","generation":{generation}}}}}"#
+        concat!(
+            r#"{{"CommitGroupOffset":{{"group_id":"g","source_id":"s","partition":1,"offset":{offset},"#,
+            r#""service_id":"{service}","generation":{generation}}}}}"#,
+        ),
+        offset = offset,
+        service = service,
+        generation = generation
     )
 }
 
@@ -321,11 +340,20 @@ fn removing_a_sidecar_removes_its_services_and_assignments() {
     let sidecar = &router.state().sidecars["shop/a"];
     assert_eq!((&*sidecar.namespace, &*sidecar.pod_name), ("shop", "a"));
     assert_eq!(sidecar.services[1].service_type, "unknown");
-    router.applied(r#"{"RegisterService":{"service_id":"m","service_type":"transform","endpoint":"e","service_name":"mask","sidecar_id":"shop/a"}}"#);
+    router.applied(concat!(
+        r#"{"RegisterService":{"service_id":"m","service_type":"transform","endpoint":"e","service_name":"mask","#,
+        r#""sidecar_id":"shop/a"}}"#,
+    ));
     router.applied(r#"{"JoinGroup":{"service_id":"m","group_id":"g","stage_id":"x"}}"#);
     let assign = |sidecar: &str, target: &str| {
         format!(
-            r#"{{"AssignPipeline":{{"pipeline_id":"p","sidecar_id":"{sidecar}","stages":[{{"stage_id":"1","target":{{"Remote":{{"sidecar_id":"{target}","endpoint":"e"}}}}}}]}}}}"#
+            concat!(
+                r#"{{"AssignPipeline":{{"pipeline_id":"p","sidecar_id":"{sidecar}","#,
+                r#""stages":[{{"stage_id":"1","target":{{"Remote":{{"sidecar_id":"{target}","#,
+                r#""endpoint":"e"}}}}}}]}}}}"#,
+            ),
+            sidecar = sidecar,
+            target = target
         )
     };
     let assigned =
@@ -370,7 +398,14 @@ fn a_new_registration_drops_only_assignments_it_cannot_run() {
     let mut router = Router::new();
     router.applied(SIDECAR);
     for (pipeline, endpoint) in [("one", "l:1"), ("two", "l:2"), ("other", "l:9"), ("none", "")] {
-        router.applied(&format!(r#"{{"AssignPipeline":{{"pipeline_id":"{pipeline}","sidecar_id":"shop/a","stages":[{{"stage_id":"1","target":{{"Local":{{"endpoint":"{endpoint}"}}}}}}]}}}}"#));
+        router.applied(&format!(
+            concat!(
+                r#"{{"AssignPipeline":{{"pipeline_id":"{pipeline}","sidecar_id":"shop/a","#,
+                r#""stages":[{{"stage_id":"1","target":{{"Local":{{"endpoint":"{endpoint}"}}}}}}]}}}}"#,
+            ),
+            pipeline = pipeline,
+            endpoint = endpoint
+        ));
     }
     let before = router.state().sidecars["shop/a"].revision;
     router.seconds_pass(3);
@@ -394,10 +429,16 @@ fn a_new_registration_drops_only_assignments_it_cannot_run() {
 #[test]
 fn a_heartbeat_updates_health_by_service_name() {
     let mut router = Router::new();
-    let beat = r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a","timestamp":7,"health":{"orders":"degraded","mask":"unhealthy","nobody":"healthy"}}}"#;
+    let beat = concat!(
+        r#"{"UpdateSidecarHeartbeat":{"sidecar_id":"shop/a","timestamp":7,"#,
+        r#""health":{"orders":"degraded","mask":"unhealthy","nobody":"healthy"}}}"#,
+    );
     assert_eq!(router.rejected(beat), not_found("sidecar", "shop/a"));
     router.applied(SIDECAR);
-    router.applied(r#"{"RegisterService":{"service_id":"m","service_type":"transform","endpoint":"e","service_name":"mask","sidecar_id":"shop/a"}}"#);
+    router.applied(concat!(
+        r#"{"RegisterService":{"service_id":"m","service_type":"transform","endpoint":"e","service_name":"mask","#,
+        r#""sidecar_id":"shop/a"}}"#,
+    ));
     router.seconds_pass(10);
     let CommandOutput::Heartbeat { expires_at_ms, .. } = router.applied(beat) else {
         panic!("answer");
@@ -414,7 +455,15 @@ fn a_heartbeat_updates_health_by_service_name() {
 fn services_can_be_filtered() {
     let mut router = Router::new();
     for (id, kind, label) in [("a", "source", "x"), ("b", "sink", "x"), ("c", "source", "y")] {
-        router.applied(&format!(r#"{{"RegisterService":{{"service_id":"{id}","service_type":"{kind}","endpoint":"e","service_name":"n","labels":{{"team":"{label}"}},"group_id":"{label}"}}}}"#));
+        router.applied(&format!(
+            concat!(
+                r#"{{"RegisterService":{{"service_id":"{id}","service_type":"{kind}","endpoint":"e","#,
+                r#""service_name":"n","labels":{{"team":"{label}"}},"group_id":"{label}"}}}}"#,
+            ),
+            id = id,
+            kind = kind,
+            label = label
+        ));
     }
     router.applied(r#"{"UpdateServiceHealth":{"service_id":"c","health":"unhealthy"}}"#);
     let list = |filter: ServiceFilter| -> String {

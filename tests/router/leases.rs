@@ -5,7 +5,10 @@ use conveyor_raft::router::{CommandOutput, Outcome, RouterCommand};
 use conveyor_raft::state_machine::StateMachine;
 
 const SIDECAR: &str = r#"{"RegisterSidecar":{"sidecar_id":"s","endpoint":"e","services":["orders"]}}"#;
-const BOUND: &str = r#"{"RegisterService":{"service_id":"bound","service_type":"source","endpoint":"e","sidecar_id":"s","lease_ms":1000}}"#;
+const BOUND: &str = concat!(
+    r#"{"RegisterService":{"service_id":"bound","service_type":"source","endpoint":"e","sidecar_id":"s","#,
+    r#""lease_ms":1000}}"#,
+);
 const FREE: &str = r#"{"RegisterService":{"service_id":"free","service_type":"lookup","endpoint":"e"}}"#;
 const EXPIRE: &str = r#"{"ExpireLeases":{"sidecars":["s","x"],"services":["free","bound","x"]}}"#;
 

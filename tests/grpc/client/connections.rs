@@ -1,4 +1,5 @@
-//! The Rust client's calls on one connection: under a limit for concurrent calls, after a GOAWAY, and when a stream is cut.
+//! The Rust client's calls on one connection: under a limit for concurrent calls, after a GOAWAY,
+//! and when a stream is cut.
 
 use std::io;
 use std::net::Shutdown;
@@ -498,7 +499,8 @@ async fn at_leader_ends_as_unknown_if_only_its_last_request_was_not_processed() 
     }
 }
 
-/// Lets two rounds of five commands take a second each. Returns the command that waits behind the third, which stays open.
+/// Lets two rounds of five commands take a second each. Returns the command that waits behind
+/// the third, which stays open.
 async fn queue_behind_slow_commands(proxied: &mut Proxied) -> (Commands, Vec<Call>) {
     proxied.begin_commands(15).detach_all();
     sleep(MOMENT / 10).await;

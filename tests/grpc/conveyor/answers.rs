@@ -1,8 +1,8 @@
 //! Whole answers of Conveyor's services, compared with a script.
 //!
-//! A step is `Service/Method REQUEST -> ANSWER`, with messages in the text format of protobuf, and continues on indented
-//! lines. `NAME: Service/Method ...` keeps the call open, and `NAME: REQUEST -> ANSWER` continues it; both parts are
-//! optional. An error is written as `!Code` and a part of its text, the end of a stream as `!Ok`.
+//! A step is `Service/Method REQUEST -> ANSWER`, with messages in the text format of protobuf, and continues on
+//! indented lines. `NAME: Service/Method ...` keeps the call open, and `NAME: REQUEST -> ANSWER` continues it; both
+//! parts are optional. An error is written as `!Code` and a part of its text, the end of a stream as `!Ok`.
 
 use std::collections::HashMap;
 
@@ -167,8 +167,12 @@ async fn a_node_assigns_each_time_that_it_leads_and_only_then() {
     follow(&channel, register).await;
     for round in 0..2 {
         let create = format!(
-            r#"/CreatePipeline config{{id:"p{round}" enabled:true stages{{id:"mask"}}}} -> success:true pipeline_id:"p{round}"
+            concat!(
+                r#"/CreatePipeline config{{id:"p{round}" enabled:true stages{{id:"mask"}}}} "#,
+                r#"-> success:true pipeline_id:"p{round}"
 /DeletePipeline pipeline_id:"p{round}" -> error:"the pipeline is enabled: disable it first, or set force""#
+            ),
+            round = round
         );
         follow(&channel, &create).await;
         let assigned = || node.applied().view.assignments("a").count();

@@ -61,8 +61,8 @@ impl Company {
         assert!(output.status.success(), "{args}: {}", stderr(&output));
     }
 
-    /// Issues a certificate with the next key. `to` becomes a link to `ca.crt`, `tls.crt` and `tls.key`, with the modes of
-    /// a mounted Secret. `names` are as in `DNS:a.test,IP:127.0.0.1`.
+    /// Issues a certificate with the next key. `to` becomes a link to `ca.crt`, `tls.crt` and `tls.key`, with the modes
+    /// of a mounted Secret. `names` are as in `DNS:a.test,IP:127.0.0.1`.
     pub(super) fn issue(&self, to: &Path, names: &str, life: Duration) {
         let now = jiff::Timestamp::now();
         let [from, until] = [now, now + life].map(|time| time.strftime("%Y%m%d%H%M%SZ").to_string());

@@ -1,7 +1,7 @@
 //! An endpoint that ignores stateless resets.
 //!
-//! A node forgets a closed connection after three probe timeouts, and then answers its packets with a reset. A peer that
-//! was not scheduled for that long reads the close and the reset together, and quinn then reports only the reset.
+//! A node forgets a closed connection after three probe timeouts, and then answers its packets with a reset. A peer
+//! that was not scheduled for that long reads the close and the reset together, and quinn then reports only the reset.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
