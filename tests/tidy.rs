@@ -1,5 +1,5 @@
-//! Rules of the house that neither the compiler nor a linter holds: who may use whom, where `unsafe`
-//! may be, how long files get, and that documents name what is there.
+//! Rules of the house that neither the compiler nor a linter holds: who may use whom, where `unsafe` may be, how long
+//! files and lines get, what closures call their parameters, and that documents name what is there.
 //!
 //! Each check is a function from files to findings; its own tests, beside it, show it a bad sample.
 
@@ -19,6 +19,8 @@ mod rest;
 mod sizes;
 #[path = "tidy/source.rs"]
 mod source;
+#[path = "tidy/style.rs"]
+mod style;
 #[path = "tidy/words.rs"]
 mod words;
 
@@ -56,6 +58,16 @@ fn errors_of_the_engine_have_types() {
 #[test]
 fn files_are_short() {
     assert_none(sizes::problems);
+}
+
+#[test]
+fn lines_fit_the_width() {
+    assert_none(style::width_problems);
+}
+
+#[test]
+fn parameters_of_closures_say_what_they_are() {
+    assert_none(style::closure_problems);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The repository's files, and Rust code without its comments, strings and tests.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -77,8 +78,8 @@ fn blank_test_files(sources: &mut [Source]) {
     let mut tests = Vec::new();
     for source in sources.iter() {
         let dir = module_dir(&source.path);
-        for (offset, _) in source.code.match_indices("#[cfg(test)]") {
-            let rest = source.code[offset + "#[cfg(test)]".len()..].trim_start();
+        for attribute in test_attributes(&source.code) {
+            let rest = source.code[attribute.end..].trim_start();
             let rest = rest.strip_prefix("pub(crate) ").unwrap_or(rest);
             let name = rest.strip_prefix("mod ").and_then(|rest| {
                 let (name, _) = rest.split_once(';')?;
@@ -199,12 +200,18 @@ fn char_len(rest: &str) -> usize {
     }
 }
 
-/// `code` with the items under `#[cfg(test)]` blanked out.
+/// Where `code` has `#[cfg(test)]` or `#[cfg(all(test, ...))]`.
+fn test_attributes(code: &str) -> impl Iterator<Item = Range<usize>> {
+    let starts = code.match_indices("#[cfg(test)]").chain(code.match_indices("#[cfg(all(test,"));
+    starts.filter_map(|(start, _)| Some(start..start + code[start..].find(']')? + 1))
+}
+
+/// `code` with the items that only tests have blanked out.
 fn without_tests(code: &str) -> String {
     let mut out = code.as_bytes().to_vec();
-    for (offset, _) in code.match_indices("#[cfg(test)]") {
-        let end = item_end(code.as_bytes(), offset + "#[cfg(test)]".len());
-        blank(&mut out[offset..end]);
+    for attribute in test_attributes(code) {
+        let end = item_end(code.as_bytes(), attribute.end);
+        blank(&mut out[attribute.start..end]);
     }
     String::from_utf8(out).expect("whole items were replaced")
 }
