@@ -15,6 +15,7 @@ const ELSEWHERE: &[&str] = &[
     "tests/node/threads/site.rs",
     // Not tests: they make what tests read.
     "tests/released/write.rs",
+    "tests/released/write_large.rs",
     "tests/released/write_serde.rs",
     "tests/released/write_store.rs",
 ];
