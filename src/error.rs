@@ -144,8 +144,8 @@ impl LeaderLimit {
             Self::STORE,
             Self::SESSIONS,
         ];
-        match all.iter().find(|budget| budget.retry_after_ms == retry_after_ms) {
-            Some(budget) => budget.name_at_follower,
+        match all.iter().find(|limit| limit.retry_after_ms == retry_after_ms) {
+            Some(limit) => limit.name_at_follower,
             // This delay varies, and is always odd.
             None if retry_after_ms % 2 == 1 => "the time that the leader's state machine has for commands",
             // Earlier releases have this delay for several limits.

@@ -229,8 +229,8 @@ pub struct RaftCore {
     digests: Digests,
     /// Set until the end of a repair is durable. Meanwhile this replica does not vote, campaign or count for a quorum.
     repair: Option<Repair>,
-    /// The highest index that the leader of that term is known to count this replica for. It never falls. While that
-    /// term is current, a log that lacks an entry up to it has lost data.
+    /// The highest index that the leader of that term is known to count this replica for. Within a term it never
+    /// falls. While that term is current, a log that lacks an entry up to it has lost data.
     acknowledged: LogId,
     /// The highest index known to be committed. It never falls, and no entry up to it is truncated. A leader raises it
     /// only to an entry of its own term, and a follower only up to `verified`.

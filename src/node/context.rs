@@ -116,8 +116,8 @@ pub(crate) struct NodeContext {
     /// The node stops at once, and leaves log and store as a crash does. A test sets it to kill the node.
     pub(super) killed: AtomicBool,
     /// The state has everything that this node answered before its last start, even with a directory that it has lost.
-    /// It begins true only after a clean shutdown, and otherwise the driver sets it. The driver clears it on finding
-    /// that data was lost, and so does the event loop of a killed node.
+    /// It begins true after a clean shutdown and in a simulated node, and otherwise the driver sets it. The driver
+    /// clears it on finding that data was lost, and so does the event loop of a killed node.
     pub(super) confirmed: AtomicBool,
     /// The log was empty at the start, and not under repair. Fixed.
     pub(super) began_empty: bool,

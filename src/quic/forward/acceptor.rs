@@ -99,7 +99,7 @@ impl Answers {
         count + bytes
     }
 
-    /// Adds the answer to request `id`, which took `len` bytes of `budget`.
+    /// Adds the answer to request `id`, which took `len` bytes of the budget for its `traffic`.
     fn add(&self, id: u64, traffic: Traffic, len: usize, mut outcome: ForwardOutcome) {
         let State { usage, batch } = &mut *lock(&self.state);
         if let ForwardOutcome::Applied { response, .. } = &mut outcome
