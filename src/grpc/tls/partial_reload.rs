@@ -4,21 +4,24 @@
 
 use std::sync::Arc;
 
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 
 use super::EdgeIdentity;
 use super::revocations::Revocations;
 use crate::quic::company::{CaBundle, has_ca};
 
 impl EdgeIdentity {
-    /// This identity without the CAs that `later` lacks. None if it has only the cluster's own CAs and loses all of
-    /// them, because rustls needs at least one.
-    pub(crate) fn narrowed_to(&self, later: &Self) -> Option<Self> {
+    /// This identity without the CAs that `later` lacks.
+    pub(crate) fn narrowed_to(&self, later: &Self, now: UnixTime) -> Self {
         let mut narrowed = self.clone();
         narrowed.ca.retain(|ca| has_ca(&later.ca, ca));
         let later_cas = later.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
-        narrowed.company.cas = self.company.cas.as_ref().map(|cas| cas.narrowed_to(later_cas));
-        (narrowed.company.cas.is_some() || !narrowed.ca.is_empty()).then_some(narrowed)
+        narrowed.company.cas = match &self.company.cas {
+            Some(cas) => Some(cas.narrowed_to(later_cas, self.presented_chain(), now)),
+            // The verifier of the cluster's own CAs needs at least one of them.
+            None => narrowed.ca.is_empty().then(CaBundle::empty),
+        };
+        narrowed
     }
 
     /// This identity, which also refuses every certificate that counts as revoked for one of the `others`.
@@ -50,7 +53,7 @@ impl EdgeIdentity {
 
     /// Whether a handshake with an edge of this identity accepts a client's chain.
     #[cfg(test)]
-    pub(crate) fn admits(&self, chain: &[CertificateDer<'_>], now: rustls_pki_types::UnixTime) -> bool {
+    pub(crate) fn admits(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
         let verifier = self.client_trust().expect("a usable trust").verifier();
         verifier.verify_client_cert(&chain[0], &chain[1..], now).is_ok()
     }

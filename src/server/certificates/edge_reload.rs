@@ -70,11 +70,8 @@ pub(super) fn decide(
     };
     // The files may be a stale copy, so they only count where they refuse a client.
     let offered = edge_identity(offer.own, offer.cas, Some(certificate.clone()))?;
-    let Some(narrowed) = old.narrowed_to(&offered) else {
-        return Err(why);
-    };
     Ok(Decision {
-        identity: narrowed.with_revocations_of([old, &offered]),
+        identity: old.narrowed_to(&offered, now).with_revocations_of([old, &offered]),
         kept: Some(format!(
             "the edge keeps its old certificate and key ({why}), and has taken only revocations and removals of CAs"
         )),

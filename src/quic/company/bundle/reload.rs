@@ -35,9 +35,30 @@ impl CaBundle {
         (crls != self.0.crls).then(|| self.with_parts(self.0.cas.clone(), crls))
     }
 
-    /// This bundle without the CAs that are not among `others`.
-    pub(crate) fn narrowed_to(&self, others: &[CertificateDer<'_>]) -> Self {
-        let cas = self.cas().iter().filter(|ca| has_ca(others, ca));
+    /// A bundle that trusts no certificate.
+    pub(crate) fn empty() -> Self {
+        Self::new(Inner {
+            cas: Vec::new(),
+            roots: RootCertStore::empty(),
+            crls: Vec::new(),
+            parsed_crls: Vec::new(),
+            withdrawn: Vec::new(),
+            verbatim: None,
+            skipped: None,
+        })
+    }
+
+    /// This bundle without the CAs that are not among `others`, except for the last ones to which the node's own
+    /// `chain` leads. `others` may have a root in place of its intermediate, which is no removal of its clients.
+    pub(crate) fn narrowed_to(
+        &self,
+        others: &[CertificateDer<'_>],
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Self {
+        let is_above_chain = |ca| leads_to(chain, ca, now);
+        let one_stays = self.cas().iter().any(|ca| has_ca(others, ca) && is_above_chain(ca));
+        let cas = self.cas().iter().filter(|ca| has_ca(others, ca) || !one_stays && is_above_chain(ca));
         self.with_parts(cas.cloned().collect(), self.0.crls.clone())
     }
 

@@ -349,10 +349,23 @@ fn during_a_move_the_clusters_own_cas_and_lists_keep_to_the_same_rules() {
             let admitted = clients.each_ref().map(|client| admits(&edge, client));
             assert_eq!(admitted, [false, false, true, false, false]);
         }
-        match offer_unusable(&edge, own(&[&added], &[]), cas.clone()) {
-            Ok(decision) => assert!(clients.iter().all(|client| !admits(&decision.identity, client))),
-            Err(why) => assert!(cas.is_none(), "{why}"),
+        for _ in 0..2 {
+            edge = offer_unusable(&edge, own(&[&added], &[]), cas.clone()).expect("partly taken").identity;
+            assert!(clients.iter().all(|client| !admits(&edge, client)));
         }
+    }
+}
+
+#[test]
+fn a_change_between_an_intermediate_and_its_root_locks_out_only_the_clients_of_other_cas() {
+    let [root, removed] = ["root", "removed"].map(TestCa::new);
+    let [issuer, sibling] = ["issuer", "sibling"].map(|name| TestCa::below(Some(&root), name));
+    let clients = [&issuer, &sibling, &removed].map(issue);
+    let cas = |pem: &str| CaBundle::from_pem(pem.as_bytes(), None).expect("a bundle");
+    for (first, later, expected) in [(&issuer, &root, [true, false, false]), (&root, &issuer, [true, true, false])] {
+        let edge = EdgeIdentity::from_company(issue(&issuer).certificate(), cas(&(first.pem.clone() + &removed.pem)));
+        let edge = offer_unusable(&edge, None, Some(cas(&later.pem))).expect("partly taken").identity;
+        assert_eq!(clients.each_ref().map(|client| admits(&edge, client)), expected);
     }
 }
 
