@@ -285,7 +285,7 @@ fn is_refused_beside_its_predecessor(operator: &Operator<'_>, voter: u64) {
         status.contains("refuses an empty data directory").then_some(())
     });
     let said = operator.refused(&["members", "replace", &voter.to_string()]);
-    assert!(said.contains("does not wait"), "{said}");
+    assert!(said.contains("the old one still runs"), "{said}");
     successor.kill();
     std::fs::write(site.config(voter), settings).expect("settings");
 }

@@ -19,9 +19,6 @@ use crate::proto::{MemberStatus, StatusResponse};
 use crate::types::{LogIndex, NodeId, ReplicaId};
 use crate::wire::query::{STATUS_DECLINES, STATUS_QUERY, STATUS_SLOW, UNPROVEN_QUERY};
 
-/// How long a member that hangs can hold up a replacement.
-const CONTEST_TIMEOUT: Duration = Duration::from_secs(2);
-
 const NO_ANSWER: &str = "it does not answer in time";
 
 impl NodeContext {
@@ -98,9 +95,9 @@ impl<S> RaftNode<S> {
 
     /// Whether any member refuses an empty data directory because this one is connected. All are asked, since the
     /// refused node dials only those in its list.
-    pub(super) async fn is_contested(&self, member: ReplicaId) -> bool {
+    pub(super) async fn is_contested(&self, member: ReplicaId, timeout: Duration) -> bool {
         let sentence = format!("{CONTESTED_ADVICE} {member}");
-        let all = self.status_of_all(CONTEST_TIMEOUT).await;
+        let all = self.status_of_all(timeout).await;
         all.iter()
             .any(|asked| matches!(&asked.answer, Some(Answer::Status(status)) if status.advice().contains(&sentence)))
     }

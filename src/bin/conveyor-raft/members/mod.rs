@@ -2,6 +2,7 @@
 
 mod view;
 
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -261,18 +262,23 @@ async fn add(node: u64, learner: bool, new: NewMemberArgs, change: ChangeArgs) -
 
 async fn replace(old: u64, with: u64, new: NewMemberArgs, change: ChangeArgs) -> Result<(), Failure> {
     let client = Client::new(change.client)?;
+    let is_refused = Cell::new(false);
     let added = async |view: &MembershipResponse| {
         let member = known_member(view, with, &new)?;
         // A voter of that id may also be the lost one, whose successor has not connected yet.
         let must_run = (new.wait || with == old) && member.standing() == Standing::Voter;
-        let is_done = replaces(view, &member, old)
-            && (!must_run || runs(&client, view, &member).await)
-            && !(with == old && new.incarnation.is_none() && is_contested(&client, &member).await);
-        is_done.then_some(member)
+        let is_done = replaces(view, &member, old) && (!must_run || runs(&client, view, &member).await);
+        is_refused.set(is_done && with == old && new.incarnation.is_none() && is_contested(&client, &member).await);
+        (is_done && !is_refused.get()).then_some(member)
     };
     let (view, added) = look_for(&client, with, &new, added).await?;
     if let Some(member) = added {
         return already_done(&client, &view, member, new.wait).await;
+    }
+    if is_refused.get() && !view.waiting.iter().any(|member| member.node_id == with) {
+        return Err(Failure::new(format!(
+            "the members refuse the new node {with}, because the old one still runs: stop that first"
+        )));
     }
     let wait = new.wait;
     let mut successor = new_member(&view, with, new)?;

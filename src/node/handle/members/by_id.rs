@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::ChangeOptions;
 use super::goal::{Goal, Incarnations, Step, Waiting};
@@ -114,10 +114,19 @@ struct Call {
     seen: Option<Incarnations>,
     /// What the call is waiting for.
     obstacle: MembersError,
+    began: Instant,
+    deadline: Duration,
+}
+
+/// How long a replacement with this much time `left` waits for members to say that they refuse a newer directory. A
+/// member that hangs must not use up the deadline, and one that runs must have time to answer.
+fn contest_timeout(left: Duration) -> Duration {
+    (left / 2).clamp(Duration::from_millis(500), Duration::from_secs(2))
 }
 
 async fn pursue(node: AnyNode, goal: Goal, deadline: Duration) -> Result<(), MembersError> {
-    let mut call = Call { node, goal, seen: None, obstacle: MembersError::Unconfirmed };
+    let mut call =
+        Call { node, goal, seen: None, obstacle: MembersError::Unconfirmed, began: Instant::now(), deadline };
     let rounds = async {
         while !call.round().await? {
             sleep(ROUND_PAUSE).await;
@@ -205,13 +214,15 @@ impl Call {
     /// Whether the successor `member` answers and keeps out no newer one, which the caller would take for the voter.
     async fn stands(&mut self, member: ReplicaId, if_silent: MembersError) -> bool {
         let several = MembersError::SeveralWaiting(member.node);
-        // What the last round has found holds until this one knows better.
+        // What the last round has found holds until this one knows better, however late it is.
+        let mut left = Duration::MAX;
         if self.obstacle != several {
+            left = self.deadline.saturating_sub(self.began.elapsed());
             self.obstacle = if_silent;
         }
         if !self.node.serves(member, 0).await {
             self.obstacle = if_silent;
-        } else if self.node.is_contested(member).await {
+        } else if self.node.is_contested(member, contest_timeout(left)).await {
             self.obstacle = several;
         } else {
             return true;
@@ -310,5 +321,16 @@ impl Call {
             _ if self.node.leader_id().is_none() => MembersError::Unconfirmed,
             obstacle => obstacle,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_hangs_leaves_a_replacement_half_of_its_time() {
+        let timeouts = [100, 1000, 3000, 60_000].map(|ms| contest_timeout(Duration::from_millis(ms)).as_millis());
+        assert_eq!(timeouts, [500, 500, 1500, 2000]);
     }
 }
