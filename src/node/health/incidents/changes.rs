@@ -55,6 +55,8 @@ fn differences(old: &Configuration, new: &Configuration) -> Vec<Committed> {
         Some(Committed::Member { who, was })
     });
     let mut changes: Vec<_> = members.collect();
+    // After a replacement under the same id, the last line about that id is to say that it votes.
+    changes.sort_by_key(|change| !matches!(change, Committed::Member { was: "removed", .. }));
     let from = Versions::unpack(old.feature_level);
     let to = Versions::unpack(new.feature_level);
     if to.level > from.level {
@@ -114,6 +116,13 @@ mod tests {
         let expected =
             [(5, member(2, "promoted to a voter")), (5, member(1, "demoted to a learner")), (6, member(1, "removed"))];
         assert_eq!(noted, expected);
+    }
+
+    #[test]
+    fn a_replacement_names_the_removal_first() {
+        let member = |node, was| Committed::Member { who: replica(node), was };
+        let changes = differences(&configuration(&[1, 3], &[1, 2], &[]), &configuration(&[1, 3], &[], &[]));
+        assert_eq!(changes, [member(2, "removed"), member(3, "promoted to a voter")]);
     }
 
     #[test]
