@@ -170,6 +170,23 @@ async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_ans
 }
 
 #[tokio::test]
+async fn pipelines_apply_gets_past_two_dead_nodes_behind_a_balancer() {
+    let mut dead = 2;
+    let play = async |mut call: Call| match call.method() {
+        "Membership" if dead > 0 => {
+            dead -= 1;
+            call.cut();
+        }
+        "CreatePipeline" => {
+            call.send(&proto::conveyor_etl::router::CreatePipelineResponse { success: true, ..Default::default() });
+        }
+        _ => serve(call),
+    };
+    assert_exit(0, APPLY, 1, play).await;
+    assert_eq!(dead, 0);
+}
+
+#[tokio::test]
 async fn pipelines_apply_goes_on_only_after_a_refusal_and_only_to_a_node_that_answers() {
     let mut writes = Vec::new();
     let play = async |call: Call| {

@@ -1,7 +1,7 @@
 //! Connections and errors of the commands that call a cluster.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use conveyor_raft::client::{ClientError, ClientOptions};
@@ -286,6 +286,19 @@ impl Client {
 
     /// A new connection on which a call was answered, since a dead endpoint would leave a change's outcome unknown.
     async fn live_channel(&self, endpoint: &str) -> Result<Channel, Failure> {
+        /// A balancer gives each connection to its next node, and two of five may be down.
+        const DIALS: usize = 3;
+        let began = Instant::now();
+        let mut dialled = self.dial_and_ask(endpoint).await;
+        for _ in 1..DIALS {
+            if dialled.is_err() && began.elapsed() < self.timeout() {
+                dialled = self.dial_and_ask(endpoint).await;
+            }
+        }
+        dialled
+    }
+
+    async fn dial_and_ask(&self, endpoint: &str) -> Result<Channel, Failure> {
         let channel = self.channel(endpoint).await?;
         match self.reach_over(endpoint, channel.clone()).await {
             Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
