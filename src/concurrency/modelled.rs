@@ -1,7 +1,7 @@
 //! loom's primitives, replacements for those that it lacks, and the runner of models.
 //!
-//! A model runs once for each interleaving of its threads, and each value that the memory model allows a load to return.
-//! Nothing times out, so a lost wake-up is a deadlock, which loom reports.
+//! A model runs once for each interleaving of its threads, and each value that the memory model allows a load to
+//! return. Nothing times out, so a lost wake-up is a deadlock, which loom reports.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
