@@ -24,17 +24,22 @@ mod style;
 #[path = "tidy/words.rs"]
 mod words;
 
+use std::process::Command;
 use std::sync::LazyLock;
 
 use source::{Source, code_only, repository};
+
+fn skip(needs: &str) {
+    let on_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
+    assert!(!on_ci, "CI must have {needs}");
+    println!("skipped: needs {needs}");
+}
 
 #[track_caller]
 fn assert_none(check: fn(&[Source]) -> Vec<String>) {
     static SOURCES: LazyLock<Option<Vec<Source>>> = LazyLock::new(repository);
     let Some(sources) = &*SOURCES else {
-        let on_ci = std::env::var_os("CI").is_some_and(|value| !value.is_empty());
-        assert!(!on_ci, "CI must have a git checkout");
-        return println!("skipped: needs a git checkout");
+        return skip("a git checkout");
     };
     let problems = check(sources).join("\n");
     assert!(problems.is_empty(), "tracked files break a rule for contributions:\n{problems}\n");
@@ -107,6 +112,15 @@ fn the_page_on_stores_quotes_its_example() {
     let block = page.split("```").find_map(|part| part.strip_prefix("rust"));
     let example = words(include_str!("../examples/disk.rs"));
     assert!(example.contains(&words(block.expect("a block of Rust"))));
+}
+
+#[test]
+fn the_charts_are_drawn_from_their_tables() {
+    let mut draw = Command::new("python3");
+    let Ok(output) = draw.args(["docs/benchmarks/draw", "--check"]).output() else {
+        return skip("python3");
+    };
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
