@@ -16,8 +16,11 @@ impl EdgeIdentity {
         let mut narrowed = self.clone();
         narrowed.ca.retain(|ca| has_ca(&later.ca, ca));
         let later_cas = later.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
+        // No list would be checked above a CA that stays trusted, so a revoked chain keeps none.
+        let chain = self.presented_chain();
+        let chain = if self.revokes(chain) || later.revokes(chain) { &[] } else { chain };
         narrowed.company.cas = match &self.company.cas {
-            Some(cas) => Some(cas.narrowed_to(later_cas, self.presented_chain(), now)),
+            Some(cas) => Some(cas.narrowed_to(later_cas, chain, now)),
             // The verifier of the cluster's own CAs needs at least one of them.
             None => narrowed.ca.is_empty().then(CaBundle::empty),
         };

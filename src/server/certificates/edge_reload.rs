@@ -73,7 +73,8 @@ pub(super) fn decide(
     Ok(Decision {
         identity: old.narrowed_to(&offered, now).with_revocations_of([old, &offered]),
         kept: Some(format!(
-            "the edge keeps its old certificate and key ({why}), and has taken only revocations and removals of CAs"
+            "the edge keeps its old certificate and key ({why}) with the last CA above them, and has taken only \
+             revocations and removals of other CAs, so it refuses the clients of a new CA"
         )),
     })
 }

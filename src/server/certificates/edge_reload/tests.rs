@@ -370,6 +370,22 @@ fn a_change_between_an_intermediate_and_its_root_locks_out_only_the_clients_of_o
 }
 
 #[test]
+fn a_removed_ca_below_a_revoked_one_is_not_kept() {
+    let root = TestCa::new("root");
+    let middle = TestCa::below(Some(&root), "middle");
+    let issuer = TestCa::below(Some(&middle), "issuer");
+    let lists = |revoked: &[u64]| root.list(revoked) + &middle.list(&[]) + &issuer.list(&[]);
+    let mut own = issue(&issuer);
+    own.cert += &middle.pem;
+    let edge = EdgeIdentity::from_company(own.certificate(), bundle(&[&issuer], &lists(&[])));
+    let client = issue(&issuer).without_intermediates();
+    for revoked in [&[][..], &[middle.serial]] {
+        let later = offer_unusable(&edge, None, Some(bundle(&[&root], &lists(revoked)))).expect("partly taken");
+        assert_eq!(admits(&later.identity, &client), revoked.is_empty());
+    }
+}
+
+#[test]
 fn the_old_certificate_is_preferred_only_while_its_whole_chain_lasts() {
     let root = TestCa::new("root");
     for (from, until, is_kept) in [
