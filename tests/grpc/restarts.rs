@@ -1,5 +1,6 @@
 //! Reads of what a node has applied, after it restarts without a quorum.
 
+use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -52,7 +53,19 @@ async fn refuses_watches_of_services(channel: &Channel) {
 /// As a process leaves it that is killed.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).expect("a folder");
-    for (name, bytes) in common::files_of(from) {
+    let read = |entry: io::Result<std::fs::DirEntry>| {
+        let entry = entry?;
+        Ok((entry.file_name(), std::fs::read(entry.path())?))
+    };
+    let files: Vec<_> = loop {
+        let files: io::Result<_> = std::fs::read_dir(from).expect("a folder").map(read).collect();
+        match files {
+            // The running log has renamed a free file to prepare its next segment.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            files => break files.expect("readable"),
+        }
+    };
+    for (name, bytes) in files {
         std::fs::write(to.join(name), bytes).expect("written");
     }
 }
