@@ -50,6 +50,9 @@ pub(super) struct Company {
     /// What a node refuses beside its lists, under either trust, until it takes a reload whole.
     #[cfg(feature = "server")]
     pub(super) also_revoked: Arc<Revocations>,
+    /// Identities without lists, whose CAs must accept a client too until then.
+    #[cfg(feature = "server")]
+    pub(super) also_required: Vec<EdgeIdentity>,
 }
 
 impl EdgeIdentity {
@@ -112,9 +115,12 @@ impl EdgeIdentity {
             Some(cas) => ClientTrust::Company(cas, Some(self.own_client_verifier()?)),
         };
         #[cfg(feature = "server")]
-        if !self.company.also_revoked.is_empty() {
-            let revoked = Arc::clone(&self.company.also_revoked);
-            return Ok(ClientTrust::Except(Box::new(trust), revoked));
+        if !self.company.also_revoked.is_empty() || !self.company.also_required.is_empty() {
+            return Ok(ClientTrust::Narrowed {
+                trust: Box::new(trust),
+                required: self.company.also_required.iter().map(Self::client_trust).collect::<Result<_, _>>()?,
+                revoked: Arc::clone(&self.company.also_revoked),
+            });
         }
         Ok(trust)
     }
@@ -151,9 +157,13 @@ impl EdgeIdentity {
 pub(in crate::grpc) enum ClientTrust {
     Own(Arc<dyn ClientCertVerifier>),
     Company(CaBundle, Option<Arc<dyn ClientCertVerifier>>),
-    /// A trust without some certificates that its own lists do not name.
+    /// A trust without the certificates that are `revoked`, or that one of the `required` trusts refuses.
     #[cfg(feature = "server")]
-    Except(Box<Self>, Arc<Revocations>),
+    Narrowed {
+        trust: Box<Self>,
+        required: Vec<Self>,
+        revoked: Arc<Revocations>,
+    },
 }
 
 impl ClientTrust {
@@ -169,11 +179,16 @@ impl ClientTrust {
                 either_trust(own, || cas.verify(chain, Usage::Client, at))
             }
             #[cfg(feature = "server")]
-            Self::Except(trust, revoked) => {
+            Self::Narrowed { trust, required, revoked } => {
                 let kind = trust.verify(chain, at)?;
                 let mut all = chain.intermediates.iter().chain([chain.leaf]);
                 if all.any(|certificate| revoked.names(certificate)) {
                     return Err(rustls::CertificateError::Revoked.into());
+                }
+                for other in required {
+                    if other.verify(chain, at)? != kind {
+                        return Err(refusal("its CA has moved to the other trust"));
+                    }
                 }
                 Ok(kind)
             }
@@ -187,7 +202,7 @@ impl ClientTrust {
             Self::Company(_, None) => Ok(TrustKind::Company),
             Self::Company(_, Some(_)) => self.verify(accepted, UnixTime::now()),
             #[cfg(feature = "server")]
-            Self::Except(trust, _) => trust.kind_of(accepted),
+            Self::Narrowed { trust, .. } => trust.kind_of(accepted),
         }
     }
 
@@ -203,8 +218,15 @@ impl ClientTrust {
                 client_verifier(hints, false, move |chain, now| trust.verify(chain, now).map(drop))
             }
             #[cfg(feature = "server")]
-            Self::Except(trust, _) => {
-                let hints = trust.verifier().root_hint_subjects().to_vec();
+            Self::Narrowed { trust, required, .. } => {
+                let mut hints = trust.verifier().root_hint_subjects().to_vec();
+                // A client with several certificates would choose one from a CA that was removed.
+                for other in required.iter().map(Self::verifier) {
+                    let fewer = other.root_hint_subjects();
+                    if fewer.iter().all(|name| hints.iter().any(|hint| hint.as_ref() == name.as_ref())) {
+                        hints = fewer.to_vec();
+                    }
+                }
                 let narrowed = self.clone();
                 client_verifier(hints, false, move |chain, now| narrowed.verify(chain, now).map(drop))
             }

@@ -4,26 +4,23 @@
 
 use std::sync::Arc;
 
-use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::EdgeIdentity;
 use super::revocations::Revocations;
-use crate::quic::company::{CaBundle, has_ca};
+use crate::quic::company::CaBundle;
 
 impl EdgeIdentity {
-    /// This identity without the CAs that `later` lacks.
-    pub(crate) fn narrowed_to(&self, later: &Self, now: UnixTime) -> Self {
+    /// This identity, which also refuses every client that the CAs of `later` do not accept. The CAs themselves are not
+    /// compared, since one file may have a root where the other has its intermediate.
+    pub(crate) fn narrowed_to(&self, later: &Self) -> Self {
         let mut narrowed = self.clone();
-        narrowed.ca.retain(|ca| has_ca(&later.ca, ca));
-        let later_cas = later.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
-        // No list would be checked above a CA that stays trusted, so a revoked chain keeps none.
-        let chain = self.presented_chain();
-        let chain = if self.revokes(chain) || later.revokes(chain) { &[] } else { chain };
-        narrowed.company.cas = match &self.company.cas {
-            Some(cas) => Some(cas.narrowed_to(later_cas, chain, now)),
-            // The verifier of the cluster's own CAs needs at least one of them.
-            None => narrowed.ca.is_empty().then(CaBundle::empty),
-        };
+        if !self.company.also_required.iter().chain([self]).any(|known| known.all_cas() == later.all_cas()) {
+            let mut later = later.clone();
+            later.crls.clear();
+            later.company.cas = later.company.cas.map(|cas| cas.without_lists());
+            narrowed.company.also_required.push(later);
+        }
         narrowed
     }
 
@@ -36,9 +33,12 @@ impl EdgeIdentity {
         }
         self.company.cas = self.company.cas.map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
         // The lists in force are more exact: they ignore a certificate that a client sends, but its path does not use.
-        let mut in_force = Revocations::default();
-        in_force.add_lists(self.all_lists());
-        revoked.remove(&in_force);
+        // But they do not judge the path to a later CA, which may be longer.
+        if self.company.also_required.is_empty() {
+            let mut in_force = Revocations::default();
+            in_force.add_lists(self.all_lists());
+            revoked.remove(&in_force);
+        }
         self.company.also_revoked = Arc::new(revoked);
         self
     }
@@ -49,15 +49,18 @@ impl EdgeIdentity {
             || chain.iter().any(|certificate| self.company.also_revoked.names(certificate))
     }
 
+    fn all_cas(&self) -> [&[CertificateDer<'static>]; 2] {
+        [&self.ca, self.company.cas.as_ref().map_or(&[], CaBundle::cas)]
+    }
+
     fn all_lists(&self) -> impl Iterator<Item = &CertificateRevocationListDer<'static>> {
         let of_company = self.company.cas.iter().flat_map(CaBundle::crls);
         self.crls.iter().chain(of_company)
     }
 
-    /// Whether a handshake with an edge of this identity accepts a client's chain.
+    /// The verifier of handshakes with an edge of this identity.
     #[cfg(test)]
-    pub(crate) fn admits(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
-        let verifier = self.client_trust().expect("a usable trust").verifier();
-        verifier.verify_client_cert(&chain[0], &chain[1..], now).is_ok()
+    pub(crate) fn client_verifier(&self) -> Arc<dyn rustls::server::danger::ClientCertVerifier> {
+        self.client_trust().expect("a usable trust").verifier()
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | the new certificate | the edge presents | CAs | lists |
 //! |---|---|---|---|
-//! | is unusable | the old one | the old ones, less those removed | the old ones |
+//! | is unusable | the old one | only what both the old and the new ones accept | the old ones |
 //! | is refused only by the peers | the old one while valid and not revoked | the new ones | the new ones, if signed |
 //! | is accepted | the new one | the new ones | the new ones |
 //!
@@ -71,10 +71,10 @@ pub(super) fn decide(
     // The files may be a stale copy, so they only count where they refuse a client.
     let offered = edge_identity(offer.own, offer.cas, Some(certificate.clone()))?;
     Ok(Decision {
-        identity: old.narrowed_to(&offered, now).with_revocations_of([old, &offered]),
+        identity: old.narrowed_to(&offered).with_revocations_of([old, &offered]),
         kept: Some(format!(
-            "the edge keeps its old certificate and key ({why}) with the last CA above them, and has taken only \
-             revocations and removals of other CAs, so it refuses the clients of a new CA"
+            "the edge keeps its old certificate and key ({why}), and has taken only revocations and removals of \
+             CAs, so it refuses the clients of a new CA"
         )),
     })
 }

@@ -35,31 +35,9 @@ impl CaBundle {
         (crls != self.0.crls).then(|| self.with_parts(self.0.cas.clone(), crls))
     }
 
-    /// A bundle that trusts no certificate.
-    pub(crate) fn empty() -> Self {
-        Self::new(Inner {
-            cas: Vec::new(),
-            roots: RootCertStore::empty(),
-            crls: Vec::new(),
-            parsed_crls: Vec::new(),
-            withdrawn: Vec::new(),
-            verbatim: None,
-            skipped: None,
-        })
-    }
-
-    /// This bundle without the CAs that are not among `others`, except for the last ones to which the node's own
-    /// `chain` leads. `others` may have a root in place of its intermediate, which is no removal of its clients.
-    pub(crate) fn narrowed_to(
-        &self,
-        others: &[CertificateDer<'_>],
-        chain: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Self {
-        let is_above_chain = |ca| leads_to(chain, ca, now);
-        let one_stays = self.cas().iter().any(|ca| has_ca(others, ca) && is_above_chain(ca));
-        let cas = self.cas().iter().filter(|ca| has_ca(others, ca) || !one_stays && is_above_chain(ca));
-        self.with_parts(cas.cloned().collect(), self.0.crls.clone())
+    /// This bundle without its lists. The CAs that they revoke stay out.
+    pub(crate) fn without_lists(&self) -> Self {
+        self.with_parts(self.0.cas.clone(), Vec::new())
     }
 
     /// This bundle without the CAs that are revoked, and without those below them.
@@ -114,7 +92,7 @@ impl CaBundle {
 }
 
 /// Whether one of `cas` has the subject and key of `ca`. A CA that is issued again keeps both.
-pub(crate) fn has_ca(cas: &[CertificateDer<'_>], ca: &CertificateDer<'_>) -> bool {
+fn has_ca(cas: &[CertificateDer<'_>], ca: &CertificateDer<'_>) -> bool {
     webpki::anchor_from_trusted_cert(ca).is_ok_and(|ca| {
         let mut others = cas.iter().flat_map(webpki::anchor_from_trusted_cert);
         others.any(|other| other.subject == ca.subject && other.subject_public_key_info == ca.subject_public_key_info)

@@ -188,7 +188,7 @@ impl Site {
     }
 
     fn admitted(&self, identity: &EdgeIdentity) -> BTreeSet<Client> {
-        clients(|client| identity.admits(self.clients[client as usize].chain(), NOW))
+        clients(|client| accepts(identity, &self.clients[client as usize]))
     }
 }
 
@@ -236,8 +236,6 @@ impl Edge {
         let is_whole = is_usable && self.expect_usable(files, may_stay);
         if !is_usable {
             self.admitted.retain(|client| files.cas.covers(*client) && !files.list.names(*client));
-            // The root is new to such an edge, so it is not taken.
-            self.has_only_added &= files.cas.covers(Client::OfAdded);
         }
         self.identity = decision.identity;
         assert_eq!(decision.kept.is_none(), is_whole, "{context}");
@@ -310,7 +308,12 @@ fn offer_refused(old: &EdgeIdentity, issuer: &TestCa, cas: CaBundle, of_peers: C
 }
 
 fn admits(identity: &EdgeIdentity, client: &Leaf) -> bool {
-    identity.admits(client.certificate().chain(), NOW)
+    accepts(identity, &client.certificate())
+}
+
+fn accepts(identity: &EdgeIdentity, client: &CompanyCertificate) -> bool {
+    let chain = client.chain();
+    identity.client_verifier().verify_client_cert(&chain[0], &chain[1..], NOW).is_ok()
 }
 
 #[test]
@@ -362,26 +365,48 @@ fn a_change_between_an_intermediate_and_its_root_locks_out_only_the_clients_of_o
     let [issuer, sibling] = ["issuer", "sibling"].map(|name| TestCa::below(Some(&root), name));
     let clients = [&issuer, &sibling, &removed].map(issue);
     let cas = |pem: &str| CaBundle::from_pem(pem.as_bytes(), None).expect("a bundle");
-    for (first, later, expected) in [(&issuer, &root, [true, false, false]), (&root, &issuer, [true, true, false])] {
-        let edge = EdgeIdentity::from_company(issue(&issuer).certificate(), cas(&(first.pem.clone() + &removed.pem)));
-        let edge = offer_unusable(&edge, None, Some(cas(&later.pem))).expect("partly taken").identity;
-        assert_eq!(clients.each_ref().map(|client| admits(&edge, client)), expected);
+    for (first, later) in [(&issuer, &root), (&root, &issuer)] {
+        let first = cas(&(first.pem.clone() + &removed.pem));
+        let mut edge = EdgeIdentity::from_company(issue(&issuer).certificate(), first.clone());
+        // The first files come back as a stale copy.
+        for offered in [cas(&later.pem), first] {
+            edge = offer_unusable(&edge, None, Some(offered)).expect("partly taken").identity;
+            assert_eq!(clients.each_ref().map(|client| admits(&edge, client)), [true, false, false]);
+        }
     }
 }
 
 #[test]
-fn a_removed_ca_below_a_revoked_one_is_not_kept() {
+fn a_root_in_place_of_its_intermediate_shuts_out_what_is_revoked_between_them() {
     let root = TestCa::new("root");
     let middle = TestCa::below(Some(&root), "middle");
     let issuer = TestCa::below(Some(&middle), "issuer");
     let lists = |revoked: &[u64]| root.list(revoked) + &middle.list(&[]) + &issuer.list(&[]);
-    let mut own = issue(&issuer);
-    own.cert += &middle.pem;
-    let edge = EdgeIdentity::from_company(own.certificate(), bundle(&[&issuer], &lists(&[])));
-    let client = issue(&issuer).without_intermediates();
-    for revoked in [&[][..], &[middle.serial]] {
-        let later = offer_unusable(&edge, None, Some(bundle(&[&root], &lists(revoked)))).expect("partly taken");
-        assert_eq!(admits(&later.identity, &client), revoked.is_empty());
+    let [own, client] = [(); 2].map(|()| {
+        let mut leaf = issue(&issuer);
+        leaf.cert += &middle.pem;
+        leaf
+    });
+    let revoked = &[middle.serial][..];
+    for (before, after) in [(&[][..], &[][..]), (&[], revoked), (revoked, revoked)] {
+        let edge = EdgeIdentity::from_company(own.certificate(), bundle(&[&issuer], &lists(before)));
+        assert!(admits(&edge, &client));
+        let later = offer_unusable(&edge, None, Some(bundle(&[&root], &lists(after)))).expect("partly taken");
+        assert_eq!(admits(&later.identity, &client), after.is_empty());
+        assert!(!admits(&later.identity, &issue(&issuer).without_intermediates()));
+    }
+}
+
+#[test]
+fn a_removed_ca_is_no_longer_named_to_clients() {
+    let [root, removed] = ["root", "removed"].map(TestCa::new);
+    let issuer = TestCa::below(Some(&root), "issuer");
+    let both = CaBundle::from_pem((root.pem.clone() + &removed.pem).as_bytes(), None).expect("a bundle");
+    let edge = EdgeIdentity::from_company(issue(&issuer).certificate(), both);
+    // Without the root's name, a client below the intermediate might send no certificate.
+    for (later, named) in [(&root, 1), (&issuer, 2)] {
+        let edge = offer_unusable(&edge, None, Some(later.bundle())).expect("partly taken").identity;
+        assert_eq!(edge.client_verifier().root_hint_subjects().len(), named);
     }
 }
 
