@@ -8,16 +8,17 @@
 //!
 //! An edge that keeps anything also refuses what any list has named since it last took its files whole.
 
+use std::time::Duration;
+
 use rustls_pki_types::UnixTime;
 
 use crate::grpc::EdgeIdentity;
-use crate::quic::company::{CaBundle, CompanyCertificate};
-use crate::quic::tls::validity;
+use crate::quic::company::{CaBundle, CompanyCertificate, is_valid_during};
 use crate::server::company::edge_identity;
 use crate::server::failure::{Context, Failure};
 
-/// The time of several checks of the files, in seconds.
-const EXPIRY_MARGIN_S: u64 = 10;
+/// The time of several checks of the files.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
 /// What the files of the edge hold now.
 pub(super) struct Offer {
@@ -141,10 +142,12 @@ fn preferred_certificate<'a>(
     }
     let certificate = certificate_to_keep(old, cas, now)?;
     let chain = certificate.chain();
-    let lasts = chain.iter().map(validity).all(|dates| {
-        dates.is_some_and(|(from, until)| from <= now && now.as_secs() + EXPIRY_MARGIN_S <= until.as_secs())
-    });
-    let is_revoked = old.revokes(chain) || cas.into_iter().chain([peers_cas]).any(|cas| cas.revokes(chain, now));
+    let until = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_MARGIN);
+    let mut all_cas = cas.into_iter().chain([peers_cas]);
+    // The file of a chain often has an expired cross-certificate that no client needs.
+    let lasts = chain.iter().all(|certificate| is_valid_during(certificate, now, until))
+        || all_cas.clone().any(|cas| cas.has_lasting_root_of(chain, now, until));
+    let is_revoked = old.revokes(chain) || all_cas.any(|cas| cas.revokes(chain, now));
     (chain != new && lasts && !is_revoked).then_some(certificate)
 }
 

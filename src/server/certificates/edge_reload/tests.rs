@@ -1,7 +1,6 @@
 //! The rules of a reload, over all combinations of files and in sequences.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 
@@ -414,8 +413,8 @@ fn a_removed_ca_is_no_longer_named_to_clients() {
 fn the_old_certificate_is_preferred_only_while_its_whole_chain_lasts() {
     let root = TestCa::new("root");
     for (from, until, is_kept) in [
-        (0, NOW_S + EXPIRY_MARGIN_S, true),
-        (0, NOW_S + EXPIRY_MARGIN_S - 1, false),
+        (0, NOW_S + EXPIRY_MARGIN.as_secs(), true),
+        (0, NOW_S + EXPIRY_MARGIN.as_secs() - 1, false),
         (0, NOW_S - 1, false),
         (NOW_S + 1, 2 * NOW_S, false),
     ] {
@@ -425,6 +424,20 @@ fn the_old_certificate_is_preferred_only_while_its_whole_chain_lasts() {
             let new = offer_refused(&old, &root, root.bundle(), root.bundle());
             assert_eq!(presents(&new.identity, &leaf.certificate()), is_kept, "{from} to {until}");
         }
+    }
+}
+
+#[test]
+fn an_expired_certificate_in_the_old_chain_counts_only_on_its_path_to_a_root() {
+    let root = TestCa::new("root");
+    let expired = TestCa::valid(Some(&root), "expired", 0, NOW_S - 1);
+    for (parent, is_kept) in [(&root, true), (&expired, false)] {
+        let issuer = TestCa::below(Some(parent), "issuer");
+        let mut leaf = issue(&issuer);
+        leaf.cert += &expired.pem;
+        let old = EdgeIdentity::from_company(leaf.certificate(), root.bundle());
+        let new = offer_refused(&old, &root, root.bundle(), issuer.bundle());
+        assert_eq!(presents(&new.identity, &leaf.certificate()), is_kept);
     }
 }
 
