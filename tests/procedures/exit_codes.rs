@@ -187,6 +187,20 @@ async fn pipelines_apply_gets_past_two_dead_nodes_behind_a_balancer() {
 }
 
 #[tokio::test]
+async fn pipelines_apply_gets_past_two_hanging_nodes_behind_a_balancer() {
+    let mut hanging = Vec::new();
+    let play = async |mut call: Call| match call.method() {
+        "Membership" if hanging.len() < 2 => hanging.push(call),
+        "CreatePipeline" => {
+            call.send(&proto::conveyor_etl::router::CreatePipelineResponse { success: true, ..Default::default() });
+        }
+        _ => serve(call),
+    };
+    assert_exit(0, &format!("{APPLY} --timeout 3"), 1, play).await;
+    assert_eq!(hanging.len(), 2);
+}
+
+#[tokio::test]
 async fn pipelines_apply_goes_on_only_after_a_refusal_and_only_to_a_node_that_answers() {
     let mut writes = Vec::new();
     let play = async |call: Call| {

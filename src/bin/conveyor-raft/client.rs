@@ -261,11 +261,11 @@ impl Client {
     ) -> Result<T, Failure> {
         let first = answered.endpoint.clone();
         let mut others: Vec<_> = self.endpoints.iter().collect();
-        // The first endpoint also comes last. It may be a proxy that has only asked for a new connection.
+        // The first endpoint also comes last, twice. It may be a balancer, and two of its five nodes may hang.
         let position = others.iter().position(|endpoint| **endpoint == first);
         others.rotate_left(position.map_or(0, |position| position + 1));
         let mut last = Failure::new("no endpoint given");
-        for endpoint in [&first].into_iter().chain(others) {
+        for endpoint in [&first].into_iter().chain(others).chain([&first]) {
             let attempt = async {
                 let channel = match answered.channel.take() {
                     Some(channel) => channel,
