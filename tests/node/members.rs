@@ -11,6 +11,7 @@ use conveyor_raft::{ApplyContext, InMemory, MembersError, NodeId, RaftNode, Read
 
 use crate::addresses::{fails_with, late_error};
 use crate::common::clusters::until;
+use crate::common::wait::eventually;
 
 pub(crate) type Outcome = Result<(), Box<dyn std::error::Error>>;
 
@@ -179,6 +180,21 @@ async fn a_voter_that_is_lost_twice_is_replaced_twice() -> Outcome {
         node.replace_member(3, MINUTE).await?;
         assert!(node.membership().ok_or("a member")?.1.is_voter(new));
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_that_hangs_does_not_use_up_the_deadline_of_a_replacement() -> Outcome {
+    let mut cluster = TestCluster::start(3, |_| Map::default()).await;
+    let node = cluster.node(1);
+    cluster.start_blank(4).await;
+    node.add_learner(4, MINUTE).await?;
+    cluster.start_blank(3).await;
+    node.replace_member(3, MINUTE).await?;
+    cluster.isolate(4);
+    // With a long deadline, the call waits 2 s for each member. A busy machine may need several attempts.
+    let hurried = async || node.replace_member(3, Duration::from_millis(1500)).await.is_ok();
+    eventually(MINUTE, "it succeeds in less time", hurried).await;
     Ok(())
 }
 

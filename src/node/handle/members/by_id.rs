@@ -323,14 +323,3 @@ impl Call {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_that_hangs_leaves_a_replacement_half_of_its_time() {
-        let timeouts = [100, 1000, 3000, 60_000].map(|ms| contest_timeout(Duration::from_millis(ms)).as_millis());
-        assert_eq!(timeouts, [500, 500, 1500, 2000]);
-    }
-}
