@@ -32,7 +32,9 @@ impl Client {
     /// A learned endpoint gets a call only after its connection has shown a node of the same cluster. A client with a
     /// certificate uses none without TLS. A given endpoint is left out once its node has been removed, until a member
     /// answers there again. If another cluster answers at any other given endpoint while the client's own has no
-    /// leader, as after a restore, the client follows that one.
+    /// leader, as after a restore, the client follows that one. If that endpoint was left out already, the client
+    /// first waits about 5 s. Of several clusters, it takes the one that most given endpoints report, or the first of
+    /// equals.
     ///
     /// # Panics
     /// Outside a tokio runtime.
