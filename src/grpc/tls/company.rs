@@ -181,13 +181,18 @@ impl ClientTrust {
             #[cfg(feature = "server")]
             Self::Narrowed { trust, required, revoked } => {
                 let kind = trust.verify(chain, at)?;
-                let mut all = chain.intermediates.iter().chain([chain.leaf]);
-                if all.any(|certificate| revoked.names(certificate)) {
-                    return Err(rustls::CertificateError::Revoked.into());
+                let revocation = || Error::from(rustls::CertificateError::Revoked);
+                if revoked.names(chain.leaf) {
+                    return Err(revocation());
                 }
-                for other in required {
-                    if other.verify(chain, at)? != kind {
-                        return Err(refusal("its CA has moved to the other trust"));
+                // A client may send a revoked certificate that its path does not need.
+                let rest: Vec<_> = chain.intermediates.iter().filter(|ca| !revoked.names(ca)).cloned().collect();
+                let is_shorter = rest.len() < chain.intermediates.len();
+                for other in required.iter().chain(is_shorter.then_some(&**trust)) {
+                    match other.verify(Chain { leaf: chain.leaf, intermediates: &rest }, at) {
+                        Ok(same) if same == kind => {}
+                        Ok(_) => return Err(refusal("its CA has moved to the other trust")),
+                        Err(error) => return Err(if is_shorter { revocation() } else { error }),
                     }
                 }
                 Ok(kind)

@@ -15,7 +15,8 @@ impl EdgeIdentity {
     /// compared, since one file may have a root where the other has its intermediate.
     pub(crate) fn narrowed_to(&self, later: &Self) -> Self {
         let mut narrowed = self.clone();
-        if !self.company.also_required.iter().chain([self]).any(|known| known.all_cas() == later.all_cas()) {
+        // Each further identity costs every handshake a verification.
+        if !self.company.also_required.iter().chain([self]).any(|known| later.has_all_cas_of(known)) {
             let mut later = later.clone();
             later.crls.clear();
             later.company.cas = later.company.cas.map(|cas| cas.without_lists());
@@ -31,15 +32,14 @@ impl EdgeIdentity {
             revoked.add(&other.company.also_revoked);
             revoked.add_lists(other.all_lists());
         }
-        self.company.cas = self.company.cas.map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
-        // The lists in force are more exact: they ignore a certificate that a client sends, but its path does not use.
-        // But they do not judge the path to a later CA, which may be longer.
-        if self.company.also_required.is_empty() {
-            let mut in_force = Revocations::default();
-            in_force.add_lists(self.all_lists());
-            revoked.remove(&in_force);
-        }
         self.company.also_revoked = Arc::new(revoked);
+        self
+    }
+
+    /// This identity without the company's CAs that count as revoked for it.
+    pub(crate) fn without_revoked_cas(mut self) -> Self {
+        let revoked = &self.company.also_revoked;
+        self.company.cas = self.company.cas.map(|cas| cas.without_revoked(|ca| revoked.names(ca)));
         self
     }
 
@@ -47,6 +47,11 @@ impl EdgeIdentity {
     pub(crate) fn revokes(&self, chain: &[CertificateDer<'_>]) -> bool {
         self.company.cas.as_ref().is_some_and(|cas| cas.names_any(chain))
             || chain.iter().any(|certificate| self.company.also_revoked.names(certificate))
+    }
+
+    fn has_all_cas_of(&self, other: &Self) -> bool {
+        let mut trusts = self.all_cas().into_iter().zip(other.all_cas());
+        trusts.all(|(ours, theirs)| theirs.iter().all(|ca| ours.contains(ca)))
     }
 
     fn all_cas(&self) -> [&[CertificateDer<'static>]; 2] {

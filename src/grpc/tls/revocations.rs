@@ -24,10 +24,6 @@ impl Revocations {
         self.0.extend(other.0.iter().cloned());
     }
 
-    pub(super) fn remove(&mut self, other: &Self) {
-        self.0.retain(|entry| !other.0.contains(entry));
-    }
-
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -280,20 +280,19 @@ fn drop_revoked(
 
 /// Whether the signatures of a node's chain lead to `ca`, whatever has expired or is revoked.
 fn leads_to(chain: &[CertificateDer<'_>], ca: &CertificateDer<'_>, now: UnixTime) -> bool {
-    Chain::of(chain).is_some_and(|chain| verify_without_dates(chain.leaf, now, |at| verify_path(chain, ca, at)).is_ok())
-}
-
-/// Verifies the signatures and dates of a path from a node's certificate to `ca`, but not the dates of `ca`.
-fn verify_path(chain: Chain<'_>, ca: &CertificateDer<'_>, at: UnixTime) -> Result<(), rustls::Error> {
+    let Some(chain) = Chain::of(chain) else {
+        return false;
+    };
     let algorithms = ring_provider().signature_verification_algorithms.all;
-    let verify = || {
+    let verify = |at| {
         let roots = [webpki::anchor_from_trusted_cert(ca)?];
         let usage = KeyUsage::server_auth();
         let leaf = EndEntityCert::try_from(chain.leaf)?;
         let path = leaf.verify_for_usage(algorithms, &roots, chain.intermediates, at, usage, None, None);
         path.map(drop)
     };
-    verify().map_err(|error| cause(error, Usage::Server))
+    let verify = |at| verify(at).map_err(|error| cause(error, Usage::Server));
+    verify_without_dates(chain.leaf, now, verify).is_ok()
 }
 
 /// Whether a list with the name of a certificate's issuer has its serial number. No signature is checked.

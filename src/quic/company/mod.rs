@@ -34,7 +34,7 @@ pub(crate) mod verifier;
 pub use super::certs::cluster_id::cluster_id;
 pub use bundle::CaBundle;
 #[cfg(feature = "server")]
-pub(crate) use bundle::{NO_LIST, reload::is_valid_during};
+pub(crate) use bundle::NO_LIST;
 pub use certificate::CompanyCertificate;
 pub use error::CompanyError;
 #[cfg(feature = "client")]

@@ -8,17 +8,18 @@
 //!
 //! An edge that keeps anything also refuses what any list has named since it last took its files whole.
 
-use std::time::Duration;
+use std::slice;
 
-use rustls_pki_types::UnixTime;
+use rustls_pki_types::{CertificateDer, UnixTime};
 
 use crate::grpc::EdgeIdentity;
-use crate::quic::company::{CaBundle, CompanyCertificate, is_valid_during};
+use crate::quic::company::{CaBundle, CompanyCertificate};
+use crate::quic::tls::validity;
 use crate::server::company::edge_identity;
 use crate::server::failure::{Context, Failure};
 
-/// The time of several checks of the files.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
+/// The time of several checks of the files, in seconds.
+const EXPIRY_MARGIN_S: u64 = 10;
 
 /// What the files of the edge hold now.
 pub(super) struct Offer {
@@ -106,7 +107,7 @@ fn after_refusal(
     }
     let kept = kept.join(" and ");
     Ok(Decision {
-        identity: identity.with_revocations_of([old, offered]),
+        identity: identity.with_revocations_of([old, offered]).without_revoked_cas(),
         kept: Some(format!("the edge keeps {kept}, and has installed the rest")),
     })
 }
@@ -142,13 +143,23 @@ fn preferred_certificate<'a>(
     }
     let certificate = certificate_to_keep(old, cas, now)?;
     let chain = certificate.chain();
-    let until = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs()) + EXPIRY_MARGIN);
-    let mut all_cas = cas.into_iter().chain([peers_cas]);
-    // The file of a chain often has an expired cross-certificate that no client needs.
-    let lasts = chain.iter().all(|certificate| is_valid_during(certificate, now, until))
-        || all_cas.clone().any(|cas| cas.has_lasting_root_of(chain, now, until));
-    let is_revoked = old.revokes(chain) || all_cas.any(|cas| cas.revokes(chain, now));
-    (chain != new && lasts && !is_revoked).then_some(certificate)
+    if chain == new || cas.is_some_and(|cas| cas.names_any(chain)) {
+        return None;
+    }
+    let bundles = || cas.into_iter().chain([peers_cas]);
+    let is_sound = |one: &CertificateDer<'_>| {
+        let alone = slice::from_ref(one);
+        lasts(one, now) && !old.revokes(alone) && !bundles().any(|cas| cas.names_any(alone))
+    };
+    let sound: Vec<_> = chain.iter().filter(|one| is_sound(one)).cloned().collect();
+    let is_whole = sound == chain && !bundles().any(|cas| cas.revokes(chain, now));
+    // A chain's file may have a cross-certificate that is no longer needed. Only a path to a root shows that.
+    let has_path = is_sound(&chain[0]) && bundles().any(|cas| cas.roots_above(&sound, now).any(is_sound));
+    (is_whole || has_path).then_some(certificate)
+}
+
+fn lasts(certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+    validity(certificate).is_some_and(|(from, until)| from <= now && now.as_secs() + EXPIRY_MARGIN_S <= until.as_secs())
 }
 
 #[cfg(test)]

@@ -6,9 +6,8 @@ use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use webpki::EndEntityCert;
 
-use super::{CaBundle, Inner, drop_revoked, is_listed, leads_to, parse_lists, verify_path};
-use crate::quic::company::verifier::Chain;
-use crate::quic::tls::{ring_provider, validity};
+use super::{CaBundle, Inner, drop_revoked, is_listed, leads_to, parse_lists};
+use crate::quic::tls::ring_provider;
 
 impl CaBundle {
     /// This bundle with the `old` list of each issuer under which the signature of the new list fails; none if there is
@@ -77,13 +76,14 @@ impl CaBundle {
         self.cas().iter().any(|ca| leads_to(chain, ca, now))
     }
 
-    /// Whether a node's chain has a path to a root among these CAs that is valid during all of this time. An
-    /// intermediate does not count, since a client may need what is above it.
-    pub(crate) fn has_lasting_root_of(&self, chain: &[CertificateDer<'_>], from: UnixTime, until: UnixTime) -> bool {
-        let is_root = |ca| EndEntityCert::try_from(ca).is_ok_and(|ca| ca.issuer() == ca.subject());
-        let mut roots = self.cas().iter().filter(|ca| is_root(*ca) && is_valid_during(ca, from, until));
-        Chain::of(chain).is_some_and(|chain| {
-            roots.any(|root| [from, until].into_iter().all(|at| verify_path(chain, root, at).is_ok()))
+    /// The self-issued CAs to which the signatures of a node's chain lead.
+    pub(crate) fn roots_above(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> impl Iterator<Item = &CertificateDer<'static>> {
+        self.cas().iter().filter(move |ca| {
+            EndEntityCert::try_from(*ca).is_ok_and(|ca| ca.issuer() == ca.subject()) && leads_to(chain, ca, now)
         })
     }
 
@@ -100,11 +100,6 @@ impl CaBundle {
     pub(crate) fn crls(&self) -> &[CertificateRevocationListDer<'static>] {
         &self.0.crls
     }
-}
-
-/// Whether the dates of a certificate cover all of this time.
-pub(crate) fn is_valid_during(certificate: &CertificateDer<'_>, from: UnixTime, until: UnixTime) -> bool {
-    validity(certificate).is_some_and(|(begins, ends)| begins <= from && until <= ends)
 }
 
 /// Whether one of `cas` has the subject and key of `ca`. A CA that is issued again keeps both.

@@ -1,6 +1,7 @@
 //! The rules of a reload, over all combinations of files and in sequences.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 
@@ -413,8 +414,8 @@ fn a_removed_ca_is_no_longer_named_to_clients() {
 fn the_old_certificate_is_preferred_only_while_its_whole_chain_lasts() {
     let root = TestCa::new("root");
     for (from, until, is_kept) in [
-        (0, NOW_S + EXPIRY_MARGIN.as_secs(), true),
-        (0, NOW_S + EXPIRY_MARGIN.as_secs() - 1, false),
+        (0, NOW_S + EXPIRY_MARGIN_S, true),
+        (0, NOW_S + EXPIRY_MARGIN_S - 1, false),
         (0, NOW_S - 1, false),
         (NOW_S + 1, 2 * NOW_S, false),
     ] {
@@ -453,6 +454,34 @@ fn the_old_certificate_is_not_preferred_once_the_peers_revoke_its_issuer() {
             assert_eq!(presents(&new.identity, &leaf.certificate()), revoked.is_empty());
         }
     }
+}
+
+#[test]
+fn a_revoked_certificate_beside_a_path_changes_nothing() {
+    let root = TestCa::new("root");
+    let [issuer, unused] = ["issuer", "unused"].map(|name| TestCa::below(Some(&root), name));
+    let lists = |revoked: &[u64]| root.list(revoked) + &issuer.list(&[]) + &unused.list(&[]);
+    let revoking = || bundle(&[&root], &lists(&[unused.serial]));
+    let mut leaf = issue(&issuer);
+    leaf.cert += &unused.pem;
+    let edge = EdgeIdentity::from_company(leaf.certificate(), bundle(&[&root, &unused], &lists(&[])));
+    let later = offer_unusable(&edge, None, Some(revoking())).expect("partly taken").identity;
+    assert!(admits(&later, &leaf));
+    assert!(!admits(&later, &issue(&unused)));
+    let later = offer_refused(&edge, &root, bundle(&[&root], &lists(&[])), revoking());
+    assert!(presents(&later.identity, &leaf.certificate()));
+}
+
+#[test]
+fn a_ca_that_is_issued_again_outlives_the_revocation_of_its_first_issue() {
+    let root = TestCa::new("root");
+    let issuer = TestCa::below(Some(&root), "issuer");
+    let lists = |revoked: &[u64]| root.list(revoked) + &issuer.list(&[]);
+    let client = issue(&issuer).without_intermediates();
+    let edge = EdgeIdentity::from_company(issue(&root).certificate(), bundle(&[&root, &issuer], &lists(&[])));
+    let cas = root.pem.clone() + &root.cross_sign(&issuer, "issuer");
+    let cas = CaBundle::from_pem(cas.as_bytes(), Some(lists(&[issuer.serial]).as_bytes())).expect("a bundle");
+    assert!(admits(&offer_unusable(&edge, None, Some(cas)).expect("partly taken").identity, &client));
 }
 
 #[test]
