@@ -35,6 +35,8 @@ const URGENT_PATHS: [&str; 7] = [
 /// The calls that may wait on all connections. Beyond it, one that exceeds its connection's share is refused. That
 /// bounds their number if many clients send all their calls before they learn of the share.
 const MAX_WAITING_CALLS: usize = 65_536;
+/// How many of a connection's oldest calls show how large the waiting calls are. Each costs a lock at every poll.
+const SAMPLED_CALLS: usize = 32;
 
 /// A call whose headers were read.
 pub(crate) struct NewCall {
@@ -154,16 +156,16 @@ impl Lane<'_> {
         }
     }
 
-    /// Whether the oldest call is large, and the waiting calls would exceed the budget in bytes if all held as much.
-    /// It then begins without a turn, since the budget counts or refuses only calls that have begun.
+    /// Whether the oldest call is large, and the waiting calls would exceed the budget in bytes if all held as much as
+    /// the largest of the first few. It then begins without a turn, since the budget counts or refuses only calls that
+    /// have begun.
     fn must_skip_turn(&mut self) -> bool {
-        let Some((oldest, ..)) = self.calls.front_mut() else {
+        let is_large = |call: &mut NewCall| call.held_bytes() > STEP && self.routed.counts(&call.request);
+        if !self.calls.front_mut().is_some_and(|(oldest, ..)| is_large(oldest)) {
             return false;
-        };
-        let held = oldest.held_bytes();
-        held > STEP
-            && held.saturating_mul(self.counted.total()) > self.routed.budget_bytes()
-            && self.routed.counts(&oldest.request)
+        }
+        let share = self.routed.budget_bytes() / self.counted.total().max(1);
+        self.calls.iter_mut().take(SAMPLED_CALLS).any(|(call, ..)| call.held_bytes() > share)
     }
 
     /// Returns whether the call has begun. Otherwise its caller has left, or its time is over.
@@ -223,14 +225,22 @@ mod tests {
         let budget = RequestBudget::new(1000 * STEP, 1, false, &Default::default());
         let kinds = Hosted::default().request_kinds();
         let routed = RoutedCalls::new(Default::default(), metrics, &overload, budget, kinds);
-        for (len, others, left) in
-            [(STEP, 2000, 1), (2 * STEP, 499, 1), (2 * STEP, 500, 0), (10 * STEP, 99, 1), (10 * STEP, 100, 0)]
-        {
+        for (steps, others, left) in [
+            (&[1][..], 2000, 1),
+            (&[2], 499, 1),
+            (&[2], 500, 0),
+            (&[10], 99, 1),
+            (&[10], 100, 0),
+            (&[2, 2], 200, 2),
+            (&[2, 10], 200, 0),
+        ] {
             let _others = overload.waiting_calls.part(others);
             let mut waiting = WaitingCalls::new(&overload, &routed, false);
-            assert!(waiting.admit(call(len).await).is_none());
+            for steps in steps {
+                assert!(waiting.admit(call(steps * STEP).await).is_none());
+            }
             waiting.poll_turns(&mut Context::from_waker(Waker::noop()), drop);
-            assert_eq!(waiting.len(), left, "{len} bytes beside {others} calls");
+            assert_eq!(waiting.len(), left, "{steps:?} steps beside {others} calls");
         }
     }
 }
