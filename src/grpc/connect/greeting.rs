@@ -18,6 +18,9 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const PREFACE_DELAY: Duration = Duration::from_millis(250);
 /// Buffer for the server's first frame. Later reads are larger and bypass it.
 const FIRST_FRAME_BUFFER: usize = 64;
+/// A server's first frame is its settings, and a frame's type follows three bytes of length.
+const SETTINGS_TYPE: u8 = 4;
+const FRAME_TYPE_OFFSET: usize = 3;
 
 /// A connection on which the server has spoken. Its user begins HTTP/2 as on any other.
 pub(super) struct Greeted<S> {
@@ -38,6 +41,10 @@ pub(super) async fn wait<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Re
     let written = written.await;
     // The write fails if the server has closed, and then its alert says why.
     first_bytes(&mut stream).await?;
+    // A server of HTTP/1 answers with an error page. A call sent to it would end with an unknown outcome.
+    if stream.buffer().get(FRAME_TYPE_OFFSET).is_some_and(|kind| *kind != SETTINGS_TYPE) {
+        return Err(io::Error::other("the server does not speak HTTP/2"));
+    }
     written.map(|()| Greeted { stream, sent_ahead: PREFACE.len() })
 }
 

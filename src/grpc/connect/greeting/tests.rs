@@ -54,6 +54,17 @@ async fn after_a_failed_write_the_reason_of_the_server_is_still_read() {
     assert_eq!(greeted.err().map(|error| error.kind()), Some(io::ErrorKind::UnexpectedEof));
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_error_page_after_the_preface_is_no_greeting() {
+    let (near, mut far) = duplex(1024);
+    let server = async {
+        far.read_exact(&mut [0; PREFACE.len()]).await.expect("read");
+        far.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("written");
+    };
+    let (greeted, ()) = tokio::join!(wait(near), server);
+    assert_eq!(greeted.err().expect("refused").to_string(), "the server does not speak HTTP/2");
+}
+
 /// A client, and a server that revokes it or not.
 fn client_and_server(is_revoked: bool) -> (EdgeIdentity, Arc<ServerConfig>) {
     let ca = TestCa::new("company");
