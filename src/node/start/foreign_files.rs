@@ -1,11 +1,16 @@
 //! Warns of a new log beside other files, which may be the data that a service has brought from another Raft library.
 
-use std::fs::{self, DirEntry};
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use crate::node::footprint::STORE;
 use crate::types::NodeId;
 use crate::wal::{LOCK_FILE, META_FILE};
+
+/// How long a start waits to learn what the other entries hold. One of them may be a mount that hangs.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Call it before the log is opened. The directory has a log from then on, so the warning comes once.
 pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
@@ -26,16 +31,27 @@ fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
         return None;
     }
     let is_own = |name: &str| name == LOCK_FILE || has_store && name == STORE;
-    let entries = fs::read_dir(dir).ok()?.flatten().filter(holds_data);
-    let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let names = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     // Volumes bring hidden files of their own.
     let foreign = names.filter(|name| !is_own(name) && !name.starts_with('.'));
-    foreign.min()
+    let first = first_in_time(foreign.map(|name| dir.join(name)).collect(), holds_data, LOOK_TIMEOUT)?;
+    Some(first.file_name()?.to_string_lossy().into_owned())
+}
+
+/// The first path by name that passes a `test`, which may never return.
+fn first_in_time(mut paths: Vec<PathBuf>, test: fn(&Path) -> bool, timeout: Duration) -> Option<PathBuf> {
+    if paths.is_empty() {
+        return None;
+    }
+    paths.sort();
+    let (found, answer) = mpsc::channel();
+    let look = move || found.send(paths.into_iter().find(|path| test(path)));
+    std::thread::Builder::new().name("raft-data-dir".to_owned()).spawn(look).ok()?;
+    answer.recv_timeout(timeout).ok()?
 }
 
 /// A socket holds none. Nor does an empty directory, such as `lost+found` or a new one for backups.
-fn holds_data(entry: &DirEntry) -> bool {
-    let path = entry.path();
+fn holds_data(path: &Path) -> bool {
     path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
 }
 
@@ -44,6 +60,15 @@ mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
+
+    #[test]
+    fn an_entry_that_hangs_is_given_up() {
+        let hangs = |_: &Path| {
+            std::thread::sleep(Duration::from_secs(30));
+            true
+        };
+        assert_eq!(first_in_time(vec!["backups".into()], hangs, Duration::from_millis(10)), None);
+    }
 
     #[test]
     fn only_data_of_others_beside_a_new_log_is_named() {
