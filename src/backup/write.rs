@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use zerocopy::IntoBytes;
 
@@ -71,8 +71,9 @@ impl BackupStore {
         job: &Job,
         check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
     ) -> Result<Listed, BackupError> {
+        let earlier = self.incomplete_now(id);
         let made = self.write_and_publish(id, state, how, job, check);
-        made.inspect_err(|error| self.free_space_after(id, error))
+        made.inspect_err(|error| free_space_after(error, &earlier))
     }
 
     fn write_and_publish(
@@ -137,7 +138,8 @@ impl BackupStore {
     ) -> Result<(Listed, Verified<()>), BackupError> {
         let limits = self.limits();
         limits.allow(expected.len, expected.len).map_err(|error| self.explain(id, self.dir(), error))?;
-        let free_space = |error: &BackupError| self.free_space_after(id, error);
+        let earlier = self.incomplete_now(id);
+        let free_space = |error: &BackupError| free_space_after(error, &earlier);
         let opened = self.open_upload(id, from, expected);
         let (mut arrived, under_way) = opened.inspect_err(free_space)?;
         let taken = arrived.take(input, job);
@@ -256,11 +258,10 @@ impl BackupStore {
         Ok(())
     }
 
-    /// If a backup has lacked space, gives its next attempt the space that a crashed one still takes.
-    fn free_space_after(&self, id: &BackupId, error: &BackupError) {
-        if matches!(error, BackupError::Full { .. }) {
-            self.remove_leftovers(id);
-        }
+    /// The incomplete files of this backup, with their lengths.
+    fn incomplete_now(&self, id: &BackupId) -> Vec<(PathBuf, Option<u64>)> {
+        let paths = self.incomplete(id).unwrap_or_default();
+        paths.iter().map(|path| (path.clone(), len_of(path))).collect()
     }
 
     /// Removes the incomplete files of this backup that are not locked.
@@ -284,6 +285,21 @@ impl BackupStore {
         let why = "the incomplete file was removed, perhaps by a node that cannot see this one's locks";
         self.explain(id, path, io::Error::other(why))
     }
+}
+
+/// If a backup has lacked space, gives its next attempt the space that a crashed one still takes. A file that is new
+/// or has grown since the attempt began is that of a living node, even if its lock does not show here.
+fn free_space_after(error: &BackupError, earlier: &[(PathBuf, Option<u64>)]) {
+    if matches!(error, BackupError::Full { .. }) {
+        for (path, _) in earlier.iter().filter(|(path, len)| len_of(path) == *len && !is_in_use(path)) {
+            let _ = remove_unlocked(path);
+        }
+    }
+}
+
+/// Opening the file makes NFS ask its server.
+fn len_of(path: &Path) -> Option<u64> {
+    Some(File::open(path).ok()?.metadata().ok()?.len())
 }
 
 fn rewound(mut file: &File) -> io::Result<&File> {

@@ -240,7 +240,10 @@ fn a_backup_gets_the_room_of_what_a_crashed_node_has_left_under_its_name() {
     assert_eq!(files(&store), ["a.partial", "b.packing"]);
 }
 
-/// A state or an upload that fails with this error, while a node that is alive begins the same backup.
+const GROWING: &str = "a~0000000000000001.packing";
+
+/// A state or an upload that fails with this error, while two nodes that are alive write the same backup. The lock of
+/// one does not show.
 struct Fails {
     kind: io::ErrorKind,
     other: std::sync::mpsc::Sender<File>,
@@ -250,6 +253,7 @@ struct Fails {
 impl Read for Fails {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
         let locked = create_locked(&self.dir.join("a.packing"))?;
+        fs::write(self.dir.join(GROWING), "more")?;
         self.other.send(locked).expect("the test keeps it");
         Err(self.kind.into())
     }
@@ -265,12 +269,12 @@ impl Frozen for Fails {
 fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
     for is_upload in [false, true] {
         for (kind, left) in [
-            (io::ErrorKind::StorageFull, &["a.packing", "b.partial"][..]),
-            (io::ErrorKind::Other, &["a.packing", "a.partial", "b.partial"]),
+            (io::ErrorKind::StorageFull, &["a.packing", "a.packing", "b.partial"][..]),
+            (io::ErrorKind::Other, &["a.packing", "a.packing", "a.partial", "b.partial"]),
         ] {
             let (_dir, store) = store();
-            for crashed in ["a.partial", "b.partial"] {
-                File::create(store.dir().join(crashed)).expect("created");
+            for name in ["a.partial", "b.partial", GROWING] {
+                File::create(store.dir().join(name)).expect("created");
             }
             let (other, _locked) = std::sync::mpsc::channel();
             let dir = store.dir().to_owned();
