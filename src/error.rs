@@ -300,7 +300,7 @@ pub enum MembersError {
     /// No majority of the named voters could serve by the deadline, and this is one that could not. The other voters
     /// have kept their votes.
     #[error(
-        "node {0} does not answer, has failed or has not applied the log, so no voter was demoted. The new nodes vote \
+        "node {0} does not answer, has failed or has not applied the log, so no voter was demoted. Any new nodes vote \
          already: before you stop them, call `set_voters` with the old voters"
     )]
     NotServing(NodeId),

@@ -226,12 +226,8 @@ async fn a_replacement_is_held_up_by_a_refused_empty_directory_but_not_by_an_old
     assert!(!new.status().advice.expect("advice").contains("UDP port"));
     // Only the first node sees it.
     for node in [&first, &second, &voter] {
-        // A call with a deadline in between would take the first node for silent if the machine is busy.
-        let unhurried = |deadline: Duration| match deadline.as_millis() {
-            500..4000 => Duration::from_secs(4),
-            _ => deadline,
-        };
-        let call = async |deadline| node.replace_member(3, unhurried(deadline)).await;
+        // A hurried call would take the first node for silent if the machine is busy.
+        let call = async |deadline: Duration| node.replace_member(3, deadline.max(Duration::from_secs(4))).await;
         fails_with(MembersError::SeveralWaiting(3), call).await;
     }
     for node in [new, voter, second, first] {

@@ -193,7 +193,7 @@ async fn a_member_that_hangs_does_not_use_up_the_deadline_of_a_replacement() -> 
     node.replace_member(3, MINUTE).await?;
     cluster.isolate(4);
     // With a long deadline, the call waits 2 s for each member. A busy machine may need several attempts.
-    let hurried = async || node.replace_member(3, Duration::from_millis(1500)).await.is_ok();
+    let hurried = async || node.replace_member(3, Duration::from_millis(400)).await.is_ok();
     eventually(MINUTE, "it succeeds in less time", hurried).await;
     Ok(())
 }

@@ -18,6 +18,9 @@ use crate::types::{LogIndex, NodeId, ReplicaId};
 const ROUND_PAUSE: Duration = Duration::from_millis(50);
 /// How often a call checks whether this node has learnt what its leader has confirmed.
 const COMMIT_POLL: Duration = Duration::from_millis(5);
+/// How long a replacement waits for members to say that they refuse a newer directory. It waits at most half of the
+/// time that it has left, so that a member that hangs cannot use up the deadline.
+const CONTEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// # Members by their IDs
 ///
@@ -118,12 +121,6 @@ struct Call {
     deadline: Duration,
 }
 
-/// How long a replacement with this much time `left` waits for members to say that they refuse a newer directory. A
-/// member that hangs must not use up the deadline, and one that runs must have time to answer.
-fn contest_timeout(left: Duration) -> Duration {
-    (left / 2).clamp(Duration::from_millis(500), Duration::from_secs(2))
-}
-
 async fn pursue(node: AnyNode, goal: Goal, deadline: Duration) -> Result<(), MembersError> {
     let mut call =
         Call { node, goal, seen: None, obstacle: MembersError::Unconfirmed, began: Instant::now(), deadline };
@@ -222,7 +219,7 @@ impl Call {
         }
         if !self.node.serves(member, 0).await {
             self.obstacle = if_silent;
-        } else if self.node.is_contested(member, contest_timeout(left)).await {
+        } else if self.node.is_contested(member, CONTEST_TIMEOUT.min(left / 2)).await {
             self.obstacle = several;
         } else {
             return true;
