@@ -120,6 +120,18 @@ pub(crate) struct FullStatus {
     pub(crate) copy_progress: Option<String>,
 }
 
+fn cluster_client(
+    endpoints: &[String],
+    identity: Option<EdgeIdentity>,
+    timeout: Duration,
+    forward: bool,
+) -> Result<conveyor_raft::client::Client, Failure> {
+    let mut options = ClientOptions::new(endpoints, identity);
+    options.deadline = timeout;
+    options.forward = forward;
+    Ok(conveyor_raft::client::Client::new(options)?)
+}
+
 impl Client {
     pub(crate) fn new(args: ClientArgs) -> Result<Self, Failure> {
         Self::forwarding(args, false)
@@ -166,11 +178,8 @@ impl Client {
         let is_read_once = !company.is_used();
         let identity = identity::load(files.clone(), company)?;
         let timeout = Duration::from_secs(args.timeout);
-        let mut options = ClientOptions::new(&endpoints, identity.clone());
-        options.deadline = timeout;
-        options.forward = forward;
         Ok(Self {
-            cluster: conveyor_raft::client::Client::new(options)?,
+            cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
             endpoints,
             identity,
             files: files.filter(|_| is_read_once),
@@ -178,6 +187,12 @@ impl Client {
             forward,
             json: args.format.json(),
         })
+    }
+
+    /// Closes the connections of `cluster`, which opens new ones if it is used again.
+    pub(crate) fn disconnect(&mut self) -> Result<(), Failure> {
+        self.cluster = cluster_client(&self.endpoints, self.identity.clone(), self.timeout, self.forward)?;
+        Ok(())
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {

@@ -45,10 +45,12 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
         note!("warning: {}", printable(warning));
     }
     tell_what_is_ignored(&manifests);
-    let editor = Editor::new(args.change)?;
+    let mut editor = Editor::new(args.change)?;
     let stored = editor.client.cluster.list_pipelines(PipelineFilter::default(), CURRENT);
     let read = stored.with_size(PAGE).all_with_endpoint().await;
     let (stored, endpoint) = read.map_err(unanswered)?;
+    // The writes have a connection of their own, and a proxy may allow only one.
+    editor.client.disconnect()?;
     let mut answered = Answered::at(endpoint);
     let stored = stored.pipelines;
     let stored: HashMap<_, _> = stored.iter().map(|record| (&record.pipeline_id, record)).collect();
