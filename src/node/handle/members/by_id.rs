@@ -90,7 +90,8 @@ impl<S> RaftNode<S> {
     /// it votes and answers. It keeps the voter's priority. The old directory can never be a member again.
     ///
     /// If the old node still runs, stop it first. The members refuse the new one until then, and the call does not
-    /// succeed while they do.
+    /// succeed while they do. It goes on without a member that has not answered after 2 s, or after half of the time
+    /// that is left.
     ///
     /// # Errors
     /// See [`MembersError`] and the [common rules](#members-by-their-ids). A learner has no vote to take over, so
