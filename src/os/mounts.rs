@@ -50,6 +50,19 @@ impl Mount {
     }
 }
 
+/// Whether something is mounted at a canonical `path`. This does not touch that file system, and is false without
+/// `/proc`.
+pub(crate) fn is_in_mount_table(path: &Path) -> bool {
+    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    has_mount_point(&String::from_utf8_lossy(&table), &path.to_string_lossy())
+}
+
+fn has_mount_point(table: &str, path: &str) -> bool {
+    let escape = |path: String, special: char| path.replace(special, &format!("\\{:03o}", special as u8));
+    let escaped = ['\\', ' ', '\t', '\n'].into_iter().fold(path.to_owned(), escape);
+    table.lines().any(|line| line.split(' ').nth(4) == Some(&escaped))
+}
+
 /// The `diskseq` of the device that holds `dir`. Linux 5.15 and later give a disk a new one each time it is attached.
 pub(crate) fn disk_sequence(dir: &File) -> Option<u64> {
     if PORTABLE {
@@ -83,6 +96,13 @@ mod tests {
         22 1 0:46 / /d rw - overlay  rw,lowerdir=l,upperdir=u,uuid=on,fsync=volatile\n\
         23 1 0:47 / /e rw - btrfs /dev/loop0 rw,subvol=/\n\
         garbage\n";
+
+    #[test]
+    fn a_mount_point_is_found_by_its_escaped_path() {
+        let table = r"36 35 98:0 /root /data/my\040share rw - nfs host:/share rw";
+        let found = ["/data/my share", "/data", "/root"].map(|path| has_mount_point(table, path));
+        assert_eq!(found, [true, false, false]);
+    }
 
     #[test]
     fn a_mount_is_found_by_its_id_or_its_device() {

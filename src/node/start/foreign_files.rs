@@ -1,16 +1,12 @@
 //! Warns of a new log beside other files, which may be the data that a service has brought from another Raft library.
 
-use std::fs;
-use std::path::{Path, PathBuf};
-use std::sync::mpsc;
-use std::time::Duration;
+use std::fs::{self, DirEntry};
+use std::path::Path;
 
 use crate::node::footprint::STORE;
+use crate::os::mounts::is_in_mount_table;
 use crate::types::NodeId;
 use crate::wal::{LOCK_FILE, META_FILE};
-
-/// How long a start waits to learn what the other entries hold. One of them may be a mount that hangs.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Call it before the log is opened. The directory has a log from then on, so the warning comes once.
 pub(super) fn warn_of_foreign_files(node: NodeId, dir: &Path, has_store: bool) {
@@ -31,28 +27,20 @@ fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
         return None;
     }
     let is_own = |name: &str| name == LOCK_FILE || has_store && name == STORE;
-    let names = fs::read_dir(dir).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let name = |entry: &DirEntry| entry.file_name().to_string_lossy().into_owned();
+    let mut entries = Vec::from_iter(fs::read_dir(dir.canonicalize().ok()?).ok()?.flatten());
     // Volumes bring hidden files of their own.
-    let foreign = names.filter(|name| !is_own(name) && !name.starts_with('.'));
-    let first = first_in_time(foreign.map(|name| dir.join(name)).collect(), holds_data, LOOK_TIMEOUT)?;
-    Some(first.file_name()?.to_string_lossy().into_owned())
+    entries.retain(|entry| !is_own(&name(entry)) && !name(entry).starts_with('.'));
+    entries.sort_by_cached_key(name);
+    entries.into_iter().find(holds_data).as_ref().map(name)
 }
 
-/// The first path by name that passes a `test`, which may never return.
-fn first_in_time(mut paths: Vec<PathBuf>, test: fn(&Path) -> bool, timeout: Duration) -> Option<PathBuf> {
-    if paths.is_empty() {
-        return None;
-    }
-    paths.sort();
-    let (found, answer) = mpsc::channel();
-    let look = move || found.send(paths.into_iter().find(|path| test(path)));
-    std::thread::Builder::new().name("raft-data-dir".to_owned()).spawn(look).ok()?;
-    answer.recv_timeout(timeout).ok()?
-}
-
-/// A socket holds none. Nor does an empty directory, such as `lost+found` or a new one for backups.
-fn holds_data(path: &Path) -> bool {
-    path.is_file() || fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some())
+/// A socket holds none. Nor does an empty directory, such as `lost+found` or a new one for backups. A mount or a link
+/// is not opened, since it may lead to a share that hangs.
+fn holds_data(entry: &DirEntry) -> bool {
+    let path = entry.path();
+    let has_entries = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
+    entry.file_type().is_ok_and(|kind| kind.is_file() || kind.is_dir() && !is_in_mount_table(&path) && has_entries())
 }
 
 #[cfg(test)]
@@ -62,12 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_that_hangs_is_given_up() {
-        let hangs = |_: &Path| {
-            std::thread::sleep(Duration::from_secs(30));
-            true
-        };
-        assert_eq!(first_in_time(vec!["backups".into()], hangs, Duration::from_millis(10)), None);
+    #[cfg(target_os = "linux")]
+    fn a_mount_is_not_opened() {
+        let mut entries = fs::read_dir("/").expect("listed").flatten();
+        assert!(!holds_data(&entries.find(|entry| entry.file_name() == "proc").expect("mounted")));
     }
 
     #[test]
@@ -82,6 +68,7 @@ mod tests {
         for name in [LOCK_FILE, ".snapshot", "store/map"] {
             write(name);
         }
+        std::os::unix::fs::symlink("store", dir.join("backups")).expect("linked");
         assert_eq!(foreign_file(dir, true), None);
         assert_eq!(foreign_file(dir, false).as_deref(), Some("store"));
         write("entries/1");
