@@ -52,7 +52,7 @@ pub(super) struct Company {
     pub(super) also_revoked: Arc<Revocations>,
     /// Identities without lists, whose CAs must accept a client too until then.
     #[cfg(feature = "server")]
-    pub(super) also_required: Vec<EdgeIdentity>,
+    pub(super) also_required: Arc<Vec<EdgeIdentity>>,
 }
 
 impl EdgeIdentity {
@@ -181,19 +181,19 @@ impl ClientTrust {
             #[cfg(feature = "server")]
             Self::Narrowed { trust, required, revoked } => {
                 let kind = trust.verify(chain, at)?;
-                let revocation = || Error::from(rustls::CertificateError::Revoked);
                 if revoked.names(chain.leaf) {
-                    return Err(revocation());
+                    return Err(rustls::CertificateError::Revoked.into());
+                }
+                for other in required {
+                    if other.verify(chain, at)? != kind {
+                        return Err(refusal("its CA has moved to the other trust"));
+                    }
                 }
                 // A client may send a revoked certificate that its path does not need.
                 let rest: Vec<_> = chain.intermediates.iter().filter(|ca| !revoked.names(ca)).cloned().collect();
-                let is_shorter = rest.len() < chain.intermediates.len();
-                for other in required.iter().chain(is_shorter.then_some(&**trust)) {
-                    match other.verify(Chain { leaf: chain.leaf, intermediates: &rest }, at) {
-                        Ok(same) if same == kind => {}
-                        Ok(_) => return Err(refusal("its CA has moved to the other trust")),
-                        Err(error) => return Err(if is_shorter { revocation() } else { error }),
-                    }
+                let accepts_rest = |one: &Self| one.verify(Chain { intermediates: &rest, ..chain }, at) == Ok(kind);
+                if rest.len() < chain.intermediates.len() && !required.iter().chain([&**trust]).all(accepts_rest) {
+                    return Err(rustls::CertificateError::Revoked.into());
                 }
                 Ok(kind)
             }

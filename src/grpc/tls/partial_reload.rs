@@ -2,6 +2,7 @@
 //!
 //! The cluster's own CAs and the company's are treated alike, since an edge trusts both during a move.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer};
@@ -16,11 +17,11 @@ impl EdgeIdentity {
     pub(crate) fn narrowed_to(&self, later: &Self) -> Self {
         let mut narrowed = self.clone();
         // Each further identity costs every handshake a verification.
-        if !self.company.also_required.iter().chain([self]).any(|known| later.has_all_cas_of(known)) {
+        if !self.company.also_required.iter().chain([self]).any(|known| known.all_cas() == later.all_cas()) {
             let mut later = later.clone();
             later.crls.clear();
             later.company.cas = later.company.cas.map(|cas| cas.without_lists());
-            narrowed.company.also_required.push(later);
+            Arc::make_mut(&mut narrowed.company.also_required).push(later);
         }
         narrowed
     }
@@ -49,13 +50,9 @@ impl EdgeIdentity {
             || chain.iter().any(|certificate| self.company.also_revoked.names(certificate))
     }
 
-    fn has_all_cas_of(&self, other: &Self) -> bool {
-        let mut trusts = self.all_cas().into_iter().zip(other.all_cas());
-        trusts.all(|(ours, theirs)| theirs.iter().all(|ca| ours.contains(ca)))
-    }
-
-    fn all_cas(&self) -> [&[CertificateDer<'static>]; 2] {
-        [&self.ca, self.company.cas.as_ref().map_or(&[], CaBundle::cas)]
+    fn all_cas(&self) -> [BTreeSet<&[u8]>; 2] {
+        let of_company = self.company.cas.as_ref().map_or(&[][..], CaBundle::cas);
+        [&self.ca[..], of_company].map(|cas| cas.iter().map(AsRef::as_ref).collect())
     }
 
     fn all_lists(&self) -> impl Iterator<Item = &CertificateRevocationListDer<'static>> {

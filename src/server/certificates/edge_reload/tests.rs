@@ -360,6 +360,24 @@ fn during_a_move_the_clusters_own_cas_and_lists_keep_to_the_same_rules() {
 }
 
 #[test]
+fn an_own_client_that_shows_a_later_ca_of_the_company_stays_out() {
+    let [root, ours] = ["root", "ours"].map(TestCa::new);
+    let added = TestCa::below(Some(&root), "added");
+    let leaf = issue(&ours);
+    let own = || Some(EdgeIdentity::from_pem(&ours.pem, &leaf.cert, &leaf.key, &ours.list(&[])).expect("an identity"));
+    let lists = |revoked: &[u64]| root.list(revoked) + &added.list(&[]);
+    let mut client = issue(&ours);
+    client.cert += &added.pem;
+    let first = Some(bundle(&[&root], &lists(&[])));
+    let mut edge = edge_identity(own(), first, Some(issue(&root).certificate())).expect("usable");
+    assert!(admits(&edge, &client));
+    for later in [bundle(&[&root, &added], &lists(&[])), bundle(&[&root], &lists(&[added.serial]))] {
+        edge = offer_unusable(&edge, own(), Some(later)).expect("partly taken").identity;
+        assert!(!admits(&edge, &client));
+    }
+}
+
+#[test]
 fn a_change_between_an_intermediate_and_its_root_locks_out_only_the_clients_of_other_cas() {
     let [root, removed] = ["root", "removed"].map(TestCa::new);
     let [issuer, sibling] = ["issuer", "sibling"].map(|name| TestCa::below(Some(&root), name));
