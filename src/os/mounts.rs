@@ -50,11 +50,11 @@ impl Mount {
     }
 }
 
-/// Whether something is mounted at a canonical `path`. This does not touch that file system, and is false without
-/// `/proc`.
-pub(crate) fn is_in_mount_table(path: &Path) -> bool {
-    let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-    has_mount_point(&String::from_utf8_lossy(&table), &path.to_string_lossy())
+/// Whether something may be mounted at a canonical `path`, as anywhere without `/proc`. This does not touch that file
+/// system.
+pub(crate) fn may_be_mount_point(path: &Path) -> bool {
+    let table = fs::read("/proc/self/mountinfo").ok();
+    table.is_none_or(|table| has_mount_point(&String::from_utf8_lossy(&table), &path.to_string_lossy()))
 }
 
 fn has_mount_point(table: &str, path: &str) -> bool {

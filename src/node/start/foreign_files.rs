@@ -4,7 +4,7 @@ use std::fs::{self, DirEntry};
 use std::path::Path;
 
 use crate::node::footprint::STORE;
-use crate::os::mounts::is_in_mount_table;
+use crate::os::mounts::may_be_mount_point;
 use crate::types::NodeId;
 use crate::wal::{LOCK_FILE, META_FILE};
 
@@ -40,17 +40,18 @@ fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
 fn holds_data(entry: &DirEntry) -> bool {
     let path = entry.path();
     let has_entries = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
-    entry.file_type().is_ok_and(|kind| kind.is_file() || kind.is_dir() && !is_in_mount_table(&path) && has_entries())
+    // On some file systems, even the question for the type reaches the mount.
+    !may_be_mount_point(&path) && entry.file_type().is_ok_and(|kind| kind.is_file() || kind.is_dir() && has_entries())
 }
 
 #[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use std::os::unix::net::UnixListener;
 
     use super::*;
 
     #[test]
-    #[cfg(target_os = "linux")]
     fn a_mount_is_not_opened() {
         let mut entries = fs::read_dir("/").expect("listed").flatten();
         assert!(!holds_data(&entries.find(|entry| entry.file_name() == "proc").expect("mounted")));
