@@ -1,5 +1,6 @@
 //! What Linux tells about the mount and the device that hold a directory.
 
+use std::collections::HashSet;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
@@ -50,17 +51,24 @@ impl Mount {
     }
 }
 
-/// Whether something may be mounted at a canonical `path`, as anywhere without `/proc`. This does not touch that file
-/// system.
-pub(crate) fn may_be_mount_point(path: &Path) -> bool {
-    let table = fs::read("/proc/self/mountinfo").ok();
-    table.is_none_or(|table| has_mount_point(&String::from_utf8_lossy(&table), &path.to_string_lossy()))
-}
+/// The places at which something is mounted. Asking it touches none of those file systems.
+pub(crate) struct MountPoints(HashSet<String>);
 
-fn has_mount_point(table: &str, path: &str) -> bool {
-    let escape = |path: String, special: char| path.replace(special, &format!("\\{:03o}", special as u8));
-    let escaped = ['\\', ' ', '\t', '\n'].into_iter().fold(path.to_owned(), escape);
-    table.lines().any(|line| line.split(' ').nth(4) == Some(&escaped))
+impl MountPoints {
+    /// There are none to read without `/proc`.
+    pub(crate) fn read() -> Option<Self> {
+        Some(Self::parse(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo").ok()?)))
+    }
+
+    fn parse(table: &str) -> Self {
+        Self(table.lines().filter_map(|line| line.split(' ').nth(4)).map(str::to_owned).collect())
+    }
+
+    /// `path` has to be canonical.
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        let escape = |path: String, special: char| path.replace(special, &format!("\\{:03o}", special as u8));
+        self.0.contains(&['\\', ' ', '\t', '\n'].into_iter().fold(path.to_string_lossy().into_owned(), escape))
+    }
 }
 
 /// The `diskseq` of the device that holds `dir`. Linux 5.15 and later give a disk a new one each time it is attached.
@@ -100,7 +108,8 @@ mod tests {
     #[test]
     fn a_mount_point_is_found_by_its_escaped_path() {
         let table = r"36 35 98:0 /root /data/my\040share rw - nfs host:/share rw";
-        let found = ["/data/my share", "/data", "/root"].map(|path| has_mount_point(table, path));
+        let found =
+            ["/data/my share", "/data", "/root"].map(|path| MountPoints::parse(table).contains(Path::new(path)));
         assert_eq!(found, [true, false, false]);
     }
 

@@ -4,7 +4,7 @@ use std::fs::{self, DirEntry};
 use std::path::Path;
 
 use crate::node::footprint::STORE;
-use crate::os::mounts::may_be_mount_point;
+use crate::os::mounts::MountPoints;
 use crate::types::NodeId;
 use crate::wal::{LOCK_FILE, META_FILE};
 
@@ -26,22 +26,24 @@ fn foreign_file(dir: &Path, has_store: bool) -> Option<String> {
     if dir.join(META_FILE).exists() {
         return None;
     }
+    // Without the table, any entry could be a mount.
+    let mounts = MountPoints::read()?;
     let is_own = |name: &str| name == LOCK_FILE || has_store && name == STORE;
     let name = |entry: &DirEntry| entry.file_name().to_string_lossy().into_owned();
     let mut entries = Vec::from_iter(fs::read_dir(dir.canonicalize().ok()?).ok()?.flatten());
     // Volumes bring hidden files of their own.
     entries.retain(|entry| !is_own(&name(entry)) && !name(entry).starts_with('.'));
     entries.sort_by_cached_key(name);
-    entries.into_iter().find(holds_data).as_ref().map(name)
+    entries.into_iter().find(|entry| holds_data(entry, &mounts)).as_ref().map(name)
 }
 
 /// A socket holds none. Nor does an empty directory, such as `lost+found` or a new one for backups. A mount or a link
 /// is not opened, since it may lead to a share that hangs.
-fn holds_data(entry: &DirEntry) -> bool {
+fn holds_data(entry: &DirEntry, mounts: &MountPoints) -> bool {
     let path = entry.path();
     let has_entries = || fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
     // On some file systems, even the question for the type reaches the mount.
-    !may_be_mount_point(&path) && entry.file_type().is_ok_and(|kind| kind.is_file() || kind.is_dir() && has_entries())
+    !mounts.contains(&path) && entry.file_type().is_ok_and(|kind| kind.is_file() || kind.is_dir() && has_entries())
 }
 
 #[cfg(test)]
@@ -54,7 +56,8 @@ mod tests {
     #[test]
     fn a_mount_is_not_opened() {
         let mut entries = fs::read_dir("/").expect("listed").flatten();
-        assert!(!holds_data(&entries.find(|entry| entry.file_name() == "proc").expect("mounted")));
+        let mount = entries.find(|entry| entry.file_name() == "proc").expect("mounted");
+        assert!(!holds_data(&mount, &MountPoints::read().expect("a table")));
     }
 
     #[test]
