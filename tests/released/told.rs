@@ -33,7 +33,7 @@ pub(crate) fn promised(name: &str) -> PathBuf {
 /// The oldest first.
 const RELEASES: &[&str] = &[
     "v0_1_0", "v0_1_1", "v0_1_2", "v0_1_3", "v0_1_4", "v0_1_5", "v0_1_6", "v0_1_7", "v0_1_8", "v0_1_9", "v0_1_10",
-    "v0_1_11",
+    "v0_1_11", "v0_1_12",
 ];
 
 /// The directory of a release.

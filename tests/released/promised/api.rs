@@ -249,6 +249,7 @@ const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<Option<c::NodeId>
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<c::Leadership, c::WaitError> { <c::RaftNode<S>>::wait_until_leading(a0).await } };
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<c::NodeId, c::WaitError> { <c::RaftNode<S>>::wait_for_leader(a0).await } };
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<c::Session<S>, c::ProposeError> where S: c::StateMachine { <c::RaftNode<S>>::session(a0).await } };
+const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<c::Term, c::LeadershipError> { <c::RaftNode<S>>::confirm_leadership(a0).await } };
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) -> Result<c::node::FrozenState, c::WaitError> { <c::RaftNode<S>>::freeze(a0).await } };
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>) { <c::RaftNode<S>>::shutdown(a0).await } };
 const _: () = { async fn f<S: >(a0: &c::RaftNode<S>, a1: Option<c::NodeId>) -> Result<c::NodeId, c::TransferError> { <c::RaftNode<S>>::transfer_leadership(a0, a1).await } };
@@ -1260,6 +1261,7 @@ const _: () = { fn f(a0: c::ConfigError) -> c::wal::OpenError { c::wal::OpenErro
 const _: () = { fn f(a0: c::Credentials, a1: c::quic::company::CaBundle, a2: c::quic::company::PeerName) -> Result<c::Credentials, c::quic::company::CompanyError> { <c::Credentials>::with_company_trust(a0, a1, a2) } };
 const _: () = { fn f(a0: c::Credentials, a1: c::quic::company::CompanyCertificate) -> Result<c::Credentials, c::quic::company::CompanyError> { <c::Credentials>::with_company_certificate(a0, a1) } };
 const _: () = { fn f(a0: c::InSession, a1: u64) -> c::InSession { <c::InSession>::after(a0, a1) } };
+const _: () = { fn f(a0: c::LeaderHint) -> c::LeadershipError { c::LeadershipError::NotLeading(a0) } };
 const _: () = { fn f(a0: c::LeaderHint) -> c::ProposeError { c::ProposeError::NotLeader(a0) } };
 const _: () = { fn f(a0: c::LogId) -> c::core::SnapshotInput { c::core::SnapshotInput::Compacted(a0) } };
 const _: () = { fn f(a0: c::LogId, a1: c::types::EntryKind, a2: c::types::Micros, a3: &[u8]) -> bytes::Bytes { c::entry::frame(a0, a1, a2, a3) } };
@@ -1291,6 +1293,7 @@ const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::Catchi
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::Changed(a0) } };
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::LostDirectory(a0) } };
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::NoAddress(a0) } };
+const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::NotServing(a0) } };
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::NotWaiting(a0) } };
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::PromotionPending(a0) } };
 const _: () = { fn f(a0: c::NodeId) -> c::MembersError { c::MembersError::ReplacementPending(a0) } };
@@ -1309,6 +1312,7 @@ const _: () = { fn f(a0: c::RaftNode, a1: c::grpc::BackupOptions) -> Result<c::B
 const _: () = { fn f(a0: c::RaftNode, a1: c::grpc::BackupOptions) -> Result<c::BackupServiceImpl, c::backup::SnapshotError> { <c::BackupServiceImpl>::new(a0, a1) } };
 const _: () = { fn f(a0: c::RaftNode, a1: c::grpc::EdgeOptions, a2: impl Send + Sync + Into<c::grpc::EdgeListener>) { let _: &dyn Send = &c::grpc::serve(a0, a1, a2); } };
 const _: () = { fn f(a0: c::RaftTransport) { <c::RaftTransport>::shutdown(a0) } };
+const _: () = { fn f(a0: c::ReadError) -> c::LeadershipError { c::LeadershipError::Read(a0) } };
 const _: () = { fn f(a0: c::SessionRefusal) -> c::ProposeError { c::ProposeError::Session(a0) } };
 const _: () = { fn f(a0: c::Term, a1: c::LogIndex) -> c::LogId { <c::LogId>::new(a0, a1) } };
 const _: () = { fn f(a0: c::backup::BackupError) -> c::grpc::EdgeError { c::grpc::EdgeError::Backup(a0) } };
@@ -1932,6 +1936,8 @@ const _: () = { fn f(it: &c::ChangeError) { match it { c::ChangeError::NotLeader
 const _: () = { fn f(it: &c::CongestionControl) { match it { c::CongestionControl::LossTolerant => {}, c::CongestionControl::Cubic => {}, _ => {} } } };
 const _: () = { fn f(it: &c::EventsError) { match it { c::EventsError::Missed(a0) => {}, c::EventsError::Stopped => {} } } };
 const _: () = { fn f(it: &c::HandOverError) { match it { c::HandOverError::NotLeader => {}, c::HandOverError::UnderWay => {}, c::HandOverError::NoTarget => {}, c::HandOverError::Refused => {}, c::HandOverError::TimedOut => {}, c::HandOverError::Stopped => {} } } };
+const _: () = { fn f(it: &c::LeadershipError) { match it { c::LeadershipError::NotLeading(a0) => {}, c::LeadershipError::Read(a0) => {}, _ => {} } } };
+const _: () = { fn f(it: &c::MembersError) { match it { c::MembersError::NotVoter => {}, c::MembersError::NotWaiting(a0) => {}, c::MembersError::SeveralWaiting(a0) => {}, c::MembersError::NoAddress(a0) => {}, c::MembersError::LostDirectory(a0) => {}, c::MembersError::Changed(a0) => {}, c::MembersError::ReplacementPending(a0) => {}, c::MembersError::PromotionPending(a0) => {}, c::MembersError::CatchingUp(a0) => {}, c::MembersError::Silent(a0) => {}, c::MembersError::NotServing(a0) => {}, c::MembersError::Refused(a0) => {}, c::MembersError::Unconfirmed => {}, c::MembersError::Unknown => {}, c::MembersError::Stopped => {}, _ => {} } } };
 const _: () = { fn f(it: &c::MembersError) { match it { c::MembersError::NotVoter => {}, c::MembersError::NotWaiting(a0) => {}, c::MembersError::SeveralWaiting(a0) => {}, c::MembersError::NoAddress(a0) => {}, c::MembersError::LostDirectory(a0) => {}, c::MembersError::Changed(a0) => {}, c::MembersError::ReplacementPending(a0) => {}, c::MembersError::PromotionPending(a0) => {}, c::MembersError::CatchingUp(a0) => {}, c::MembersError::Silent(a0) => {}, c::MembersError::Refused(a0) => {}, c::MembersError::Unconfirmed => {}, c::MembersError::Unknown => {}, c::MembersError::Stopped => {}, _ => {} } } };
 const _: () = { fn f(it: &c::NodeEvent) { match it { c::NodeEvent::BecameLeader { term } => {}, c::NodeEvent::Leading { term } => {}, c::NodeEvent::SteppedDown { term, why } => {}, c::NodeEvent::HandedOver { to } => {}, c::NodeEvent::HandOverFailed { why } => {}, c::NodeEvent::Configured { index, configuration } => {}, c::NodeEvent::ChangeRefused { why } => {}, c::NodeEvent::AddedByItself { who, address } => {}, c::NodeEvent::LeftOut { who, why } => {}, c::NodeEvent::Truncated { from } => {}, c::NodeEvent::SnapshotTaken { last } => {}, c::NodeEvent::SnapshotFailed { why } => {}, c::NodeEvent::SnapshotInstalled { last } => {}, c::NodeEvent::DiskStalls => {}, c::NodeEvent::DiskAnswers => {}, c::NodeEvent::LogTimeJumps { seconds } => {}, c::NodeEvent::Advice(a0) => {}, c::NodeEvent::StateMachineStopped { index, why } => {}, c::NodeEvent::Failed(a0) => {}, _ => {} } } };
 const _: () = { fn f(it: &c::NodeEvent) { match it { c::NodeEvent::BecameLeader { term } => {}, c::NodeEvent::Leading { term } => {}, c::NodeEvent::SteppedDown { term, why } => {}, c::NodeEvent::HandedOver { to } => {}, c::NodeEvent::HandOverFailed { why } => {}, c::NodeEvent::Configured { index, configuration } => {}, c::NodeEvent::ChangeRefused { why } => {}, c::NodeEvent::AddedByItself { who, address } => {}, c::NodeEvent::LeftOut { who, why } => {}, c::NodeEvent::Truncated { from } => {}, c::NodeEvent::SnapshotTaken { last } => {}, c::NodeEvent::SnapshotFailed { why } => {}, c::NodeEvent::SnapshotInstalled { last } => {}, c::NodeEvent::DiskStalls => {}, c::NodeEvent::DiskAnswers => {}, c::NodeEvent::LogTimeJumps { seconds } => {}, c::NodeEvent::Advice(a0) => {}, c::NodeEvent::StateMachineStopped { index, why } => {}, c::NodeEvent::Failed(a0) => {}, c::NodeEvent::PeerUp { node } => {}, c::NodeEvent::PeerDown { node } => {}, _ => {} } } };
@@ -2182,6 +2188,7 @@ const _: () = { fn f(it: c::HandOverError) -> impl Clone + Copy + Eq + PartialEq
 const _: () = { fn f(it: c::InSession) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug + std::hash::Hash { it } };
 const _: () = { fn f(it: c::LeaderHint) -> impl Clone + Default + Eq + PartialEq + Send + Sync + Unpin + std::fmt::Debug { it } };
 const _: () = { fn f(it: c::Leadership) -> impl Clone + Send + Sync + Unpin + std::fmt::Debug { it } };
+const _: () = { fn f(it: c::LeadershipError) -> impl Clone + Eq + From<c::ReadError> + PartialEq + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { it } };
 const _: () = { fn f(it: c::LogId) -> impl Clone + Copy + Default + Eq + Ord + PartialEq + PartialOrd + Send + Sync + Unpin + std::fmt::Debug + std::fmt::Display + std::hash::Hash { it } };
 const _: () = { fn f(it: c::MembersError) -> impl Clone + Copy + Eq + PartialEq + Send + Sync + Unpin + std::error::Error + std::fmt::Debug + std::fmt::Display { it } };
 const _: () = { fn f(it: c::NodeBuilder) -> impl Clone + Send + Sync + Unpin + std::fmt::Debug { it } };
@@ -3853,6 +3860,7 @@ const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<(c::LogIndex, std::sync
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<(c::LogIndex, std::sync::Arc<c::node::Configuration>)> { <c::RaftNode<S>>::membership(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<String> { <c::RaftNode<S>>::copy_progress(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<c::NodeId> { <c::RaftNode<S>>::leader_id(a0) } };
+const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<c::Term> { <c::RaftNode<S>>::leading_term(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Option<c::node::Stale> { <c::RaftNode<S>>::stale(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Vec<c::node::MemberInfo> { <c::RaftNode<S>>::waiting_nodes(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> Vec<c::quic::PeerTransportStats> { <c::RaftNode<S>>::transport_stats(a0) } };
@@ -3871,6 +3879,7 @@ const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> std::net::SocketAddr { <c::Raf
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> u64 { <c::RaftNode<S>>::sessions(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> usize { <c::RaftNode<S>>::max_command_bytes(a0) } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) -> usize { <c::RaftNode<S>>::watchers(a0) } };
+const _: () = { fn f<S: >(a0: &c::RaftNode<S>) where S: Send + Sync { let _: &dyn Send = &<c::RaftNode<S>>::confirm_leadership(a0); } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) where S: Send + Sync { let _: &dyn Send = &<c::RaftNode<S>>::freeze(a0); } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) where S: Send + Sync { let _: &dyn Send = &<c::RaftNode<S>>::leave(a0); } };
 const _: () = { fn f<S: >(a0: &c::RaftNode<S>) where S: Send + Sync { let _: &dyn Send = &<c::RaftNode<S>>::shutdown(a0); } };
@@ -4088,6 +4097,7 @@ use c::error::Certainty as _;
 use c::error::ChangeError as _;
 use c::error::HandOverError as _;
 use c::error::LeaderHint as _;
+use c::error::LeadershipError as _;
 use c::error::MembersError as _;
 use c::error::ProposeError as _;
 use c::error::ReadError as _;
