@@ -105,6 +105,9 @@ compile_error!("conveyor-raft needs Linux, or for development another Unix syste
 
 #[cfg(feature = "backup")]
 pub mod backup;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod commands;
 mod concurrency;
 pub mod config;
 #[cfg(feature = "grpc")]

@@ -22,6 +22,7 @@ const LAYERS: &[&[&str]] = &[
     &["grpc", "sim", "testing"],
     &["client", "conveyor"],
     &["server"],
+    &["commands"],
     &["released"],
 ];
 

@@ -1,0 +1,648 @@
+//! Connections and errors of the commands that call a cluster.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use crate::client::{ClientError, ClientOptions};
+use crate::commands::identity::{self, CompanyArgs};
+use crate::commands::input::{parse_toml, read_text};
+use crate::commands::output::{self, FormatArgs, note, say};
+use crate::grpc::{COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
+use crate::proto::cluster_client::ClusterClient;
+use crate::proto::member_status::Answer;
+use crate::proto::{
+    BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest, StatusOfAllResponse,
+    StatusRequest, StatusResponse,
+};
+use crate::server::failure::{Context, Exit, Failure};
+use crate::server::units::Unit;
+
+/// How long each step may take that looks for the cause of a failure.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Endpoints and credentials.
+#[derive(Debug, Args)]
+pub(crate) struct ClientArgs {
+    /// Client address of a node: https://HOST:PORT, http://HOST:PORT for a listener without TLS (such as those of
+    /// `dev`), or unix:PATH. Several, separated by commas, are tried in order
+    #[arg(
+        short,
+        long = "endpoint",
+        value_name = "URL",
+        value_delimiter = ',',
+        required_unless_present = "config",
+        env = "CONVEYOR_RAFT_ENDPOINT"
+    )]
+    endpoints: Vec<String>,
+
+    /// CA bundle of clients and servers (PEM)
+    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CA")]
+    ca: Option<PathBuf>,
+
+    /// Client certificate (PEM)
+    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_CERT")]
+    cert: Option<PathBuf>,
+
+    /// Private key of the client certificate (PEM); must be readable by its owner only
+    #[arg(long, value_name = "FILE", env = "CONVEYOR_RAFT_KEY")]
+    key: Option<PathBuf>,
+
+    /// Directory that `certs init` made, in place of --ca, --cert and --key
+    #[arg(long, value_name = "DIR")]
+    certs: Option<PathBuf>,
+
+    /// Client settings (TOML) for what the flags leave out: endpoints (a list), ca, cert, key, and the flags for a
+    /// company's certificates, as in company_ca. Paths are relative to the file
+    #[arg(short, long, value_name = "FILE", env = "CONVEYOR_RAFT_CLIENT_CONFIG")]
+    config: Option<PathBuf>,
+
+    /// Timeout of a call, in seconds or with a unit as in 30s; at most 60 s
+    #[arg(long, value_name = "SECONDS", default_value_t = 5,
+          value_parser = Unit::Seconds.within(1..=60))]
+    timeout: u64,
+
+    #[command(flatten)]
+    format: FormatArgs,
+
+    #[command(flatten)]
+    company: CompanyArgs,
+}
+
+/// Endpoints and credentials.
+#[derive(Clone)]
+pub(crate) struct Client {
+    endpoints: Vec<String>,
+    identity: Option<EdgeIdentity>,
+    /// Where the identity was read, unless it reads its files again by itself.
+    pub(crate) files: Option<EdgeFiles>,
+    timeout: Duration,
+    /// Finds and follows the leader.
+    pub(crate) cluster: crate::client::Client,
+    /// Whether followers forward commands, so that the leader's address is not needed.
+    pub(crate) forward: bool,
+    pub(crate) json: bool,
+}
+
+/// A connection to a node, and the members as that node knows them.
+pub(crate) struct Reached {
+    pub(crate) endpoint: String,
+    pub(crate) channel: Channel,
+    pub(crate) view: MembershipResponse,
+}
+
+/// The endpoint that has answered last.
+pub(crate) struct Answered {
+    endpoint: String,
+    /// The connection of the last change. Those of the library's client would not do: they ping every second, for
+    /// which a proxy may cut a slow call.
+    channel: Option<Channel>,
+}
+
+impl Answered {
+    pub(crate) fn at(endpoint: String) -> Self {
+        let channel = None;
+        Self { endpoint, channel }
+    }
+}
+
+/// The status of a node, with what its message has no field for.
+#[derive(Serialize)]
+pub(crate) struct FullStatus {
+    #[serde(flatten)]
+    pub(crate) status: StatusResponse,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) copy_progress: Option<String>,
+}
+
+fn cluster_client(
+    endpoints: &[String],
+    identity: Option<EdgeIdentity>,
+    timeout: Duration,
+    forward: bool,
+) -> Result<crate::client::Client, Failure> {
+    let mut options = ClientOptions::new(endpoints, identity);
+    options.deadline = timeout;
+    options.forward = forward;
+    Ok(crate::client::Client::new(options)?)
+}
+
+impl Client {
+    pub(crate) fn new(args: ClientArgs) -> Result<Self, Failure> {
+        Self::forwarding(args, false)
+    }
+
+    /// Creates a client whose commands are forwarded by followers if `forward` is set.
+    pub(crate) fn forwarding(args: ClientArgs, forward: bool) -> Result<Self, Failure> {
+        let file = match &args.config {
+            Some(path) => Settings::read(path)?,
+            None => Settings::default(),
+        };
+        let endpoints = if args.endpoints.is_empty() { file.endpoints } else { args.endpoints };
+        let ca = args.ca.or(file.ca);
+        let cert = args.cert.or(file.cert);
+        let key = args.key.or(file.key);
+        let files = match (args.certs, ca, cert, key) {
+            (Some(dir), ..) => Some(EdgeFiles {
+                ca: dir.join("client-ca.pem"),
+                cert: dir.join("clients/operator.pem"),
+                key: dir.join("clients/operator.key"),
+                crl: Some(dir.join("client-ca.crl")),
+            }),
+            (_, Some(ca), Some(cert), Some(key)) => Some(EdgeFiles { ca, cert, key, crl: None }),
+            (_, None, None, None) => None,
+            _ => {
+                return Err(Failure::new("--ca, --cert and --key must be given together; or use --certs"));
+            }
+        };
+        let flags = args.company;
+        // A flag for the server's name replaces either setting of the file.
+        let (verify_host, server_name) = match (flags.verify_host, flags.server_name) {
+            (false, None) => (file.verify_host, file.server_name),
+            given => given,
+        };
+        let company = CompanyArgs {
+            company_ca: flags.company_ca.or(file.company_ca),
+            company_crl: flags.company_crl.or(file.company_crl),
+            company_cert: flags.company_cert.or(file.company_cert),
+            company_key: flags.company_key.or(file.company_key),
+            verify_host,
+            server_name,
+            group_readable_keys: flags.group_readable_keys || file.group_readable_keys,
+        };
+        let is_read_once = !company.is_used();
+        let identity = identity::load(files.clone(), company)?;
+        let timeout = Duration::from_secs(args.timeout);
+        Ok(Self {
+            cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
+            endpoints,
+            identity,
+            files: files.filter(|_| is_read_once),
+            timeout,
+            forward,
+            json: args.format.json(),
+        })
+    }
+
+    /// Closes the connections of `cluster`, which opens new ones if it is used again.
+    pub(crate) fn disconnect(&mut self) -> Result<(), Failure> {
+        self.cluster = cluster_client(&self.endpoints, self.identity.clone(), self.timeout, self.forward)?;
+        Ok(())
+    }
+
+    pub(crate) fn endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
+
+    pub(crate) async fn channel(&self, endpoint: &str) -> Result<Channel, Failure> {
+        self.channel_as(endpoint, self.identity.as_ref()).await
+    }
+
+    pub(crate) async fn channel_as(&self, endpoint: &str, identity: Option<&EdgeIdentity>) -> Result<Channel, Failure> {
+        let connecting = connect(endpoint, identity);
+        let connected = timeout(self.timeout, connecting).await;
+        let connected = connected.map_err(|_| {
+            let why = format!("cannot reach {endpoint}: it does not answer in time");
+            Failure::new(why).with(Exit::Unavailable)
+        })?;
+        connected.map_err(|error| {
+            let exit = match &error {
+                ConnectError::Certificate { .. } => Exit::Denied,
+                ConnectError::Unreachable { .. } => Exit::Unavailable,
+                _ => Exit::Failed,
+            };
+            Failure::from(error).with(exit)
+        })
+    }
+
+    /// Connects to an endpoint, and asks it for the members.
+    pub(crate) async fn reach(&self, endpoint: &str) -> Result<Reached, Failure> {
+        self.reach_over(endpoint, self.channel(endpoint).await?).await
+    }
+
+    /// The same over a connection that is open already.
+    pub(crate) async fn reach_over(&self, endpoint: &str, channel: Channel) -> Result<Reached, Failure> {
+        let request = self.request(MembershipRequest {});
+        let view = read(ClusterClient::new(channel.clone()).membership(request).await)?;
+        Ok(Reached { endpoint: endpoint.to_owned(), channel, view })
+    }
+
+    /// A connection to the first endpoint that answers.
+    pub(crate) async fn any(&self) -> Result<Channel, Failure> {
+        let mut last = Failure::new("no endpoint given");
+        for endpoint in &self.endpoints {
+            match self.channel(endpoint).await {
+                Ok(channel) => return Ok(channel),
+                Err(failure) => last = failure,
+            }
+        }
+        Err(last)
+    }
+
+    /// Makes a call that is safe to repeat at one endpoint after the other, until a node can serve it.
+    pub(crate) async fn at_any<T>(&self, call: impl AsyncFn(Channel) -> Result<T, Failure>) -> Result<T, Failure> {
+        let mut last = Failure::new("no endpoint given");
+        for endpoint in &self.endpoints {
+            match async { call(self.channel(endpoint).await?).await }.await {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => {
+                    let is_final = !matches!(failure.exit(), Exit::Unavailable | Exit::Unknown);
+                    // An attempt with an unknown outcome may still take effect, whatever later ones say.
+                    last = match last.exit() {
+                        Exit::Unknown => Failure::new(format!("{last}; then {failure}")).with(Exit::Unknown),
+                        _ => failure,
+                    };
+                    if is_final {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(last)
+    }
+
+    /// Makes a call that must not take effect twice. It goes to the next endpoint only while nothing was done.
+    ///
+    /// It begins where a node has `answered` last, and updates that.
+    pub(crate) async fn once_at_any<T>(
+        &self,
+        answered: &mut Answered,
+        call: impl AsyncFn(Channel) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let first = answered.endpoint.clone();
+        let mut others: Vec<_> = self.endpoints.iter().collect();
+        // The first endpoint also comes last, twice. It may be a balancer, and two of its five nodes may hang.
+        let position = others.iter().position(|endpoint| **endpoint == first);
+        others.rotate_left(position.map_or(0, |position| position + 1));
+        let mut last = Failure::new("no endpoint given");
+        for endpoint in [&first].into_iter().chain(others).chain([&first]) {
+            let attempt = async {
+                let channel = match answered.channel.take() {
+                    Some(channel) => channel,
+                    None => self.live_channel(endpoint).await?,
+                };
+                let outcome = call(channel.clone()).await?;
+                answered.endpoint.clone_from(endpoint);
+                answered.channel = Some(channel);
+                Ok::<_, Failure>(outcome)
+            };
+            match attempt.await {
+                Err(failure) if failure.exit() == Exit::Unavailable => last = failure,
+                ended => return ended,
+            }
+        }
+        Err(last)
+    }
+
+    /// A new connection on which a call was answered, since a dead endpoint would leave a change's outcome unknown.
+    async fn live_channel(&self, endpoint: &str) -> Result<Channel, Failure> {
+        /// A balancer gives each connection to its next node, and two of five may be down.
+        const DIALS: usize = 3;
+        let began = Instant::now();
+        let mut dialled = self.dial_and_ask(endpoint).await;
+        for _ in 1..DIALS {
+            if dialled.is_err() && began.elapsed() < self.timeout() {
+                dialled = self.dial_and_ask(endpoint).await;
+            }
+        }
+        dialled
+    }
+
+    async fn dial_and_ask(&self, endpoint: &str) -> Result<Channel, Failure> {
+        let channel = self.channel(endpoint).await?;
+        match self.reach_over(endpoint, channel.clone()).await {
+            Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
+            // A refusal is an answer too. A caller may be allowed to make its change, but not to ask for the members.
+            _ => Ok(channel),
+        }
+    }
+
+    /// The failure of a call that followed a hint to the leader. The role that a unix socket gives ends at its node, so
+    /// a refusal by the leader would otherwise look like one by that socket.
+    pub(crate) async fn failure_at_leader(&self, error: ClientError) -> Failure {
+        let found_no_leader = matches!(error, ClientError::Deadline { .. });
+        let failed = failure(error);
+        if found_no_leader && let Some(why) = self.why_leader_is_out_of_reach().await {
+            return Failure::new(why).with(Exit::Unavailable);
+        }
+        if failed.exit() == Exit::Denied
+            && self.endpoints.iter().all(|endpoint| endpoint.starts_with("unix:"))
+            && let Ok(status) = self.at_any(async |node| self.status(node).await).await
+            && ![0, status.node_id].contains(&status.leader_id)
+        {
+            let node = status.node_id;
+            let leader = status.leader_id;
+            let why = format!(
+                "this call needs the leader, and the socket of node {node} gives no role there: \
+                 run it at the operator socket of node {leader} ({failed})"
+            );
+            return Failure::new(why).with(Exit::Denied);
+        }
+        failed
+    }
+
+    /// Explains a cluster that has a leader whose address is of no use from here, as behind a port-forward.
+    pub(crate) async fn why_leader_is_out_of_reach(&self) -> Option<String> {
+        let asked = self.at_any(async |node| self.status(node).await);
+        let status = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
+        let leader = status.peers.iter().find(|peer| peer.node_id == status.leader_id)?;
+        // A follower also names a leader that has just died or is frozen.
+        let asked = self.at_any(async |node| self.status_of_all(node).await);
+        let all = timeout(DIAGNOSIS_TIMEOUT, asked).await.ok()?.ok()?;
+        let relayed = all.nodes.iter().find(|member| member.node_id == leader.node_id)?;
+        if !matches!(relayed.answer, Some(Answer::Status(_))) {
+            return None;
+        }
+        let address = &status.leader_endpoint;
+        let why = if address.is_empty() {
+            "has no address for clients".to_owned()
+        } else {
+            let answer = timeout(DIAGNOSIS_TIMEOUT, self.reach(address)).await;
+            if matches!(answer, Ok(Ok(node)) if node.view.node_id == leader.node_id) {
+                return None;
+            }
+            format!("cannot be reached from here at {address}")
+        };
+        let node = leader.node_id;
+        Some(format!(
+            "this call needs the leader, node {node}, which {why}: forward a port to node {node}, or run the command \
+             on its machine"
+        ))
+    }
+
+    /// Calls every endpoint and prints each response, as JSON or by `text`.
+    ///
+    /// # Errors
+    /// Names the endpoints that failed; the reasons are printed to standard error.
+    pub(crate) async fn ask_each<T: Serialize>(
+        &self,
+        wanted: &str,
+        ask: impl AsyncFn(Channel) -> Result<T, Failure>,
+        text: impl Fn(&str, &T),
+    ) -> Result<(), Failure> {
+        let mut failed = Vec::new();
+        let mut exit = Exit::Failed;
+        for endpoint in &self.endpoints {
+            let asked = async { ask(self.channel(endpoint).await?).await };
+            match asked.await {
+                Ok(answer) => self.print(&answer, |answer| text(endpoint, answer))?,
+                Err(failure) => {
+                    note!("{endpoint}: {failure}");
+                    failed.push(endpoint.as_str());
+                    if exit != Exit::Unknown {
+                        exit = failure.exit();
+                    }
+                }
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        let failed = failed.join(", ");
+        Err(Failure::new(format!("no {wanted} from {failed}")).with(exit))
+    }
+
+    /// Prints a response, as JSON or by `text`.
+    pub(crate) fn print<T: Serialize>(&self, answer: &T, text: impl FnOnce(&T)) -> Result<(), Failure> {
+        if self.json {
+            say!("{}", output::json(answer)?)
+        } else {
+            text(answer)
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn status(&self, node: Channel) -> Result<StatusResponse, Failure> {
+        Ok(self.full_status(node).await?.status)
+    }
+
+    pub(crate) async fn full_status(&self, node: Channel) -> Result<FullStatus, Failure> {
+        let request = self.request(StatusRequest {});
+        let response = ClusterClient::new(node).status(request).await;
+        let response = response.map_err(|status| unread(&status))?;
+        let progress = response.metadata().get(COPY_PROGRESS);
+        Ok(FullStatus {
+            copy_progress: progress.and_then(|header| header.to_str().ok().map(str::to_owned)),
+            status: response.into_inner(),
+        })
+    }
+
+    /// Has a node ask all members for their status.
+    pub(crate) async fn status_of_all(&self, node: Channel) -> Result<StatusOfAllResponse, Failure> {
+        let request = self.request(StatusOfAllRequest {});
+        read(ClusterClient::new(node).status_of_all(request).await)
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    pub(crate) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.timeout);
+        request
+    }
+}
+
+/// The file that `--config` names.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct Settings {
+    endpoints: Vec<String>,
+    ca: Option<PathBuf>,
+    cert: Option<PathBuf>,
+    key: Option<PathBuf>,
+    company_ca: Option<PathBuf>,
+    company_crl: Option<PathBuf>,
+    company_cert: Option<PathBuf>,
+    company_key: Option<PathBuf>,
+    verify_host: bool,
+    server_name: Option<String>,
+    group_readable_keys: bool,
+}
+
+impl Settings {
+    fn read(path: &Path) -> Result<Self, Failure> {
+        let mut settings: Self = parse_toml(&read_text(path)?).context(path.display())?;
+        let base = path.parent().unwrap_or(Path::new(""));
+        let paths = [
+            &mut settings.ca,
+            &mut settings.cert,
+            &mut settings.key,
+            &mut settings.company_ca,
+            &mut settings.company_crl,
+            &mut settings.company_cert,
+            &mut settings.company_key,
+        ];
+        for path in paths.into_iter().flatten() {
+            *path = base.join(&*path);
+        }
+        Ok(settings)
+    }
+}
+
+/// The failure of a call of the library's client that changes nothing of the state, such as a read.
+pub(crate) fn unanswered(error: ClientError) -> Failure {
+    match error {
+        ClientError::Refused(status) => unread(&status),
+        error => failure(error),
+    }
+}
+
+/// The first of several failures, unless the outcome of a later one is unknown.
+pub(crate) fn gravest(failures: Vec<Failure>) -> Result<(), Failure> {
+    let is_certain = |failure: &Failure| failure.exit() != Exit::Unknown;
+    failures.into_iter().min_by_key(is_certain).map_or(Ok(()), Err)
+}
+
+/// The failure of a run that has applied so many commands. A script repeats the whole run after [`Exit::Unavailable`],
+/// and would apply them twice.
+pub(crate) fn after_applying(applied: u64, failure: Failure) -> Failure {
+    if applied == 0 || failure.exit() != Exit::Unavailable {
+        return failure;
+    }
+    Failure::new(format!("applied: {applied}; then {failure}")).with(Exit::Unknown)
+}
+
+/// The failure of a change that the library's client was to make.
+pub(crate) fn failure(error: ClientError) -> Failure {
+    match error {
+        ClientError::Refused(status) => failure_of(&status),
+        error => {
+            let exit = match &error {
+                ClientError::Deadline { .. } | ClientError::PagesGone { .. } => Exit::Unavailable,
+                ClientError::Certificate { .. } => Exit::Denied,
+                error if may_have_effect(error.certainty()) => Exit::Unknown,
+                _ => Exit::Failed,
+            };
+            // The last error alone says little about why there is no leader.
+            let more = match &error {
+                ClientError::Deadline { .. } => "; `status --all` shows who answers and who leads",
+                _ => "",
+            };
+            Failure::new(format!("{error}{more}")).with(exit)
+        }
+    }
+}
+
+pub(crate) fn may_have_effect(certainty: Certainty) -> bool {
+    !matches!(certainty, Certainty::NotApplied | Certainty::NoEffect)
+}
+
+/// The exit code for the status of a change. Its gRPC code alone proves nothing, since a proxy may have made it.
+fn exit_of(status: &Status) -> Exit {
+    match may_have_effect(certainty(status)) {
+        true => Exit::Unknown,
+        false => exit_without_effect(status),
+    }
+}
+
+/// The exit code for the status of a call that has changed nothing.
+fn exit_without_effect(status: &Status) -> Exit {
+    if let Some(failed) = detail::<BackupFailed>(status) {
+        return match failed.retryable {
+            true => Exit::Unavailable,
+            false => Exit::Failed,
+        };
+    }
+    match status.code() {
+        Code::Unauthenticated | Code::PermissionDenied => Exit::Denied,
+        // Without details the connection broke, for which tonic uses any of these codes.
+        Code::Internal if !status.details().is_empty() => Exit::Failed,
+        Code::Unavailable
+        | Code::ResourceExhausted
+        | Code::DeadlineExceeded
+        | Code::Unknown
+        | Code::Cancelled
+        | Code::Internal => Exit::Unavailable,
+        _ if is_error_page(status) => Exit::Unavailable,
+        _ => Exit::Failed,
+    }
+}
+
+/// Whether a proxy has lost its node, and returns another node's refusal of its request for an error page.
+fn is_error_page(status: &Status) -> bool {
+    status.code() == Code::InvalidArgument && status.metadata().contains_key("allow")
+}
+
+/// The response of a call.
+pub(crate) fn answer<T>(called: Result<Response<T>, Status>) -> Result<T, Failure> {
+    Ok(called.map_err(|status| failure_of(&status))?.into_inner())
+}
+
+/// The response of a read.
+pub(crate) fn read<T>(called: Result<Response<T>, Status>) -> Result<T, Failure> {
+    Ok(called.map_err(|status| unread(&status))?.into_inner())
+}
+
+/// The failure of a read, which can always be repeated.
+pub(crate) fn unread(status: &Status) -> Failure {
+    Failure::new(text_of(status)).with(exit_without_effect(status))
+}
+
+/// The failure of a change.
+pub(crate) fn failure_of(status: &Status) -> Failure {
+    let mut text = text_of(status);
+    let exit = exit_of(status);
+    // The text may read like a refusal.
+    if exit == Exit::Unknown && !text.contains("unknown") {
+        text.push_str("; the outcome is unknown");
+    }
+    Failure::new(text).with(exit)
+}
+
+/// The message of a status, including the leader's endpoint if the status has it.
+fn text_of(status: &Status) -> String {
+    let text = match status.message() {
+        _ if is_error_page(status) => "a proxy has answered with its error page".to_owned(),
+        "" => status.code().description().to_owned(),
+        // The error of a plain connection to a port with TLS.
+        text if text.starts_with("h2 protocol error") => {
+            format!("{text}; if the port uses TLS, write https:// and give certificates")
+        }
+        text => text.to_owned(),
+    };
+    match detail::<NotLeader>(status) {
+        Some(hint) if !hint.leader_endpoint.is_empty() && !text.contains(&hint.leader_endpoint) => {
+            format!("{text}; the leader is at {}", hint.leader_endpoint)
+        }
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_codes_tell_scripts_what_to_do() {
+        let of = |code| exit_of(&Status::new(code, "why"));
+        assert_eq!(of(Code::PermissionDenied), Exit::Denied);
+        assert_eq!(of(Code::Unauthenticated), Exit::Denied);
+        // Without details the connection may have broken after the effect.
+        for code in [Code::Unavailable, Code::ResourceExhausted, Code::Internal] {
+            assert_eq!(of(code), Exit::Unknown, "{code:?}");
+            assert_eq!(unread(&Status::new(code, "why")).exit(), Exit::Unavailable);
+        }
+        assert_eq!(of(Code::DeadlineExceeded), Exit::Unknown);
+        assert_eq!(of(Code::InvalidArgument), Exit::Failed);
+        let late = ClientError::Deadline { why: String::new() };
+        assert_eq!(failure(late).exit(), Exit::Unavailable);
+        let unknown = ClientError::Unknown { why: String::new() };
+        assert_eq!(failure(unknown).exit(), Exit::Unknown);
+        assert_eq!(failure(ClientError::AnswerNotKept).exit(), Exit::Unknown);
+    }
+
+    #[test]
+    fn a_run_that_has_applied_commands_does_not_ask_to_be_repeated() {
+        let after = |applied, exit| after_applying(applied, Failure::new("why").with(exit)).exit();
+        assert_eq!(after(0, Exit::Unavailable), Exit::Unavailable);
+        assert_eq!(after(1, Exit::Unavailable), Exit::Unknown);
+        assert_eq!(after(1, Exit::Denied), Exit::Denied);
+    }
+}

@@ -1,0 +1,61 @@
+//! `conveyor-raft completions` and `man`, generated from the command line.
+
+use std::io;
+use std::path::PathBuf;
+
+use clap::{Args, CommandFactory};
+use clap_complete::Shell;
+
+use crate::commands::Cli;
+use crate::commands::output;
+use crate::server::failure::{Context, Failure};
+
+const NAME: &str = "conveyor-raft";
+
+/// Print shell completions.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  \
+    conveyor-raft completions bash > /usr/share/bash-completion/completions/conveyor-raft")]
+pub(crate) struct CompletionsArgs {
+    /// Shell
+    shell: clap_complete::Shell,
+}
+
+/// Print the manual page, or write one page per command.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    conveyor-raft man | man -l -\n  \
+    conveyor-raft man --dir /usr/share/man/man1")]
+pub(crate) struct ManArgs {
+    /// Write conveyor-raft.1 and a page for each command to this existing directory
+    #[arg(long)]
+    dir: Option<PathBuf>,
+}
+
+pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
+    let mut text = Vec::new();
+    clap_complete::generate(args.shell, &mut Cli::command(), NAME, &mut text);
+    let mut text = String::from_utf8(text)?;
+    if args.shell == Shell::Bash {
+        // Workaround: clap_complete 4.6 mixes two names for commands with a hyphen, and then
+        // completes nothing below them.
+        text = text.replace("__subcmd__", "__");
+    }
+    print(text.as_bytes());
+    Ok(())
+}
+
+pub(crate) fn man(args: &ManArgs) -> Result<(), Failure> {
+    if let Some(dir) = &args.dir {
+        let written = clap_mangen::generate_to(Cli::command(), dir);
+        return written.context(format!("cannot write to {}", dir.display()));
+    }
+    let mut text = Vec::new();
+    clap_mangen::Man::new(Cli::command()).render(&mut text)?;
+    print(&text);
+    Ok(())
+}
+
+fn print(text: &[u8]) {
+    output::written(io::Write::write_all(&mut io::stdout(), text));
+}

@@ -1,0 +1,102 @@
+//! `conveyor-raft state`.
+
+use std::io::{self, BufWriter, Write};
+
+use clap::{Args, ValueEnum};
+
+use crate::commands::client::{Client, ClientArgs, read, unread};
+use crate::commands::output::{self, say};
+use crate::proto::router_client::RouterClient;
+use crate::proto::{self, GetStateRequest, SummaryRequest, SummaryResponse};
+use crate::server::failure::Failure;
+
+/// A part may consist of one large record.
+const MAX_PART: usize = 64 << 20;
+
+/// Show the replicated state.
+///
+/// The node that answers shows what it has applied, which may lag the leader. --at-least waits for an index, such as
+/// that of a command just proposed; --consistency linearizable includes every command acknowledged before the call.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+        conveyor-raft state --endpoint http://127.0.0.1:50051\n  \
+        conveyor-raft state --endpoint https://10.0.0.1:50051 --certs certs --full --json")]
+pub(crate) struct StateArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+
+    /// Print every record instead of the number of records
+    #[arg(long)]
+    full: bool,
+
+    /// Read consistency: what the node has applied (local), everything acknowledged before (linearizable), or the
+    /// same confirmed by the leader's lease, if the nodes have leases enabled (lease)
+    #[arg(long, value_enum, default_value_t = Consistency::Local, conflicts_with = "at_least")]
+    consistency: Consistency,
+
+    /// Wait until the node has applied this index
+    #[arg(long, value_name = "INDEX")]
+    at_least: Option<u64>,
+}
+
+/// Read consistency.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Consistency {
+    Local,
+    Lease,
+    Linearizable,
+}
+
+pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {
+    let client = Client::new(args.client)?;
+    let mut router = RouterClient::new(client.any().await?).max_decoding_message_size(MAX_PART);
+    let consistency = match (args.at_least, args.consistency) {
+        (Some(_), _) => proto::Consistency::AtLeastIndex,
+        (_, Consistency::Local) => proto::Consistency::Local,
+        (_, Consistency::Lease) => proto::Consistency::Lease,
+        (_, Consistency::Linearizable) => proto::Consistency::Linearizable,
+    };
+    let at_least_index = args.at_least.unwrap_or_default();
+    let consistency = consistency as i32;
+    if args.full {
+        let request = GetStateRequest { at_least_index, consistency };
+        return full(&client, &mut router, request).await;
+    }
+    let request = SummaryRequest { at_least_index, consistency };
+    let summary = read(router.summary(client.request(request)).await)?;
+    client.print(&summary, print)
+}
+
+async fn full(
+    client: &Client,
+    router: &mut RouterClient<tonic::transport::Channel>,
+    request: GetStateRequest,
+) -> Result<(), Failure> {
+    // No timeout: the duration depends on the size of the state.
+    let mut parts = read(router.get_state(request).await)?;
+    let mut out = BufWriter::new(io::stdout());
+    let mut first = true;
+    while let Some(part) = parts.message().await.map_err(|status| unread(&status))? {
+        if std::mem::take(&mut first) && !client.json {
+            let index = part.index;
+            let term = part.term;
+            output::written(writeln!(out, "# state at index {index}, term {term}"));
+        }
+        for record in part.records.iter().flat_map(|record| &record.record) {
+            if !output::written(writeln!(out, "{}", output::json(record)?)) {
+                return Ok(());
+            }
+        }
+    }
+    output::written(out.flush());
+    Ok(())
+}
+
+fn print(summary: &SummaryResponse) {
+    say!("state at index {}, term {}", output::count(summary.index), summary.term);
+    say!("  digest              {}", summary.digest);
+    for (name, count) in &summary.counts {
+        say!("  {name:<19} {}", output::count(*count));
+    }
+    say!("  rejected so far     {}", output::count(summary.rejections));
+}

@@ -1,0 +1,536 @@
+//! `conveyor-raft propose`.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use indicatif::ProgressBar;
+use prost::Message;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tonic::Code;
+
+use crate::client::{BATCH, ClientError, Session};
+use crate::commands::client::{Client, ClientArgs, after_applying, failure, gravest, unanswered};
+use crate::commands::input::{self, Item, Place, Problems, Shape, Source};
+use crate::commands::msgpack;
+use crate::commands::output::{self, note, say};
+use crate::commands::pace::Pace;
+use crate::config::limits::MAX_LARGE_COMMAND;
+use crate::proto::{self, Certainty, MachineProposeResponse, ProposeResponse, Rejected};
+use crate::router::json;
+use crate::server::failure::{Exit, Failure};
+
+/// A session that was idle for longer is replaced; it would expire after twice this time.
+const RESTED: Duration = Duration::from_secs(300);
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Propose commands to a cluster.
+///
+/// Commands are JSON objects, given as arguments or in a file. They are proposed in order and in a session: a command
+/// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The outcome of each
+/// command is printed, and at the end the first ten that the state machine rejected; these have no effect.
+///
+/// The commands are those of Conveyor's router, unless you give --serde.
+///
+/// The exit code is 1 if a line is not a command or was rejected, 3 if no leader accepted a command within the timeout,
+/// 4 if a command is not allowed, and 5 if an outcome is still unknown after the timeout. It is also 5 in place of 3
+/// if earlier commands were applied, since a second run would apply them again.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+        conveyor-raft propose --endpoint http://127.0.0.1:50051 \
+        '{\"RegisterSidecar\":{\"sidecar_id\":\"shop/a\",\"endpoint\":\"10.0.0.1:50053\"}}'\n  \
+        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson\n  \
+        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file day.ndjson --pace=60\n  \
+        conveyor-raft propose --endpoint unix:1.sock --serde '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'")]
+pub(crate) struct ProposeArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+
+    /// Commands, each a JSON object
+    #[arg(
+        value_name = "COMMAND",
+        conflicts_with = "input",
+        required_unless_present = "input",
+        allow_negative_numbers = true
+    )]
+    commands: Vec<String>,
+
+    /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
+    /// standard input
+    #[arg(long, visible_alias = "file", value_name = "FILE|-")]
+    input: Option<PathBuf>,
+
+    /// The cluster runs a serde state of its own. Commands are any JSON that serde would write for their type, and
+    /// responses are printed as JSON. docs/shell.md has the forms for bytes, large integers and other keys than strings
+    #[arg(long, conflicts_with = "pace")]
+    serde: bool,
+
+    /// Send each command at its recorded time: as long after the first one as the `at_ms` fields say. Optional
+    /// speed-up factor: --pace=60 replays an hour in a minute
+    #[arg(
+        long,
+        value_name = "FACTOR",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "1",
+        value_parser = crate::commands::pace::factor,
+        requires = "input"
+    )]
+    pace: Option<f64>,
+
+    /// Let a follower forward commands to the leader, for clients that cannot reach every node
+    #[arg(long)]
+    forward: bool,
+}
+
+/// A command of the router, or of a serde state.
+trait Command: Sized + Send + 'static {
+    const SHAPE: Shape;
+
+    fn parse(value: Value) -> Result<Self, String>;
+
+    fn encoded_len(&self) -> usize;
+
+    /// The time at which it was recorded.
+    fn at_ms(&self) -> Option<u64> {
+        None
+    }
+
+    /// Proposes the commands in order, and returns their results in that order.
+    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError>;
+}
+
+type Results = Vec<Result<CommandOutcome, ClientError>>;
+
+impl Command for json::Line {
+    const SHAPE: Shape = Shape::Object;
+
+    fn parse(value: Value) -> Result<Self, String> {
+        input::router_command(value)
+    }
+
+    fn encoded_len(&self) -> usize {
+        proto::RouterCommand::from(self.command.clone()).encoded_len()
+    }
+
+    fn at_ms(&self) -> Option<u64> {
+        self.at_ms
+    }
+
+    async fn propose(session: &Session, lines: Vec<Self>) -> Result<Results, ClientError> {
+        let commands = lines.into_iter().map(|line| line.command).collect();
+        let results = session.propose_batch(commands).await?.into_iter();
+        Ok(results.map(|result| result.map(CommandOutcome::of_router)).collect())
+    }
+}
+
+/// A command of a serde state.
+struct SerdeCommand {
+    bytes: Vec<u8>,
+    /// It is an array, which may have been meant as a list of commands.
+    is_array: bool,
+}
+
+impl Command for SerdeCommand {
+    const SHAPE: Shape = Shape::Any;
+
+    fn parse(value: Value) -> Result<Self, String> {
+        let is_array = value.is_array();
+        let bytes = msgpack::from_json(value)?;
+        // No node takes more. A large command is a batch of its own, so a node with a lower limit refuses only that.
+        if bytes.len() > MAX_LARGE_COMMAND {
+            return Err(format!("command: {} bytes encoded; at most {MAX_LARGE_COMMAND}", bytes.len()));
+        }
+        Ok(Self { bytes, is_array })
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    async fn propose(session: &Session, commands: Vec<Self>) -> Result<Results, ClientError> {
+        let arrays: Vec<_> = commands.iter().map(|command| command.is_array).collect();
+        let commands = commands.into_iter().map(|command| command.bytes).collect();
+        let mut results = session.propose_batch_of_bytes(commands).await?;
+        for (result, is_array) in results.iter_mut().zip(arrays) {
+            if is_array && let Err(ClientError::Invalid { why, .. }) = result {
+                why.push_str(
+                    "; this array was taken as one command, whereas an outer array of arrays or objects is taken as \
+                     a list of commands",
+                );
+            }
+        }
+        Ok(results.into_iter().map(CommandOutcome::of_serde_state).collect())
+    }
+}
+
+/// Commands that are sent together, and where each stands in the input.
+struct Batch<C> {
+    commands: Vec<C>,
+    places: Vec<Place>,
+    /// Bytes of the file that were read up to the last command.
+    position: u64,
+}
+
+type Input<C> = mpsc::Receiver<Item<C>>;
+
+pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
+    if args.serde { propose_all::<SerdeCommand>(args).await } else { propose_all::<json::Line>(args).await }
+}
+
+async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
+    let source = match args.input {
+        Some(path) => Source::open_as(&path, C::SHAPE)?,
+        None => Source::of_arguments(args.commands, C::SHAPE),
+    };
+    let bar = output::progress_bar(source.size, "{bar:30} {percent}%  {elapsed}, {eta} left");
+    let client = Client::forwarding(args.client, args.forward)?;
+    let mut run = Run {
+        client: &client,
+        session: None,
+        next: None,
+        pace: args.pace.map(Pace::new),
+        invalid: Problems::default(),
+        rejected: Problems::default(),
+        applied: 0,
+        denied: 0,
+        unknown: 0,
+        bar,
+    };
+    let input = source.spawn(C::parse, |command| command.encoded_len() > BATCH_BYTES)?;
+    let result = run.all(input).await;
+    run.bar.finish_and_clear();
+    if run.rejected.count > 0 && !client.json {
+        note!("rejected: {}", run.rejected);
+    }
+    result.map_err(|failure| after_applying(run.applied, cut_short(failure, run.unknown)))?;
+    if let Some((session, _)) = run.session.take() {
+        // It would expire anyway.
+        let _ = session.close().await;
+    } else if run.invalid.count > 0 && !args.serde {
+        note!("note: for a service with a serde state of its own, give --serde");
+    }
+    let wrong = [
+        (run.invalid.count > 0).then(|| format!("not proposed: {}", run.invalid.total())),
+        (run.rejected.count > 0).then(|| format!("rejected: {}", output::count(run.rejected.count))),
+        (run.denied > 0).then(|| format!("not allowed: {}", output::count(run.denied))),
+        (run.unknown > 0).then(|| format!("outcome unknown: {}", run.unknown)),
+    ];
+    let wrong: Vec<_> = wrong.into_iter().flatten().collect();
+    if wrong.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(wrong.join("; ")).with(match run.unknown {
+        0 if run.denied > 0 => Exit::Denied,
+        0 => Exit::Failed,
+        _ => Exit::Unknown,
+    }))
+}
+
+/// The failure that ended the program, which did nothing itself, after `unknown` commands with an unknown outcome.
+fn cut_short(failure: Failure, unknown: u64) -> Failure {
+    match unknown {
+        0 => failure,
+        _ => Failure::new(format!("outcome unknown: {unknown}; then {failure}")).with(Exit::Unknown),
+    }
+}
+
+struct Run<'a, C> {
+    client: &'a Client,
+    /// The session, and when it was last used.
+    session: Option<(Session, Instant)>,
+    /// Read, and left for the next batch.
+    next: Option<Item<C>>,
+    pace: Option<Pace>,
+    invalid: Problems,
+    rejected: Problems,
+    applied: u64,
+    denied: u64,
+    unknown: u64,
+    bar: ProgressBar,
+}
+
+impl<C: Command> Run<'_, C> {
+    async fn all(&mut self, mut input: Input<C>) -> Result<(), Failure> {
+        loop {
+            let batch = self.next_batch(&mut input).await?;
+            if batch.commands.is_empty() {
+                return Ok(());
+            }
+            self.send(batch).await?;
+        }
+    }
+
+    /// The available commands, at most a batch; none at the end. Waits for the first one only.
+    async fn next_batch(&mut self, input: &mut Input<C>) -> Result<Batch<C>, Failure> {
+        let mut batch = Batch { commands: Vec::new(), places: Vec::new(), position: 0 };
+        let mut bytes = 0;
+        while batch.commands.len() < BATCH {
+            let item = match self.next.take() {
+                None if batch.commands.is_empty() => input.recv().await,
+                next => next.or_else(|| input.try_recv().ok()),
+            };
+            let Some(item) = item else { break };
+            let mut wait = Duration::ZERO;
+            if let Ok(command) = &item.value {
+                bytes += command.encoded_len();
+                if let Some(pace) = &mut self.pace {
+                    wait = pace.wait(command.at_ms(), Instant::now());
+                }
+            }
+            // An invalid line also ends the batch, so that outcomes are printed in order.
+            let fits = item.value.is_ok() && wait.is_zero() && bytes <= BATCH_BYTES;
+            if !fits && !batch.commands.is_empty() {
+                self.next = Some(item);
+                break;
+            }
+            if !wait.is_zero() {
+                tokio::time::sleep(wait).await;
+            }
+            match item.value {
+                Ok(command) => {
+                    batch.commands.push(command);
+                    batch.places.push(item.place);
+                    batch.position = item.position;
+                }
+                Err(why) => self.print(item.place, &CommandOutcome::Invalid { why })?,
+            }
+        }
+        Ok(batch)
+    }
+
+    /// Sends a batch in order, and retries until the outcomes are known.
+    async fn send(&mut self, batch: Batch<C>) -> Result<(), Failure> {
+        let session = self.session().await?;
+        let results = C::propose(session, batch.commands).await;
+        // The whole batch was sent, so the commands after a failed one have outcomes too.
+        let mut failures = Vec::new();
+        for (place, result) in batch.places.into_iter().zip(results.map_err(failure)?) {
+            match CommandOutcome::of(result) {
+                Ok(outcome) => self.print(place, &outcome)?,
+                Err(failure) => failures.push(failure),
+            }
+        }
+        self.bar.set_position(batch.position);
+        gravest(failures)
+    }
+
+    async fn open_session(&self) -> Result<Session, Failure> {
+        let error = match self.client.cluster.open_session().await {
+            Ok(session) => return Ok(session),
+            Err(error) => error,
+        };
+        if matches!(error, ClientError::Deadline { .. })
+            && !self.client.forward
+            && let Some(why) = self.client.why_leader_is_out_of_reach().await
+        {
+            let why = format!("{why}; or use --forward, with which any node takes commands");
+            return Err(Failure::new(why).with(Exit::Unavailable));
+        }
+        Err(unanswered(error))
+    }
+
+    /// The session of all commands, or a new one if it may have expired.
+    async fn session(&mut self) -> Result<&Session, Failure> {
+        let now = Instant::now();
+        let used = self.session.take().filter(|(_, used)| now - *used < RESTED);
+        let session = match used {
+            Some((session, _)) => session,
+            None => self.open_session().await?,
+        };
+        Ok(&self.session.insert((session, now)).0)
+    }
+
+    fn print(&mut self, place: Place, outcome: &CommandOutcome) -> Result<(), Failure> {
+        match outcome {
+            CommandOutcome::Unknown { .. } => self.unknown += 1,
+            CommandOutcome::Denied { .. } => self.denied += 1,
+            CommandOutcome::Rejected(rejection) => {
+                self.rejected.add(place, format_args!("{}: {}", rejection.reason, rejection.message));
+            }
+            CommandOutcome::Invalid { why } => {
+                if let Some(problem) = self.invalid.add(place, why) {
+                    self.bar.suspend(|| note!("{problem}"));
+                }
+            }
+            CommandOutcome::Unchanged(_) => {}
+            _ => self.applied += 1,
+        }
+        let line = if self.client.json {
+            Some(json_line(place, outcome)?)
+        } else {
+            outcome.text().map(|text| format!("{place}: {text}"))
+        };
+        if let Some(line) = line {
+            self.bar.suspend(|| say!("{line}"));
+        }
+        Ok(())
+    }
+}
+
+fn json_line(place: Place, outcome: &CommandOutcome) -> Result<String, Failure> {
+    let line = Line { place, outcome };
+    let CommandOutcome::Responded { response, .. } = outcome else {
+        return output::json(&line);
+    };
+    let mut line = output::prune(serde_json::to_value(line)?);
+    match response {
+        Ok(response) => line["response"] = response.clone(),
+        Err(why) => line["why"] = format!("its response cannot be shown: {why}").into(),
+    }
+    Ok(output::document(line).to_string())
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    #[serde(flatten)]
+    place: Place,
+    #[serde(flatten)]
+    outcome: &'a CommandOutcome,
+}
+
+/// The printed result of a command.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(tag = "outcome", rename_all = "lowercase")]
+enum CommandOutcome {
+    Applied(Box<ProposeResponse>),
+    Unchanged(Box<ProposeResponse>),
+    /// Applied by a serde state. Its response is added to the line as it is, with nulls and empty lists.
+    #[serde(rename = "applied")]
+    Responded {
+        index: u64,
+        #[serde(skip)]
+        response: Result<Value, String>,
+    },
+    /// Applied by an earlier attempt whose response is gone.
+    #[serde(rename = "applied")]
+    AppliedBefore {},
+    Rejected(Rejected),
+    /// Refused by a rule of the host, which later commands may pass.
+    Denied {
+        why: String,
+    },
+    Unknown {
+        why: String,
+    },
+    Invalid {
+        why: String,
+    },
+}
+
+impl CommandOutcome {
+    fn of_router(response: ProposeResponse) -> Self {
+        if response.unchanged { Self::Unchanged(response.into()) } else { Self::Applied(response.into()) }
+    }
+
+    fn of_serde_state(result: Result<MachineProposeResponse, ClientError>) -> Result<Self, ClientError> {
+        match result {
+            Err(error) if error.certainty() == Certainty::Unknown => Err(error),
+            Ok(applied) => {
+                let bytes = applied.response.ok_or("the node could not encode it".to_owned());
+                Ok(Self::Responded { index: applied.index, response: bytes.and_then(|bytes| msgpack::to_json(&bytes)) })
+            }
+            Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
+                let why = status.message().to_owned();
+                Ok(Self::Denied { why })
+            }
+            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
+                let why =
+                    "the cluster takes no commands of a serde state: if it runs Conveyor's router, leave out --serde";
+                Err(ClientError::Refused(tonic::Status::unimplemented(why).into()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// # Errors
+    /// If the command was certainly not applied: sending later ones would break the order.
+    fn of(result: Result<Self, ClientError>) -> Result<Self, Failure> {
+        let error = match result {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => error,
+        };
+        match (error.certainty(), error) {
+            (_, ClientError::Rejected(refusal)) => Ok(Self::Rejected(refusal)),
+            (_, ClientError::Invalid { field, why }) => Ok(Self::Invalid { why: format!("{field}: {why}") }),
+            (_, ClientError::AnswerNotKept) => Ok(Self::AppliedBefore {}),
+            (_, ClientError::Unknown { why }) => Ok(Self::Unknown { why }),
+            (Certainty::Unknown, error) => Ok(Self::Unknown { why: error.to_string() }),
+            (_, error) => Err(failure(error)),
+        }
+    }
+
+    /// None for an invalid line, which goes to standard error.
+    fn text(&self) -> Option<String> {
+        Some(match self {
+            Self::Applied(response) => format!("applied at index {}", response.index),
+            Self::Unchanged(response) => {
+                format!("unchanged, at index {}", response.index)
+            }
+            Self::Responded { index, response } => match response {
+                Ok(response) => {
+                    let response = output::printable_json(&response.to_string());
+                    format!("applied at index {index}: {response}")
+                }
+                Err(why) => {
+                    format!("applied at index {index}; its response cannot be shown: {why}")
+                }
+            },
+            Self::Denied { why } => format!("not allowed: {}", output::printable(why)),
+            Self::AppliedBefore {} => "applied; its answer was not kept".to_owned(),
+            Self::Rejected(refusal) => {
+                format!("rejected at index {}: {}: {}", refusal.index, refusal.reason, refusal.message)
+            }
+            Self::Unknown { why } => format!("outcome unknown: {why}"),
+            Self::Invalid { .. } => return None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_that_was_certainly_not_applied_ends_the_program() {
+        let of = |error| CommandOutcome::of(Err(error)).map_err(|failure| failure.to_string());
+        let why = || "x".to_owned();
+        let unknown = of(ClientError::Unknown { why: why() });
+        assert_eq!(unknown, Ok(CommandOutcome::Unknown { why: why() }));
+        let over = |certainty| ClientError::SessionOver { why: why(), certainty };
+        let maybe = of(over(Certainty::Unknown));
+        assert_eq!(maybe, Ok(CommandOutcome::Unknown { why: why() }));
+        assert!(of(over(Certainty::NotApplied)).is_err());
+        assert!(of(ClientError::Deadline { why: why() }).is_err());
+        assert_eq!(of(ClientError::AnswerNotKept), Ok(CommandOutcome::AppliedBefore {}));
+        let refused = Rejected::default();
+        let outcome = of(ClientError::Rejected(refused.clone()));
+        assert_eq!(outcome, Ok(CommandOutcome::Rejected(refused)));
+    }
+
+    #[test]
+    fn a_line_of_output_is_flat() {
+        let outcome = CommandOutcome::Rejected(Rejected {
+            reason: "Behind".into(),
+            index: 7,
+            current: Some(9),
+            certainty: 2,
+            message: "lower".into(),
+        });
+        let line = output::json(&Line { place: Place::at_line(3), outcome: &outcome });
+        let line: serde_json::Value = serde_json::from_str(&line.expect("json")).expect("json");
+        assert_eq!(line["outcome"], "rejected");
+        assert_eq!((&line["line"], &line["index"]), (&3.into(), &7.into()));
+    }
+
+    #[test]
+    fn an_unknown_outcome_determines_the_exit_code() {
+        let late = || Failure::new("no leader").with(Exit::Unavailable);
+        assert_eq!(cut_short(late(), 0).exit(), Exit::Unavailable);
+        let failure = cut_short(late(), 7);
+        assert_eq!(failure.exit(), Exit::Unknown);
+        assert!(failure.to_string().contains("unknown: 7"), "{failure}");
+    }
+}

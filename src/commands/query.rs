@@ -1,0 +1,81 @@
+//! `conveyor-raft query`.
+
+use clap::Args;
+use serde_json::json;
+use tonic::Code;
+
+use crate::client::ClientError;
+use crate::commands::client::{Client, ClientArgs, unanswered, unread};
+use crate::commands::conveyor::state::Consistency;
+use crate::commands::input;
+use crate::commands::msgpack;
+use crate::commands::output::{self, say};
+use crate::node::ReadConsistency;
+use crate::server::failure::Failure;
+
+/// Ask a service with a state machine of its own a query.
+///
+/// The query and its answer are JSON, as serde would write their types. The service must answer with `typed_queries`.
+/// Bytes are written {"$bytes":"BASE64"}, and a map whose keys are not strings {"$map":[[KEY,VALUE]]}; docs/shell.md
+/// has all forms. With -o json, the answer comes with the index of the state that it reflects.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+        conveyor-raft query --endpoint unix:1.sock '\"colour\"'\n  \
+        conveyor-raft query --endpoint https://10.0.0.1:50051 --certs certs '{\"Get\":{\"key\":\"colour\"}}' -o json")]
+pub(crate) struct QueryArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+
+    /// The query, a JSON value
+    #[arg(allow_negative_numbers = true)]
+    query: String,
+
+    /// Read consistency: everything acknowledged before (linearizable), the same confirmed by the leader's lease, if
+    /// the nodes have leases enabled (lease), or what the node has applied (local)
+    #[arg(long, value_enum, default_value_t = Consistency::Linearizable, conflicts_with = "at_least")]
+    consistency: Consistency,
+
+    /// Read from any node that has applied this index
+    #[arg(long, value_name = "INDEX")]
+    at_least: Option<u64>,
+}
+
+pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
+    let query = input::single_value(&args.query).map_err(|error| {
+        if error.is_data() {
+            return Failure::new(format!("the query is ambiguous: {error}"));
+        }
+        Failure::new(format!("the query is not JSON: {error}; a string needs its quotes, as in '\"colour\"'"))
+    })?;
+    let query = msgpack::from_json(query).map_err(Failure::new)?;
+    let consistency = match (args.at_least, args.consistency) {
+        (Some(index), _) => ReadConsistency::AtLeast(index),
+        (_, Consistency::Local) => ReadConsistency::Local,
+        (_, Consistency::Lease) => ReadConsistency::Lease,
+        (_, Consistency::Linearizable) => ReadConsistency::Linearizable,
+    };
+    let client = Client::new(args.client)?;
+    let read = client.cluster.query_from_json(query, consistency).await;
+    let read = read.map_err(explain)?;
+    let answer = msgpack::to_json(&read.answer).map_err(|why| {
+        Failure::new(format!("the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"))
+    })?;
+    if client.json {
+        let index = read.at.unwrap_or_default().index;
+        let both = json!({ "index": index, "answer": answer });
+        say!("{}", output::document(both));
+    } else {
+        say!("{}", output::printable_json(&answer.to_string()));
+    }
+    Ok(())
+}
+
+fn explain(error: ClientError) -> Failure {
+    match error {
+        ClientError::Refused(status) if status.code() == Code::Unimplemented => Failure::new(format!(
+            "{}; a service needs `typed_queries` for this command, and Conveyor's router is read with `state`",
+            unread(&status)
+        )),
+        error => unanswered(error),
+    }
+}
