@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::{Config, Origins, Section, ServeArgs};
+use super::config::{Config, Origins, Section, ServeArgs, load_isolated};
 use super::failure::Failure;
 use super::machines::Machines;
 #[cfg(feature = "conveyor")]
@@ -33,6 +33,8 @@ pub struct Host {
     pub(super) task_stop_timeout: Duration,
     pub(super) node_options: Vec<Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>>,
     pub(super) file: Option<PathBuf>,
+    /// The node takes its settings from `file` alone.
+    is_isolated: bool,
     pub(super) sections: Vec<Section>,
     pub(super) label: Option<String>,
     pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,
@@ -56,6 +58,7 @@ impl Host {
             task_stop_timeout: DEFAULT_STOP_TIMEOUT,
             node_options: Vec::new(),
             file: None,
+            is_isolated: false,
             sections: Vec::new(),
             label: None,
             render: None,
@@ -74,8 +77,19 @@ impl Host {
         Self { router: Some(router), ..Self::new(machines, Handlers::of::<RouterStateMachine>()) }
     }
 
+    /// Makes `file` the only source of the node's settings, for a node that must stay apart from the deployment which
+    /// the host's own file and the variables describe. Variables of the host's sections still apply.
+    #[allow(dead_code, reason = "its callers are behind features")]
+    pub(crate) fn isolate(&mut self, file: PathBuf) {
+        self.file = Some(file);
+        self.is_isolated = true;
+    }
+
     pub(super) fn load(&self, args: ServeArgs) -> Result<(Config, Origins), Failure> {
-        let (config, origins) = args.load(self.file.as_deref(), &self.sections)?;
+        let (config, origins) = match self.file.as_deref() {
+            Some(file) if self.is_isolated => load_isolated(file, &self.sections)?,
+            file => args.load(file, &self.sections)?,
+        };
         if self.router.is_none() && config.backup.plaintext_listen.is_some() {
             return Err(Failure::new(
                 "[backup] plaintext_listen is for Conveyor's router only: use [edge] operator_socket",

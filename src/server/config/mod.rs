@@ -103,3 +103,9 @@ impl ServeArgs {
         Ok((config, origins))
     }
 }
+
+/// The settings in `file`, with no variables but those of the host's `sections`.
+pub(crate) fn load_isolated(file: &Path, sections: &[Section]) -> Result<(Config, Origins), Failure> {
+    let env = std::env::vars_os().filter(|(name, _)| sections.iter().any(|section| section.has_variable(name)));
+    sources::load(Some(file), env, Vec::new(), sections)
+}

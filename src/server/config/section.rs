@@ -1,5 +1,7 @@
 //! A section of the settings file that belongs to the host.
 
+use std::ffi::OsStr;
+
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
@@ -20,6 +22,12 @@ pub(crate) struct Section {
 impl Section {
     pub(crate) fn new<T: DeserializeOwned>(name: &str, accept: impl Fn(T) + Send + Sync + 'static) -> Self {
         Self { name: name.to_owned(), accept: Box::new(move |keys| keys.try_into().map(&accept)) }
+    }
+
+    /// Whether the variable sets a key of this section.
+    pub(super) fn has_variable(&self, variable: &OsStr) -> bool {
+        let path = variable.to_str().and_then(|variable| variable.strip_prefix(PREFIX)?.split_once("__"));
+        path.is_some_and(|(section, _)| section.to_lowercase() == self.name)
     }
 
     /// Removes the section from the settings, and gives it to the host. `source` names the file.
