@@ -290,8 +290,8 @@ pub enum MembersError {
     PromotionPending(NodeId),
     /// This learner had not caught up by the deadline. The leader promotes it once it has.
     #[error(
-        "node {0} votes only once it has stored the leader's log: check that the leader reaches its address, and \
-         repeat the call"
+        "node {0} votes only once it has stored the leader's log: check that the leader reaches its address and \
+         that its link and disk keep up with the writes, and repeat the call"
     )]
     CatchingUp(NodeId),
     /// The new node has the vote, but had not answered by the deadline.

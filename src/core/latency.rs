@@ -13,6 +13,8 @@ const DISK_TIMEOUTS: Timeouts = Timeouts(3);
 pub(super) struct Latency {
     /// When the newest answered heartbeat was sent.
     pub(super) heartbeat_sent: Micros,
+    /// The shortest round trip of a heartbeat, which is that of the network without a queue.
+    pub(super) least_round_trip: Option<Micros>,
     /// What the leader adds to its timeouts for the round trip to this peer, once that is known.
     pub(super) allowance: Option<Micros>,
     /// The entry that was timed last, and since when the peer has lacked it if it still does.
@@ -32,8 +34,10 @@ impl Latency {
     /// The round trip of an answered heartbeat, unless a later one was answered before.
     pub(super) fn round_trip(&mut self, now: Micros, sent_at: Micros) -> Option<Micros> {
         (sent_at > self.heartbeat_sent && sent_at <= now).then(|| {
+            let took = now - sent_at;
             self.heartbeat_sent = sent_at;
-            now - sent_at
+            self.least_round_trip = Some(self.least_round_trip.map_or(took, |least| least.min(took)));
+            took
         })
     }
 

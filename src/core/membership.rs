@@ -130,6 +130,9 @@ impl RaftCore {
 
     /// A learner that can be promoted: it received the entries of the last round within an election
     /// timeout (thesis, section 4.2.1), which is stretched if the voters are slow too.
+    ///
+    /// The learner's distance does not count against it. Only its least round trip is allowed for, since a longer one
+    /// may be the queue of a link that cannot keep up.
     fn caught_up(&mut self, now: Micros, current: &Configuration) -> Option<Promotion> {
         let last = self.log.last().index;
         let timeout = self.settings.election_timeout_min + self.allowance_for_commit(now);
@@ -141,7 +144,9 @@ impl RaftCore {
             if peer.match_index < peer.catch_up_goal || peer.match_index == 0 {
                 return false;
             }
-            let quick = peer.catch_up_goal > 0 && now - peer.catch_up_began <= timeout;
+
+            let round_trip = peer.latency.least_round_trip.unwrap_or(0);
+            let quick = peer.catch_up_goal > 0 && now - peer.catch_up_began <= timeout + round_trip;
             peer.catch_up_goal = last;
             peer.catch_up_began = now;
             quick

@@ -1,10 +1,10 @@
 //! Learners, and their promotion to voters.
 
-use super::super::{Change, Input, Message, ReplicaState};
+use super::super::{Change, HeartbeatReply, Input, Message, Output, ReplicaState};
 use super::membership_changes::{info, leading, nodes, reborn};
-use super::support::cores::T_MIN;
-use super::support::script::{matched, replica, voters};
-use crate::types::NodeId;
+use super::support::cores::{MS, T_MIN};
+use super::support::script::{beat_reply, matched, replica, voters};
+use crate::types::{Micros, NodeId};
 
 #[test]
 fn a_new_member_is_probed_at_the_end_of_the_log() {
@@ -33,6 +33,63 @@ fn a_learner_votes_once_it_has_caught_up() {
     one.settle();
     assert_eq!(one.voters(), (vec![1, 2, 3, 4], vec![1, 2, 3]));
     assert!(one.current().promotions.is_empty() && one.current().learners.is_empty());
+}
+
+/// Whether node 4 gets its vote within five seconds of 100 commands a second. The voters answer at once. Node 4 answers
+/// an append after `stores_in`, and its first heartbeats after the `round_trips`, of which the last one then stays.
+fn is_promoted_under_load(round_trips: &[Micros], stores_in: Micros) -> bool {
+    let mut one = leading();
+    one.core.settings.max_inflight_appends = 256;
+    one.core.settings.max_inflight_bytes = 1 << 20;
+    one.change(vec![Change::AddVoter(info(replica(4)))]);
+    one.finish(&[2, 3]);
+    one.out.clear();
+    one.connect(4, 7);
+
+    let mut round_trips = round_trips.iter().chain(round_trips.last().into_iter().cycle());
+    let mut answers = Vec::new();
+    for _ in 0..500 {
+        one.feed(Input::Propose { count: 1 });
+        one.feed(Input::Tick);
+        one.sync();
+        for output in std::mem::take(&mut one.out) {
+            match output {
+                Output::Replicate { to, append, last, .. } => {
+                    let delay = if to == 4 { stores_in } else { 0 };
+                    answers.push((one.now + delay, to, Message::AppendAck(matched(to, append, last))));
+                }
+                Output::Send { to, message: Message::Heartbeat(beat), .. } => {
+                    let delay = if to == 4 { *round_trips.next().expect("a round trip") } else { 0 };
+                    let reply = HeartbeatReply { sent_at: beat.sent_at, ..beat_reply(to, beat.term, beat.epoch) };
+                    answers.push((one.now + delay, to, Message::HeartbeatReply(reply)));
+                }
+                _ => {}
+            }
+        }
+
+        one.now += 10 * MS;
+        let now = one.now;
+        for (_, from, answer) in answers.extract_if(.., |(due, ..)| *due <= now) {
+            one.tell(from, answer);
+        }
+    }
+
+    assert!(one.core.is_leader() && one.core.match_of(4) > 200, "the entries flow");
+    one.voters().0.contains(&4)
+}
+
+#[test]
+fn a_distant_learner_gets_its_vote_while_writes_flow() {
+    for round_trip in [200 * MS, 400 * MS, 1_200 * MS] {
+        assert!(is_promoted_under_load(&[round_trip], round_trip + 20 * MS), "{round_trip}");
+    }
+}
+
+#[test]
+fn a_learner_behind_a_queue_or_with_a_slow_disk_gets_no_vote_while_writes_flow() {
+    assert!(!is_promoted_under_load(&[10 * MS, 200 * MS], 220 * MS), "the round trip is a queue");
+    assert!(!is_promoted_under_load(&[10 * MS], 220 * MS), "a near node with a slow disk");
+    assert!(!is_promoted_under_load(&[200 * MS], 220 * MS + T_MIN), "the round trip counts once");
 }
 
 #[test]
