@@ -18,7 +18,7 @@ use crate::node::events::NodeEvent;
 use crate::types::{LogIndex, Micros};
 use crate::wal::Medium;
 
-/// The memory of the log that the applier may pin. It suffices for the job in progress and the next one.
+/// The memory of the log that a state in memory may pin. It suffices for the job in progress and the next one.
 const PINNED_BYTES: u64 = 2 * APPLY_PIECE as u64;
 
 /// What the applier has been given.
@@ -45,11 +45,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         while self.applying.backlog.pop_front_if(|(last, _)| *last <= applied).is_some() {}
         let mut bytes: usize = self.applying.backlog.iter().map(|(_, bytes)| bytes).sum();
         let end = self.core.last_applicable(&self.applying.skips.known);
-        let end = self.log.end_to_hold(applied, end, PINNED_BYTES);
         // A store is never ahead of the durable log. It gets one job at a time, so that all that is
-        // committed meanwhile shares a transaction.
-        let (end, most_bytes) =
-            if self.context.machine.on_disk { (end.min(self.core.durable()), 1) } else { (end, APPLY_BACKLOG) };
+        // committed meanwhile shares a transaction. A bound on pinned pages would limit its rate.
+        let (end, most_bytes) = if self.context.machine.on_disk {
+            (end.min(self.core.durable()), 1)
+        } else {
+            (self.log.end_to_hold(applied, end, PINNED_BYTES), APPLY_BACKLOG)
+        };
         while self.applying.dispatched < end
             && bytes < most_bytes
             && self.failure.is_none()

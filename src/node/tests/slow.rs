@@ -1,8 +1,14 @@
 //! Slow nodes and state machines delay no other node and take limited memory.
 
+use tokio::sync::oneshot;
+
 use super::drivers::{Drivers, led, with_leader};
-use crate::types::Micros;
-use crate::wal::SyncPolicy;
+use crate::node::proposal::envelope::encode;
+use crate::node::proposal::pending::PendingProposal;
+use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
+use crate::state_machine::OnDisk;
+use crate::types::{EntryKind, Micros};
+use crate::wal::{LogOptions, SyncPolicy};
 
 const MILLI: Micros = 1000;
 const SECOND: Micros = 1_000_000;
@@ -65,6 +71,35 @@ fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
         drivers.node_mut(follower).next_work = 0;
         assert!(drivers.run(SECOND, |drivers| drivers.applied(follower).len() == COUNT));
     }
+}
+
+#[test]
+fn with_direct_writes_a_store_gets_all_that_was_committed_meanwhile_in_one_transaction() {
+    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
+    let mut drivers = Drivers::of(|| DiskLedgerWorkload.machine(), 1, options, |_| ());
+    drivers.stop(1);
+    // Each sync then takes a 128th of the 8 MiB that a state in memory may pin.
+    drivers.disks[0].set_unit(64 << 10);
+    drivers.disks[0].set_direct();
+    drivers.start(1);
+    drivers.run(2 * SECOND, |_| false);
+
+    drivers.node_mut(1).next_work = Micros::MAX;
+    let commit = |drivers: &Drivers<_>| drivers.node(1).context.commit_index();
+    let applied = |drivers: &Drivers<_>| drivers.node(1).context.applied_index();
+    let first = commit(&drivers) + 1;
+    for index in first..first + 200 {
+        let payload = encode::<OnDisk<DiskLedger>>(None, &0).expect("a command");
+        let reply: oneshot::Sender<Result<u64, _>> = oneshot::channel().0;
+        drivers.submit(1, PendingProposal::new(EntryKind::Command, payload, reply, drivers.now + SECOND));
+        assert!(drivers.run(SECOND, |drivers| commit(drivers) == index));
+    }
+
+    // The first transaction has only the command that found the store idle.
+    drivers.node_mut(1).next_work = 0;
+    drivers.node_mut(1).apply_pace = 100 * MILLI;
+    assert!(drivers.run(SECOND, |drivers| applied(drivers) > first));
+    assert_eq!(applied(&drivers), first + 199);
 }
 
 /// The commit latency of each of many commands, one after another, of three nodes of which one may
