@@ -25,6 +25,9 @@ pub struct BackupLimits {
     /// Bytes of a backup, compressed or not. Default 4 GiB.
     pub max_bytes: u64,
     /// Largest ratio of decompressed to compressed size, beyond 8 MiB. Default 256.
+    ///
+    /// A file is judged as a whole. If it comes through a pipe, or was compressed again after it was made, its length
+    /// is not known in advance, so the limit holds for every prefix of it.
     pub max_ratio: u64,
     /// Rate at which backups are written and sent, all together, bytes a second. Default 64 MiB.
     pub bytes_per_second: u64,

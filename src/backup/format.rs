@@ -69,6 +69,13 @@ pub(super) struct Body {
     pub(super) crc: u32,
 }
 
+impl Body {
+    /// Bytes of the file with its head.
+    pub(super) fn file_len(&self) -> u64 {
+        self.len.saturating_add(HEAD_LEN as u64)
+    }
+}
+
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub(super) struct Head {

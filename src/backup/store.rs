@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use ring::digest::{Context, SHA256};
 use rustix::fs::OFlags;
 
-use super::compression::{BUFFER, BackupLimits};
+use super::compression::{BUFFER, BackupLimits, Compression};
 use super::error::BackupError;
 use super::format::{BackupInfo, HEAD_LEN, Head};
 use super::id::BackupId;
@@ -136,7 +136,7 @@ impl BackupStore {
         machine: &mut dyn DynMachine,
     ) -> Result<Verified<()>, BackupError> {
         let (file, _, _) = self.open_file(id)?;
-        let verified = verify_for(&file, job, machine, self.limits);
+        let verified = verify_for(&file, Compression::None, job, machine, self.limits);
         verified.map_err(|error| self.explain(id, &self.path(id, SUFFIX), error))
     }
 
@@ -217,7 +217,7 @@ impl BackupStore {
             _ => fail(error),
         })?;
         let head = Head::open(&head).map_err(|error| damaged(error.to_string()))?;
-        if head.body().len.checked_add(HEAD_LEN as u64) != Some(metadata.len()) {
+        if head.body().file_len() != metadata.len() {
             return Err(damaged("its length is not what its head says".to_owned()));
         }
         Ok((file, head, metadata.len()))

@@ -51,14 +51,16 @@ pub(crate) fn verify_file_into(
     limits: BackupLimits,
 ) -> io::Result<Verified<()>> {
     with_second_pass(|_| {
-        let (_, mut plain) = unwrap(File::open(path)?, limits)?;
-        verify_into(&mut plain, machine, limits, None)
+        let file = File::open(path)?;
+        let (wrapping, mut plain) = unwrap(&file, limits)?;
+        verify_into(&mut plain, known_len(&file, wrapping), machine, limits, None)
     })
 }
 
-/// [`verify`] for a job, of a whole file.
+/// [`verify`] for a job, of a whole file. `wrapping` is the compression of the whole file that it was unpacked from.
 pub(super) fn verify_for(
     mut file: &File,
+    wrapping: Compression,
     job: &Job,
     machine: &mut dyn DynMachine,
     limits: BackupLimits,
@@ -70,10 +72,16 @@ pub(super) fn verify_for(
             heap::trim();
         }
         let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
-        verify_into(&mut input, machine, limits, Some(job))
+        verify_into(&mut input, known_len(file, wrapping), machine, limits, Some(job))
     });
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified)
+}
+
+/// The bytes that a backup really has. A pipe does not tell, and a small file can unpack to a large one.
+fn known_len(file: &File, wrapping: Compression) -> Option<u64> {
+    let metadata = file.metadata().ok()?;
+    (metadata.is_file() && wrapping == Compression::None).then_some(metadata.len())
 }
 
 /// The bytes of a file's state without compression; 0 if its head is damaged, which the verification reports.
@@ -87,15 +95,17 @@ fn state_bytes(file: &File) -> u64 {
 /// Restores a backup into `machine`, which is new.
 ///
 /// A large serde state that borrows strings from its input has to be read twice, which only [`verify_file`] can do.
+/// Only that call knows the length of a file, too, so here each prefix must keep to [`BackupLimits::max_ratio`].
 ///
 /// # Errors
 /// Those of [`verify_file`].
 pub fn verify<S: StateMachine>(input: &mut dyn Read, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
-    Ok(verify_into(input, &mut machine, limits, None)?.with(machine))
+    Ok(verify_into(input, None, &mut machine, limits, None)?.with(machine))
 }
 
 fn verify_into(
     input: &mut dyn Read,
+    input_len: Option<u64>,
     machine: &mut dyn DynMachine,
     limits: BackupLimits,
     job: Option<&Job>,
@@ -109,8 +119,15 @@ fn verify_into(
     let supported = machine.info().check_versions(versions, READ_LEVEL);
     supported.map_err(|why| invalid(why.to_string()))?;
     limits.allow(body.state_len, body.len)?;
+
+    // The writer judges the ratio of the whole body, whose beginning may compress far better than the rest. A head
+    // proves that ratio only if the body is really there.
+    let has_body = input_len.is_some_and(|len| len >= body.file_len());
+    let prefix_limits = if has_body { BackupLimits { max_ratio: u64::MAX, ..limits } } else { limits };
     let mut packed = Hashed::new((&mut *input).take(body.len));
-    let mut state = Hashed::new(decompress(body.compression, &mut packed, limits)?);
+    let unpacked = decompress(body.compression, &mut packed, prefix_limits)?;
+    // One further byte shows that the state is longer than its head says.
+    let mut state = Hashed::new(unpacked.take(body.state_len.saturating_add(1)));
     let mut watched = WithinMemory::new(&mut state, Memory::now);
     let restored = match job {
         // A temporary store grows with the decompressed bytes, which may be hundreds of times those of the file.
@@ -125,9 +142,13 @@ fn verify_into(
     let state_len = state.len;
     drop(state);
     let drained = io::copy(&mut packed, &mut io::sink());
+
     // A wrong checksum explains any error of the state machine.
     if drained.is_ok() && (packed.len != body.len || packed.crc.finalize() != body.crc) {
         return Err(invalid("the checksum of its content does not match"));
+    }
+    if state_len > body.state_len {
+        return Err(invalid("its state is longer than its head says"));
     }
     restored.map_err(|error| match error {
         RestoreError::Io(error) => error,
@@ -139,7 +160,7 @@ fn verify_into(
     if digests_conflict(machine.digest(), info.digest, machine.info().digest_tag) {
         return Err(invalid("the digest of its state does not match"));
     }
-    Ok(Verified { info, compression: body.compression, size: HEAD_LEN as u64 + body.len, machine: () })
+    Ok(Verified { info, compression: body.compression, size: body.file_len(), machine: () })
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> io::Error {
@@ -174,3 +195,6 @@ impl<R: Read> Read for Hashed<R> {
         Ok(got)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -94,7 +94,7 @@ impl BackupStore {
         let packed = self.begin_file(id, PACKING)?;
         let smaller = pack(&plain.file, &packed.file, (&info, &body), how, job)
             .map_err(|error| self.explain_write(id, &packed.path, error))?;
-        if limits.allow(smaller.state_len, smaller.len).is_err() {
+        if check_readable(&smaller, limits).is_err() {
             return self.seal_and_publish(id, plain, (info, body), job);
         }
         let listed = self.seal_and_publish(id, packed, (info, smaller), job)?;
@@ -182,7 +182,7 @@ impl BackupStore {
             copy(plain, &partial.file, job).map_err(explain)?;
         }
         let Partial { file, path, .. } = unpacked.as_ref().unwrap_or(arrived);
-        let verified = verify_for(file, job, machine, limits).map_err(explain)?;
+        let verified = verify_for(file, how, job, machine, limits).map_err(explain)?;
         self.publish(id, path, job)?;
         let listed = Listed {
             id: id.clone(),
@@ -233,13 +233,15 @@ impl BackupStore {
         (info, body): (BackupInfo, Body),
         job: &Job,
     ) -> Result<Listed, BackupError> {
+        check_readable(&body, self.limits()).map_err(|error| self.explain(id, &partial.path, error))?;
+
         let mut file = &partial.file;
         file.seek(SeekFrom::Start(0))
             .and_then(|_| file.write_all(Head::seal(&info, &body).as_bytes()))
             .and_then(|()| file.sync_all())
             .map_err(|error| self.explain_write(id, &partial.path, error))?;
         self.publish(id, &partial.path, job)?;
-        Ok(Listed { id: id.clone(), size: HEAD_LEN as u64 + body.len, info, compression: body.compression })
+        Ok(Listed { id: id.clone(), size: body.file_len(), info, compression: body.compression })
     }
 
     /// Gives the file at `path` its name, durably.
@@ -285,6 +287,12 @@ impl BackupStore {
         let why = "the incomplete file was removed, perhaps by a node that cannot see this one's locks";
         self.explain(id, path, io::Error::other(why))
     }
+}
+
+/// Checks that a reader with these limits takes a file with this body. The head counts for the size of a file.
+fn check_readable(body: &Body, limits: BackupLimits) -> io::Result<()> {
+    limits.allow(body.file_len(), body.file_len())?;
+    limits.allow(body.state_len, body.len)
 }
 
 /// If a backup has lacked space, gives its next attempt the space that a crashed one still takes. A file that is new
