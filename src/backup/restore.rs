@@ -68,8 +68,8 @@ impl<S: StateMachine> Verified<S> {
         self.info.check_restore(into, new)
     }
 
-    /// Creates `into`, the data directory of a new cluster with one member. An empty mount point may exist already;
-    /// [`take_up`] then completes it at the first start.
+    /// Creates `into`, the data directory of a new cluster with one member. It may exist already as an empty mount
+    /// point, or as a symbolic link to an empty directory; [`take_up`] then completes it at the first start.
     ///
     /// # Errors
     /// Those of [`check`](Self::check), or if the directory cannot be written.
@@ -113,14 +113,22 @@ impl BackupInfo {
 }
 
 /// The directory that a restore creates to replace the blank `data_dir`: beside it, or within it if it is a mount
-/// point, which cannot be renamed.
+/// point or a symbolic link.
 pub fn restored_directory(data_dir: &Path) -> PathBuf {
-    if is_mounted(data_dir) { data_dir.join("restored") } else { beside(data_dir, "restored") }
+    if stays_in_place(data_dir) { data_dir.join("restored") } else { beside(data_dir, "restored") }
 }
 
 /// Where to create the data directory `into`.
 fn new_directory(into: &Path) -> PathBuf {
-    if is_mounted(into) && !into.join(META_FILE).exists() { restored_directory(into) } else { into.to_owned() }
+    if stays_in_place(into) && !into.join(META_FILE).exists() { restored_directory(into) } else { into.to_owned() }
+}
+
+/// Whether a restore must keep the directory and replace its content. A mount point cannot be renamed, and a directory
+/// in the place of a link would be on another disk than the operator has chosen.
+fn stays_in_place(dir: &Path) -> bool {
+    // A trailing slash would follow the link.
+    let is_link = dir.components().as_path().is_symlink();
+    is_link && dir.is_dir() || is_mounted(dir)
 }
 
 /// Whether a path is a mount point. Bind mounts of the same file system are only known to Linux 5.8 and later.
@@ -165,6 +173,10 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
     // The blank one was replaced, and a crash left an empty directory behind.
     let is_done = within && !exists(&restored.join(META_FILE))?;
+    if is_done && fs::read_dir(&restored).map_err(io_error(&restored))?.next().is_some() {
+        // No restore leaves files without a log, so these are the operator's.
+        return Ok(false);
+    }
     if has_log && !is_blank(data_dir)? && !is_done {
         let data_dir = data_dir.to_owned();
         return Err(RestoreError::NotBlank { restored, data_dir });
@@ -255,6 +267,38 @@ mod tests {
         assert_eq!(restored_directory(&data), dir.path().join("data.restored"));
         let within = Path::new("/proc/restored");
         assert_eq!(restored_directory(Path::new("/proc")), within);
+    }
+
+    #[test]
+    fn a_link_to_a_directory_is_restored_into() {
+        let dir = tempfile::tempdir().expect("directory");
+        let link = dir.path().join("data");
+        std::os::unix::fs::symlink("disk", &link).expect("linked");
+        // The disk may not be mounted yet, so a link that leads nowhere is refused like any name that is taken.
+        assert_eq!(new_directory(&link), link);
+
+        fs::create_dir(dir.path().join("disk")).expect("made");
+        for spelling in ["data", "data/", "data/."] {
+            let data_dir = dir.path().join(spelling);
+            assert_eq!(restored_directory(&data_dir), link.join("restored"), "{spelling}");
+            assert_eq!(new_directory(&data_dir), link.join("restored"), "{spelling}");
+        }
+
+        fs::write(link.join(META_FILE), "a log").expect("written");
+        assert_eq!(new_directory(&link), link);
+    }
+
+    #[test]
+    fn a_start_removes_a_directory_named_restored_only_if_it_is_empty() {
+        let dir = tempfile::tempdir().expect("directory");
+        let link = dir.path().join("data");
+        let notes = dir.path().join("disk/restored/notes");
+        fs::create_dir_all(&notes).expect("made");
+        std::os::unix::fs::symlink("disk", &link).expect("linked");
+
+        assert!(!replace_blank(&link).expect("nothing waits") && notes.exists());
+        fs::remove_dir(notes).expect("removed");
+        assert!(replace_blank(&link).expect("finished") && !link.join("restored").exists());
     }
 
     /// A mount point cannot be renamed, so a restore replaces its content.

@@ -86,6 +86,34 @@ async fn the_handle_gives_the_new_node_after_a_restore() {
 }
 
 #[tokio::test]
+async fn a_restore_keeps_a_data_directory_that_is_a_link() {
+    let _guard = common::waiting_guard();
+    let (old, new) = (Site::new(1), Site::waiting(2));
+    let backups = format!("[backup]\ndir = {:?}\n", old.path("backups"));
+    old.add_settings(1, &backups);
+    new.add_settings(1, &backups);
+    let server = host(&old).start().await.expect("started");
+    assert!(put(&server, "a").await);
+    operate(&old, "backup create nightly").await;
+    server.stop().await.expect("stopped");
+
+    fs::create_dir(new.path("disk")).expect("made");
+    std::os::unix::fs::symlink("disk", new.path("data-1")).expect("linked");
+    let server = host(&new).start().await.expect("started");
+    let cluster = server.node().await.expect("it runs").status().cluster;
+    operate(&new, &format!("backup restore-node nightly --cluster {cluster}")).await;
+    assert!(!put(&server, "a").await && put(&server, "b").await);
+    server.stop().await.expect("stopped");
+    assert!(new.path("data-1").is_symlink() && !new.path("data-1.blank").exists());
+
+    // The whole replica is on the disk that the link leads to.
+    new.reset(1, "\"data-1\"", "\"disk\"");
+    let server = host(&new).start().await.expect("started");
+    assert!(!put(&server, "a").await && !put(&server, "b").await);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
 async fn recovery_applies_the_entries_that_a_store_had_lost() {
     if !in_own_process() {
         return;

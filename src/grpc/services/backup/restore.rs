@@ -157,7 +157,7 @@ fn founding_failure(error: &RestoreError) -> Status {
     match error {
         RestoreError::Found(RecoverError::SameCluster(_) | RecoverError::Member(_)) => refused(error.to_string()),
         RestoreError::Found(RecoverError::Exists(_)) => {
-            restoring("the result of an earlier restore is already beside the data directory; restart the node")
+            restoring("the result of an earlier restore is already in or beside the data directory; restart the node")
         }
         RestoreError::Found(RecoverError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
             full("the disk of the data directory is full; free some space, then try again".to_owned())
@@ -166,8 +166,8 @@ fn founding_failure(error: &RestoreError) -> Status {
             tracing::error!(%error, "restore failed");
             let failed = ErrorBuilder::new(Code::Internal, "Directory");
             failed.for_now().status(
-                "nothing was done: the restored directory cannot be created beside the data directory; see the \
-                 log of the node",
+                "nothing was done: the restored directory cannot be created in or beside the data directory; see \
+                 the log of the node",
             )
         }
     }
