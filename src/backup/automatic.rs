@@ -13,6 +13,8 @@ use crate::types::{ClusterId, LogIndex, Micros};
 const PREFIX: &str = "auto-";
 
 /// The schedule of automatic backups.
+///
+/// Only a backup whose name has the form of [`name`](Self::name) counts as automatic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Automatic {
     /// Time between two backups.
@@ -44,7 +46,7 @@ impl Automatic {
     /// # Errors
     /// If the directory cannot be read.
     pub fn due(&self, store: &BackupStore, index: LogIndex, now: SystemTime) -> Result<Due, BackupError> {
-        self.due_after(&automatic_backups(store)?, store, index, now)
+        self.due_after(newest(automatic_backups(store)?).as_ref(), store, index, now)
     }
 
     /// [`due`](Self::due), counting only backups of this cluster. A restored cluster continues the indexes of the old
@@ -59,17 +61,22 @@ impl Automatic {
         index: LogIndex,
         now: SystemTime,
     ) -> Result<Due, BackupError> {
-        self.due_after(&automatic_backups_of(store, cluster)?, store, index, now)
+        self.due_after(Self::newest_in(store, cluster)?.as_ref(), store, index, now)
     }
 
-    fn due_after(
+    /// The confirmed automatic backup of this cluster with the highest index.
+    pub(crate) fn newest_in(store: &BackupStore, cluster: ClusterId) -> Result<Option<Listed>, BackupError> {
+        automatic_backups_of(store, cluster).map(newest)
+    }
+
+    /// [`due`](Self::due), if this is the newest backup.
+    pub(crate) fn due_after(
         &self,
-        own: &[Listed],
+        newest: Option<&Listed>,
         store: &BackupStore,
         index: LogIndex,
         now: SystemTime,
     ) -> Result<Due, BackupError> {
-        let newest = own.iter().max_by_key(|one| one.info.applied.index);
         let Some(newest) = newest else {
             return Ok(Due { newest: None, next: (index > 0).then_some(now) });
         };
@@ -109,7 +116,7 @@ impl Automatic {
         index: LogIndex,
     ) -> Result<bool, BackupError> {
         let now = SystemTime::now();
-        let due = self.due_after(&of_both_kinds(store, cluster)?, store, index, now)?;
+        let due = self.due_after(newest(of_both_kinds(store, cluster)?).as_ref(), store, index, now)?;
         Ok(due.next.is_some_and(|next| next <= now))
     }
 
@@ -125,7 +132,7 @@ impl Automatic {
     /// Whether this is the name of an automatic backup, confirmed or not.
     fn is_name(name: &str) -> bool {
         let name = name.strip_prefix(BackupId::UNCONFIRMED).unwrap_or(name);
-        name.starts_with(PREFIX)
+        is_generated(name)
     }
 
     /// The backups that may be deleted for the sake of the log, oldest first.
@@ -139,6 +146,20 @@ fn of_both_kinds(store: &BackupStore, cluster: ClusterId) -> Result<Vec<Listed>,
     let mut all = store.list()?.whole;
     all.retain(|one| Automatic::is_name(one.id.as_str()) && one.info.cluster == cluster);
     Ok(all)
+}
+
+/// Whether [`Automatic::name`] gives this name. One that only begins like it, as `auto-before-upgrade`, is a user's.
+fn is_generated(name: &str) -> bool {
+    let regenerated = || {
+        let (time_ms, index) = name.strip_prefix(PREFIX)?.split_once("-index-")?;
+        let time_us = time_ms.parse::<Micros>().ok()?.checked_mul(1000)?;
+        Automatic::name(index.parse().ok()?, time_us).ok()
+    };
+    regenerated().is_some_and(|id| id.as_str() == name)
+}
+
+fn newest(all: Vec<Listed>) -> Option<Listed> {
+    all.into_iter().max_by_key(|one| one.info.applied.index)
 }
 
 fn delete(store: &BackupStore, ids: Vec<BackupId>) -> Result<Vec<BackupId>, BackupError> {
@@ -156,7 +177,7 @@ fn delete(store: &BackupStore, ids: Vec<BackupId>) -> Result<Vec<BackupId>, Back
 
 fn automatic_backups(store: &BackupStore) -> Result<Vec<Listed>, BackupError> {
     let mut all = store.list()?.whole;
-    all.retain(|one| one.id.as_str().starts_with(PREFIX));
+    all.retain(|one| is_generated(one.id.as_str()));
     Ok(all)
 }
 
@@ -194,6 +215,16 @@ mod tests {
         let machine = RouterStateMachine::new();
         let info = info(index, machine.digest());
         store.create(id, machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made");
+    }
+
+    #[cfg(feature = "grpc")]
+    fn generated(index: LogIndex) -> BackupId {
+        Automatic::name(index, 1_799_000_000_123_456).expect("id")
+    }
+
+    #[cfg(feature = "grpc")]
+    fn unconfirmed(index: LogIndex) -> BackupId {
+        format!("{}{}", BackupId::UNCONFIRMED, generated(index)).parse().expect("id")
     }
 
     /// An idle cluster needs no further backup. One that is due stays due until it is made.
@@ -243,20 +274,53 @@ mod tests {
         let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
         let (every, cluster) = (Duration::ZERO, ClusterId([7; 16]));
         let automatic = Automatic { every, keep: 1 };
-        let id = |name: &str| name.parse::<BackupId>().expect("id");
-        make(&store, &id("auto-5"), 5);
-        make(&store, &id("unconfirmed-auto-6"), 6);
-        make(&store, &id("unconfirmed-auto-7"), 7);
+        make(&store, &generated(5), 5);
+        make(&store, &unconfirmed(6), 6);
+        make(&store, &unconfirmed(7), 7);
         let due = automatic.due_in(&store, cluster, 7, SystemTime::now());
         assert!(due.expect("readable").next.is_some());
         let is_due = |index| automatic.unconfirmed_is_due(&store, cluster, index).expect("readable");
         assert!(!is_due(7) && is_due(8));
         assert_eq!(automatic.prune(&store).expect("pruned"), []);
-        assert_eq!(outdated(store.list().expect("list").whole, 1), [id("unconfirmed-auto-6")]);
+        assert_eq!(outdated(store.list().expect("list").whole, 1), [unconfirmed(6)]);
         let pruned = || Automatic::prune_unconfirmed(&store, cluster).expect("pruned");
-        assert_eq!(pruned(), [id("unconfirmed-auto-6")]);
-        make(&store, &id("auto-7"), 7);
-        assert_eq!(pruned(), [id("unconfirmed-auto-7")]);
+        assert_eq!(pruned(), [unconfirmed(6)]);
+        make(&store, &generated(7), 7);
+        assert_eq!(pruned(), [unconfirmed(7)]);
+    }
+
+    #[cfg(feature = "grpc")]
+    #[test]
+    fn a_name_that_only_resembles_a_generated_one_is_not_automatic() {
+        let dir = tempfile::tempdir().expect("directory");
+        let store = BackupStore::open(dir.path(), BackupLimits::default()).expect("store");
+        let automatic = Automatic { every: Duration::from_secs(3600), keep: 1 };
+        let cluster = ClusterId([7; 16]);
+        for name in [
+            "auto-before-upgrade",
+            "auto-5",
+            "auto-20270104-index-1",
+            "auto-000000000000001-index-",
+            "auto-000000000000001-index-01",
+            "auto-000000000000001-index-1-keep",
+            "auto-000000000000001-index-1.copy",
+            "auto-99999999999999999999-index-1",
+            "unconfirmed-auto-before-upgrade",
+        ] {
+            make(&store, &name.parse().expect("id"), 1);
+        }
+
+        let now = SystemTime::now();
+        assert_eq!(automatic.due_in(&store, cluster, 1, now).expect("readable"), Due { newest: None, next: Some(now) });
+        assert!(automatic.unconfirmed_is_due(&store, cluster, 1).expect("readable"));
+
+        make(&store, &generated(5), 5);
+        make(&store, &generated(6), 6);
+        let dispensable = Automatic::dispensable(&store, cluster).expect("readable");
+        assert_eq!(Vec::from_iter(dispensable.into_iter().map(|one| one.id)), [generated(5)]);
+        assert_eq!(automatic.prune_in(&store, cluster).expect("pruned"), [generated(5)]);
+        assert_eq!(automatic.prune(&store).expect("pruned"), []);
+        assert_eq!(Automatic::prune_unconfirmed(&store, cluster).expect("pruned"), []);
     }
 
     #[test]

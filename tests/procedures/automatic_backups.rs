@@ -1,5 +1,6 @@
 //! Automatic backups that fail: they are counted and logged with advice, and recover with their directory.
 
+use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -17,10 +18,26 @@ use crate::support::metrics::{get, scraped, until, value};
 const FAILURES: &str = "conveyor_raft_backup_failures_total{node=\"1\"}";
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds{node=\"1\"}";
 const ADVICE: &str = "see that the directory of [backup] is there, can be written and has room";
+const BLOCKED: &str = "move the old automatic backups away";
+
+fn files(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("the directory");
+    entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("UTF-8")).collect()
+}
+
+/// Waits until there is a backup of this index or a later one.
+fn wait_for_backup(dir: &Path, index: u64) {
+    until("a backup", || {
+        files(dir).iter().find_map(|name| {
+            let of = name.strip_suffix(".snapshot")?.rsplit('-').next()?;
+            (of.parse::<u64>().ok()? >= index).then_some(())
+        })
+    });
+}
 
 /// A node that makes a backup a second, if there is something new.
 struct Node {
-    _running: Running,
+    running: Running,
     site: Site,
     caller: Caller,
     port: u16,
@@ -39,7 +56,7 @@ impl Node {
         let running = site.start(1);
         let caller = Caller::new(&site);
         caller.leader().await;
-        Self { _running: running, site, caller, port, dir }
+        Self { running, site, caller, port, dir }
     }
 
     /// Applies a command: the node goes on, and there is something new to keep. Returns its index.
@@ -60,20 +77,7 @@ impl Node {
     }
 
     fn files(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.dir).expect("the directory");
-        let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
-        let names = entries.map(|entry| name(entry).into_string().expect("UTF-8"));
-        names.collect()
-    }
-
-    /// Waits until there is a backup of this index or a later one.
-    fn keeps(&self, index: u64) {
-        until("a backup", || {
-            self.files().iter().find_map(|name| {
-                let of = name.strip_suffix(".snapshot")?.rsplit('-').next()?;
-                (of.parse::<u64>().ok()? >= index).then_some(())
-            })
-        });
+        files(&self.dir)
     }
 
     /// From now on backups fail; returns how many did so before.
@@ -114,10 +118,10 @@ impl Node {
     /// The directory can be used again: one is made, and no more fail.
     async fn is_well(&mut self) {
         let index = self.goes_on().await;
-        self.keeps(index);
+        wait_for_backup(&self.dir, index);
         let failures = self.failures();
         let index = self.goes_on().await;
-        self.keeps(index);
+        wait_for_backup(&self.dir, index);
         assert_eq!(self.failures(), failures, "{}", self.site.log(1));
         until("nothing is due", || (self.figure(DUE) == Some(0.0)).then_some(()));
         let files = self.files();
@@ -192,4 +196,66 @@ async fn a_node_starts_although_its_backup_directory_hangs() {
     node.refuses_calls("has not answered");
     let _reader = fs::File::open(&pipe).expect("opened");
     node.is_well().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_of_an_earlier_cluster_of_the_same_name_are_reported_and_kept() {
+    let _guard = common::waiting_guard();
+    let mut node = Node::start(None).await;
+    for _ in 0..20 {
+        node.goes_on().await;
+    }
+    node.is_well().await;
+    let old = BTreeSet::from_iter(node.files());
+
+    node.running.terminate();
+    fs::remove_dir_all(node.site.path("data-1")).expect("removed");
+    node.running = node.site.start(1);
+    let errors = |count| {
+        let has_enough = |log: &String| log.matches(BLOCKED).count() >= count;
+        until("an error", || Some(node.site.log(1)).filter(has_enough))
+    };
+    let log = errors(1);
+    assert!(log.lines().any(|line| line.contains("ERROR") && line.contains(BLOCKED)), "{log}");
+    // The alert fires only if the time stays while the clock goes on.
+    let due = until("a backup is due", || node.figure(DUE).filter(|due| *due > 0.0));
+    errors(3);
+    assert_eq!(node.figure(DUE), Some(due));
+    assert_eq!(BTreeSet::from_iter(node.files()), old);
+
+    for name in old {
+        fs::rename(node.dir.join(&name), node.site.path(&name)).expect("moved");
+    }
+    node.caller = Caller::new(&node.site);
+    node.is_well().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_lags_behind_a_shared_directory_blames_no_earlier_cluster() {
+    let _guard = common::waiting_guard();
+    let site = Site::new(3);
+    let port = scraped(&site, 1);
+    for node in 1..=3 {
+        site.add_settings(node, "[backup]\ndir = \"backups\"\nevery_s = 1\n");
+    }
+    let [lagging, second, third] = [1, 2, 3].map(|node| site.start(node));
+    let due = || value(&get(port, "GET /metrics")?.1, DUE);
+    until("a backup", || due().filter(|due| *due == 0.0));
+    lagging.terminate();
+
+    let mut caller = Caller::new(&site);
+    let index = loop {
+        if let Fate::Applied(response) = caller.propose(RouterCommand::Noop).await {
+            break response.index;
+        }
+    };
+    wait_for_backup(&site.path("backups"), index);
+    second.terminate();
+    third.terminate();
+
+    let _lagging = site.start(1);
+    until("a read has failed", || due().filter(|due| *due > 0.0));
+    let _second = site.start(2);
+    until("it has caught up", || due().filter(|due| *due == 0.0));
+    assert!(!site.log(1).contains(BLOCKED), "{}", site.log(1));
 }

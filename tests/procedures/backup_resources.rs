@@ -18,7 +18,8 @@ use crate::support::client::{Caller, Fate};
 use crate::support::metrics::until;
 
 const MIB: u64 = 1 << 20;
-const FOREIGN: [&str; 2] = ["auto-old-1", "auto-old-2"];
+/// Generated names that sort after those of the node.
+const FOREIGN: [&str; 2] = ["auto-999999999999998-index-1", "auto-999999999999999-index-1"];
 
 /// Repeats a command until it is applied, and returns its index.
 async fn apply(caller: &mut Caller, command: RouterCommand) -> u64 {
