@@ -35,7 +35,7 @@ pub use restore::{RestoreError, Waiting, restored_directory, take_up};
 pub use store::{BackupReader, BackupStore};
 pub use uploads::{Sum, Upload};
 #[cfg(feature = "server")]
-pub(crate) use verify::verify_file_into;
+pub(crate) use verify::{UnreadableState, verify_file_into};
 pub use verify::{Verified, verify, verify_file};
 
 #[doc(hidden)]

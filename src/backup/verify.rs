@@ -117,7 +117,7 @@ fn verify_into(
     let body = head.body();
     let versions = Versions::unpack(info.feature_level);
     let supported = machine.info().check_versions(versions, READ_LEVEL);
-    supported.map_err(|why| invalid(why.to_string()))?;
+    supported.map_err(|why| unreadable(io::ErrorKind::InvalidData, why))?;
     limits.allow(body.state_len, body.len)?;
 
     // The writer judges the ratio of the whole body, whose beginning may compress far better than the rest. A head
@@ -151,8 +151,9 @@ fn verify_into(
         return Err(invalid("its state is longer than its head says"));
     }
     restored.map_err(|error| match error {
+        RestoreError::Io(error) if drained.is_ok() && is_about_content(&error) => unreadable(error.kind(), error),
         RestoreError::Io(error) => error,
-        RestoreError::Invalid(why) => invalid(why),
+        RestoreError::Invalid(why) => unreadable(io::ErrorKind::InvalidData, why),
     })?;
     if rest? > 0 || state_len != body.state_len || input.read(&mut [0])? > 0 {
         return Err(invalid("bytes are left over after its state"));
@@ -161,6 +162,20 @@ fn verify_into(
         return Err(invalid("the digest of its state does not match"));
     }
     Ok(Verified { info, compression: body.compression, size: body.file_len(), machine: () })
+}
+
+/// Why the state machine refuses a backup whose checksums have matched so far. Another program may read that state.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UnreadableState(String);
+
+fn unreadable(kind: io::ErrorKind, why: impl ToString) -> io::Error {
+    io::Error::new(kind, UnreadableState(why.to_string()))
+}
+
+/// Whether a state machine has refused the bytes themselves, and not run out of space or memory.
+fn is_about_content(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
 pub(super) fn invalid(why: impl Into<String>) -> io::Error {

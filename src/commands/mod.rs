@@ -125,7 +125,7 @@ async fn run(Cli { command, log }: Cli, matches: &ArgMatches) -> Result<(), Fail
         Command::Backup(args) => backup::run(args).await,
         Command::Import(args) => import::run(args).await,
         Command::Wal(args) => wal::run(args),
-        Command::Recover(args) => recover::run(&Host::router(), args),
+        Command::Recover(args) => recover::run(&Host::router(), args).await,
         Command::Config(args) => config_check::run(&Host::router(), args).await,
         Command::Completions(args) => completions::completions(&args),
         Command::Man(args) => completions::man(&args),

@@ -71,6 +71,18 @@ impl RaftCore {
         self.send_ack(from, &append, AppendStatus::Matched, out);
     }
 
+    /// Fails because the leader contradicts what is committed here. The usual cure, an empty directory, loses data.
+    pub(super) fn fail_for_other_history(&mut self, evidence: &str, out: &mut Vec<Output>) {
+        let reason = format!(
+            "{evidence}, as happens if the nodes start from copies that were made at different times. Keep this \
+             node's data directory, which may hold the only copy of acknowledged commands. To save those, stop all \
+             nodes and make a new cluster from it with `recover`, which loses what only the others have. To give them \
+             up, move the directory aside, start with `join = true`, and run `conveyor-raft members replace {}`",
+            self.me().node
+        );
+        self.fail(reason, out);
+    }
+
     /// The consistency check. Entries below the snapshot are committed, so they match.
     fn log_matches(&self, prev: LogId) -> bool {
         prev.index < self.log.snapshot().index || self.log.term_at(prev.index) == Some(prev.term)
@@ -88,8 +100,7 @@ impl RaftCore {
     fn append_entries(&mut self, new: LogIndex, entries: EntrySummary, out: &mut Vec<Output>) -> bool {
         let conflict = new <= self.log.last().index;
         if conflict && new <= self.commit {
-            let text = format!("the leader's entry {new} differs from the committed one here");
-            self.fail(text, out);
+            self.fail_for_other_history(&format!("the leader's entry {new} differs from the committed one here"), out);
             return false;
         }
         let genesis = if self.genesis.is_none() {

@@ -212,7 +212,7 @@ impl RaftCore {
         let SnapshotMark { last, id } = mark;
         if self.log.term_at(last.index).is_some_and(|term| term != last.term) {
             let text = format!("the leader's snapshot {last} differs from the committed log here");
-            return self.fail(text, out);
+            return self.fail_for_other_history(&text, out);
         }
         self.verified = self.verified.max(last.index);
         self.advance_commit(last.index, out);

@@ -24,7 +24,7 @@ pub(super) fn advertise_listed(cluster: &mut Cluster, me: ReplicaId, members: Op
 
 /// The address of a node in its own list, if the others can use it. At a loopback address, a peer on another machine
 /// would reach itself, and wait long after that refusal.
-fn listed_address(list: &[Member], node: NodeId) -> Option<&str> {
+pub(crate) fn listed_address(list: &[Member], node: NodeId) -> Option<&str> {
     let address = &list.iter().find(|member| member.node == node)?.address;
     let is_one_machine = list.iter().all(|member| is_loopback(&member.address));
     (is_peer_address(address) && (is_one_machine || !is_loopback(address))).then_some(address)

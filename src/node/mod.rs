@@ -6,7 +6,7 @@
 // the network. Committed entries go to the `applier`, which answers the `pending` proposals. The driver runs in the
 // `event_loop`, the rest in `threads`.
 
-mod addresses;
+pub(crate) mod addresses;
 pub(crate) mod apply;
 pub(crate) mod clock;
 pub(crate) mod context;

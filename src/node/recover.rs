@@ -12,11 +12,11 @@
 //! use conveyor_raft::RouterStateMachine;
 //! use conveyor_raft::node::recover::{NewCluster, Survivor};
 //!
-//! let survivor = Survivor::read("/var/lib/conveyor-raft", RouterStateMachine::new())?;
+//! let survivor = Survivor::read("/var/lib/conveyor-raft/data", RouterStateMachine::new())?;
 //! println!("{:?}", survivor.plan());
 //! let certs = conveyor_raft::quic::certs::generate("rescued", &[1], &[])?;
 //! let cluster = NewCluster::new(certs.ca.cluster(), 1);
-//! survivor.found("/var/lib/conveyor-raft-2", &cluster)?;
+//! survivor.found("/var/lib/conveyor-raft/data-2", &cluster)?;
 //! # Ok(())
 //! # }
 //! ```

@@ -106,8 +106,8 @@ impl Host {
             Command::Serve(args) => serve::run(self, args, log.log).await,
             Command::Config(args) => config_check::run(&self, args).await,
             Command::Backup(Backup::Verify(args)) => backup::verify(&self, &args),
-            Command::Backup(Backup::Restore(args)) => backup::restore(&self, &args),
-            Command::Recover(args) => recover::run(&self, args),
+            Command::Backup(Backup::Restore(args)) => backup::restore(&self, &args).await,
+            Command::Recover(args) => recover::run(&self, args).await,
         }
     }
 }

@@ -22,6 +22,7 @@ mod one_address;
 mod pods;
 mod probes;
 mod repair;
+mod restore;
 mod rolling_restart;
 #[path = "../grpc/support/scripted.rs"]
 #[allow(dead_code, reason = "the program `grpc` uses the rest")]

@@ -145,7 +145,7 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Fetch(args) => transfer::fetch(args).await,
         BackupCommand::Upload(args) => transfer::upload(args).await,
         BackupCommand::Verify(args) => local::verify(&Host::router(), &args),
-        BackupCommand::Restore(args) => local::restore(&Host::router(), &args),
+        BackupCommand::Restore(args) => local::restore(&Host::router(), &args).await,
         BackupCommand::RestoreNode { client, id, cluster, validate_only } => {
             let request = RestoreSnapshotRequest {
                 snapshot_id: id,
@@ -183,7 +183,7 @@ fn show(snapshot: &SnapshotMetadata) {
     }
     say!("  entry       {}.{}", snapshot.term, snapshot.commit_index);
     say!("  log time    {}", output::time(snapshot.timestamp));
-    say!("  digest      {}", snapshot.digest);
+    say!("  digest      {}", output::digest(&snapshot.digest));
     say!("  cluster     {}", snapshot.cluster_id);
     show_count("sidecars", snapshot.sidecar_count);
     show_count("groups", snapshot.group_count);
@@ -213,7 +213,7 @@ async fn list(args: ClientArgs) -> Result<(), Failure> {
                 count(snapshot.size_bytes),
                 format!("{}.{}", snapshot.term, snapshot.commit_index),
                 output::time(snapshot.timestamp),
-                snapshot.digest.clone(),
+                output::digest(&snapshot.digest).to_owned(),
             ]
         });
         let titles = ["BACKUP", "BYTES", "ENTRY", "LOG TIME", "DIGEST"];

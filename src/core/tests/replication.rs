@@ -348,6 +348,13 @@ fn commit_stays_within_what_was_verified() {
     assert_eq!((one.core.commit(), one.terms()), (3, vec![1, 2, 4]));
 }
 
+/// Checks the failure of node 1, whose committed entry differs from the leader's.
+pub(super) fn assert_says_to_keep_the_directory(events: &[Event]) {
+    let Some(Event::Fatal(text)) = events.last() else { panic!("no failure: {events:?}") };
+    let advice = ["Keep this node's data directory", "only copy", "`recover`", "members replace 1`"];
+    assert!(advice.map(|words| text.find(words).expect(text)).is_sorted(), "{text}");
+}
+
 /// A failed core also has no deadline, so that its driver does not spin.
 #[test]
 fn a_leader_that_contradicts_the_committed_stops_this_replica() {
@@ -358,8 +365,7 @@ fn a_leader_that_contradicts_the_committed_stops_this_replica() {
     one.append(3, 3, LogId::new(1, 1), &[3], 2);
     assert!(one.core.failed());
     assert_eq!(one.terms(), [1, 2], "nothing is dropped");
-    let fatal = |event: &Event| matches!(event, Event::Fatal(_));
-    assert!(one.events().iter().any(fatal));
+    assert_says_to_keep_the_directory(&one.events());
     let acks = one.sends().into_iter();
     assert_eq!(acks.filter(|sent| matches!(sent.1, Message::AppendAck(_))).count(), 0);
     one.append(3, 3, LogId::new(1, 1), &[], 2);

@@ -170,8 +170,8 @@ fn a_snapshot_that_contradicts_what_is_committed_stops_the_replica() {
     one.append(2, 3, LogId::new(2, 3), &[], 3);
     one.tell(2, offer(3, LogId::new(3, 3)));
     assert!(one.core.failed());
-    let fatal = one.events().into_iter().any(|event| matches!(event, Event::Fatal(_)));
-    assert!(fatal && installs(&one).is_empty());
+    super::replication::assert_says_to_keep_the_directory(&one.events());
+    assert!(installs(&one).is_empty());
 }
 
 #[test]

@@ -32,9 +32,10 @@ pub enum RecoverError {
     State(String),
     /// The new cluster has the ID of the old one.
     #[error(
-        "the new cluster has the ID of the old one, {0}, so that old members could connect to it: make \
-         new certificates with `conveyor-raft certs init`, or, if the cluster uses a secret, with `conveyor-raft certs \
-         add --cluster NEW-NAME --secret-file FILE --node ID`: there the name alone decides the ID"
+        "the new cluster has the ID of the old one, {0}, so that old members could connect to it. With separate CAs, \
+         make new certificates with `conveyor-raft certs init`. With a secret or a company's certificates, the name \
+         decides the ID: change `[peers] cluster` and drop any `cluster_id` in the settings that --config names, or \
+         run `conveyor-raft certs add --cluster NEW-NAME --secret-file FILE --node ID` for --certs"
     )]
     SameCluster(ClusterId),
     /// Node IDs start at 1.

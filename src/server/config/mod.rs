@@ -34,7 +34,7 @@ const FILE_VARIABLE: &str = "CONVEYOR_RAFT_CONFIG";
 /// certificates.
 #[derive(Debug, Default, Args)]
 #[command(after_help = "Settings for node 1 of three, with certificates from `certs init`:\n\n  \
-[node]\n  id = 1\n  data_dir = \"/var/lib/conveyor-raft\"\n\n  \
+[node]\n  id = 1\n  data_dir = \"/var/lib/conveyor-raft/data\"\n\n  \
 [peers]\n  listen = \"0.0.0.0:50052\"\n  advertise = \"10.0.0.1:50052\"\n  \
 list = [{ id = 2, addr = \"10.0.0.2:50052\" }, { id = 3, addr = \"10.0.0.3:50052\" }]\n  \
 ca = \"certs/peer-ca.pem\"\n  crl = \"certs/peer-ca.crl\"\n  \
@@ -79,6 +79,16 @@ impl ServeArgs {
     pub(crate) fn without_flags() -> Self {
         let file = std::env::var_os(FILE_VARIABLE).filter(|path| !path.is_empty());
         Self { config: file.map(PathBuf::from), ..Self::default() }
+    }
+
+    /// A command line that names this file, whatever the variable says.
+    pub(crate) fn of_file(file: &Path, node_id: Option<u64>, data_dir: Option<&Path>) -> Self {
+        Self {
+            config: Some(file.to_owned()),
+            node_id: node_id.map(|id| id.to_string()),
+            data_dir: data_dir.and_then(Path::to_str).map(str::to_owned),
+            ..Self::default()
+        }
     }
 
     /// The settings, and where each of them comes from.

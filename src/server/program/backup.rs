@@ -1,17 +1,17 @@
 //! `backup verify` and `backup restore`, which work on local files.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::output::{self, FormatArgs, count, say};
-use crate::backup::{BackupLimits, Job, Verified, verify_file_into};
+use super::first_member::{FirstMember, Flags};
+use super::output::{self, FormatArgs, count, note, say};
+use crate::backup::{BackupLimits, Job, UnreadableState, Verified, verify_file_into};
 use crate::core::Versions;
 use crate::node::recover::NewCluster;
 use crate::node::untyped::replica::AnyReplica;
-use crate::quic::CredentialFiles;
-use crate::quic::Credentials;
 use crate::server::failure::{Context, Failure};
 use crate::server::host::Host;
 use crate::server::units::Unit;
@@ -21,7 +21,8 @@ const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 
 /// Verify a backup file by restoring it into a temporary state.
 ///
-/// Needs no cluster. The exit code is 0 only if the file can be restored.
+/// Needs no cluster. The exit code is 0 only if the file can be restored. Stored fields that this program ignores are
+/// named, but leave the exit code at 0, since they may be obsolete.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  conveyor-raft backup verify nightly-1.snapshot")]
 pub struct FileArgs {
@@ -38,42 +39,46 @@ pub struct FileArgs {
 
 /// Create the data directory of a new cluster from a backup file.
 ///
-/// The new cluster starts with one member, the state of the backup, and the cluster id of the new certificates.
-/// Members and clients of the old cluster cannot connect to it. Start the node with `join = true` and no list, then
-/// add other nodes. Everything is verified before anything is written, and nothing is overwritten.
+/// The new cluster starts with one member and the state of the backup. It needs a new name or new certificates, so
+/// that members of the old cluster cannot connect to it. Restore on one node only, start it, and add the other nodes
+/// with empty directories. Everything is verified before anything is written, and nothing is overwritten.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
-        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   \
-        # instead, with a secret\n  \
-        conveyor-raft backup restore nightly-1.snapshot --data-dir /var/lib/conveyor-raft \
-        --certs new-certs --node 1 --address 10.0.0.1:50052 \
-        --client-endpoint https://10.0.0.1:50051\n\
+        conveyor-raft backup restore nightly-1.snapshot --config node.toml\n  \
+        conveyor-raft backup restore nightly-1.snapshot \\\n    \
+        --data-dir /var/lib/conveyor-raft/data-2 --certs new-certs --node 1 \\\n    \
+        --address 10.0.0.1:50052 --client-endpoint https://10.0.0.1:50051\n\
         All steps: docs/backups.md")]
 pub struct RestoreArgs {
     #[command(flatten)]
     file: FileArgs,
 
+    /// Settings with which the node will run, read as by `serve`; they give the directory, the id, the addresses and
+    /// the credentials, unless a flag does
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+
     /// Data directory to create; must not exist
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "config")]
+    data_dir: Option<PathBuf>,
 
     /// Certificates of the new cluster, as written by `certs init`, or by `certs add` from a secret: node-N/,
     /// peer-ca.pem, peer-ca.crl
-    #[arg(long)]
-    certs: PathBuf,
+    #[arg(long, required_unless_present = "config")]
+    certs: Option<PathBuf>,
 
     /// Node id of the first member
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
-    node: u64,
+    #[arg(long, value_name = "ID", required_unless_present = "config")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    node: Option<u64>,
 
     /// Address at which other nodes will reach it
-    #[arg(long, value_name = "HOST:PORT")]
-    address: String,
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "config")]
+    address: Option<String>,
 
     /// Address at which clients will reach it
-    #[arg(long, value_name = "URL")]
-    client_endpoint: String,
+    #[arg(long, value_name = "URL", required_unless_present = "config")]
+    client_endpoint: Option<String>,
 
     /// Only verify, and show what would be done
     #[arg(long)]
@@ -82,56 +87,101 @@ pub struct RestoreArgs {
 
 pub fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
     let (backup, _) = args.read(host)?;
+
+    args.print(&backup);
     if args.format.json() {
-        say!("{}", output::json(&backup.fields())?)
-    } else {
-        args.print(&backup);
+        say!("{}", output::json(&backup.fields())?);
+    } else if backup.ignored.is_empty() {
         say!("All checks passed.");
     }
     Ok(())
 }
 
-pub fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
+pub async fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
+    let (data_dir, new) = args.target(host).await?;
     let (backup, mut replica) = args.file.read(host)?;
-    let credentials = Credentials::load(&CredentialFiles::in_dir(&args.certs, args.node))?;
-    let new = NewCluster {
-        peer_address: Some(args.address.clone()),
-        client_endpoint: Some(args.client_endpoint.clone()),
-        ..NewCluster::new(credentials.cluster(), credentials.node())
-    };
     let info = &backup.verified.info;
-    info.check_restore(&args.data_dir, &new)?;
-    let mut fields = backup.fields();
-    if !args.file.format.json() {
-        args.file.print(&backup);
-    }
+    info.check_restore(&data_dir, &new)?;
+
+    args.file.print(&backup);
     let me = if args.dry_run {
         None
     } else {
-        Some(info.found(replica.state(), &args.data_dir, &new, &Job::at_rate(u64::MAX))?)
+        Some(info.found(replica.state(), &data_dir, &new, &Job::at_rate(u64::MAX))?)
     };
+
+    if args.file.format.json() {
+        let mut fields = backup.fields();
+        fields["restored"] = me.map(|me| me.to_string()).into();
+        say!("{}", output::json(&fields)?);
+        return Ok(());
+    }
     match me {
-        _ if args.file.format.json() => {
-            fields["restored"] = me.map(|me| me.to_string()).into();
-            say!("{}", output::json(&fields)?);
-        }
         None => say!(
             "would create {}, node {} of the new cluster {}. Nothing was changed.",
-            args.data_dir.display(),
+            data_dir.display(),
             new.node,
             new.cluster
         ),
-        Some(me) => say!(
-            "Restored. The first member of cluster {} is {me}. Start it with data_dir = {:?}, the new \
-             certificates, no list and join = true under [peers]; then add other nodes (`members add`).",
-            new.cluster,
-            args.data_dir.display().to_string()
-        ),
+        Some(me) => {
+            say!("Restored. The first member of cluster {} is {me}.", new.cluster);
+            print_next_steps(&data_dir);
+        }
     }
-    if !args.file.format.json() {
-        print_needed_settings(Versions::unpack(info.feature_level));
-    }
+    print_needed_settings(Versions::unpack(info.feature_level));
     Ok(())
+}
+
+impl RestoreArgs {
+    /// The directory to create, and its cluster.
+    async fn target(&self, host: &Host) -> Result<(PathBuf, NewCluster), Failure> {
+        let flags = Flags {
+            config: self.config.as_deref(),
+            data_dir: self.data_dir.as_deref(),
+            certs: self.certs.as_deref(),
+            node: self.node,
+            address: self.address.as_deref(),
+            client_endpoint: self.client_endpoint.as_deref(),
+        };
+        let member = flags.member(host, None).await?.expect("clap requires the settings or all flags");
+        let FirstMember { data_dir, mut new, single_listener } = member;
+
+        // A backup has no addresses to fall back on.
+        new.peer_address = new.peer_address.or(single_listener);
+        if new.peer_address.is_none() {
+            return Err(Failure::new(
+                "the settings have no address at which other nodes can dial this one: set [peers] advertise, or give \
+                 --address",
+            ));
+        }
+        Ok((data_dir, new))
+    }
+}
+
+/// Says how to start the cluster whose first directory was just made.
+pub(super) fn print_next_steps(data_dir: &Path) {
+    say!(
+        "Make the node's user the owner of {}, and start the node with that data_dir and the new cluster's name or \
+         certificates. Set join = true under [peers], unless it has single = true. Then start the other nodes with \
+         empty directories, and add them (`members add`, or `members promote` with auto_join).",
+        data_dir.display()
+    );
+}
+
+/// Names the stored fields that the state machine has ignored. A report for programs has them too, so its warning goes
+/// to standard error.
+pub(super) fn warn_of_ignored_fields(fields: &[String], format: &FormatArgs) {
+    if fields.is_empty() {
+        return;
+    }
+
+    let names: Vec<_> = fields.iter().map(|name| format!("`{}`", name.escape_debug())).collect();
+    let warning = format!(
+        "warning: this program ignores stored fields that hold values ({}), so a cluster that it makes from this state \
+         lacks them. Unless they are obsolete, use a program that reads them, under their old names too.",
+        names.join(", ")
+    );
+    if format.json() { note!("{warning}") } else { say!("{warning}") }
 }
 
 /// Names the settings without which no node of a new cluster at these versions starts or joins.
@@ -146,20 +196,30 @@ impl FileArgs {
         let limits = BackupLimits { max_bytes: self.max_bytes, ..BackupLimits::default() };
         let mut replica = host.machines.temporary(&std::env::temp_dir(), None)?;
         let machine = &mut replica.state().machine;
-        let verified = verify_file_into(&self.file, machine, limits).context(self.file.display())?;
+        let verified = verify_file_into(&self.file, machine, limits);
+        let verified = verified.map_err(|error| explain(host, error)).context(self.file.display())?;
+
         let sections = COUNTED.into_iter().filter(|_| host.router.is_some());
         let counts = sections.map(|section| (section, machine.count_section(section))).collect();
-        Ok((Backup { verified, counts }, replica))
+        Ok((Backup { verified, counts, ignored: machine.ignored_fields().to_vec() }, replica))
     }
 
-    fn print(&self, Backup { verified: backup, counts }: &Backup) {
+    /// Prints what people need to know. In a format for programs, that is only the warning.
+    fn print(&self, backup: &Backup) {
+        if !self.format.json() {
+            self.print_summary(backup);
+        }
+        warn_of_ignored_fields(&backup.ignored, &self.format);
+    }
+
+    fn print_summary(&self, Backup { verified: backup, counts, .. }: &Backup) {
         let info = &backup.info;
         say!("{}", self.file.display());
         let size = count(backup.size);
         say!("  size        {size} bytes, {}", backup.compression);
         say!("  entry       {}", info.applied);
         say!("  log time    {}", output::time(info.time_us / 1000));
-        say!("  digest      {:032x}", info.digest);
+        say!("  digest      {}", output::digest(&format!("{:032x}", info.digest)));
         say!("  cluster     {}", info.cluster);
         for (section, records) in counts {
             say!("  {section:<11} {}", count(*records));
@@ -167,10 +227,31 @@ impl FileArgs {
     }
 }
 
+/// A backup does not name its state machine, so that of another one shows only as a state that cannot be read.
+fn explain(host: &Host, error: io::Error) -> Failure {
+    if !error.get_ref().is_some_and(|cause| cause.is::<UnreadableState>()) {
+        return error.into();
+    }
+
+    let hint = match host.router {
+        Some(_) => {
+            "This program reads only the backups of Conveyor's router: if the file belongs to a service with a state \
+             machine of its own"
+        }
+        None => "If the file belongs to another service",
+    };
+    Failure::new(format!(
+        "no checksum has failed, but this program cannot read the state: {error}. {hint}, run this command with that \
+         service's program"
+    ))
+}
+
 /// A backup that passed every check, and the number of records in each section of its state.
 struct Backup {
     verified: Verified<()>,
     counts: Vec<(&'static str, u64)>,
+    /// The stored fields with values that the state machine has ignored.
+    ignored: Vec<String>,
 }
 
 impl Backup {
@@ -187,6 +268,7 @@ impl Backup {
             "digest": format!("{:032x}", info.digest),
             "cluster_id": info.cluster.to_string(),
             "feature_level": info.feature_level,
+            "ignored_fields": self.ignored,
         });
         for &(section, records) in &self.counts {
             fields[section] = records.into();

@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod config_check;
+mod first_member;
 pub mod output;
 pub mod process;
 pub mod recover;

@@ -170,6 +170,13 @@ pub fn count(number: u64) -> String {
     out
 }
 
+/// A digest of 32 hexadecimal digits for people: "none" if the state has no digest, since equal zeros prove nothing.
+/// The first four digits may be the tag of a version.
+pub fn digest(hex: &str) -> &str {
+    let is_none = hex.len() == 32 && hex.bytes().skip(4).all(|digit| digit == b'0');
+    if is_none { "none" } else { hex }
+}
+
 /// Unix time in milliseconds as an RFC 3339 timestamp.
 pub fn time(ms: u64) -> String {
     let time = i64::try_from(ms).ok();

@@ -5,12 +5,11 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use serde_json::{Value, json};
 
-use super::backup::print_needed_settings;
+use super::backup::{print_needed_settings, print_next_steps, warn_of_ignored_fields};
+use super::first_member::Flags;
 use super::output::{self, FormatArgs, count, say};
 use crate::node::recover::{NewCluster, RecoverError, RecoveryPlan, SurvivingDirectory};
 use crate::node::untyped::replica::AnyReplica;
-use crate::quic::CredentialFiles;
-use crate::quic::Credentials;
 use crate::server::failure::Failure;
 use crate::server::host::Host;
 use crate::types::LogId;
@@ -25,41 +24,45 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
 /// last entry has the highest term and, among those, the highest index: see --dry-run.
 ///
 /// The old directory is only read, under its lock. NEWDIR gets the state of the last entry as the first member of
-/// another cluster, with the cluster id of the new certificates, a new incarnation and an empty log. Members of the
-/// old cluster cannot connect to it. Other nodes join with new certificates and empty directories (`members add`).
+/// another cluster, which needs a new name or new certificates, so that members of the old cluster cannot connect to
+/// it. Other nodes join it with empty directories (`members add`).
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]).multiple(false))]
 #[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft recover /var/lib/conveyor-raft --dry-run\n  \
-        conveyor-raft certs init --dir new-certs --cluster shop-2 --node 1 --node 2 --node 3\n  \
-        conveyor-raft certs add --dir new-certs --cluster shop-2 --node 1 --secret-file secret   \
-        # instead, with a secret\n  \
-        conveyor-raft recover /var/lib/conveyor-raft --into /var/lib/conveyor-raft-2 \
-        --certs new-certs\n\
+        conveyor-raft recover /var/lib/conveyor-raft/data --dry-run\n  \
+        conveyor-raft recover /var/lib/conveyor-raft/data --config node.toml\n  \
+        conveyor-raft recover /var/lib/conveyor-raft/data \\\n    \
+        --into /var/lib/conveyor-raft/data-2 --certs new-certs\n\
         All steps: docs/recovery.md")]
 pub struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it
     dir: PathBuf,
 
+    /// Settings with which the new node will run, read as by `serve`; they give the new directory, the id, the
+    /// addresses and the credentials, unless a flag does
+    #[arg(short, long, value_name = "FILE")]
+    config: Option<PathBuf>,
+
     /// Data directory to create; must not exist
-    #[arg(long, value_name = "NEWDIR", required_unless_present = "dry_run")]
+    #[arg(long, value_name = "NEWDIR", required_unless_present_any = ["dry_run", "config"])]
     into: Option<PathBuf>,
 
     /// Certificates of the new cluster, as written by `certs init`, or by `certs add` from a secret: node-N/,
     /// peer-ca.pem, peer-ca.crl
-    #[arg(long, required_unless_present = "dry_run")]
+    #[arg(long, required_unless_present_any = ["dry_run", "config"])]
     certs: Option<PathBuf>,
 
-    /// Node id of the first member; default: that of the old directory
+    /// Node id of the first member; default: that in the settings, or else that of the old directory
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     node: Option<u64>,
 
-    /// Address at which other nodes will reach it; default: as in the old cluster
+    /// Address at which other nodes will reach it; default: that in the settings if it can be dialled, or else as in
+    /// the old cluster
     #[arg(long, value_name = "HOST:PORT")]
     address: Option<String>,
 
-    /// Address at which clients will reach it; default: as in the old cluster
+    /// Address at which clients will reach it; default: that in the settings, or else as in the old cluster
     #[arg(long, value_name = "URL")]
     client_endpoint: Option<String>,
 
@@ -75,7 +78,7 @@ pub struct RecoverArgs {
     format: FormatArgs,
 }
 
-pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
+pub async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
     let read = SurvivingDirectory::read(&args.dir, copy);
     let (survivor, mut replica) = read.map_err(|error| match error {
@@ -86,18 +89,21 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
         )),
         error => error.into(),
     })?;
-    let target = target(&args, &survivor.plan)?;
+    let target = target(host, &args, &survivor.plan).await?;
     if let Some((into, new)) = &target {
         survivor.check(into, new)?;
     }
+
     if args.format.json() {
         return run_for_programs(&args, survivor, replica, target);
     }
     print_plan(&survivor.plan);
+    warn_of_ignored_fields(replica.state().machine.ignored_fields(), &args.format);
     if let Some((into, new)) = &target {
         say!("");
         say!("new    {}, node {} of the new cluster {}", into.display(), new.node, new.cluster);
     }
+
     let versions = survivor.versions();
     let Some((into, new)) = target.filter(|_| !args.dry_run) else {
         print_needed_settings(versions);
@@ -107,14 +113,11 @@ pub fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     if !args.yes && !output::confirm(QUESTION)? {
         return Err(Failure::new("not recovered; nothing was changed"));
     }
+
     let me = survivor.found(replica.state(), &into, &new)?;
     say!("Recovered. The first member of cluster {} is {me}.", new.cluster);
-    say!(
-        "Start it with the new certificates, data_dir = {:?}, no list and join = true under [peers]; then start \
-         other nodes with new certificates and empty directories, and add them (`members add`). Do not start the \
-         old directory again for the same clients.",
-        into.display().to_string()
-    );
+    print_next_steps(&into);
+    say!("Do not start the old directory again for the same clients.");
     print_needed_settings(versions);
     Ok(())
 }
@@ -126,9 +129,14 @@ fn run_for_programs(
     mut replica: AnyReplica,
     target: Option<(PathBuf, NewCluster)>,
 ) -> Result<(), Failure> {
-    let target = target.filter(|_| !args.dry_run);
-    let plan = plan(&survivor.plan);
-    let made = match target {
+    let mut plan = plan(&survivor.plan);
+    let ignored = replica.state().machine.ignored_fields();
+    warn_of_ignored_fields(ignored, &args.format);
+    if !ignored.is_empty() {
+        plan["ignored_fields"] = ignored.into();
+    }
+
+    let made = match target.filter(|_| !args.dry_run) {
         Some((into, new)) => {
             let first = survivor.found(replica.state(), &into, &new)?;
             Some(json!({
@@ -177,18 +185,21 @@ fn plan(plan: &RecoveryPlan) -> Value {
 }
 
 /// The new directory and cluster, if given.
-fn target(args: &RecoverArgs, plan: &RecoveryPlan) -> Result<Option<(PathBuf, NewCluster)>, Failure> {
-    let (Some(into), Some(certs)) = (&args.into, &args.certs) else {
-        return Ok(None);
+async fn target(
+    host: &Host,
+    args: &RecoverArgs,
+    plan: &RecoveryPlan,
+) -> Result<Option<(PathBuf, NewCluster)>, Failure> {
+    let flags = Flags {
+        config: args.config.as_deref(),
+        data_dir: args.into.as_deref(),
+        certs: args.certs.as_deref(),
+        node: args.node,
+        address: args.address.as_deref(),
+        client_endpoint: args.client_endpoint.as_deref(),
     };
-    let node = args.node.unwrap_or(plan.replica.node);
-    let credentials = Credentials::load(&CredentialFiles::in_dir(certs, node))?;
-    let new = NewCluster {
-        peer_address: args.address.clone(),
-        client_endpoint: args.client_endpoint.clone(),
-        ..NewCluster::new(credentials.cluster(), credentials.node())
-    };
-    Ok(Some((into.clone(), new)))
+    let member = flags.member(host, Some(plan.replica.node)).await?;
+    Ok(member.map(|member| (member.data_dir, member.new)))
 }
 
 fn print_plan(plan: &RecoveryPlan) {
@@ -209,7 +220,7 @@ fn print_plan(plan: &RecoveryPlan) {
         say!("              node {}  {address}", member.replica.node);
     }
     say!("");
-    say!("kept   the state at entry {}, digest {:032x}", plan.last, plan.digest);
+    say!("kept   the state at entry {}, digest {}", plan.last, output::digest(&format!("{:032x}", plan.digest)));
     print_doubts(plan);
 }
 
