@@ -69,7 +69,11 @@ impl<S: StateMachine> Verified<S> {
     }
 
     /// Creates `into`, the data directory of a new cluster with one member. It may exist already as an empty mount
-    /// point, or as a symbolic link to an empty directory; [`take_up`] then completes it at the first start.
+    /// point, or as a symbolic link to an empty directory.
+    ///
+    /// In those two cases the new directory waits within `into`. **Call [`take_up`] after this and before you start the
+    /// node or open its store**, or the node starts blank. That call does nothing in other cases, so make it before
+    /// every start. A node of the module `server` does so by itself.
     ///
     /// # Errors
     /// Those of [`check`](Self::check), or if the directory cannot be written.

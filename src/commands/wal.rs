@@ -49,8 +49,8 @@ enum WalCommand {
 /// batch. Use `verify` to find out whether the log would open.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft wal dump /var/lib/conveyor-raft\n  \
-        conveyor-raft wal dump /var/lib/conveyor-raft --from 100 --to 120 --payloads text")]
+        conveyor-raft wal dump /var/lib/conveyor-raft/data\n  \
+        conveyor-raft wal dump /var/lib/conveyor-raft/data --from 100 --to 120 --payloads text")]
 struct WalDumpArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
@@ -95,7 +95,7 @@ enum PayloadForm {
 /// The log of a running node may change during the check; a write in progress is not reported as damage. Such a log
 /// is reported as unclean, because it has not been closed.
 #[derive(Debug, Args)]
-#[command(after_help = "Example:\n  conveyor-raft wal verify /var/lib/conveyor-raft")]
+#[command(after_help = "Example:\n  conveyor-raft wal verify /var/lib/conveyor-raft/data")]
 struct WalVerifyArgs {
     /// Data directory of a node, or a copy of it
     dir: PathBuf,
@@ -114,8 +114,8 @@ struct WalVerifyArgs {
 #[command(group = ArgGroup::new("decided").args(["yes", "dry_run"]))]
 #[command(mut_args = output::json_needs_decision)]
 #[command(after_help = "Examples:\n  \
-        conveyor-raft wal repair /var/lib/conveyor-raft --dry-run\n  \
-        conveyor-raft wal repair /var/lib/conveyor-raft --yes")]
+        conveyor-raft wal repair /var/lib/conveyor-raft/data --dry-run\n  \
+        conveyor-raft wal repair /var/lib/conveyor-raft/data --yes")]
 struct WalRepairArgs {
     /// Data directory of a stopped node
     dir: PathBuf,
