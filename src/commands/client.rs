@@ -268,10 +268,11 @@ impl Client {
 
     /// Makes a call that must not take effect twice. It goes to the next endpoint only while nothing was done.
     ///
-    /// It begins where a node has `answered` last, and updates that.
+    /// It begins where a node has `answered` last, and updates that. A `probe` is a read that tests a new connection.
     pub(crate) async fn once_at_any<T>(
         &self,
         answered: &mut Answered,
+        probe: impl AsyncFn(Channel) -> Result<(), Failure>,
         call: impl AsyncFn(Channel) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let first = answered.endpoint.clone();
@@ -284,7 +285,7 @@ impl Client {
             let attempt = async {
                 let channel = match answered.channel.take() {
                     Some(channel) => channel,
-                    None => self.live_channel(endpoint).await?,
+                    None => self.live_channel(endpoint, &probe).await?,
                 };
                 let outcome = call(channel.clone()).await?;
                 answered.endpoint.clone_from(endpoint);
@@ -299,25 +300,33 @@ impl Client {
         Err(last)
     }
 
-    /// A new connection on which a call was answered, since a dead endpoint would leave a change's outcome unknown.
-    async fn live_channel(&self, endpoint: &str) -> Result<Channel, Failure> {
+    /// A new connection on which `probe` was answered, since a dead endpoint would leave a change's outcome unknown.
+    async fn live_channel(
+        &self,
+        endpoint: &str,
+        probe: &impl AsyncFn(Channel) -> Result<(), Failure>,
+    ) -> Result<Channel, Failure> {
         /// A balancer gives each connection to its next node, and two of five may be down.
         const DIALS: usize = 3;
         let began = Instant::now();
-        let mut dialled = self.dial_and_ask(endpoint).await;
+        let mut dialled = self.dial_and_ask(endpoint, probe).await;
         for _ in 1..DIALS {
             if dialled.is_err() && began.elapsed() < self.timeout() {
-                dialled = self.dial_and_ask(endpoint).await;
+                dialled = self.dial_and_ask(endpoint, probe).await;
             }
         }
         dialled
     }
 
-    async fn dial_and_ask(&self, endpoint: &str) -> Result<Channel, Failure> {
+    async fn dial_and_ask(
+        &self,
+        endpoint: &str,
+        probe: &impl AsyncFn(Channel) -> Result<(), Failure>,
+    ) -> Result<Channel, Failure> {
         let channel = self.channel(endpoint).await?;
-        match self.reach_over(endpoint, channel.clone()).await {
+        match probe(channel.clone()).await {
             Err(failure) if failure.exit() == Exit::Unavailable => Err(failure),
-            // A refusal is an answer too. A caller may be allowed to make its change, but not to ask for the members.
+            // A refusal is an answer too.
             _ => Ok(channel),
         }
     }

@@ -144,7 +144,7 @@ async fn a_rejection_does_not_hide_a_lost_answer_in_its_batch() {
 /// The connection of the read pings every second, for which a proxy may cut a slow write.
 #[tokio::test]
 async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_answered_its_read() {
-    for may_ask_for_members in [true, false] {
+    for refuses_probe in [false, true] {
         let mut calls = Vec::new();
         let play = async |mut call: Call| {
             if call.node == 0 && calls.is_empty() {
@@ -152,7 +152,7 @@ async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_ans
             }
             calls.push((call.node, call.connections, call.method().to_owned()));
             match call.method() {
-                "Membership" if !may_ask_for_members => call.fail(Status::permission_denied("no")),
+                "ListPipelines" if refuses_probe && call.connections == 2 => call.fail(Status::permission_denied("no")),
                 "CreatePipeline" => {
                     call.send(&proto::conveyor_etl::router::CreatePipelineResponse {
                         success: true,
@@ -163,17 +163,30 @@ async fn pipelines_apply_writes_on_a_new_connection_to_the_endpoint_that_has_ans
             }
         };
         assert_exit(0, APPLY, 2, play).await;
-        let expected = [(1, "ListPipelines"), (2, "Membership"), (2, "CreatePipeline")];
+        let expected = [(1, "ListPipelines"), (2, "ListPipelines"), (2, "CreatePipeline")];
         let expected = expected.map(|(connections, method)| (1, connections, method.to_owned()));
         assert_eq!(calls, expected);
     }
 }
 
 #[tokio::test]
+async fn pipelines_apply_needs_only_the_routers_services_at_each_endpoint() {
+    let play = async |mut call: Call| match call.method() {
+        "ListPipelines" => serve(call),
+        "CreatePipeline" if call.node == 0 => call.fail(not_leader()),
+        "CreatePipeline" => {
+            call.send(&proto::conveyor_etl::router::CreatePipelineResponse { success: true, ..Default::default() });
+        }
+        _ => call.fail(empty_page(Code::Unavailable)),
+    };
+    assert_exit(0, APPLY, 2, play).await;
+}
+
+#[tokio::test]
 async fn pipelines_apply_gets_past_two_dead_nodes_behind_a_balancer() {
     let mut dead = 2;
     let play = async |mut call: Call| match call.method() {
-        "Membership" if dead > 0 => {
+        "ListPipelines" if call.connections > 1 && dead > 0 => {
             dead -= 1;
             call.cut();
         }
@@ -190,7 +203,7 @@ async fn pipelines_apply_gets_past_two_dead_nodes_behind_a_balancer() {
 async fn pipelines_apply_gets_past_two_hanging_nodes_behind_a_balancer() {
     let mut hanging = Vec::new();
     let play = async |mut call: Call| match call.method() {
-        "Membership" if hanging.len() < 2 => hanging.push(call),
+        "ListPipelines" if call.connections > 1 && hanging.len() < 2 => hanging.push(call),
         "CreatePipeline" => {
             call.send(&proto::conveyor_etl::router::CreatePipelineResponse { success: true, ..Default::default() });
         }
@@ -209,7 +222,8 @@ async fn pipelines_apply_goes_on_only_after_a_refusal_and_only_to_a_node_that_an
         match (call.node, is_write) {
             (0, true) => call.fail(not_leader()),
             (1, _) | (_, true) => call.cut(),
-            (2.., _) if call.method() == "ListPipelines" => call.cut(),
+            // Only node 0 answers the first read.
+            (2.., _) if writes.is_empty() => call.cut(),
             _ => serve(call),
         }
     };

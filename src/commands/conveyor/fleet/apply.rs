@@ -5,15 +5,18 @@ use std::path::PathBuf;
 
 use clap::Args;
 use prost::Message;
+use tonic::transport::Channel;
 
 use super::changes::{Change, ChangeArgs, Editor};
 use super::differences;
 use super::reads::{CURRENT, PAGE};
-use crate::commands::client::{Answered, Client, answer, unanswered};
+use crate::commands::client::{Answered, Client, answer, read, unanswered};
 use crate::commands::conveyor::manifest::Manifests;
 use crate::commands::output::{note, printable};
+use crate::proto::ListPipelinesRequest;
 use crate::proto::conveyor_etl::router::router_admin_client::RouterAdminClient;
 use crate::proto::conveyor_etl::router::{CreatePipelineRequest, PipelineConfig, UpdatePipelineRequest};
+use crate::proto::router_client::RouterClient;
 use crate::router::{PipelineFilter, RouterCommand};
 use crate::server::failure::{Context, Failure};
 
@@ -46,8 +49,7 @@ pub(super) async fn run(args: ApplyArgs) -> Result<(), Failure> {
     tell_what_is_ignored(&manifests);
     let mut editor = Editor::new(args.change)?;
     let stored = editor.client.cluster.list_pipelines(PipelineFilter::default(), CURRENT);
-    let read = stored.with_size(PAGE).all_with_endpoint().await;
-    let (stored, endpoint) = read.map_err(unanswered)?;
+    let (stored, endpoint) = stored.with_size(PAGE).all_with_endpoint().await.map_err(unanswered)?;
     // The writes have a connection of their own, and a proxy may allow only one.
     editor.client.disconnect()?;
     let mut answered = Answered::at(endpoint);
@@ -133,5 +135,11 @@ async fn write(client: &Client, answered: &mut Answered, config: &PipelineConfig
         success.then_some(()).ok_or_else(|| Failure::new(error))
     };
     // A repeated update could undo a newer one.
-    client.once_at_any(answered, call).await
+    client.once_at_any(answered, async |node| probe(client, node).await, call).await
+}
+
+/// Asks a node for an empty page of its own pipelines. A proxy may allow no other read than that of `apply`.
+async fn probe(client: &Client, node: Channel) -> Result<(), Failure> {
+    let request = client.request(ListPipelinesRequest { after: Some(char::MAX.into()), ..Default::default() });
+    read(RouterClient::new(node).list_pipelines(request).await).map(drop)
 }
