@@ -23,7 +23,7 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 
 use crate::quic::certs::expiry::{self, End};
 use crate::quic::company::verifier::Usage;
-use crate::quic::company::{CompanyError, skipped_own_cas};
+use crate::quic::company::{CompanyError, lacks_own_list, skipped_own_cas};
 use crate::quic::tls::{Clock, pem_objects, ring_provider};
 use crate::quic::{CredentialsError, Identity, KeyAccess, Role};
 use crate::types::{ClusterId, NodeId};
@@ -102,6 +102,8 @@ pub struct EdgeIdentity {
     ca: Vec<CertificateDer<'static>>,
     crls: Vec<CertificateRevocationListDer<'static>>,
     company: Company,
+    /// Whether a part of the files was skipped, or is held back by a partial reload.
+    omits_files: bool,
     reloading: Option<Reloading>,
 }
 
@@ -124,6 +126,7 @@ impl Clone for EdgeIdentity {
             ca: self.ca.clone(),
             crls: self.crls.clone(),
             company: self.company.clone(),
+            omits_files: self.omits_files,
             reloading: self.reloading.clone(),
         }
     }
@@ -150,7 +153,7 @@ impl EdgeIdentity {
         ca: Vec<CertificateDer<'static>>,
         crls: Vec<CertificateRevocationListDer<'static>>,
     ) -> Self {
-        Self { chain, key, ca, crls, company: Company::default(), reloading: None }
+        Self { chain, key, ca, crls, company: Company::default(), omits_files: false, reloading: None }
     }
 
     /// Creates an identity from PEM texts in memory.
@@ -182,7 +185,8 @@ impl EdgeIdentity {
 
     /// Parses PEM texts, each with its place for errors.
     fn parse(ca: Pem, cert: Pem, key: Pem, crl: Option<Pem>) -> Result<Self, EdgeTlsError> {
-        if let Some(warning) = skipped_own_cas(&ca.0.to_string_lossy(), &ca.1) {
+        let skipped = skipped_own_cas(&ca.0.to_string_lossy(), &ca.1);
+        if let Some(warning) = &skipped {
             tracing::warn!("{warning}");
         }
         Ok(Self {
@@ -195,8 +199,16 @@ impl EdgeIdentity {
                 None => Vec::new(),
             },
             company: Company::default(),
+            omits_files: skipped.is_some(),
             reloading: None,
         })
+    }
+
+    /// Whether a CA, a revocation list or the certificate of the files is not in force.
+    pub(super) fn is_partial(&self) -> bool {
+        self.omits_files
+            || lacks_own_list(&self.ca, &self.crls)
+            || self.company.cas.as_ref().is_some_and(|cas| cas.skipped().is_some())
     }
 
     /// When a node's certificate and its CAs expire.

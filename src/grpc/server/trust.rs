@@ -127,7 +127,13 @@ impl Trust {
         });
         drop(state);
         self.reloaded.notify_one();
-        tracing::info!(kept, closed, "reloaded client edge certificates");
+
+        // Operators switch to a new CA once they see the usual line.
+        let outcome = match identity.is_partial() {
+            true => "client edge certificates are only partly in force: see `config check`",
+            false => "reloaded client edge certificates",
+        };
+        tracing::info!(kept, closed, "{outcome}");
         Ok(EdgeReload { kept, closed })
     }
 

@@ -37,6 +37,12 @@ impl EdgeIdentity {
         self
     }
 
+    /// This identity, marked as the result of a partial reload, which the log does not confirm.
+    pub(crate) fn partial(mut self) -> Self {
+        self.omits_files = true;
+        self
+    }
+
     /// This identity without the company's CAs that count as revoked for it.
     pub(crate) fn without_revoked_cas(mut self) -> Self {
         let revoked = &self.company.also_revoked;

@@ -15,7 +15,7 @@ use super::expiry::{End, company_ends, ends};
 use super::key_file::KeyAccess;
 use super::peer_trust::{CompanyTrust, Holder, OwnTrust, PeerTrust};
 use crate::quic::company::verifier::{Chain, explain_own};
-use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, PeerName, skipped_own_cas};
+use crate::quic::company::{CaBundle, CompanyCertificate, CompanyError, PeerName, lacks_own_list, skipped_own_cas};
 use crate::quic::identity::{Identity, IdentityError, Role};
 use crate::quic::tls::{Clock, TrustError, pem_objects, provider, verify_without_dates};
 use crate::types::{ClusterId, NodeId};
@@ -78,6 +78,8 @@ struct Parts {
     /// Whether `key` is a company's certificate.
     is_company: bool,
     trust: PeerTrust,
+    /// Whether a CA in the file of the cluster's own ones accepts nobody.
+    omits_own_ca: bool,
     clock: Clock,
 }
 
@@ -172,7 +174,8 @@ impl Credentials {
     /// `texts` have the name of each.
     fn build(texts: [(&[u8], &str); 4], clock: Clock) -> Result<Self, CredentialsError> {
         let [ca, cert, (key, key_name), crl] = texts;
-        if let Some(warning) = skipped_own_cas(ca.1, ca.0) {
+        let skipped = skipped_own_cas(ca.1, ca.0);
+        if let Some(warning) = &skipped {
             tracing::warn!("{warning}");
         }
         let cas = read_all(ca, "CA certificate")?;
@@ -184,7 +187,12 @@ impl Credentials {
             Err(rustls::Error::InconsistentKeys(_)) => return Err(CredentialsError::KeyMismatch),
             other => Arc::new(other?),
         };
-        Self::check(cas, crls, key, clock)
+
+        let checked = Self::check(cas, crls, key, clock)?;
+        match skipped {
+            Some(_) => Parts { omits_own_ca: true, ..checked.0.parts.clone() }.build(),
+            None => Ok(checked),
+        }
     }
 
     pub(crate) fn check(
@@ -199,14 +207,14 @@ impl Credentials {
             return Err(IdentityError::NotPeer.into());
         };
         let node = Identity::peer_of(leaf, identity.cluster)?;
+        let omits_own_ca = lacks_own_list(&cas, &crls);
         let own = OwnTrust::new(identity.cluster, cas, &crls)?;
         // Otherwise every peer would refuse it later.
         let chain = Chain::of(&key.cert).ok_or(IdentityError::Unreadable)?;
         own.verify(chain, Holder::Dialer(None), clock.now())
             .map_err(|error| CredentialsError::Untrusted(error.to_string()))?;
-        let parts =
-            Parts { cluster: identity.cluster, node, key, is_company: false, trust: PeerTrust::Own(own), clock };
-        parts.build()
+        let trust = PeerTrust::Own(own);
+        Parts { cluster: identity.cluster, node, key, is_company: false, trust, omits_own_ca, clock }.build()
     }
 
     /// The credentials of `node` with a [company's certificate](crate::quic::company). They accept the peers that have
@@ -228,6 +236,7 @@ impl Credentials {
             key: Arc::new(certificate.certified_key().map_err(CredentialsError::Tls)?),
             is_company: true,
             trust: PeerTrust::Company(CompanyTrust { cas, name }, None),
+            omits_own_ca: false,
             clock: Clock::system(),
         };
         parts.check_and_build()
@@ -292,6 +301,12 @@ impl Credentials {
     /// The node that these credentials are for.
     pub fn node(&self) -> NodeId {
         self.0.parts.node
+    }
+
+    /// Whether a CA or a revocation list of the files is not in force.
+    pub(super) fn is_partial(&self) -> bool {
+        let parts = &self.0.parts;
+        parts.omits_own_ca || parts.trust.company().is_some_and(|company| company.cas.skipped().is_some())
     }
 
     /// The name of peers, if a company's CAs are trusted.

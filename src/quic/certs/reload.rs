@@ -84,7 +84,16 @@ impl Shared {
     }
 
     pub(crate) fn reload(&self, new: Credentials) -> Result<ReloadReport, ReloadError> {
-        self.replace(new, None)
+        // Operators switch to a new CA once they see the usual line.
+        let outcome = match new.is_partial() {
+            true => "peer credentials are only partly in force: see `config check`",
+            false => "reloaded peer credentials",
+        };
+
+        let report = self.replace(new, None)?;
+        let ReloadReport { generation, kept, revoked, untrusted } = report;
+        tracing::info!(generation, kept, revoked, untrusted, "{outcome}");
+        Ok(report)
     }
 
     /// Does nothing if `generation` is given and is no longer in force.
@@ -116,13 +125,6 @@ impl Shared {
         self.reverify_all(&mut report);
         self.wake_dialers();
         self.reloaded.notify_one();
-        tracing::info!(
-            generation = report.generation,
-            kept = report.kept,
-            revoked = report.revoked,
-            untrusted = report.untrusted,
-            "reloaded peer credentials"
-        );
         Ok(report)
     }
 

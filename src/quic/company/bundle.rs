@@ -10,8 +10,8 @@ use std::sync::Arc;
 use rustls::{CertificateError, DistinguishedName, RootCertStore};
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use webpki::{
-    CertRevocationList, EndEntityCert, KeyUsage, OwnedCertRevocationList, RevocationCheckDepth,
-    RevocationOptionsBuilder, UnknownStatusPolicy,
+    BorrowedCertRevocationList, CertRevocationList, EndEntityCert, KeyUsage, OwnedCertRevocationList,
+    RevocationCheckDepth, RevocationOptionsBuilder, UnknownStatusPolicy,
 };
 
 use super::error::CompanyError;
@@ -230,6 +230,14 @@ impl fmt::Debug for CaBundle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CaBundle").field("cas", &self.0.cas.len()).field("crls", &self.0.crls.len()).finish()
     }
+}
+
+/// Whether there are revocation lists, but one of the cluster's own `cas` has none. Its certificates are then refused.
+pub(crate) fn lacks_own_list(cas: &[CertificateDer<'_>], crls: &[CertificateRevocationListDer<'_>]) -> bool {
+    let lists = crls.iter().flat_map(|crl| BorrowedCertRevocationList::from_der(crl));
+    let lists: Vec<_> = lists.map(CertRevocationList::from).collect();
+    let mut anchors = cas.iter().flat_map(webpki::anchor_from_trusted_cert);
+    !crls.is_empty() && anchors.any(|ca| lists.iter().all(|list| list.issuer() != &*ca.subject))
 }
 
 fn parse_lists(crls: &[CertificateRevocationListDer<'_>]) -> Result<Vec<CertRevocationList<'static>>, &'static str> {

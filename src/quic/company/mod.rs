@@ -35,6 +35,7 @@ pub use super::certs::cluster_id::cluster_id;
 pub use bundle::CaBundle;
 #[cfg(feature = "server")]
 pub(crate) use bundle::NO_LIST;
+pub(crate) use bundle::lacks_own_list;
 pub use certificate::CompanyCertificate;
 pub use error::CompanyError;
 #[cfg(feature = "client")]

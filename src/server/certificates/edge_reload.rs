@@ -73,7 +73,7 @@ pub(super) fn decide(
     // The files may be a stale copy, so they only count where they refuse a client.
     let offered = edge_identity(offer.own, offer.cas, Some(certificate.clone()))?;
     Ok(Decision {
-        identity: old.narrowed_to(&offered).with_revocations_of([old, &offered]),
+        identity: old.narrowed_to(&offered).with_revocations_of([old, &offered]).partial(),
         kept: Some(format!(
             "the edge keeps its old certificate and key ({why}), and has taken only revocations and removals of \
              CAs, so it refuses the clients of a new CA"
@@ -107,7 +107,7 @@ fn after_refusal(
     }
     let kept = kept.join(" and ");
     Ok(Decision {
-        identity: identity.with_revocations_of([old, offered]).without_revoked_cas(),
+        identity: identity.with_revocations_of([old, offered]).without_revoked_cas().partial(),
         kept: Some(format!("the edge keeps {kept}, and has installed the rest")),
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
+use tracing::level_filters::LevelFilter;
 
 use super::*;
 use crate::client::{Client, ClientOptions};
@@ -14,12 +15,14 @@ use crate::concurrency::lock;
 use crate::grpc::{ExpectedServer, connect};
 use crate::proto::{StatusRequest, cluster_client::ClusterClient};
 use crate::quic::Secret;
+use crate::quic::certs::{InitOptions, init};
 use crate::quic::company::test_ca::{Leaf, TestCa};
 use crate::quic::tls::since_epoch;
 use crate::server::config::ServeArgs;
 use crate::server::start::{certificate_warnings, dry_run};
 use crate::server::{Server, ServerBuilder};
 use crate::state_machine::{ApplyContext, InMemory, SerdeStateMachine};
+use crate::test_subscriber::Logged;
 
 const SETTINGS: &str = "
     node = { id = 1, data_dir = 'data', group_readable_keys = true }
@@ -360,6 +363,101 @@ async fn the_cas_of_an_unusable_certificate_do_not_replace_those_of_the_old_one(
         server.reload().await.expect_err("refused");
         for (client, is_trusted) in clients.iter().zip([true, false]) {
             assert_eq!(connect(&endpoint, Some(client)).await.is_ok(), is_trusted);
+        }
+    }
+    server.stop().await.expect("stopped");
+}
+
+/// Whether the log confirms a reload of the peers' files and of the edge's. The server runs on the test's thread.
+async fn confirmed_reloads(server: &Server<InMemory<Total>>, logged: &Logged) -> [bool; 2] {
+    logged.take();
+    let _ = server.reload().await;
+    let lines = logged.take().concat();
+    ["reloaded peer credentials", "reloaded client edge certificates"].map(|line| lines.contains(line))
+}
+
+#[tokio::test]
+async fn the_log_confirms_no_partial_reload_of_the_edge() {
+    let logged = Logged::at(LevelFilter::INFO);
+    let pod = Pod::new();
+    let next = TestCa::new("next");
+    let own = pod.ca.issue(&NAMES);
+    let write = |file, text: &str| {
+        fs::write(pod.path(file), text).expect("written");
+        fs::set_permissions(pod.path(file), PermissionsExt::from_mode(0o600)).expect("set");
+    };
+    write("edge.crt", &own.cert);
+    write("edge.key", &own.key);
+    write("trust.crt", &pod.ca.pem);
+    let (peers, edge) = SETTINGS.split_once("[edge]").expect("two sections");
+    let settings = format!("{peers}[edge]{}", edge.replace("tls.", "edge.")).replace("ca.crt", "trust.crt");
+    let (server, endpoint) = pod.start(&settings).await;
+    let client = pod.client(&next.issue(&["billing.test"]), ExpectedServer::DialledHost);
+
+    write("trust.crt", &(pod.ca.pem.clone() + &next.pem));
+    for (key, is_in_force) in [(&pod.ca.issue(&NAMES).key, false), (&own.key, true)] {
+        write("edge.key", key);
+        assert_eq!(confirmed_reloads(&server, &logged).await, [true, is_in_force]);
+        assert_eq!(connect(&endpoint, Some(&client)).await.is_ok(), is_in_force);
+    }
+
+    // The edge keeps its certificate, since the peers refuse the new one.
+    let refused = pod.ca.issue(&["other.test"]);
+    pod.mount(&refused);
+    write("edge.crt", &refused.cert);
+    write("edge.key", &refused.key);
+    assert_eq!(confirmed_reloads(&server, &logged).await, [false; 2]);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
+async fn the_log_confirms_no_ca_of_a_company_that_is_skipped() {
+    let logged = Logged::at(LevelFilter::INFO);
+    let pod = Pod::new();
+    let next = TestCa::new("next");
+    fs::write(pod.path("trust.crt"), &pod.ca.pem).expect("written");
+    fs::write(pod.path("trust.crl"), pod.ca.list(&[])).expect("written");
+    let (server, _) = pod.start(&SETTINGS.replace("'ca.crt'", "'trust.crt'\ncompany_crl = 'trust.crl'")).await;
+
+    fs::write(pod.path("trust.crt"), pod.ca.pem.trim().to_owned() + &next.pem).expect("written");
+    assert_eq!(confirmed_reloads(&server, &logged).await, [false; 2], "it is joined, and has no list");
+    fs::write(pod.path("trust.crl"), pod.ca.list(&[]) + &next.list(&[])).expect("written");
+    assert_eq!(confirmed_reloads(&server, &logged).await, [true; 2]);
+    server.stop().await.expect("stopped");
+}
+
+#[tokio::test]
+async fn the_log_confirms_no_own_ca_that_is_skipped_or_lacks_its_list() {
+    let logged = Logged::at(LevelFilter::INFO);
+    let pod = Pod::new();
+    let next = TestCa::new("next");
+    let options = InitOptions { label: "shop".to_owned(), nodes: vec![1], hosts: Vec::new(), days: 1 };
+    init(pod.path("own"), &options).expect("certificates");
+    let settings = "node = { id = 1, data_dir = 'data' }
+        wal = { allow_unsupported_fs = true, segment_bytes = 8388608 }
+        [peers]
+        single = true
+        ca = 'own/peer-ca.pem'
+        crl = 'own/peer-ca.crl'
+        cert = 'own/node-1/peer.pem'
+        key = 'own/node-1/peer.key'
+        [edge]
+        listen = '127.0.0.1:0'
+        client_ca = 'own/client-ca.pem'
+        crl = 'own/client-ca.crl'
+        cert = 'own/node-1/edge.pem'
+        key = 'own/node-1/edge.key'";
+    let (server, _) = pod.start(settings).await;
+
+    for (nth, name) in ["own/peer-ca", "own/client-ca"].into_iter().enumerate() {
+        let [cas, lists] = ["pem", "crl"].map(|extension| pod.path(name).with_extension(extension));
+        let [old_ca, old_list] = [&cas, &lists].map(|path| fs::read_to_string(path).expect("readable"));
+        let next_list = next.list(&[]);
+        for (between, list, is_in_force) in [("\n", "", false), ("", &*next_list, false), ("\n", &*next_list, true)] {
+            fs::write(&cas, [old_ca.trim(), between, &next.pem].concat()).expect("written");
+            fs::write(&lists, old_list.clone() + list).expect("written");
+            let confirmed = confirmed_reloads(&server, &logged).await;
+            assert_eq!((confirmed[nth], confirmed[1 - nth]), (is_in_force, true), "{name}, {between:?}");
         }
     }
     server.stop().await.expect("stopped");
