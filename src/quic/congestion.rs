@@ -8,6 +8,10 @@
 //! has to fill again before it drops another packet. So reductions are undone if one does not shorten the round trip,
 //! or if a loss comes without a new queue. Once nearly every one shortens it, or two do so by far, the queue is real,
 //! and they stay.
+//!
+//! A short outage of an idle connection loses a few keep-alives, which QUIC takes for persistent congestion. Cubic
+//! would then end its slow start at half of a window that was never used, however much later the load comes. So the
+//! filter starts a new Cubic at the least window. RFC 9002 has that window too, but keeps the slow start threshold.
 
 mod delay;
 
@@ -43,6 +47,8 @@ const PROOF: u32 = 8;
 const CLEAR_EFFECT: u32 = 5;
 /// A reduction without an effect cancels this many with one. It can also miss a real queue, if that is still growing.
 const SETBACK: u32 = 3;
+/// Persistent congestion that loses fewer bytes, two of QUIC's smallest full packets, has hit an idle connection.
+const IDLE_LOSS: u64 = 2_400;
 
 /// How a node adapts its sending rate to the network. Members may differ in this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
@@ -115,7 +121,7 @@ struct LossTolerant {
     trial: Option<Duration>,
     /// The reductions that have shortened the round trip, less the setbacks.
     effective: u32,
-    /// When the window was last reduced for a queue, or restored. Earlier packets say nothing about the result.
+    /// When the window was last reduced for a queue, restored or restarted. Earlier packets say nothing about that.
     changed: Instant,
     delay: Delay,
     losses: Losses,
@@ -187,6 +193,13 @@ impl LossTolerant {
             self.changed = now;
         }
     }
+
+    /// Begins a slow start without a threshold, at a window of two packets.
+    fn restart(&mut self, now: Instant) {
+        self.cubic = CongestionControl::Cubic.factory(2 * u64::from(self.mtu)).build(now, self.mtu);
+        // quinn reports the last packets of the outage later, and they must not end the slow start.
+        self.changed = now;
+    }
 }
 
 impl Controller for LossTolerant {
@@ -215,7 +228,11 @@ impl Controller for LossTolerant {
         if self.losses.add(sent, lost, self.mtu.into()) || persistent || lost == 0 {
             self.unreduced = None;
             self.trial = None;
-            self.cubic.on_congestion_event(now, sent, persistent, lost);
+            if persistent && lost < IDLE_LOSS {
+                self.restart(now);
+            } else {
+                self.cubic.on_congestion_event(now, sent, persistent, lost);
+            }
         } else if sent > self.changed && self.trial.is_none() {
             self.on_rare_loss(now, sent, lost, isolated);
         }
@@ -376,6 +393,32 @@ mod tests {
             path.deliver(37, 88).deliver(1, 80);
         }
         assert!(path.0.may_grow);
+    }
+
+    #[test]
+    fn only_persistent_congestion_of_a_few_bytes_begins_a_slow_start_without_a_threshold() {
+        let after = |persistent, lost| {
+            let Path(mut filter, now) = Path::of_30_ms(WINDOW);
+            filter.on_congestion_event(now, now, persistent, lost);
+            (filter.window(), filter.cubic.metrics().ssthresh == Some(u64::MAX))
+        };
+        assert_eq!(after(true, IDLE_LOSS - 1), (2 * PACKET, true));
+        assert_eq!(after(true, IDLE_LOSS), (2 * PACKET, false));
+        assert_eq!(after(false, IDLE_LOSS - 1), (WINDOW, true));
+        assert_eq!(after(false, 0), (WINDOW * 7 / 10, false), "ECN");
+    }
+
+    #[test]
+    fn a_late_report_of_the_outage_does_not_end_the_slow_start_but_a_new_loss_at_a_queue_does() {
+        let mut path = Path::of_30_ms(WINDOW);
+        let is_in_slow_start = |path: &Path| path.0.cubic.metrics().ssthresh == Some(u64::MAX);
+        path.deliver(200, 35);
+        path.0.on_congestion_event(path.1, path.1 - Duration::from_millis(50), true, 150);
+
+        path.deliver(10, 35).lose(1);
+        assert!(is_in_slow_start(&path));
+        path.deliver(100, 35).lose(1);
+        assert!(!is_in_slow_start(&path));
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod lossy;
 mod malformed;
 mod memnet;
 mod metrics;
+mod outages;
 mod peers;
 mod reconnects;
 mod reload;
