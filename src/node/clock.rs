@@ -58,6 +58,8 @@ pub(super) struct LogTime {
     written: Micros,
     /// The clocks at the last turn.
     last: Option<Now>,
+    /// How far a test has advanced log time. It is 0 outside a test cluster.
+    advanced: Micros,
 }
 
 /// The difference between a new leader's clock and log time that is reported.
@@ -68,10 +70,18 @@ const STEP: Micros = 1_000;
 
 impl LogTime {
     pub(super) fn begin_term(&mut self, last: Micros, now: Now) -> Micros {
-        self.base = now.wall.max(last + 1);
+        self.base = (now.wall + self.advanced).max(last + 1);
         self.since = now.mono;
         self.paused_at = None;
         self.base
+    }
+
+    /// Puts log time `total` ahead of the clocks, in this term and in later ones.
+    #[cfg(feature = "testing")]
+    pub(super) fn advance_to(&mut self, total: Micros) {
+        let step = total.saturating_sub(self.advanced);
+        self.advanced += step;
+        self.base += step;
     }
 
     /// Stops log time, until [`resume`](Self::resume) or the next term.
@@ -97,7 +107,7 @@ impl LogTime {
     /// as log time, since the cluster may have been idle.
     pub(super) fn jump(&self, last: Micros, now: Now) -> Option<i64> {
         let expected = last + now.mono.saturating_sub(self.written);
-        let far = last > 0 && now.wall.abs_diff(expected) > FAR;
+        let far = last > 0 && self.advanced == 0 && now.wall.abs_diff(expected) > FAR;
         far.then(|| now.wall.wrapping_sub(expected).cast_signed() / 1_000_000)
     }
 
@@ -153,6 +163,19 @@ mod tests {
         // Log time is ahead of the clock from then on.
         time.begin_term(last, at(9 * FAR, 50 * FAR));
         assert_eq!(time.skew(at(9 * FAR, 50 * FAR)), FAR as i64 + 1);
+    }
+
+    #[test]
+    #[cfg(feature = "testing")]
+    fn advanced_time_counts_once_in_this_term_and_in_the_next_and_is_no_jump() {
+        let mut time = LogTime::default();
+        let at = |mono| Now { mono, wall: 50 * FAR + mono };
+        time.begin_term(0, at(0));
+        time.advance_to(2 * FAR);
+        time.advance_to(2 * FAR);
+        assert_eq!(time.at(at(5)), 52 * FAR + 5);
+        assert_eq!(time.jump(52 * FAR, at(9)), None);
+        assert_eq!(time.begin_term(50 * FAR, at(9)), 52 * FAR + 9);
     }
 
     #[test]

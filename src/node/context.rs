@@ -121,6 +121,9 @@ pub(crate) struct NodeContext {
     pub(super) confirmed: AtomicBool,
     /// The log was empty at the start, and not under repair. Fixed.
     pub(super) began_empty: bool,
+    /// How far a test had advanced log time when this node started. Fixed.
+    #[cfg(feature = "testing")]
+    pub(super) advanced_at_start: Micros,
     /// The node began empty, and may be about to found its cluster, which would confirm its empty state.
     /// The start sets it, and the driver clears it.
     pub(super) may_found: watch::Sender<bool>,
@@ -207,6 +210,8 @@ impl NodeContext {
             killed: AtomicBool::new(false),
             confirmed: AtomicBool::new(true),
             began_empty: false,
+            #[cfg(feature = "testing")]
+            advanced_at_start: 0,
             may_found: watch::Sender::new(false),
             lease: AtomicU64::new(0),
             stopped_at: AtomicU64::new(0),
@@ -378,6 +383,15 @@ impl NodeContext {
 
     /// Proposes a command that is due by log time, and counts the leases that it ends.
     pub(super) fn propose_due<S: StateMachine>(&self, command: &S::Command) -> Result<(), CommandError> {
+        self.propose_due_and::<S>(command, || ())
+    }
+
+    /// The same, and calls `applied` once the command is applied. If it is refused or lost, `applied` is dropped.
+    pub(super) fn propose_due_and<S: StateMachine>(
+        &self,
+        command: &S::Command,
+        applied: impl FnOnce() + Send + 'static,
+    ) -> Result<(), CommandError> {
         needed_by::<S>(command)?;
         let payload = encode::<S>(None, command)?;
         check_fits_log(&payload, self.max_entry_bytes)?;
@@ -385,6 +399,7 @@ impl NodeContext {
         let count = move |response: AnyResponse| {
             let expired = guarded("expired", || S::expired(response.typed()));
             metrics.count(&expired.unwrap_or_default());
+            applied();
         };
         let reply = Reply::Callback(Box::new(count));
         self.inbox.propose(PendingProposal::new(EntryKind::Command, payload, reply, Micros::MAX));

@@ -209,6 +209,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             stopping: false,
         };
         let now = Now { mono: 0, wall: 0 };
+        #[cfg(feature = "testing")]
+        driver.log_time.advance_to(driver.context.advanced_at_start);
         driver.health.incidents.start(&driver.core);
         driver.carry_out_all(now);
         driver.core.set_digest_tag(driver.context.machine.digest_tag);

@@ -3,6 +3,8 @@
 #[cfg(feature = "grpc")]
 pub(crate) mod intake;
 pub(super) mod leadership;
+#[cfg(feature = "testing")]
+mod log_time;
 pub(super) mod members;
 mod once;
 pub(super) mod peer_status;

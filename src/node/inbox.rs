@@ -60,6 +60,9 @@ pub(crate) enum Request {
     Fail(String),
     /// Report what is in use of the driver's budgets.
     InUse(mpsc::Sender<Vec<Used>>),
+    /// Put log time this far ahead of the clock. The reply has the log time, if this node leads and that time runs.
+    #[cfg(feature = "testing")]
+    AdvanceTime(Micros, oneshot::Sender<Option<Micros>>),
 }
 
 /// What has arrived since the driver's last turn.

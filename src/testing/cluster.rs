@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use xxhash_rust::xxh3::Xxh3;
 
@@ -16,8 +17,14 @@ use crate::node::untyped::replica::any_replica;
 use crate::node::{Applied, ChangeOptions, NodeBuilder, ProposeOptions, RaftNode};
 use crate::quic::{Credentials, Secret};
 use crate::state_machine::StateMachine;
-use crate::types::{LogIndex, NodeId};
+use crate::types::{LogIndex, Micros, NodeId};
 use crate::wal::Crash;
+
+/// How far a test may advance log time in all, so that every deadline is still a valid date.
+const MAX_ADVANCE: Duration = Duration::from_secs(1_000 * 365 * 24 * 3600);
+
+const EQUAL_STATES_DIFFER: &str = "\nThe state has no digest, so the bytes of its snapshots were compared. Those also \
+    differ for equal states that have a hash map or a hash set. Use `assert_converged_by` then.";
 
 /// A cluster for tests. Its nodes are real [`RaftNode`]s with their own threads, numbered from 1. Their logs and
 /// snapshots are in memory and their network is in the process, so the cluster opens no port and writes no file.
@@ -44,6 +51,8 @@ use crate::wal::Crash;
 pub struct TestCluster<S: StateMachine> {
     founders: NodeId,
     hosts: Arc<Hosts>,
+    /// How far log time was advanced, in microseconds.
+    advanced_us: Arc<AtomicU64>,
     hub: InProcessHub,
     secret: Secret,
     builder: Arc<dyn Fn(RaftConfig) -> NodeBuilder + Send + Sync>,
@@ -77,6 +86,7 @@ impl<S: StateMachine> TestCluster<S> {
         let mut cluster = Self {
             founders: nodes,
             hosts: Arc::default(),
+            advanced_us: Arc::default(),
             hub: InProcessHub::default(),
             secret: Secret::generate().expect("the system has random numbers"),
             builder: Arc::new(builder),
@@ -101,6 +111,7 @@ impl<S: StateMachine> TestCluster<S> {
         TestCluster {
             founders: self.founders,
             hosts: Arc::clone(&self.hosts),
+            advanced_us: Arc::clone(&self.advanced_us),
             hub: self.hub.clone(),
             secret: self.secret.clone(),
             builder: Arc::clone(&self.builder),
@@ -173,6 +184,87 @@ impl<S: StateMachine> TestCluster<S> {
                 outcome => return outcome,
             }
             tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Advances [log time](crate::ApplyContext::time_us) by `step`, and applies the commands that are then
+    /// [due](StateMachine::due). It returns once nothing is due, and the members that the leader reaches have caught up.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # conveyor_raft::testing::example::on_cluster(3, async |cluster| {
+    /// cluster.advance_time(Duration::from_secs(3600)).await; // Ends the leases of an hour.
+    /// # Ok(()) });
+    /// ```
+    ///
+    /// The time moves on all nodes, also on those that are cut off or start later. It moves in one step, once there is
+    /// a leader that has applied its first entry. Sessions expire too, while elections and the deadlines of calls keep
+    /// real time.
+    ///
+    /// The call writes no entry of its own, so the cluster is as if it had been idle for that long. As in any idle
+    /// cluster, **a new leader gives leases and sessions back the time that no entry has carried**, through
+    /// [`begin_term`](StateMachine::begin_term). To make the time count, propose a command before the leader changes.
+    ///
+    /// # Panics
+    /// If there is no leader, or a command is still due, after 30 seconds. Also if the steps exceed 1,000 years.
+    pub async fn advance_time(&self, step: Duration) {
+        let before = Duration::from_micros(self.advanced_us.load(Ordering::SeqCst));
+        assert!(before.saturating_add(step) <= MAX_ADVANCE, "log time can be advanced by 1,000 years at most");
+        let (leader, _) = self.timekeeper().await;
+
+        // The leader comes last. Otherwise a successor could find the step in the log, and then add it again.
+        let step_us = step.as_micros() as Micros;
+        let total = self.advanced_us.fetch_add(step_us, Ordering::SeqCst) + step_us;
+        let mut nodes = self.hosts.running();
+        nodes.sort_by_key(|node| Arc::ptr_eq(node, &leader));
+        for node in nodes {
+            node.advance_time_to(total).await;
+        }
+
+        let leader = self.apply_all_due().await.status();
+        self.wait("the members to apply what was due", || {
+            let members = self.find_leader()?.members()?;
+            let is_behind = |node: &Arc<dyn AnyNode>| {
+                let status = node.status();
+                let is_member = members.members().any(|member| member.replica == status.id);
+                let can_follow = status.failure.is_none() && self.hub.reaches(leader.id.node, status.id.node);
+                is_member && can_follow && status.applied_index < leader.applied_index
+            };
+            (!self.hosts.running().iter().any(is_behind)).then_some(())
+        })
+        .await;
+    }
+
+    /// Waits for a leader whose log time counts against leases, and returns it with that time. A step before its first
+    /// entry, or while it can commit nothing, would be given back by its next no-op.
+    async fn timekeeper(&self) -> (Arc<dyn AnyNode>, Micros) {
+        let begun = Instant::now();
+        loop {
+            let ready = || self.find_leader().filter(|leader| leader.leading_term().is_some());
+            let leader = self.wait("a leader that has applied its first entry", ready).await;
+            if let Some(time_us) = leader.advance_time_to(0).await {
+                return (leader, time_us);
+            }
+            assert!(begun.elapsed() < TIMEOUT, "the leader can commit nothing: {self:#?}");
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// Returns the leader at which nothing was due.
+    async fn apply_all_due(&self) -> Arc<dyn AnyNode> {
+        let begun = Instant::now();
+        loop {
+            let (leader, time_us) = self.timekeeper().await;
+            let why = match tokio::time::timeout(TIMEOUT, leader.apply_due(time_us)).await {
+                Ok(Ok(false)) => return leader,
+                Ok(Ok(true)) => "`due` keeps returning commands".to_owned(),
+                Ok(Err(error)) => {
+                    tokio::time::sleep(POLL).await;
+                    error.to_string()
+                }
+                Err(_) => "the leader does not apply it".to_owned(),
+            };
+            assert!(begun.elapsed() < TIMEOUT, "timed out applying what is due: {why}: {self:#?}");
         }
     }
 
@@ -267,8 +359,8 @@ impl<S: StateMachine> TestCluster<S> {
     }
 
     /// Waits until all running members have applied the leader's whole log, and compares their states by their
-    /// digests. If the state machine has none (its digest is 0), it compares the bytes of their snapshots. Where those
-    /// can differ for equal states, use [`assert_converged_by`](Self::assert_converged_by).
+    /// digests. If the state machine has none (its digest is 0), it compares the bytes of their snapshots. Those differ
+    /// for equal states that have a hash map, so use [`assert_converged_by`](Self::assert_converged_by) then.
     ///
     /// # Panics
     /// If the states differ, or a member does not catch up, for example because it is still cut off.
@@ -276,7 +368,7 @@ impl<S: StateMachine> TestCluster<S> {
         let digests = self.digests().await;
         let conflicts = |one| digests.iter().any(|&(_, other)| digests_conflict(one, other, S::DIGEST_TAG));
         if digests.iter().any(|&(_, digest)| conflicts(digest)) {
-            assert_equal("digests", digests);
+            assert_equal("digests", digests, "");
         }
         let states = self.states().await;
         if states.iter().any(|(_, state)| state.state_digest & !S::DIGEST_TAG != 0) {
@@ -296,7 +388,7 @@ impl<S: StateMachine> TestCluster<S> {
                 hashes.push((node.id(), hash.digest128()));
             }
             if indexes.iter().all(|index| *index == indexes[0]) {
-                return assert_equal("hashes of their snapshots", hashes);
+                return assert_equal("hashes of their snapshots", hashes, EQUAL_STATES_DIFFER);
             }
             assert!(begun.elapsed() < TIMEOUT, "commands keep coming: {self:#?}");
         }
@@ -309,7 +401,7 @@ impl<S: StateMachine> TestCluster<S> {
     pub async fn assert_converged_by<T: PartialEq + Debug>(&self, read: impl Fn(&S::View) -> T) -> T {
         let states = self.states().await;
         let found = states.iter().map(|(id, state)| (*id, read(&state.view)));
-        assert_equal("states", found.collect());
+        assert_equal("states", found.collect(), "");
         read(&states.first().expect("a member runs this version").1.view)
     }
 
@@ -324,12 +416,13 @@ impl<S: StateMachine> TestCluster<S> {
         let disk = self.hosts.set(id, None);
         disk.crash(Crash::Kill);
         self.hub.isolate(id, false);
-        let builder = (self.builder)(RaftConfig {
+        let mut builder = (self.builder)(RaftConfig {
             node_id: id,
             election_timeout_min_ms: 500,
             election_timeout_max_ms: 1_000,
             heartbeat_interval_ms: 50,
         });
+        builder.advanced_us = self.advanced_us.load(Ordering::SeqCst);
         let settings = self.settings(id);
         let hub = self.hub.clone();
         let replica = any_replica((self.machine)(id));
@@ -445,9 +538,9 @@ fn is_transient(error: &ProposeError) -> bool {
     error.certainty() == Certainty::NotApplied && !lasts
 }
 
-fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>) {
+fn assert_equal<T: PartialEq + Debug>(what: &str, found: Vec<(NodeId, T)>, advice: &str) {
     let equal = found.iter().all(|(_, state)| *state == found[0].1);
-    assert!(equal, "the nodes have diverged; {what} by node: {:#?}", BTreeMap::from_iter(found));
+    assert!(equal, "the nodes have diverged; {what} by node: {:#?}{advice}", BTreeMap::from_iter(found));
 }
 
 impl<S: StateMachine> Debug for TestCluster<S> {

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use crate::concurrency::lock;
 use crate::core::Configuration;
 use crate::node::{NodeStatus, RaftNode};
-use crate::state_machine::StateMachine;
-use crate::types::{LogIndex, NodeId};
+use crate::state_machine::{StateMachine, StoreError};
+use crate::types::{LogIndex, Micros, NodeId, Term};
 use crate::wal::MemoryDisk;
 
 /// How long a call waits before it panics. A busy machine needs a fraction of it.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
-pub(super) const POLL: Duration = Duration::from_millis(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const POLL: Duration = Duration::from_millis(2);
 
 type Call<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -27,6 +27,9 @@ pub(super) trait AnyNode: Any + Send + Sync {
     fn digest(&self) -> Call<'_, (LogIndex, u128)>;
     /// Makes one attempt to transfer leadership.
     fn hand_over(&self, to: NodeId) -> Call<'_, ()>;
+    fn leading_term(&self) -> Option<Term>;
+    fn advance_time_to(&self, total: Micros) -> Call<'_, Option<Micros>>;
+    fn apply_due(&self, time_us: Micros) -> Call<'_, Result<bool, StoreError>>;
     fn shutdown(&self) -> Call<'_, ()>;
     fn kill(&self);
     fn has_stopped(&self) -> bool;
@@ -51,6 +54,18 @@ impl<S: StateMachine> AnyNode for RaftNode<S> {
 
     fn hand_over(&self, to: NodeId) -> Call<'_, ()> {
         Box::pin(async move { _ = self.transfer_leadership(Some(to)).await })
+    }
+
+    fn leading_term(&self) -> Option<Term> {
+        self.leading_term()
+    }
+
+    fn advance_time_to(&self, total: Micros) -> Call<'_, Option<Micros>> {
+        Box::pin(self.advance_time_to(total))
+    }
+
+    fn apply_due(&self, time_us: Micros) -> Call<'_, Result<bool, StoreError>> {
+        Box::pin(self.apply_due(time_us))
     }
 
     fn shutdown(&self) -> Call<'_, ()> {

@@ -16,6 +16,8 @@ mod stalled_streams;
 mod state_limits;
 #[path = "../serve/support/mod.rs"]
 mod support;
+#[cfg(feature = "testing")]
+mod timers;
 mod torture;
 mod upgrades;
 

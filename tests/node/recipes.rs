@@ -14,6 +14,7 @@ use crate::common::rest::watched;
 use crate::common::waiting_guard;
 use crate::members::{MINUTE, Outcome, standing};
 
+mod log_time;
 mod own_locks;
 
 include!("recipes/quoted.rs");

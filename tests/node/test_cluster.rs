@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use conveyor_raft::snapshot::SnapshotOptions;
 use conveyor_raft::testing::TestCluster;
-use conveyor_raft::{ProposeOptions, RaftNode};
+use conveyor_raft::{ApplyContext, InMemory, ProposeOptions, RaftNode, SerdeStateMachine};
 use example::{Command, Map};
 
 use crate::common::clusters::until;
@@ -101,6 +101,24 @@ async fn states_without_digests_are_compared_by_their_snapshots() {
     let disks = Disks::default();
     let cluster = TestCluster::start(2, disks.opener::<false>()).await;
     disks.of(2).lock().expect("no panic").notes.push("own".into());
+    cluster.assert_converged().await;
+}
+
+#[tokio::test]
+#[should_panic(expected = "a hash map or a hash set. Use `assert_converged_by`")]
+async fn equal_hash_maps_that_differ_in_their_bytes_lead_to_the_other_assertion() {
+    #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    struct Hashed(std::collections::HashMap<u32, u32>);
+
+    impl SerdeStateMachine for Hashed {
+        type Command = ();
+        type Response = ();
+
+        fn apply(&mut self, _: &ApplyContext, (): ()) {}
+    }
+
+    let cluster = TestCluster::start(2, |_| InMemory::new(Hashed((0..100).zip(0..).collect()))).await;
+    cluster.assert_converged_by(|state| state.0.clone()).await;
     cluster.assert_converged().await;
 }
 

@@ -54,6 +54,9 @@ pub(crate) enum ApplyJob {
     Show,
     /// Propose the command that is due at a log time.
     Due { time_us: Micros },
+    /// Pass the command that is due at a log time to a test, which knows its type.
+    #[cfg(feature = "testing")]
+    AskDue { time_us: Micros, reply: tokio::sync::oneshot::Sender<AnyDue> },
     /// Note the digest of the state, at whichever index it is.
     Digest,
     /// Pass a serde state on for its fingerprint.
@@ -63,6 +66,10 @@ pub(crate) enum ApplyJob {
     /// End the thread.
     Stop,
 }
+
+/// What a state machine has returned from `due`.
+#[cfg(feature = "testing")]
+pub(crate) type AnyDue = Result<Option<Box<dyn std::any::Any + Send>>, StoreError>;
 
 /// A snapshot that is about to replace the state.
 pub(crate) struct Restoring {
@@ -309,6 +316,13 @@ impl<S: StateMachine> Applier<S> {
             }
             ApplyJob::Rebuild(history) => self.rebuild(current, history),
             ApplyJob::Due { time_us } => self.run_timers(&mut current.state.machine, time_us),
+            #[cfg(feature = "testing")]
+            ApplyJob::AskDue { .. } if current.hidden => {}
+            #[cfg(feature = "testing")]
+            ApplyJob::AskDue { time_us, reply } => {
+                let due = Self::due(&mut current.state.machine, time_us);
+                let _ = reply.send(due.map(|due| due.map(|command| Box::new(command) as _)));
+            }
             ApplyJob::Stop => {}
         }
         Ok(())
@@ -333,14 +347,17 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn propose_due(&self, machine: &mut S, time_us: Micros) -> Result<(), StoreError> {
-        let due = guarded("due", || match machine.disk_store() {
-            Some(store) => store.due_command(time_us),
-            None => Ok(machine.due(time_us)),
-        });
-        if let Some(command) = due?? {
+        if let Some(command) = Self::due(machine, time_us)? {
             self.context.propose_due::<S>(&command)?;
         }
         Ok(())
+    }
+
+    fn due(machine: &mut S, time_us: Micros) -> Result<Option<S::Command>, StoreError> {
+        guarded("due", || match machine.disk_store() {
+            Some(store) => store.due_command(time_us),
+            None => Ok(machine.due(time_us)),
+        })?
     }
 
     fn report_work(&self, work: Work) {

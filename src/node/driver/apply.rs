@@ -95,6 +95,16 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         (self.apply)(ApplyJob::Due { time_us: self.log_time.at(now) });
     }
 
+    /// Answers [`Request::AdvanceTime`](crate::node::inbox::Request::AdvanceTime).
+    #[cfg(feature = "testing")]
+    pub(super) fn advance_time(&mut self, now: Now, total: Micros) -> Option<Micros> {
+        self.log_time.advance_to(total);
+        // The test asks the state machine itself, and each command would otherwise be likely to come twice.
+        self.applying.next_due = now.mono + DUE_INTERVAL;
+
+        (self.core.is_leader() && !self.log_time.is_paused()).then(|| self.log_time.at(now))
+    }
+
     /// Hands newly committed skips to the applier, before any entry.
     pub(super) fn dispatch_skips(&mut self) {
         if self.core.is_installing() {

@@ -94,6 +94,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             Request::Snapshot(index) => self.snapshots.want(index),
             Request::Query(to, query) => self.query(to, query),
             Request::InUse(reply) => drop(reply.send(self.in_use())),
+            #[cfg(feature = "testing")]
+            Request::AdvanceTime(total, reply) => _ = reply.send(self.advance_time(now, total)),
             Request::Change { expected, changes, reply } => self.change(now, expected, changes, reply.into()),
             Request::AwaitImport(node, waiter) => self.transfer.import_waiters.push((node, waiter)),
             Request::Finalize(target) => self.finalize_upgrade(now, target),

@@ -69,6 +69,9 @@ pub struct NodeBuilder {
     network_threads: Option<usize>,
     start_above_term: Option<Term>,
     budgets: Budgets,
+    /// How far a test has advanced the log time of its cluster.
+    #[cfg(feature = "testing")]
+    pub(crate) advanced_us: u64,
 }
 
 impl NodeBuilder {
@@ -392,6 +395,8 @@ impl RaftNode<DefaultStateMachine> {
             network_threads: None,
             start_above_term: None,
             budgets: Budgets::default(),
+            #[cfg(feature = "testing")]
+            advanced_us: 0,
         }
     }
 }
@@ -517,6 +522,10 @@ fn launch<M: Medium, N: RaftNetwork>(
     context.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
     context.transport = attached.transport;
     context.hub = attached.hub;
+    #[cfg(feature = "testing")]
+    {
+        context.advanced_at_start = builder.advanced_us;
+    }
     // After a crash or a repair the log may not prove all that was committed and answered. An empty log may be that of
     // a member that has lost its volume.
     let is_intact = log.repairing().is_none();

@@ -104,3 +104,12 @@ fn the_leases_keep_the_rules() -> Result<(), conveyor_raft::testing::Violation> 
     let commands = [("a", 10), ("b", 60), ("a", 30)].map(|(name, seconds)| Lease::Keep { name: name.into(), seconds });
     conveyor_raft::testing::check_state_machine(InMemory::<Leases>::default, commands, |state| state.deadlines.clone())
 }
+
+#[tokio::test]
+async fn a_lease_of_an_hour_expires() -> Result<(), conveyor_raft::ProposeError> {
+    let cluster = conveyor_raft::testing::TestCluster::start(1, |_| InMemory::<Leases>::default()).await;
+    cluster.propose(Lease::Keep { name: "a".into(), seconds: 3600 }).await?;
+    cluster.advance_time(std::time::Duration::from_secs(3600)).await;
+    assert!(cluster.node(1).state().await.deadlines.is_empty());
+    Ok(())
+}
