@@ -4,6 +4,7 @@
 mod example;
 
 use std::io::{self, Read, Write};
+use std::marker::PhantomData;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +15,11 @@ use conveyor_raft::state_machine::Changes;
 use conveyor_raft::testing::{TestCluster, check_state_machine};
 use conveyor_raft::{
     ApplyContext, Change, CommandError, Frozen, InMemory, LogId, NodeBuilder, OnDisk, ProposeError, ProposeOptions,
-    RaftConfig, RaftNode, ReadConsistency, RestoreError, StateMachine, UpgradeError,
+    RaftConfig, RaftNode, ReadConsistency, RestoreError, SerdeStateMachine, StateMachine, UpgradeError,
 };
 use example::{v1, v2};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::common::clusters::{Places, config, until};
 use crate::common::{self, rest::watched};
@@ -113,6 +116,45 @@ fn says(text: impl ToString, words: &str) {
 async fn compact<S: StateMachine>(node: &RaftNode<S>) {
     let last = node.take_snapshot(TIMEOUT).await.expect("taken");
     until("compaction", || node.status().log_start == last).await;
+}
+
+/// A version of the example's queue that reads commands as a `C`, and snapshots as a `T`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Reading<C, T>(T, #[serde(skip)] PhantomData<C>);
+
+impl<C, T> SerdeStateMachine for Reading<C, T>
+where
+    Self: Clone + Send + Sync + Serialize + DeserializeOwned + 'static,
+    C: Send + Serialize + DeserializeOwned + 'static,
+{
+    type Command = C;
+    type Response = ();
+
+    const VERSIONS: RangeInclusive<u16> = 1..=2;
+
+    fn apply(&mut self, _: &ApplyContext, _: C) {}
+}
+
+#[tokio::test]
+async fn the_example_leaves_data_that_a_new_field_without_a_default_cannot_be_read_from() {
+    #[derive(Clone, Serialize, Deserialize)]
+    enum StrictCommand {
+        Push { job: String, urgent: bool },
+    }
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct StrictQueue {
+        version: u16,
+    }
+
+    let old = example::cluster_of_version_1().await.expect("it runs");
+    let mut new = old.with_version(|_| InMemory::new(Reading::<StrictCommand, _>(v2::Queue::default(), PhantomData)));
+    new.restart(1).await;
+    until("the failure", || new.node(1).status().failure.is_some()).await;
+    says(new.node(1).status().failure.expect("a failure"), "missing field `urgent`");
+
+    let mut new = old.with_version(|_| InMemory::new(Reading::<v2::Command, _>(StrictQueue::default(), PhantomData)));
+    says(new.try_restart(2).await.expect_err("refused"), "missing field `version`");
 }
 
 #[test]
