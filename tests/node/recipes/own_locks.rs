@@ -64,6 +64,19 @@ async fn a_follower_reads_its_own_table_and_restores_it_from_a_snapshot() -> Out
     Ok(())
 }
 
+#[tokio::test]
+async fn a_command_that_is_repeated_after_a_failover_gets_its_response() -> Outcome {
+    let options = |config: conveyor_raft::RaftConfig| RaftNode::builder(patient(config.node_id));
+    let mut cluster = TestCluster::start_with(3, options, |_| Table::default()).await;
+    let first = cluster.leader().await;
+    let mut session = first.session().await?;
+    session.propose(row("a")).await?;
+
+    cluster.kill(first.id()).await;
+    cluster.leader().await.resume_session(session.id(), 1).propose(row("a")).await?;
+    Ok(())
+}
+
 /// A table that holds its node, and panics in the middle of the command for the key `bad`.
 #[derive(Clone, Default)]
 struct Faulty {

@@ -35,6 +35,15 @@ impl StateMachine for Table {
         serde_json::from_slice(payload).map_err(invalid)
     }
 
+    // Without these two, `propose_once` fails if it has to repeat a command, as at a failover.
+    fn encode_response(response: &Self::Response) -> Option<Vec<u8>> {
+        serde_json::to_vec(response).ok()
+    }
+
+    fn decode_response(bytes: &[u8]) -> Option<Self::Response> {
+        serde_json::from_slice(bytes).ok()
+    }
+
     fn apply(&mut self, _: &ApplyContext, (key, value): Self::Command) {
         self.lock().insert(key, value);
     }
