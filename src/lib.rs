@@ -142,6 +142,8 @@ mod test_recorder;
 mod test_subscriber;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[cfg(feature = "client")]
+mod text;
 pub mod types;
 pub mod wal;
 #[doc(hidden)]

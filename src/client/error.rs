@@ -33,8 +33,10 @@ pub enum ClientError {
         /// The last error.
         why: String,
     },
-    /// The command was applied exactly once, but its response is no longer available.
-    #[error("applied; its answer was not kept")]
+    /// The command was applied exactly once, but its response is no longer available, or this client cannot decode it.
+    /// The latter happens if the nodes run a newer version of the state machine, and the client logs the first such
+    /// error as a warning.
+    #[error("applied; its answer was not kept, or this client cannot decode it")]
     AnswerNotKept,
     /// The session does not accept the command, usually because it has expired. Open another one.
     ///

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status};
 
 use super::Client;
 use super::error::ClientError;
-use super::machine_attempts::{EncodedCommand, decode, machine, marked};
+use super::machine_attempts::{EncodedCommand, machine, marked};
 use super::reads::{ReadAttempt, read_options};
 use super::sessions::position::{Command, request_with_founding};
 use super::streams::call_stream::StreamOutcome;
@@ -29,6 +29,8 @@ impl Client {
     /// applies it exactly once. Concurrent calls are applied in any order, so put changes that depend on each other
     /// into one command. Each is a unary call, so many concurrent ones cost more than those of `propose_once_to`.
     ///
+    /// [`TypedClient::propose`](crate::client::TypedClient::propose) does the same, with the types named once.
+    ///
     /// # Errors
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// A command is `Invalid` until the cluster has reached its [version](StateMachine::command_version).
@@ -41,6 +43,8 @@ impl Client {
     /// with [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node. A node of an earlier release
     /// answers with index 0, which promises nothing.
     ///
+    /// [`TypedClient::propose_indexed`](super::TypedClient::propose_indexed) does the same, with the types named once.
+    ///
     /// # Errors
     /// As `propose_to`.
     pub async fn propose_indexed_to<S: StateMachine>(
@@ -48,7 +52,7 @@ impl Client {
         command: &S::Command,
     ) -> Result<(LogIndex, S::Response), ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
-        decode::<S>(command.replicate(self, None, self.until(), &mut None).await?)
+        self.decode::<S>(command.replicate(self, None, self.until(), &mut None).await?)
     }
 
     /// As [`propose_to`](Self::propose_to), for a program without the state machine's types. It takes what
@@ -159,6 +163,8 @@ impl Client {
 
     /// As [`query`](Self::query), for a server with `ServerBuilder::typed_queries`. Serde encodes the query and decodes
     /// the answer, which is returned with the index of the state that it reflects.
+    ///
+    /// [`TypedClient::query`](crate::client::TypedClient::query) does the same, with the types named once.
     ///
     /// ```no_run
     /// # use conveyor_raft::{ReadConsistency, client::{Client, ClientError}};

@@ -84,9 +84,33 @@ impl EncodedCommand {
     }
 }
 
-pub(super) fn decode<S: StateMachine>(applied: MachineProposeResponse) -> Result<(LogIndex, S::Response), ClientError> {
-    let response = applied.response.and_then(|bytes| S::decode_response(&bytes));
-    Ok((applied.index, response.ok_or(ClientError::AnswerNotKept)?))
+impl Client {
+    pub(super) fn decode<S: StateMachine>(
+        &self,
+        applied: MachineProposeResponse,
+    ) -> Result<(LogIndex, S::Response), ClientError> {
+        let bytes = applied.response.ok_or(ClientError::AnswerNotKept)?;
+        if let Some(response) = S::decode_response(&bytes) {
+            return Ok((applied.index, response));
+        }
+
+        if !self.inner.has_logged_undecodable.swap(true, Ordering::Relaxed) {
+            warn_of_undecodable(applied.index, S::response_error(&bytes));
+        }
+        Err(ClientError::AnswerNotKept)
+    }
+}
+
+fn warn_of_undecodable(index: LogIndex, error: Option<String>) {
+    let error = error.as_deref().unwrap_or("`decode_response` has returned `None`");
+    // Serde's error may quote a value of any length.
+    let error = &error[..error.floor_char_boundary(1_000)];
+    tracing::warn!(
+        index,
+        error,
+        "a command was applied, but this client cannot decode its response; the nodes may run a newer version of the \
+         state machine, which the client then needs too (this is logged once)"
+    );
 }
 
 /// Asks the node to hold what was converted from JSON to the rules of JSON. Nodes before 0.1.8 ignore that.

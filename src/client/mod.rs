@@ -1,8 +1,7 @@
 //! The Rust client of a cluster: finds and follows the leader, pipelines commands, and retries what is safe to retry.
 //!
 //! ```no_run
-//! use conveyor_raft::client::{Client, ClientOptions};
-//! use conveyor_raft::grpc::{EdgeFiles, EdgeIdentity};
+//! use conveyor_raft::client::{ClientOptions, TypedClient};
 //! use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine};
 //!
 //! // The state machine that your nodes run.
@@ -19,41 +18,38 @@
 //!     }
 //! }
 //!
+//! // The types of the state machine, of a query and of its answer.
+//! type CounterClient = TypedClient<InMemory<Counter>, (), u64>;
+//!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! let identity = EdgeIdentity::load(&EdgeFiles {
-//!     ca: "certs/client-ca.pem".into(),
-//!     cert: "certs/clients/operator.pem".into(),
-//!     key: "certs/clients/operator.key".into(),
-//!     crl: None,
-//! })?;
-//! let endpoints = ["https://host-1:50051", "https://host-2:50051", "https://host-3:50051"];
-//! let client = Client::new(ClientOptions::new(endpoints, Some(identity)))?;
+//! let client = CounterClient::new(ClientOptions::load("client.toml")?)?;
 //!
 //! // Applied exactly once: retried until the outcome is known, whichever node leads.
-//! let total = client.propose_once_to::<InMemory<Counter>>(&5).await?;
+//! let total = client.propose_once(&5).await?;
 //!
 //! // Any node answers, by the function of its `typed_queries`. The answer includes every command acknowledged before.
-//! let (_index, now) = client.typed_query::<u64>(&(), ReadConsistency::Linearizable).await?;
+//! let (_index, now) = client.query(&(), ReadConsistency::Linearizable).await?;
 //! assert!(now >= total);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! [`Client::propose_once_to`], [`Client::typed_query`] and [`Client::watch_machine`] serve your own state machine.
-//! [`Client::propose`], [`Client::propose_once`] and [`Client::watch`] serve only Conveyor's router, unlike the methods
-//! of these names on [`RaftNode`](crate::RaftNode).
+//! A [`TypedClient`] serves your own state machine. It is a thin layer over [`Client`], which has the calls that do not
+//! depend on a state machine, and whose `propose`, `propose_once` and `watch` serve only Conveyor's router.
 //!
 //! # Retries
 //! | call | retried |
 //! |---|---|
 //! | command | while it has certainly entered no log: the node was not the leader, was overloaded or unreachable, or a GOAWAY has excluded the call |
-//! | command of [`Client::propose_once_to`], [`Client::propose_once`] or a [`Session`] | also when its outcome is unknown |
+//! | command of [`propose_once`](TypedClient::propose_once) or a [session](TypedSession) | also when its outcome is unknown |
 //! | read | always |
-//! | [watch](Client::watch_machine) | continues at another node |
+//! | [watch](TypedClient::watch) | continues at another node |
 //! | upload of a backup ([`upload_backup`]) | continues at the last received offset |
 //!
-//! All attempts end at the deadline of [`ClientOptions`]. A node that has not even answered pings for 2 s is avoided
-//! until it answers again.
+//! All attempts end at the deadline of [`ClientOptions`]. The client pings a node every second while a call is open,
+//! and avoids one that has been silent for 2 s until it answers again. An endpoint that complains of too many pings, as
+//! a gRPC proxy may, gets one every 15 s from then on. A plain channel from [`connect`](crate::grpc::connect) notices a
+//! silent node only after 20 s.
 //!
 //! An attempt that is safe to repeat is *overdue* after 2 s. It stays open, and the client may send a *hedged request*
 //! beside it; the first answer counts. An overdue read is hedged at the next endpoint, and runs once at each. For an
@@ -67,8 +63,16 @@
 //! | is a follower that forwards it | at the next endpoint, unless the link is still busy sending |
 //! | gives the calls of one connection to several nodes | at the next or the same endpoint, up to three open attempts at each, unless the link is still busy sending |
 //!
+//! # Concurrent calls
 //! Concurrent commands are applied in any order, and so is a command whose outcome was unknown. Put changes that depend
 //! on each other into one command.
+//!
+//! Concurrent queries, and concurrent commands in a session, share a stream. A call is unary if it is alone, has more
+//! than 64 KiB, or is a retry. If a stream is refused or cut, as by a proxy, its calls are repeated as unary calls.
+//!
+//! A stream takes calls for a second or up to 1 MiB, so a balancer still spreads them, and the default size limit of
+//! nginx lets the stream pass. A slow call holds up no other, but the calls of a stream wait while it sends 16 large
+//! answers. [`TypedClient::propose`] says how commands without a session travel.
 //!
 //! A [`Client`] is cheap to clone, needs a tokio runtime, and connects with its first call.
 
@@ -87,8 +91,10 @@ mod reads;
 mod records;
 mod retry;
 mod sessions;
+pub(crate) mod settings;
 mod status;
 mod streams;
+mod typed;
 mod upload;
 mod watches;
 
@@ -106,7 +112,9 @@ pub use reads::StateAt;
 pub use sessions::numbered::{Numbered, NumberedCommand};
 pub use sessions::numbers::BATCH;
 pub use sessions::session::Session;
+pub use settings::ClientSettingsError;
 pub use status::{ClusterStatus, MemberStatus};
+pub use typed::{TypedClient, TypedSession};
 pub use upload::{UploadOptions, upload_backup};
 pub use watches::router::{WatchNews, Watcher};
 pub use watches::watcher::{MachineNews, MachineWatcher, WatchFailure};
@@ -179,6 +187,8 @@ struct Inner {
     foundings: Foundings,
     /// The pool has been used for another state machine than the router's.
     has_own_machine: AtomicBool,
+    /// A response that could not be decoded has been logged.
+    has_logged_undecodable: AtomicBool,
     /// A permit for each command in flight.
     room: Arc<Semaphore>,
     in_use: InUse,
@@ -215,6 +225,7 @@ impl Client {
                 sessions: Arc::default(),
                 foundings: Foundings::default(),
                 has_own_machine: AtomicBool::new(false),
+                has_logged_undecodable: AtomicBool::new(false),
                 room: in_use.semaphore("commands under way", under_way),
                 in_use,
             }),

@@ -1,17 +1,17 @@
 //! Connections and errors of the commands that call a cluster.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
+use crate::client::settings::ClientSettings;
 use crate::client::{ClientError, ClientOptions};
-use crate::commands::identity::{self, CompanyArgs};
-use crate::commands::input::{parse_toml, read_text};
+use crate::commands::identity::CompanyArgs;
 use crate::commands::output::{self, FormatArgs, note, say};
 use crate::grpc::{COPY_PROGRESS, ConnectError, EdgeFiles, EdgeIdentity, certainty, connect, detail};
 use crate::proto::cluster_client::ClusterClient;
@@ -20,7 +20,7 @@ use crate::proto::{
     BackupFailed, Certainty, MembershipRequest, MembershipResponse, NotLeader, StatusOfAllRequest, StatusOfAllResponse,
     StatusRequest, StatusResponse,
 };
-use crate::server::failure::{Context, Exit, Failure};
+use crate::server::failure::{Exit, Failure};
 use crate::server::units::Unit;
 
 /// How long each step may take that looks for the cause of a failure.
@@ -140,43 +140,30 @@ impl Client {
     /// Creates a client whose commands are forwarded by followers if `forward` is set.
     pub(crate) fn forwarding(args: ClientArgs, forward: bool) -> Result<Self, Failure> {
         let file = match &args.config {
-            Some(path) => Settings::read(path)?,
-            None => Settings::default(),
+            Some(path) => ClientSettings::read(path)?,
+            None => ClientSettings::default(),
         };
-        let endpoints = if args.endpoints.is_empty() { file.endpoints } else { args.endpoints };
-        let ca = args.ca.or(file.ca);
-        let cert = args.cert.or(file.cert);
-        let key = args.key.or(file.key);
-        let files = match (args.certs, ca, cert, key) {
-            (Some(dir), ..) => Some(EdgeFiles {
+        let settings = args.company.over(ClientSettings {
+            endpoints: if args.endpoints.is_empty() { file.endpoints } else { args.endpoints },
+            ca: args.ca.or(file.ca),
+            cert: args.cert.or(file.cert),
+            key: args.key.or(file.key),
+            ..file
+        });
+
+        let files = match args.certs {
+            Some(dir) => Some(EdgeFiles {
                 ca: dir.join("client-ca.pem"),
                 cert: dir.join("clients/operator.pem"),
                 key: dir.join("clients/operator.key"),
                 crl: Some(dir.join("client-ca.crl")),
             }),
-            (_, Some(ca), Some(cert), Some(key)) => Some(EdgeFiles { ca, cert, key, crl: None }),
-            (_, None, None, None) => None,
-            _ => {
-                return Err(Failure::new("--ca, --cert and --key must be given together; or use --certs"));
-            }
+            None => settings.own_files().map_err(|error| Failure::new(format!("{error}; or use --certs")))?,
         };
-        let flags = args.company;
-        // A flag for the server's name replaces either setting of the file.
-        let (verify_host, server_name) = match (flags.verify_host, flags.server_name) {
-            (false, None) => (file.verify_host, file.server_name),
-            given => given,
-        };
-        let company = CompanyArgs {
-            company_ca: flags.company_ca.or(file.company_ca),
-            company_crl: flags.company_crl.or(file.company_crl),
-            company_cert: flags.company_cert.or(file.company_cert),
-            company_key: flags.company_key.or(file.company_key),
-            verify_host,
-            server_name,
-            group_readable_keys: flags.group_readable_keys || file.group_readable_keys,
-        };
-        let is_read_once = !company.is_used();
-        let identity = identity::load(files.clone(), company)?;
+        let is_read_once = !settings.uses_company_settings();
+        let identity = settings.identity(files.clone())?;
+
+        let endpoints = settings.endpoints;
         let timeout = Duration::from_secs(args.timeout);
         Ok(Self {
             cluster: cluster_client(&endpoints, identity.clone(), timeout, forward)?,
@@ -455,43 +442,6 @@ impl Client {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
         request
-    }
-}
-
-/// The file that `--config` names.
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Settings {
-    endpoints: Vec<String>,
-    ca: Option<PathBuf>,
-    cert: Option<PathBuf>,
-    key: Option<PathBuf>,
-    company_ca: Option<PathBuf>,
-    company_crl: Option<PathBuf>,
-    company_cert: Option<PathBuf>,
-    company_key: Option<PathBuf>,
-    verify_host: bool,
-    server_name: Option<String>,
-    group_readable_keys: bool,
-}
-
-impl Settings {
-    fn read(path: &Path) -> Result<Self, Failure> {
-        let mut settings: Self = parse_toml(&read_text(path)?).context(path.display())?;
-        let base = path.parent().unwrap_or(Path::new(""));
-        let paths = [
-            &mut settings.ca,
-            &mut settings.cert,
-            &mut settings.key,
-            &mut settings.company_ca,
-            &mut settings.company_crl,
-            &mut settings.company_cert,
-            &mut settings.company_key,
-        ];
-        for path in paths.into_iter().flatten() {
-            *path = base.join(&*path);
-        }
-        Ok(settings)
     }
 }
 

@@ -52,8 +52,6 @@ mod start;
 mod supervisor;
 mod tasks;
 #[doc(hidden)]
-pub mod text;
-#[doc(hidden)]
 pub mod units;
 
 pub use builder::ServerBuilder;

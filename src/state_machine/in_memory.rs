@@ -167,6 +167,11 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         read_response(bytes).ok()
     }
 
+    fn response_error(bytes: &[u8]) -> Option<String> {
+        let error = read_response::<T::Response>(bytes).err()?;
+        Some(requests::explained::<T::Response>(bytes, error).to_string())
+    }
+
     fn apply(&mut self, context: &ApplyContext, command: T::Command) -> T::Response {
         self.state_mut().apply(context, command)
     }

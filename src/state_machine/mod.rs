@@ -232,6 +232,12 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Says why [`decode_response`](Self::decode_response) does not take these bytes, for the client's log.
+    #[doc(hidden)]
+    fn response_error(_bytes: &[u8]) -> Option<String> {
+        None
+    }
+
     /// Encodes a response for the node that forwarded the command to the leader. That node computes the response
     /// itself, and needs this one only if it receives the command within a snapshot.
     fn response_to_peer(response: &Self::Response) -> Option<Vec<u8>> {

@@ -7,7 +7,7 @@ use super::source::{Source, is_word, words};
 /// one of its own row, so that the log, the transport and the client edge can each be replaced,
 /// and understood, without the others.
 const LAYERS: &[&[&str]] = &[
-    &["types", "concurrency", "in_use", "test_recorder"],
+    &["types", "concurrency", "in_use", "text", "test_recorder"],
     &["entry", "proto", "labels", "os", "test_subscriber"],
     &["core", "state_machine"],
     &["network"],

@@ -13,6 +13,8 @@ use crate::state_machine::StateMachine;
 impl Session {
     /// Replicates a command of the state machine `S` exactly once, and returns its response.
     ///
+    /// [`TypedSession::propose`](crate::client::TypedSession::propose) does the same, with the types named once.
+    ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
     /// # async fn run<Counter: StateMachine<Command = u64>>(client: Client) -> Result<(), ClientError> {
@@ -30,6 +32,8 @@ impl Session {
 
     /// Assigns a sequence number to a command of `S`, which can then be sent until its outcome is known. The two errors
     /// in this loop come only at the deadline, and a refusal ends it.
+    ///
+    /// [`TypedSession::number`](crate::client::TypedSession::number) does the same, with the types named once.
     ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};

@@ -6,7 +6,7 @@ use super::numbers::Reservation;
 use super::position::Command;
 use super::session::Session;
 use crate::client::error::ClientError;
-use crate::client::machine_attempts::{EncodedCommand, decode};
+use crate::client::machine_attempts::EncodedCommand;
 use crate::proto::{Certainty, ProposeResponse};
 use crate::router::RouterCommand;
 use crate::state_machine::StateMachine;
@@ -70,7 +70,8 @@ impl Numbered<'_> {
     }
 }
 
-/// A command of the state machine `S` with a sequence number, from [`Session::number_to`]. Once it is dropped, it is
+/// A command of the state machine `S` with a sequence number, from
+/// [`TypedSession::number`](crate::client::TypedSession::number) or [`Session::number_to`]. Once it is dropped, it is
 /// not sent again.
 #[derive(Debug)]
 pub struct NumberedCommand<'a, S>(
@@ -86,6 +87,7 @@ impl<S: StateMachine> NumberedCommand<'_, S> {
     /// # Errors
     /// See [`ClientError`].
     pub async fn send(&mut self) -> Result<(LogIndex, S::Response), ClientError> {
-        decode::<S>(self.0.send().await?)
+        let applied = self.0.send().await?;
+        self.0.session.client.decode::<S>(applied)
     }
 }

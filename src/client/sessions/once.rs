@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use super::calls::{OnOverload, call_either_service};
 use super::position::{Command, Position};
 use crate::client::error::ClientError;
-use crate::client::machine_attempts::{EncodedCommand, decode};
+use crate::client::machine_attempts::EncodedCommand;
 use crate::client::retry::pause;
 use crate::client::{Client, Inner};
 use crate::grpc::detail;
@@ -21,8 +21,8 @@ use crate::state_machine::StateMachine;
 /// # Exactly once
 impl Client {
     /// Applies a command of the router exactly once, and returns its response. The call repeats the command through
-    /// elections and lost answers, until the deadline. The [module](crate::client) has an example. For your own state
-    /// machine, use [`propose_once_to`](Self::propose_once_to).
+    /// elections and lost answers, until the deadline. For your own state machine, use
+    /// [`TypedClient::propose_once`](crate::client::TypedClient::propose_once).
     ///
     /// The client and its clones keep a session for each call in progress, and beyond 1,024 further calls wait. When
     /// the last clone is dropped within a runtime, it closes them in the background if it is still connected. Otherwise
@@ -39,6 +39,8 @@ impl Client {
     /// As [`propose_once`](Self::propose_once), for a command of the state machine `S`. It returns no index; if you
     /// need one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
     ///
+    /// [`TypedClient::propose_once`](crate::client::TypedClient::propose_once) does the same, with the types named once.
+    ///
     /// ```no_run
     /// # use conveyor_raft::{StateMachine, client::{Client, ClientError}};
     /// # async fn run<Counter: StateMachine<Command = u64>>(client: Client) -> Result<(), ClientError> {
@@ -52,7 +54,7 @@ impl Client {
     pub async fn propose_once_to<S: StateMachine>(&self, command: &S::Command) -> Result<S::Response, ClientError> {
         let command = EncodedCommand::of::<S>(command)?;
         self.inner.has_own_machine.store(true, Ordering::Relaxed);
-        Ok(decode::<S>(self.in_pooled_session(&command).await?)?.1)
+        Ok(self.decode::<S>(self.in_pooled_session(&command).await?)?.1)
     }
 
     async fn in_pooled_session<C: Command>(&self, command: &C) -> Result<C::Response, ClientError> {

@@ -158,6 +158,8 @@ impl Client {
     /// Watches the records of your own state machine, at any node. Its host has to call `serve_watches` on its
     /// `ServerBuilder` or `EdgeBuilder`.
     ///
+    /// [`TypedClient::watch`](crate::client::TypedClient::watch) does the same, with the types named once.
+    ///
     /// The watcher connects with the first call of [`MachineWatcher::next`], and continues at another node if one is
     /// lost. The deadline of [`ClientOptions`](crate::client::ClientOptions) does not apply. If one command changes a
     /// record several times, only the last change arrives.

@@ -21,11 +21,11 @@ use crate::commands::output::note;
 use crate::config::limits::MAX_LARGE_COMMAND;
 use crate::router::json::{self, Line};
 use crate::server::failure::{Context, Failure};
-use crate::server::text;
+use crate::text;
 
 pub(crate) use problems::Problems;
 use text::{Bytes, NOT_UTF8, unreadable};
-pub(crate) use text::{parse_toml, pasted_character, read_standard_input, read_text};
+pub(crate) use text::{pasted_character, read_text};
 use unique_keys::AnyValue;
 pub(crate) use values::Shape;
 use values::Values;

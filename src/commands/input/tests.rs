@@ -193,7 +193,7 @@ fn a_whole_number_may_have_a_point_unless_it_may_be_rounded() {
 
 #[test]
 fn a_no_break_space_in_settings_is_named() {
-    let refused = parse_toml::<toml::Table>("[node]\nid =\u{a0}1\n").expect_err("no space");
+    let refused = text::parse_toml::<toml::Table>("[node]\nid =\u{a0}1\n").expect_err("no space");
     assert!(refused.to_string().contains("U+00A0"), "{refused}");
 }
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use toml::Value;
 
 use super::settings::Settings;
-use crate::server::text::read_text;
+use crate::text::read_text;
 
 /// The value of `[peers] from`.
 pub(super) const OPERATOR: &str = "conveyor-operator";

@@ -14,7 +14,7 @@ use super::{address, aliases, kubernetes};
 use crate::backup::restored_directory;
 use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
-use crate::server::text::read_text;
+use crate::text::read_text;
 use crate::wal::META_FILE;
 
 /// The variable that holds the secret of a cluster.
@@ -132,7 +132,7 @@ fn read(path: &Path) -> Result<Table, Failure> {
     if text.contains(Secret::PREFIX) {
         return Err(Failure::new(MISPLACED_SECRET)).context(path.display());
     }
-    crate::server::text::parse_toml(&text).context(path.display())
+    crate::text::parse_toml(&text).context(path.display())
 }
 
 fn is_own(name: &OsString) -> bool {

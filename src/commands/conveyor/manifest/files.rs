@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use super::names;
 use super::resource::{DEFAULT_NAMESPACE, Resource, top_level};
 use super::yaml::{self, Node};
-use crate::commands::input::{read_standard_input, read_text};
+use crate::commands::input::read_text;
 use crate::proto::conveyor_etl::router::PipelineConfig;
 use crate::server::failure::{Context, Failure};
+use crate::text::whole_text;
 
 /// Conveyor's other kinds. They describe workloads, of which the router keeps nothing.
 const OTHER_KINDS: [&str; 5] = ["Source", "Transform", "Sink", "ConveyorCluster", "RouterCluster"];
@@ -37,7 +38,8 @@ impl Manifests {
         let mut all = Self { namespace, ..Self::default() };
         for path in paths {
             if path == Path::new("-") {
-                all.add_text(&read_standard_input()?).context("standard input")?;
+                let text = whole_text(Box::new(std::io::stdin())).context("cannot read standard input")?;
+                all.add_text(&text).context("standard input")?;
                 continue;
             }
             for file in files(path, recursive)? {

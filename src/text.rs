@@ -1,37 +1,32 @@
-//! Turns files as editors and shells save them into UTF-8 with `\n` line ends. This is no part of the API.
+//! Turns files as editors and shells save them into UTF-8 with `\n` line ends.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::Path;
 
+#[cfg(feature = "backup")]
 use flate2::read::MultiGzDecoder;
 use serde::de::DeserializeOwned;
 
-use super::failure::{Context, Failure};
-
 /// The longest text that is read as a whole.
-pub const MAX_VALUE: u64 = 16 << 20;
+const MAX_VALUE: u64 = 16 << 20;
 
-pub const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
+pub(crate) const NOT_UTF8: &str = "not UTF-8: save the whole file as UTF-8";
 
-pub type Bytes = Box<dyn Read + Send>;
+pub(crate) type Bytes = Box<dyn Read + Send>;
 
 /// The text of a small file, such as settings.
-pub fn read_text(path: &Path) -> Result<String, Failure> {
-    let text = File::open(path).and_then(|file| whole_text(Box::new(file)));
-    text.context(format!("cannot read {}", path.display()))
+pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+    File::open(path)
+        .and_then(|file| whole_text(Box::new(file)))
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot read {}: {error}", path.display())))
 }
 
-/// All of standard input, as [`read_text`] reads a file.
-pub fn read_standard_input() -> Result<String, Failure> {
-    whole_text(Box::new(io::stdin())).context("cannot read standard input")
-}
-
-pub fn unreadable(why: impl Into<String>) -> io::Error {
+pub(crate) fn unreadable(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
-fn whole_text(saved: Bytes) -> io::Result<String> {
+pub(crate) fn whole_text(saved: Bytes) -> io::Result<String> {
     let mut bytes = Vec::new();
     if decode(saved)?.take(MAX_VALUE).read_to_end(&mut bytes)? as u64 == MAX_VALUE {
         return Err(unreadable(format!("it is longer than {MAX_VALUE} bytes")));
@@ -43,32 +38,35 @@ fn whole_text(saved: Bytes) -> io::Result<String> {
     }
 }
 
-/// Parses settings. An error names a [pasted character](pasted_character) of its line.
-pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+/// Parses settings. An error is one line, and names a [pasted character](pasted_character) of its line.
+pub(crate) fn parse_toml<T: DeserializeOwned>(text: &str) -> io::Result<T> {
     toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start));
         let line = before.and_then(|before| text.lines().nth(before.matches('\n').count()));
         let cure = line.and_then(pasted_character);
-        Failure::new(format!("{error} {}", cure.unwrap_or_default()))
+        let text = format!("{error} {}", cure.unwrap_or_default());
+        unreadable(text.split_whitespace().collect::<Vec<_>>().join(" "))
     })
 }
 
 /// Names a character of `line` that comes with pasting and looks like a valid one.
-pub fn pasted_character(line: &str) -> Option<String> {
+pub(crate) fn pasted_character(line: &str) -> Option<String> {
     let is_odd = |character: &char| matches!(character, '\u{a0}' | '\u{2000}'..='\u{202f}' | '\u{3000}' | '\u{feff}');
     let odd = u32::from(line.chars().find(is_odd)?);
     Some(format!("(the line has U+{odd:04X}: type its spaces and quotes again)"))
 }
 
 /// Zero bytes are valid UTF-8, but come from UTF-16 that was appended, as by PowerShell's `>>`.
-pub fn as_text(line: &[u8]) -> Option<&str> {
+pub(crate) fn as_text(line: &[u8]) -> Option<&str> {
     str::from_utf8(line).ok().filter(|_| !line.contains(&0))
 }
 
 /// Recognises compression and encoding by the first bytes, and waits for no more than these.
-pub fn decode(bytes: Bytes) -> io::Result<Bytes> {
+pub(crate) fn decode(bytes: Bytes) -> io::Result<Bytes> {
     let (start, bytes) = peek(bytes)?;
+    // A client alone does not depend on a decompressor.
     let (start, mut bytes) = match start[..] {
+        #[cfg(feature = "backup")]
         [0x1f, 0x8b, ..] => peek(Box::new(Gzip(MultiGzDecoder::new(bytes))))?,
         _ => (start, bytes),
     };
@@ -99,6 +97,7 @@ fn peek(mut bytes: Bytes) -> io::Result<(Vec<u8>, Bytes)> {
 
 fn other_format(start: &[u8]) -> Option<&'static str> {
     Some(match start {
+        [0x1f, 0x8b, ..] if cfg!(not(feature = "backup")) => "it is compressed with gzip: decompress it first",
         [0x1f, 0x8b, ..] => "it is compressed with gzip twice: decompress it first",
         b"\x28\xb5\x2f\xfd" => "it is compressed with zstd: decompress it first",
         b"\xfd7zX" => "it is compressed with xz: decompress it first",
@@ -111,8 +110,10 @@ fn other_format(start: &[u8]) -> Option<&'static str> {
 }
 
 /// Names gzip in the decoder's errors, which do not.
+#[cfg(feature = "backup")]
 struct Gzip(MultiGzDecoder<Bytes>);
 
+#[cfg(feature = "backup")]
 impl Read for Gzip {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         self.0.read(out).map_err(|error| match error.raw_os_error() {

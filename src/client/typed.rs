@@ -1,0 +1,225 @@
+//! The client of one state machine, whose types are named once.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::atomic::Ordering;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::error::ClientError;
+use super::sessions::numbered::NumberedCommand;
+use super::sessions::session::Session;
+use super::watches::watcher::MachineWatcher;
+use super::{Client, ClientOptions};
+use crate::grpc::ConnectError;
+use crate::node::{ReadConsistency, WatchOptions};
+use crate::state_machine::StateMachine;
+use crate::types::LogIndex;
+
+/// A client of a cluster that runs the state machine `S`, and answers a query `Q` with an `A`. Cheap to clone.
+///
+/// Name the types once, in an alias that your programs share. `Q` and `A` are those of the server's `typed_queries`,
+/// and `Q` may also be their borrowed form, such as `str`. Leave both out if the server has no queries.
+///
+/// ```no_run
+/// use conveyor_raft::client::{ClientOptions, TypedClient};
+/// use conveyor_raft::{ApplyContext, InMemory, ReadConsistency, SerdeStateMachine};
+///
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Map(std::collections::BTreeMap<String, String>);
+/// # impl SerdeStateMachine for Map {
+/// #     type Command = (String, String);
+/// #     type Response = Option<String>;
+/// #     fn apply(&mut self, _: &ApplyContext, (key, value): Self::Command) -> Option<String> {
+/// #         self.0.insert(key, value)
+/// #     }
+/// # }
+///
+/// type MapClient = TypedClient<InMemory<Map>, str, Option<String>>;
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let client = MapClient::new(ClientOptions::new(["unix:edge.sock"], None))?;
+/// let previous = client.propose_once(&("colour".into(), "red".into())).await?;
+/// let (index, colour) = client.query("colour", ReadConsistency::Linearizable).await?;
+/// # Ok(()) }
+/// ```
+///
+/// It is a thin layer over a [`Client`], from which it can also be made with `from`. The [module](super) describes
+/// retries and concurrent calls.
+pub struct TypedClient<S, Q: ?Sized = (), A = ()> {
+    client: Client,
+    machine: PhantomData<fn() -> S>,
+    queries: PhantomData<fn(&Q) -> A>,
+}
+
+impl<S: StateMachine, Q: ?Sized, A> TypedClient<S, Q, A> {
+    /// Creates a client. It connects with its first call.
+    ///
+    /// # Errors
+    /// If there is no endpoint, one is invalid, or the certificate cannot be used.
+    pub fn new(options: ClientOptions) -> Result<Self, ConnectError> {
+        Client::new(options).map(Self::from)
+    }
+
+    /// Applies a command exactly once, and returns its response. The call repeats the command through elections and
+    /// lost answers, until the deadline. If you drop the future, the command is applied once or not at all.
+    ///
+    /// The client keeps the sessions for these calls, as [`Client::propose_once`] describes. The call returns no index.
+    /// If you need one, put [`ApplyContext::index`](crate::ApplyContext::index) into the response.
+    ///
+    /// # Errors
+    /// See [`ClientError`], whose [`certainty`](ClientError::certainty) says whether the command may have taken effect.
+    /// A command is `Invalid` until the cluster has reached its [version](StateMachine::command_version).
+    ///
+    /// An applied command ends as [`ClientError::AnswerNotKept`] if `S` does not encode or cannot decode its response,
+    /// or if a response of more than 16 KiB is lost on its way.
+    pub async fn propose_once(&self, command: &S::Command) -> Result<S::Response, ClientError> {
+        self.client.propose_once_to::<S>(command).await
+    }
+
+    /// Applies a command at most once, without a session, and returns its response.
+    ///
+    /// Each command is a unary call, because it could not be repeated if a stream were cut. So many concurrent ones
+    /// cost more than those of [`propose_once`](Self::propose_once). They use only a part of the connection's limit of
+    /// concurrent calls, so that reads still get through, and further ones wait at the client.
+    ///
+    /// A waiting command moves to a stream once half of its deadline has passed and its turn would come too late. That
+    /// lets a burst finish in time, at the risk of an unknown outcome if the stream is cut. The command keeps waiting
+    /// while the node stalls or is overloaded, since more commands would not help.
+    ///
+    /// # Errors
+    /// As `propose_once`, and [`ClientError::Unknown`] as soon as the outcome of an attempt is lost.
+    pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
+        self.client.propose_to::<S>(command).await
+    }
+
+    /// As [`propose`](Self::propose), and also returns the command's index in the log. A [`query`](Self::query) with
+    /// [`AtLeast(index)`](ReadConsistency::AtLeast) reflects the command on any node.
+    ///
+    /// # Errors
+    /// As `propose`.
+    pub async fn propose_indexed(&self, command: &S::Command) -> Result<(LogIndex, S::Response), ClientError> {
+        self.client.propose_indexed_to::<S>(command).await
+    }
+
+    /// Opens a session, in which you can ask for the outcome of a command beyond the deadline of one call.
+    ///
+    /// # Errors
+    /// As [`Client::open_session`].
+    pub async fn open_session(&self) -> Result<TypedSession<S>, ClientError> {
+        self.client.inner.has_own_machine.store(true, Ordering::Relaxed);
+        Ok(TypedSession { session: self.client.open_session().await?, machine: PhantomData })
+    }
+
+    /// Asks any node a query. Returns the answer with the index of the state that it reflects. [`Client::query`] says
+    /// how to use it as a long poll.
+    ///
+    /// # Errors
+    /// If no node answered in time. An error of the server's function arrives as [`ClientError::Refused`], as does its
+    /// refusal of a query of another type. [`ClientError::Invalid`] means that the answer is not an `A`.
+    pub async fn query(&self, query: &Q, consistency: ReadConsistency) -> Result<(LogIndex, A), ClientError>
+    where
+        Q: Serialize,
+        A: DeserializeOwned,
+    {
+        self.client.typed_query(query, consistency).await
+    }
+
+    /// Watches the records of the state machine, as [`Client::watch_machine`] describes. The server has to call
+    /// `serve_watches`.
+    pub fn watch(&self, options: WatchOptions) -> MachineWatcher {
+        self.client.watch_machine(options)
+    }
+
+    /// Also uses the endpoints that the members advertise, as [`Client::follow_members`] describes.
+    ///
+    /// # Panics
+    /// Outside a tokio runtime.
+    pub fn follow_members(&self) {
+        self.client.follow_members();
+    }
+
+    /// The client below this one, for the status of the cluster and for queries with an encoding of your own.
+    pub fn untyped(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl<S: StateMachine, Q: ?Sized, A> From<Client> for TypedClient<S, Q, A> {
+    /// Shares the connections and sessions of `client`.
+    fn from(client: Client) -> Self {
+        Self { client, machine: PhantomData, queries: PhantomData }
+    }
+}
+
+impl<S, Q: ?Sized, A> Clone for TypedClient<S, Q, A> {
+    fn clone(&self) -> Self {
+        Self { client: self.client.clone(), machine: PhantomData, queries: PhantomData }
+    }
+}
+
+impl<S, Q: ?Sized, A> fmt::Debug for TypedClient<S, Q, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TypedClient").field(&self.client).finish()
+    }
+}
+
+/// A [`Session`] for the commands of the state machine `S`, from [`TypedClient::open_session`]. Each of them is applied
+/// exactly once. Any number of tasks can share it, and it is kept alive until it is dropped.
+pub struct TypedSession<S> {
+    session: Session,
+    machine: PhantomData<fn() -> S>,
+}
+
+impl<S: StateMachine> TypedSession<S> {
+    /// Id of the session, which is unique in the cluster.
+    pub fn id(&self) -> u64 {
+        self.session.id()
+    }
+
+    /// Applies a command exactly once, and returns its response.
+    ///
+    /// # Errors
+    /// As [`TypedClient::propose_once`], and [`ClientError::SessionOver`] once the session has expired.
+    pub async fn propose(&self, command: &S::Command) -> Result<S::Response, ClientError> {
+        self.session.propose_to::<S>(command).await
+    }
+
+    /// Assigns a sequence number to a command, which can then be sent until its outcome is known. The two errors in
+    /// this loop come only at the deadline, and a refusal ends it.
+    ///
+    /// ```no_run
+    /// # use conveyor_raft::{StateMachine, client::{ClientError, TypedClient}};
+    /// # async fn run<Counter: StateMachine<Command = u64>>(client: TypedClient<Counter>) -> Result<(), ClientError> {
+    /// let session = client.open_session().await?;
+    /// let mut command = session.number(&1).await?;
+    /// let (index, total) = loop {
+    ///     match command.send().await {
+    ///         Err(ClientError::Unknown { .. } | ClientError::Deadline { .. }) => {}
+    ///         outcome => break outcome?,
+    ///     }
+    /// };
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// If the command cannot be encoded, or too many commands of the session are in flight until the deadline.
+    pub async fn number(&self, command: &S::Command) -> Result<NumberedCommand<'_, S>, ClientError> {
+        self.session.number_to::<S>(command).await
+    }
+
+    /// Closes the session, and discards what the cluster remembers of it.
+    ///
+    /// # Errors
+    /// As [`Session::close`].
+    pub async fn close(self) -> Result<(), ClientError> {
+        self.session.close().await
+    }
+}
+
+impl<S> fmt::Debug for TypedSession<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("TypedSession").field(&self.session).finish()
+    }
+}
