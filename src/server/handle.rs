@@ -192,6 +192,15 @@ impl<S> Server<S> {
         .await
     }
 
+    /// The node, unless the server is starting one or has ended.
+    #[cfg(feature = "testing")]
+    pub(super) fn running_node(&self) -> Option<AnyNode> {
+        match &*self.phase.borrow() {
+            Phase::Running(node) => Some(node.clone()),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_starting(&self) -> bool {
         matches!(*self.phase.borrow(), Phase::Starting)
     }

@@ -51,9 +51,13 @@ mod reload;
 mod start;
 mod supervisor;
 mod tasks;
+#[cfg(feature = "testing")]
+mod test_server;
 #[doc(hidden)]
 pub mod units;
 
 pub use builder::ServerBuilder;
 pub use handle::{Server, ServerError};
 pub use tasks::{StopSignal, TaskError};
+#[cfg(feature = "testing")]
+pub use test_server::TestServer;

@@ -158,5 +158,5 @@ fn the_pasted_blocks_run_a_node_and_then_a_cluster() {
     type_commands(dir, &operations[2..].concat());
 
     let tested = cargo(dir, &["test", "--bin", "shop", "--", "--skip", "client_page"]);
-    assert!(tested.contains("ok. 4 passed"), "{tested}");
+    assert!(tested.contains("ok. 6 passed"), "{tested}");
 }

@@ -19,4 +19,8 @@ mod shutdown;
 mod silent_source;
 mod support;
 mod tasks;
+#[cfg(feature = "testing")]
+mod test_server;
+#[cfg(feature = "testing")]
+mod typed_client;
 mod volumes;

@@ -1,0 +1,207 @@
+//! [`TestServer`]: a host's whole server, for its tests.
+
+use std::fmt;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::time::Instant;
+
+use toml::{Table, Value};
+
+use super::builder::ServerBuilder;
+use super::failure::{Context, Failure};
+use super::handle::Server;
+use crate::client::{Client, ClientOptions};
+use crate::grpc::{EdgeIdentity, Role};
+use crate::node::RaftNode;
+use crate::quic::certs::ClusterCa;
+use crate::quic::{ClientRole, Secret};
+use crate::state_machine::StateMachine;
+use crate::testing::{POLL, TIMEOUT};
+use crate::text::parse_toml;
+
+const CLUSTER: &str = "test";
+
+/// Your whole [`ServerBuilder`] as a cluster of one node, for tests of its rules, queries, services and tasks. It needs
+/// the feature `testing` too.
+///
+/// The node has a temporary directory, and serves with TLS at a free port of the loopback address, so tests can run in
+/// parallel. It ignores the builder's [`settings_file`](ServerBuilder::settings_file) and every variable for the node's
+/// settings. Variables of your own [sections](ServerBuilder::section) still apply.
+///
+/// Dropping it kills the node and removes the directory. To test what your tasks do at the end, call
+/// [`Server::stop`] first.
+///
+/// ```
+/// use conveyor_raft::client::TypedClient;
+/// use conveyor_raft::grpc::Role;
+/// use conveyor_raft::server::{ServerBuilder, TestServer};
+/// # use conveyor_raft::testing::example::Map;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+///
+/// let builder = ServerBuilder::new(Map::default).authorize(|caller, (key, _)| match key.as_str() {
+///     "price" if caller.role() < Role::Operator => Err("only operators set the price".into()),
+///     _ => Ok(()),
+/// });
+/// let server = TestServer::start(builder).await;
+/// let client = |role| TypedClient::<Map>::from(server.client(role));
+///
+/// let command = ("price".into(), "3".into());
+/// assert!(client(Role::Writer).propose_once(&command).await.is_err());
+/// client(Role::Operator).propose_once(&command).await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct TestServer<S> {
+    server: Server<S>,
+    endpoint: String,
+    ca: ClusterCa,
+    _dir: TemporaryDir,
+}
+
+impl<S: StateMachine> TestServer<S> {
+    /// Starts the server on the test's runtime, and waits until its node leads. Do not pause tokio's clock.
+    ///
+    /// # Panics
+    /// If the server does not start, or its node does not lead within 30 seconds.
+    pub async fn start(builder: ServerBuilder<S>) -> Self {
+        Self::start_with(builder, "").await
+    }
+
+    /// As [`start`](Self::start), with further `settings` in TOML, such as `"[shop]\ncurrency = 'EUR'"` for a section
+    /// of your own. They may also have keys of the node, and relative paths start at the temporary directory.
+    ///
+    /// # Panics
+    /// As `start`.
+    pub async fn start_with(builder: ServerBuilder<S>, settings: &str) -> Self {
+        match Self::try_start(builder, settings).await {
+            Ok(server) => server,
+            Err(failure) => panic!("the server does not start: {failure}"),
+        }
+    }
+
+    async fn try_start(mut builder: ServerBuilder<S>, settings: &str) -> Result<Self, Failure> {
+        let settings = with_defaults(parse_toml(settings).context("the settings")?);
+        let dir = TemporaryDir::new()?;
+        let secret = Secret::generate()?;
+        secret.save(dir.0.join("secret"))?;
+        let file = dir.0.join("node.toml");
+        fs::write(&file, settings.to_string()).context(file.display())?;
+        let cluster = settings["peers"].get("cluster").and_then(Value::as_str).unwrap_or(CLUSTER);
+        let ca = ClusterCa::from_secret(&secret, cluster)?;
+
+        builder.host.isolate(file);
+        let mut this = Self { server: builder.start().await?, endpoint: String::new(), ca, _dir: dir };
+        let node = this.server.node().await?;
+        let leading = tokio::time::timeout(TIMEOUT, node.wait_until_leading()).await;
+        if leading.context("its node does not lead")?.is_err() {
+            // A task that fails at once has stopped the node, and the server has its error.
+            this.server.wait().await?;
+        }
+
+        this.endpoint = node.status().leader.endpoint;
+        Ok(this)
+    }
+
+    /// A new client with this role, whose certificate has the name `test`. For your own state machine, turn it into a
+    /// [`TypedClient`](crate::client::TypedClient) with `from`.
+    pub fn client(&self, role: Role) -> Client {
+        Client::new(self.client_options(role, "test")).expect("the endpoint and the certificate are valid")
+    }
+
+    /// The options of a client with this role and [name](crate::grpc::Caller::name), and a deadline of 30 seconds. Their
+    /// endpoint and identity also [`connect`](crate::grpc::connect) to your own gRPC services.
+    ///
+    /// # Panics
+    /// If a certificate cannot have this name.
+    #[track_caller]
+    pub fn client_options(&self, role: Role, name: &str) -> ClientOptions {
+        let role = match role {
+            Role::Reader => ClientRole::Reader,
+            Role::Writer => ClientRole::Writer,
+            Role::Operator => ClientRole::Operator,
+        };
+        let own = match self.ca.issue_client(role, name) {
+            Ok(own) => own,
+            Err(error) => panic!("the client gets no certificate: {error}"),
+        };
+
+        let identity = EdgeIdentity::from_pem(&self.ca.client_ca().cert, &own.cert, &own.key, self.ca.client_crl());
+        let identity = identity.expect("the cluster's CA has issued the certificate");
+        ClientOptions { deadline: TIMEOUT, ..ClientOptions::new([&self.endpoint], Some(identity)) }
+    }
+
+    /// The server's node, to propose and read without a client.
+    ///
+    /// # Panics
+    /// If the server has stopped or failed, as it does after an error of a task.
+    pub async fn node(&self) -> RaftNode<S> {
+        self.server.node().await.unwrap_or_else(|error| panic!("the server has no node: {error}"))
+    }
+
+    /// The server's handle, to stop it or to wait for the failure of a task.
+    pub fn server(&self) -> &Server<S> {
+        &self.server
+    }
+}
+
+/// Adds the keys that a node of its own needs, unless the test has set them.
+fn with_defaults(mut settings: Table) -> Table {
+    let defaults = toml::toml! {
+        node = { id = 1, data_dir = "data" }
+        peers = { cluster = CLUSTER, secret_file = "secret", single = true }
+        edge = { listen = "127.0.0.1:0" }
+        // No test needs its log after a power cut, and the temporary directory may be in memory.
+        wal = { allow_unsupported_fs = true }
+    };
+    for (name, keys) in defaults {
+        let section = settings.entry(name).or_insert_with(|| Table::new().into());
+        if let (Value::Table(section), Value::Table(keys)) = (section, keys) {
+            for (key, value) in keys {
+                section.entry(key).or_insert(value);
+            }
+        }
+    }
+    settings
+}
+
+impl<S> Drop for TestServer<S> {
+    /// Waits for the node's threads, which would otherwise write to the directory while it is removed.
+    fn drop(&mut self) {
+        let Some(node) = self.server.running_node() else {
+            return;
+        };
+
+        node.kill();
+        let begun = Instant::now();
+        while !node.has_stopped() && begun.elapsed() < TIMEOUT {
+            std::thread::sleep(POLL);
+        }
+    }
+}
+
+impl<S> fmt::Debug for TestServer<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestServer").field("endpoint", &self.endpoint).finish_non_exhaustive()
+    }
+}
+
+/// A directory that only this user can enter, and that is removed when this is dropped.
+struct TemporaryDir(PathBuf);
+
+impl TemporaryDir {
+    fn new() -> Result<Self, Failure> {
+        let number = getrandom::u64().map_err(|error| Failure::new(format!("no random numbers: {error}")))?;
+        let path = std::env::temp_dir().join(format!("test-server-{number:016x}"));
+        DirBuilder::new().mode(0o700).create(&path).context(format!("cannot create {}", path.display()))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for TemporaryDir {
+    fn drop(&mut self) {
+        // A directory that is left over must not fail the test.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
