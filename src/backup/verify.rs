@@ -153,7 +153,8 @@ fn verify_into(
     restored.map_err(|error| match error {
         RestoreError::Io(error) if drained.is_ok() && is_about_content(&error) => unreadable(error.kind(), error),
         RestoreError::Io(error) => error,
-        RestoreError::Invalid(why) => unreadable(io::ErrorKind::InvalidData, why),
+        RestoreError::Invalid(why) if drained.is_ok() => unreadable(io::ErrorKind::InvalidData, why),
+        RestoreError::Invalid(why) => invalid(why),
     })?;
     if rest? > 0 || state_len != body.state_len || input.read(&mut [0])? > 0 {
         return Err(invalid("bytes are left over after its state"));
