@@ -31,6 +31,15 @@ impl Logged {
         Self { lines, _guard }
     }
 
+    /// As [`at`](Self::at), beside a second layer whose own filter has the level `other`.
+    pub(crate) fn beside(level: LevelFilter, other: LevelFilter) -> Self {
+        LazyLock::force(&SECOND);
+        let lines = Lines::default();
+        let layers = tracing_subscriber::registry().with(lines.clone().with_filter(level));
+        let _guard = tracing::subscriber::set_default(layers.with(Lines::default().with_filter(other)));
+        Self { lines, _guard }
+    }
+
     /// Returns the lines since the last call as `target: message field=value`, with a space after each field.
     pub(crate) fn take(&self) -> Vec<String> {
         std::mem::take(&mut lock(&self.lines.0))

@@ -29,11 +29,10 @@ impl ProtocolLog {
         }
     }
 
+    /// This must not ask `tracing::enabled!` first. If no event follows that call, tracing-subscriber applies the
+    /// refusal of a layer's filter to the thread's next event, whatever its level.
     #[cold]
     fn log_changes(&mut self, core: &RaftCore) {
-        if !tracing::enabled!(target: TARGET, tracing::Level::DEBUG) {
-            return;
-        }
         let node = core.me().node;
         let term = core.term();
         let round = core.campaign_round();

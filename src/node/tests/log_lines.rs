@@ -293,6 +293,19 @@ fn a_link_that_flaps_for_five_minutes_causes_few_lines_and_the_last_ones_are_tru
 }
 
 #[test]
+fn a_second_layer_at_debug_takes_no_line_from_the_first() {
+    let logged = Logged::beside(LevelFilter::INFO, LevelFilter::DEBUG);
+    let (mut drivers, leader) = led();
+    drivers.node(leader).context.inbox.request(crate::node::inbox::Request::Fail("told to".to_owned()));
+    wait(&mut drivers, SECOND / 10);
+
+    let lines = logged.take().concat();
+    for line in ["became leader", WON, "told to"] {
+        assert!(lines.contains(line), "{line}: {lines}");
+    }
+}
+
+#[test]
 fn the_protocol_is_logged_at_debug_without_the_commands() {
     let (mut drivers, old) = led();
     let logged = Logged::at(LevelFilter::DEBUG);
