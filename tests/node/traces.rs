@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 use conveyor_raft::node::PipelineTicket;
 use conveyor_raft::{ProposeError, ProposeOptions, RouterCommand};
 use tracing::field::{Field, Visit};
+use tracing::instrument::WithSubscriber;
+use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Instrument, Metadata, Subscriber};
+use tracing::{Dispatch, Event, Instrument, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 
@@ -254,5 +256,30 @@ async fn spans_cover_a_command_from_proposal_to_response() {
             && it["node"] == leader.id().to_string()
             && it["index"].parse::<u64>().expect("a number") >= index));
     }
+    three.stop().await;
+}
+
+/// The node's threads have the global subscriber, which knows none of these spans.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn spans_end_under_the_scoped_subscriber_of_their_proposer() {
+    if !in_own_process() {
+        return;
+    }
+    let _guard = common::waiting_guard();
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(LevelFilter::INFO)).expect("the first");
+    let keep = Keep::default();
+    let scoped = Dispatch::new(tracing_subscriber::registry().with(keep.clone()));
+    let three = Three::start_with(common::clusters::patient(1)).await;
+    let leader = three.settle().await;
+
+    let caller = tracing::dispatcher::with_default(&scoped, || tracing::info_span!("caller"));
+    let proposed = leader.propose(RouterCommand::Noop).instrument(caller).with_subscriber(scoped.clone());
+    let index = proposed.await.expect("applied").index;
+    let (_, stages) = keep.ended(|keep| Some(keep.command(index))).await;
+    assert_went_all_the_way(&stages);
+
+    // The command's span has kept its parent open, and may end on any thread.
+    keep.ended(|keep| keep.0.lock().expect("kept").spans.iter().find(|span| span.name == "caller").cloned()).await;
+    leader.propose(RouterCommand::Noop).await.expect("the node goes on");
     three.stop().await;
 }

@@ -4,14 +4,13 @@
 use std::sync::{Arc, OnceLock};
 
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
-use tracing::Span;
 
 use crate::error::ProposeError;
 use crate::labels::NodeLabels;
 use crate::node::clock::Clock;
 use crate::node::panics::guarded;
 use crate::node::proposal::system_entry::SystemEntry;
-use crate::node::proposal::trace::{self, Trace};
+use crate::node::proposal::trace::{self, PortableSpan, Trace};
 use crate::node::untyped::info::MachineInfo;
 use crate::node::untyped::response::AnyResponse;
 use crate::state_machine::ResponseKind;
@@ -149,7 +148,7 @@ pub(crate) struct ProposalTimer {
     started: Micros,
     command: usize,
     /// The proposal's span, if it is traced.
-    span: Option<Box<Span>>,
+    span: Option<Box<PortableSpan>>,
 }
 
 impl ProposalTimer {

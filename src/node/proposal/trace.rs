@@ -7,6 +7,8 @@
 //! append until it is durable on this node. `forward` covers the time of a forwarded command at the leader. A
 //! follower has a `sync` for each batch, with its indexes, and the leader an event for each acknowledgement.
 
+use std::ops::Deref;
+
 use tracing::level_filters::LevelFilter;
 use tracing::{Span, dispatcher, trace_span};
 
@@ -23,15 +25,43 @@ macro_rules! target {
 /// Makes the span of a stage, for the subscriber of the command's span and not that of this thread.
 macro_rules! stage {
     ($command:expr, $name:literal) => {
-        $command
-            .with_subscriber(|(command, dispatch)| {
-                dispatcher::with_default(
-                    dispatch,
-                    || trace_span!(target: target!(), parent: command, $name),
-                )
-            })
-            .unwrap_or_else(Span::none)
+        PortableSpan(
+            $command
+                .with_subscriber(|(command, dispatch)| {
+                    dispatcher::with_default(
+                        dispatch,
+                        || trace_span!(target: target!(), parent: command, $name),
+                    )
+                })
+                .unwrap_or_else(Span::none),
+        )
     };
+}
+
+/// A span that any thread may drop.
+///
+/// When a span closes, tracing-subscriber releases its parent through the subscriber of the *current thread*. A
+/// proposer may have a subscriber of its own, and another one would panic, or close an unrelated span with that id.
+#[derive(Clone, Debug)]
+pub(crate) struct PortableSpan(Span);
+
+impl Deref for PortableSpan {
+    type Target = Span;
+
+    fn deref(&self) -> &Span {
+        &self.0
+    }
+}
+
+impl Drop for PortableSpan {
+    #[cold]
+    #[inline(never)]
+    fn drop(&mut self) {
+        let span = std::mem::replace(&mut self.0, Span::none());
+        if let Some(own) = span.with_subscriber(|(_, dispatch)| dispatch.clone()) {
+            dispatcher::with_default(&own, || drop(span));
+        }
+    }
 }
 
 /// Whether any subscriber may want these spans.
@@ -40,7 +70,7 @@ pub(crate) fn is_enabled() -> bool {
 }
 
 /// The span of a command that is proposed here.
-pub(crate) fn command(node: NodeId, name: impl Fn() -> &'static str) -> Option<Box<Span>> {
+pub(crate) fn command(node: NodeId, name: impl Fn() -> &'static str) -> Option<Box<PortableSpan>> {
     let span = trace_span!(
         target: target!(),
         "command",
@@ -50,19 +80,19 @@ pub(crate) fn command(node: NodeId, name: impl Fn() -> &'static str) -> Option<B
         index = tracing::field::Empty,
         outcome = tracing::field::Empty,
     );
-    (!span.is_disabled()).then(|| Box::new(span))
+    (!span.is_disabled()).then(|| Box::new(PortableSpan(span)))
 }
 
 /// The spans of a command and of its present stage.
 #[derive(Debug)]
 pub(crate) struct Trace {
-    command: Span,
-    stage: Span,
+    command: PortableSpan,
+    stage: PortableSpan,
 }
 
 impl Trace {
     /// Starts with the stage `propose`.
-    pub(crate) fn begin(command: &Span) -> Box<Self> {
+    pub(crate) fn begin(command: &PortableSpan) -> Box<Self> {
         Box::new(Self { stage: stage!(command, "propose"), command: command.clone() })
     }
 
@@ -77,7 +107,7 @@ impl Trace {
             term = tracing::field::Empty,
             index = tracing::field::Empty,
         );
-        (!command.is_disabled()).then(|| Self::begin(&command))
+        (!command.is_disabled()).then(|| Self::begin(&PortableSpan(command)))
     }
 
     pub(crate) fn forwarding(&mut self) {
@@ -90,7 +120,7 @@ impl Trace {
     }
 
     /// Starts the stage `replicate`, and returns the span of the sync beside it.
-    pub(crate) fn appended(&mut self) -> Span {
+    pub(crate) fn appended(&mut self) -> PortableSpan {
         self.stage = stage!(self.command, "replicate");
         stage!(self.command, "sync")
     }
@@ -111,7 +141,7 @@ pub(crate) fn acknowledged(node: NodeId, from: ReplicaId, ack: &AppendAck) {
 }
 
 /// The span of the sync of a follower's entries, if it is wanted.
-pub(crate) fn follower_sync(node: NodeId, (term, first, last): (Term, LogIndex, LogIndex)) -> Option<Span> {
+pub(crate) fn follower_sync(node: NodeId, (term, first, last): (Term, LogIndex, LogIndex)) -> Option<PortableSpan> {
     let span = trace_span!(target: target!(), parent: None, "sync", node, term, first, last);
-    (!span.is_disabled()).then_some(span)
+    (!span.is_disabled()).then(|| PortableSpan(span))
 }

@@ -2,10 +2,8 @@
 
 use std::collections::VecDeque;
 
-use tracing::Span;
-
 use crate::node::proposal::pending::PendingProposals;
-use crate::node::proposal::trace::{self, Trace};
+use crate::node::proposal::trace::{self, PortableSpan, Trace};
 use crate::types::{LogIndex, NodeId, Term, WriteId};
 
 /// Advances the spans of traced commands once they are appended.
@@ -15,7 +13,7 @@ pub(in crate::node::driver) struct Traces {
     last: LogIndex,
     committed: LogIndex,
     /// Spans of writes that are not durable on this node.
-    syncing: VecDeque<(WriteId, Span)>,
+    syncing: VecDeque<(WriteId, PortableSpan)>,
 }
 
 impl Traces {
