@@ -1,5 +1,7 @@
 # Alert rules for Prometheus on the metrics of docs/metrics.md. Durations suit the default election timeouts.
 # The labels job, namespace and cluster tell clusters apart: give the targets of each cluster their own value of one.
+# `increase` misses what a series has counted before its first sample, as in a new pod. So the rules for events that may
+# happen only once also fire for a series that is new and above 0.
 # alerts_test.yaml has their tests.
 groups:
   - name: conveyor-raft
@@ -36,7 +38,10 @@ groups:
           summary: The replica or the state machine of node {{ $labels.node }} has failed.
           description: Its status has the reason. The cluster tolerates one failure less.
       - alert: ConveyorRaftLogTimeJumped
-        expr: increase(conveyor_raft_log_time_jumps_total[1h]) > 0 or abs(conveyor_raft_log_time_skew_seconds) > 3600
+        expr: >-
+          increase(conveyor_raft_log_time_jumps_total[1h]) > 0
+          or (conveyor_raft_log_time_jumps_total > 0 unless last_over_time(conveyor_raft_log_time_jumps_total[1h] offset 1h))
+          or abs(conveyor_raft_log_time_skew_seconds) > 3600
         labels:
           severity: warn
         annotations:
@@ -116,7 +121,10 @@ groups:
           summary: Node {{ $labels.node }} gets more calls than it has processor time for, so calls wait.
           description: Find the busiest method in conveyor_raft_grpc_requests_total, and check the node's processor limit.
       - alert: ConveyorRaftStatesDiffer
-        expr: increase(conveyor_raft_digest_mismatches_total[1h]) > 0
+        expr: >-
+          increase(conveyor_raft_digest_mismatches_total[1h]) > 0
+          or (conveyor_raft_digest_mismatches_total > 0
+          unless last_over_time(conveyor_raft_digest_mismatches_total[1h] offset 1h))
         labels:
           severity: page
         annotations:
@@ -169,7 +177,9 @@ groups:
       - alert: ConveyorRaftCallsFail
         expr: >-
           sum by (job, namespace, cluster, method)
-          (increase(conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}[15m])) > 0
+          (increase(conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}[15m]) > 0
+          or (conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}
+          unless last_over_time(conveyor_raft_grpc_requests_total{code=~"INTERNAL|DATA_LOSS"}[1h] offset 15m))) > 0
         labels:
           severity: warn
         annotations:
@@ -193,7 +203,11 @@ groups:
           summary: The state is close to its limit of {{ $labels.section }}.
           description: Commands beyond the limit are rejected. Delete records that are no longer used.
       - alert: ConveyorRaftAdvice
-        expr: increase(conveyor_raft_advice_total[10m]) > 0
+        # A process that restarts at its address may give as much advice as the last one. Its count of syncs falls then.
+        expr: >-
+          increase(conveyor_raft_advice_total[10m]) > 0
+          or (conveyor_raft_advice_total > 0 unless last_over_time(conveyor_raft_advice_total[1h] offset 10m))
+          or (conveyor_raft_advice_total > 0 and resets(conveyor_raft_log_syncs_total[10m]) > 0)
         labels:
           severity: warn
         annotations:

@@ -279,3 +279,55 @@ tests:
             exp_annotations:
               summary: The certificate peer expires within two weeks.
               description: Renew it with `conveyor-raft certs renew`, or find out why your company's CA has not.
+  - name: advice from the start is reported for ten minutes, and old advice is not after a gap in the samples
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_advice_total{node="1",instance="old"}', values: 0x29 stale}
+      - {series: 'conveyor_raft_advice_total{node="1",instance="new"}', values: _x31 1x30}
+      - {series: 'conveyor_raft_advice_total{node="2",instance="restarted"}', values: 1x60}
+      - {series: 'conveyor_raft_log_syncs_total{node="2",instance="restarted"}', values: 0+100x30 2+100x30}
+      - {series: 'conveyor_raft_advice_total{node="3",instance="gap"}', values: 1x20 stale _x8 1x30}
+      - {series: 'conveyor_raft_advice_total{node="4",instance="quiet"}', values: _x31 0x30}
+    alert_rule_test:
+      - eval_time: 35m
+        alertname: ConveyorRaftAdvice
+        exp_alerts:
+          - exp_labels: {severity: warn, node: "1", instance: new}
+            exp_annotations:
+              summary: Node 1 needs an operator.
+              description: Its status and its log say what to do.
+          - exp_labels: {severity: warn, node: "2", instance: restarted}
+            exp_annotations:
+              summary: Node 2 needs an operator.
+              description: Its status and its log say what to do.
+      - {eval_time: 45m, alertname: ConveyorRaftAdvice}
+  - name: an event before the first sample of its series is reported, and not for ever
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_digest_mismatches_total{node="1"}', values: _x5 1x70}
+      - {series: 'conveyor_raft_log_time_jumps_total{node="1"}', values: _x5 1x70}
+      - {series: 'conveyor_raft_grpc_requests_total{method="Router/Propose",code="INTERNAL"}', values: _x5 1x70}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ConveyorRaftStatesDiffer
+        exp_alerts:
+          - exp_labels: {severity: page, node: "1"}
+            exp_annotations:
+              summary: The states of members differ, as detected by node 1.
+              description: Make a backup of every member that serves. The log has the index, and the status says what to do.
+      - eval_time: 10m
+        alertname: ConveyorRaftLogTimeJumped
+        exp_alerts:
+          - exp_labels: {severity: warn, node: "1"}
+            exp_annotations:
+              summary: The clock of node 1 and log time differ by more than an hour.
+              description: Compare the clocks of the nodes, unless the cluster was down for that long.
+      - eval_time: 10m
+        alertname: ConveyorRaftCallsFail
+        exp_alerts:
+          - exp_labels: {severity: warn, method: Router/Propose}
+            exp_annotations:
+              summary: Calls of Router/Propose fail with an internal error.
+      - {eval_time: 70m, alertname: ConveyorRaftStatesDiffer}
+      - {eval_time: 70m, alertname: ConveyorRaftLogTimeJumped}
+      - {eval_time: 25m, alertname: ConveyorRaftCallsFail}

@@ -164,9 +164,7 @@ data:
     # the log and six backups for a state of up to 500 MB.
     keep = 6
 
-    [metrics]
-    # /metrics, /live and /ready.
-    listen = "0.0.0.0:9090"
+    # /metrics, /live and /ready are served on port 9090, over IPv6 if the pod has no IPv4 address.
 
     [log]
     format = "json"

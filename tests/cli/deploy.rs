@@ -348,6 +348,21 @@ fn the_nodes_of_the_compose_file_have_valid_settings_and_their_own_ports() {
     }
 }
 
+/// The defaults of a pod listen on IPv6 if it has no IPv4 address. A fixed address would fail its probes there.
+#[test]
+fn the_manifests_leave_the_listeners_to_the_defaults_of_a_pod() {
+    for name in ["cert-manager.yaml", "kubernetes.yaml"] {
+        let all = yaml(name);
+        let text = all.iter().find_map(|resource| resource["data"]["node.toml"].as_str()).expect(name);
+        let settings: toml::Table = text.parse().expect("TOML");
+
+        assert_eq!(settings["peers"]["from"].as_str(), Some("kubernetes"), "{name}");
+        for (section, keys) in &settings {
+            assert_eq!(keys.get("listen"), None, "[{section}] of {name}");
+        }
+    }
+}
+
 #[test]
 fn the_files_name_the_image_of_this_release() {
     let current = concat!("image: conveyor-raft:", env!("CARGO_PKG_VERSION"));
