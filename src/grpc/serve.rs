@@ -36,7 +36,7 @@ use crate::types::ReplicaId;
 
 use super::identity::Role;
 use super::options::{EdgeError, EdgeLimits, EdgeOptions, EdgeSecurity};
-use super::server::accept;
+use super::server::accept::{self, ConnectionLimit};
 use super::server::authorize::Roles;
 use super::server::budget::{DEFAULT_BUDGET, RequestBudget};
 use super::server::connection::Server;
@@ -186,7 +186,7 @@ impl Prepared {
         };
         let connections = Arc::clone(&self.edge.connections);
         let accepting =
-            accept::accept(port.listener, port.security, port.permits, connections, Arc::clone(&self.overload), serve);
+            accept::accept(port.listener, port.security, port.limit, connections, Arc::clone(&self.overload), serve);
         let accepting = accepting.instrument(self.labels.span());
         self.edge.accepting.push(tokio::spawn(accepting));
     }
@@ -204,7 +204,7 @@ impl Prepared {
 pub(crate) struct Port {
     listener: EdgeListener,
     security: Security,
-    permits: Arc<Semaphore>,
+    limit: ConnectionLimit,
     is_for_operators: bool,
 }
 
@@ -213,7 +213,13 @@ impl Port {
         Self {
             listener: listener.into(),
             security: Security::Plain { role: Role::Operator },
-            permits: Arc::new(Semaphore::new(LOCAL_CONNECTIONS)),
+            limit: ConnectionLimit {
+                permits: Arc::new(Semaphore::new(LOCAL_CONNECTIONS)),
+                refusal: format!(
+                    "too many connections: the socket for operators takes only {LOCAL_CONNECTIONS}. End some of the \
+                     commands that use it"
+                ),
+            },
             is_for_operators: true,
         }
     }
@@ -510,7 +516,7 @@ impl EdgeBuilder {
         let mut ports = vec![Port {
             listener,
             security,
-            permits: connection_permits(node, limits, &connections),
+            limit: connection_limit(node, limits, &connections),
             is_for_operators: false,
         }];
         ports.extend(self.operator_socket.take().map(Port::for_operators));
@@ -588,7 +594,7 @@ pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + S
 }
 
 /// The budget of connections.
-fn connection_permits(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connections>) -> Arc<Semaphore> {
+fn connection_limit(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connections>) -> ConnectionLimit {
     let in_use = node.budgets_in_use();
     in_use.declare_budget(CONNECTIONS, connections, Connections::len);
     let open_files = getrlimit(Resource::Nofile).current;
@@ -603,7 +609,25 @@ fn connection_permits(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Conn
              (ulimit -n, or LimitNOFILE of systemd)"
         );
     }
-    in_use.semaphore(CONNECTIONS, allowed.min(Semaphore::MAX_PERMITS))
+    ConnectionLimit {
+        permits: in_use.semaphore(CONNECTIONS, allowed.min(Semaphore::MAX_PERMITS)),
+        refusal: too_many_connections(limits.max_connections, open_files),
+    }
+}
+
+/// Why a connection beyond the limit is refused, with the cure.
+fn too_many_connections(max_connections: usize, open_files: Option<u64>) -> String {
+    let allowed = affordable(max_connections, open_files);
+    let (limit, cure) = match open_files.filter(|_| allowed < max_connections) {
+        Some(files) => {
+            (format!("the limit of {files} open files"), "that limit (ulimit -n, or LimitNOFILE of systemd)")
+        }
+        None => ("[edge] max_connections".to_owned(), "that setting"),
+    };
+    format!(
+        "too many connections: {limit} allows {allowed}, and all are in use. Look for a client that does not close its \
+         connections, or raise {cure}"
+    )
 }
 
 /// How many connections there may be with this limit of open files.
@@ -669,5 +693,17 @@ mod tests {
         assert_eq!(affordable(10_000, Some(1024)), 896);
         assert_eq!(affordable(10_000, Some(100)), 50);
         assert_eq!(affordable(10, Some(1024)), 10);
+    }
+
+    #[test]
+    fn a_refused_connection_names_the_limit_that_applies() {
+        let files = too_many_connections(10_000, Some(1024));
+        assert!(files.contains("the limit of 1024 open files allows 896,") && files.contains("ulimit -n"), "{files}");
+        assert!(!files.contains("max_connections"), "{files}");
+
+        for open_files in [None, Some(1024)] {
+            let setting = too_many_connections(896, open_files);
+            assert!(setting.contains("max_connections allows 896,") && !setting.contains("files"), "{setting}");
+        }
     }
 }

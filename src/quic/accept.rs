@@ -60,7 +60,7 @@ impl RaftTransportService {
                 let why = format!("{pending} handshakes are pending");
                 let reason = Reason::Ours(CloseCode::Overloaded, why);
                 let who = Remote::Address(remote.ip());
-                self.shared.refusals.record(who, None, &reason);
+                self.shared.record_refusal(who, None, &reason);
                 incoming.refuse();
                 continue;
             };
@@ -94,7 +94,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
             serve(&shared, accepted).await;
         }
         Err(reason) => {
-            if matches!(reason, Reason::Certificate(_)) {
+            if matches!(reason, Reason::Certificate(..)) {
                 shared.forget_address(remote);
             }
             if let Some(connection) = &known {
@@ -110,7 +110,7 @@ async fn receive(shared: Arc<Shared>, incoming: Incoming, room: OwnedSemaphorePe
                 Reason::Timeout if known.is_none() && is_connected(&shared, remote) => {
                     tracing::debug!(%who, %remote, "the dialer has connected by another attempt");
                 }
-                _ => shared.refusals.record(who, Some(remote), &reason),
+                _ => shared.record_refusal(who, Some(remote), &reason),
             }
         }
     }
@@ -206,7 +206,7 @@ async fn serve(shared: &Shared, (link, mut send, mut recv): Opened) {
     link.close(end.code(link.class));
     if let End::Malformed(_) = end {
         let who = Remote::Node(link.peer.node);
-        shared.refusals.record(who, Some(from), &end.reason());
+        shared.record_refusal(who, Some(from), &end.reason());
     }
 }
 

@@ -216,7 +216,7 @@ impl Dialer {
         }
         if reason.is_refusal() {
             let who = Remote::Dialled(node);
-            self.shared.refusals.record(who, None, reason);
+            self.shared.record_refusal(who, None, reason);
         } else {
             tracing::debug!(node, class = ?self.class, %reason, ?wait, "not connected");
         }

@@ -30,7 +30,7 @@ impl DialFailures {
             // That node may start again with an empty directory, and listens only briefly before it founds a cluster.
             Reason::Theirs(CloseCode::WrongDestination) => Redial::Slow(BACKOFF_MAX),
             Reason::Ours(code, _) | Reason::Theirs(code) => code.redial(),
-            Reason::TheirsUnknown(_) | Reason::Certificate(_) | Reason::OwnCertificate(_) | Reason::Tls(_) => {
+            Reason::TheirsUnknown(_) | Reason::Certificate(..) | Reason::OwnCertificate(..) | Reason::Tls(_) => {
                 Redial::Slow(SLOW_RETRY)
             }
             _ => Redial::Backoff,

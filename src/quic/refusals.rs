@@ -16,7 +16,11 @@ use crate::wire::{CloseCode, HelloError, Malformed};
 
 /// The shortest time between two log lines for the same reason and peer.
 const QUIET: Duration = Duration::from_secs(10);
-/// Peers remembered for that; the oldest are dropped, so that a flood of addresses costs no memory.
+/// That time doubles up to this while the refusals go on.
+const LONGEST_QUIET: Duration = Duration::from_secs(600);
+/// A refusal that follows the last one after this time begins a new incident. A refused peer dials again much sooner.
+const CALM: Duration = Duration::from_secs(120);
+/// Peers remembered for these limits; the oldest are dropped, so that a flood of addresses costs no memory.
 const REMEMBERED: usize = 256;
 /// TLS alerts travel as QUIC transport errors from here on (RFC 9001, section 4.8).
 const CRYPTO: u64 = 0x100;
@@ -42,6 +46,41 @@ impl fmt::Display for Remote {
     }
 }
 
+/// What is wrong with a refused certificate.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Flaw {
+    /// No trusted CA has issued it.
+    Issuer,
+    /// It has expired, or is not valid yet.
+    Dates,
+    Other,
+}
+
+impl Flaw {
+    fn of_alert(alert: u64) -> Self {
+        match alert {
+            45 => Self::Dates,
+            48 => Self::Issuer,
+            _ => Self::Other,
+        }
+    }
+
+    /// The advice for a node that issues its own certificate from a secret, and so has no files to compare.
+    fn advice_with_secret(self) -> &'static str {
+        match self {
+            Self::Issuer => {
+                "this node and the peer have different secrets or cluster names. Correct the node that all others \
+                 refuse. To change the secret, first add the new one on all nodes (docs/certificates.md)"
+            }
+            Self::Dates => "a certificate is not valid by the other node's clock. Compare the clocks of both nodes",
+            Self::Other => {
+                "a certificate is not that of the expected node. Check the addresses and ids of the peers, and that \
+                 both nodes have the same secret"
+            }
+        }
+    }
+}
+
 /// Why a connection ended or was not established.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(super) enum Reason {
@@ -56,10 +95,10 @@ pub(super) enum Reason {
     TheirsUnknown(u64),
     /// This node refused the peer's certificate.
     #[error("certificate refused: {0}")]
-    Certificate(String),
+    Certificate(String, Flaw),
     /// The peer refused this node's certificate.
     #[error("the peer refused this node's certificate: {0}")]
-    OwnCertificate(&'static str),
+    OwnCertificate(&'static str, Flaw),
     /// The TLS handshake failed for another reason.
     #[error("TLS failed: {0}")]
     Tls(String),
@@ -86,8 +125,8 @@ impl Reason {
         match self {
             Self::Ours(code, _) | Self::Theirs(code) => code.name(),
             Self::TheirsUnknown(_) => "unknown close code",
-            Self::Certificate(_) => "certificate refused",
-            Self::OwnCertificate(_) => "own certificate refused",
+            Self::Certificate(..) => "certificate refused",
+            Self::OwnCertificate(..) => "own certificate refused",
             Self::Tls(_) => "tls",
             Self::Dns(..) => "DNS failure",
             Self::Address(..) => "address",
@@ -103,20 +142,32 @@ impl Reason {
             Self::Ours(code, _) | Self::Theirs(code) => {
                 !matches!(code, CloseCode::Shutdown | CloseCode::Replaced | CloseCode::Rotating)
             }
-            Self::TheirsUnknown(_) | Self::Certificate(_) | Self::OwnCertificate(_) | Self::Tls(_) => true,
+            Self::TheirsUnknown(_) | Self::Certificate(..) | Self::OwnCertificate(..) | Self::Tls(_) => true,
             Self::Dns(..) | Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => false,
         }
     }
 
-    fn advice(&self) -> &'static str {
+    /// What the operator of this node is told. A code that one end sends is mostly about the other end, so the advice
+    /// depends on who has closed the connection.
+    fn advice(&self, who: Remote, has_secret: bool) -> &'static str {
         match self {
+            Self::Ours(CloseCode::WrongDestination, _) if !matches!(who, Remote::Dialled(_)) => {
+                "this node is not the member that the peer expects, most likely because this node's data directory is \
+                 empty or another one. Unless it was replaced already, mount or restore its old directory, or else \
+                 `replace` this node. If the peer expects another id, correct that address there"
+            }
+            Self::Ours(CloseCode::RolledBack, _) => {
+                "the peer's data directory is an old copy: delete it there, and use replace for the peer"
+            }
+            Self::Ours(CloseCode::Revoked, _) => "the peer's certificate is revoked: issue a new certificate for it",
+            Self::Certificate(_, flaw) | Self::OwnCertificate(_, flaw) if has_secret => flaw.advice_with_secret(),
             Self::Ours(code, _) | Self::Theirs(code) => code.advice(),
             Self::TheirsUnknown(_) => "compare the versions of both nodes",
-            Self::Certificate(_) => {
+            Self::Certificate(..) => {
                 "compare the peer's certificate, its dates and CA with this node's CA bundle; \
                  `conveyor-raft certs` makes new ones"
             }
-            Self::OwnCertificate(_) => "compare this node's certificate, its dates and CA with the peer's CA bundle",
+            Self::OwnCertificate(..) => "compare this node's certificate, its dates and CA with the peer's CA bundle",
             Self::Tls(_) => "see that both run conveyor-raft and show a certificate",
             Self::Dns(..) | Self::Address(..) => "check the peer's address",
             Self::Timeout | Self::Lost(_) | Self::Stream(_) => "check the network",
@@ -126,7 +177,7 @@ impl Reason {
 
 impl From<IdentityError> for Reason {
     fn from(error: IdentityError) -> Self {
-        Self::Certificate(error.to_string())
+        Self::Certificate(error.to_string(), Flaw::Other)
     }
 }
 
@@ -150,13 +201,15 @@ impl From<ConnectionError> for Reason {
                 CloseCode::from_number(number).map_or(Self::TheirsUnknown(number), Self::Theirs)
             }
             ConnectionError::TransportError(error) => match u64::from(error.code).checked_sub(CRYPTO) {
-                Some(alert) if alert_name(alert).is_some() => Self::Certificate(explain(error.reason)),
+                Some(alert) if alert_name(alert).is_some() => {
+                    Self::Certificate(explain(error.reason), Flaw::of_alert(alert))
+                }
                 Some(_) => Self::Tls(error.reason),
                 None => Self::Lost(error.to_string()),
             },
             ConnectionError::ConnectionClosed(close) => match u64::from(close.error_code).checked_sub(CRYPTO) {
                 Some(alert) => match alert_name(alert) {
-                    Some(name) => Self::OwnCertificate(name),
+                    Some(name) => Self::OwnCertificate(name, Flaw::of_alert(alert)),
                     None => Self::Tls(format!("the peer sent alert {alert}")),
                 },
                 None => Self::Lost(format!("closed by the peer: {}", close.error_code)),
@@ -204,12 +257,17 @@ struct State {
 #[derive(Debug)]
 struct Recent {
     logged: Instant,
+    /// When the last refusal happened, whether or not it was logged.
+    seen: Instant,
+    /// How long after `logged` the next line is due.
+    quiet: Duration,
     suppressed: u64,
 }
 
 impl Refusals {
-    /// Counts a refusal, and logs it unless the same one was logged recently.
-    pub(super) fn record(&self, who: Remote, at: Option<SocketAddr>, reason: &Reason) {
+    /// Counts a refusal, and logs it unless the same one was logged recently. `has_secret` says whether all that this
+    /// node trusts comes from a secret.
+    pub(super) fn record(&self, who: Remote, at: Option<SocketAddr>, reason: &Reason, has_secret: bool) {
         let now = Instant::now();
         let Some(suppressed) = self.count(who, reason.name(), now) else {
             return;
@@ -220,7 +278,7 @@ impl Refusals {
             why = printable(reason),
             suppressed,
             "peer refused: {}",
-            reason.advice()
+            reason.advice(who, has_secret)
         );
     }
 
@@ -229,10 +287,12 @@ impl Refusals {
         let mut state = lock(&self.state);
         *state.counts.entry(name).or_default() += 1;
         if let Some(recent) = state.recent.get_mut(&(name, who)) {
-            if now.duration_since(recent.logged) < QUIET {
+            let lasts = now.duration_since(std::mem::replace(&mut recent.seen, now)) < CALM;
+            if lasts && now.duration_since(recent.logged) < recent.quiet {
                 recent.suppressed += 1;
                 return None;
             }
+            recent.quiet = if lasts { LONGEST_QUIET.min(2 * recent.quiet) } else { QUIET };
             recent.logged = now;
             return Some(std::mem::take(&mut recent.suppressed));
         }
@@ -242,7 +302,7 @@ impl Refusals {
                 state.recent.remove(&key);
             }
         }
-        let fresh = Recent { logged: now, suppressed: 0 };
+        let fresh = Recent { logged: now, seen: now, quiet: QUIET, suppressed: 0 };
         state.recent.insert((name, who), fresh);
         Some(0)
     }
@@ -267,6 +327,35 @@ mod tests {
     }
 
     #[test]
+    fn both_ends_of_a_refusal_blame_the_same_node() {
+        let ours = |code, who| Reason::Ours(code, String::new()).advice(who, false);
+        let theirs = |code| Reason::Theirs(code).advice(Remote::Dialled(2), false);
+
+        let empty = ours(CloseCode::WrongDestination, Remote::Node(1));
+        assert!(empty.starts_with("this node is not") && empty.contains("`replace` this node"), "{empty}");
+        for advice in [theirs(CloseCode::WrongDestination), ours(CloseCode::WrongDestination, Remote::Dialled(2))] {
+            assert!(advice.starts_with("the peer is not") && advice.contains("`replace` the peer"), "{advice}");
+        }
+
+        for code in [CloseCode::RolledBack, CloseCode::Revoked] {
+            assert!(!ours(code, Remote::Node(1)).contains("this node"), "{code:?}");
+            assert!(theirs(code).contains("this node"), "{code:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_node_with_a_bundle_is_told_to_compare_it() {
+        for (alert, cause) in [(48, "different secrets"), (45, "clocks"), (46, "addresses")] {
+            let flaw = Flaw::of_alert(alert);
+            for reason in [Reason::Certificate(String::new(), flaw), Reason::OwnCertificate("", flaw)] {
+                let advice = reason.advice(Remote::Dialled(2), true);
+                assert!(advice.contains(cause) && !advice.contains("bundle"), "{advice}");
+                assert!(reason.advice(Remote::Dialled(2), false).contains("CA bundle"));
+            }
+        }
+    }
+
+    #[test]
     fn refusal_log_is_rate_limited() {
         let refusals = Refusals::default();
         let (start, who) = (Instant::now(), Remote::Node(3));
@@ -278,8 +367,21 @@ mod tests {
         assert_eq!(refusals.count(who, "revoked", start), Some(0));
         assert_eq!(refusals.count(who, "role", start + QUIET), Some(7));
         assert_eq!(refusals.count(who, "role", start + QUIET), None);
-        assert_eq!(refusals.count(who, "role", start + 2 * QUIET), Some(1));
+        assert_eq!(refusals.count(who, "role", start + 3 * QUIET), Some(1));
         assert_eq!(refusals.counts(), [("revoked", 1), ("role", 12)]);
+    }
+
+    #[test]
+    fn a_lasting_refusal_is_logged_at_growing_intervals_and_a_new_one_at_once() {
+        let refusals = Refusals::default();
+        let start = Instant::now();
+        let logged = |seconds: std::ops::Range<u64>| -> Vec<u64> {
+            let is_due = |at: &u64| refusals.count(Remote::Node(3), "role", start + Duration::from_secs(*at)).is_some();
+            seconds.filter(is_due).collect()
+        };
+
+        assert_eq!(logged(0..1900), [0, 10, 30, 70, 150, 310, 630, 1230, 1830]);
+        assert_eq!(logged(2020..2040), [2020, 2030]);
     }
 
     #[test]

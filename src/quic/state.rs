@@ -17,7 +17,7 @@ use super::link::Link;
 use super::link::send_queue::SendQueue;
 use super::options::{TransportOptions, tuning};
 use super::peer::Peer;
-use super::refusals::Refusals;
+use super::refusals::{Reason, Refusals, Remote};
 use super::stats::{LinkId, PeerTransport, Totals};
 use crate::concurrency::lock;
 use crate::in_use::InUse;
@@ -89,6 +89,12 @@ impl fmt::Debug for Shared {
 impl Shared {
     pub(super) fn labels(&self) -> NodeLabels {
         NodeLabels::new(self.cluster, self.me.node)
+    }
+
+    /// Counts a refusal, and logs it with the advice that fits this node's credentials.
+    pub(super) fn record_refusal(&self, who: Remote, at: Option<SocketAddr>, reason: &Reason) {
+        let has_secret = lock(&self.current).credentials.trusts_only_secret();
+        self.refusals.record(who, at, reason, has_secret);
     }
 
     pub(super) fn new(options: &TransportOptions, congestion: CongestionControl, sink: EventSink) -> Arc<Self> {

@@ -112,7 +112,7 @@ impl CloseCode {
         }
     }
 
-    /// Advice for the operator.
+    /// Advice for the operator of the node that receives the code.
     pub(crate) const fn advice(self) -> &'static str {
         match self {
             Self::Shutdown | Self::Replaced | Self::Rotating => "nothing to do",
@@ -129,7 +129,11 @@ impl CloseCode {
                 "compare the cluster ids (certs/cluster.toml, or [peers] cluster and cluster_id) and the history of \
                  both data directories; one of them belongs to another cluster"
             }
-            Self::WrongDestination => "check the peer addresses; if that node lost its data directory, use replace",
+            Self::WrongDestination => {
+                "the peer is not the member that this node expects, most likely because the peer's data directory is \
+                 empty or another one. Unless it was replaced already, mount or restore its old directory, or else \
+                 `replace` the peer. If its directory is in order, check the peer addresses"
+            }
             Self::HelloMismatch => "give the node the certificate that was issued for its id",
             Self::Role => "use the node's peer certificate (node-<id>/peer.pem)",
             Self::RolledBack => "the data directory is an old copy: delete it and use replace for this node",

@@ -4,8 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use conveyor_raft::network::RaftNetwork;
+use conveyor_raft::quic::TransportOptions;
 use conveyor_raft::quic::certs::{CertsError, ClusterCa, show};
 use conveyor_raft::quic::{ClientRole, CredentialFiles, Credentials, Secret, SecretError};
+use conveyor_raft::types::Incarnation;
+
+use crate::common::wait::retry;
+use crate::support::logs::logs;
+use crate::support::{Node, WAIT, loopback};
 
 fn generated() -> String {
     Secret::generate().expect("random").expose()
@@ -98,5 +105,20 @@ fn exports_share_a_directory_and_contain_no_key_of_a_ca() {
     assert_eq!(all.len(), 5);
     for info in all {
         assert!(info.trusted && info.is_ca == info.key_mode.is_none(), "{info:?}");
+    }
+}
+
+#[test]
+fn nodes_with_different_secrets_are_told_so() {
+    let log = logs();
+    let [mut dialer, acceptor] = [71, 72].map(|id| {
+        let credentials = Credentials::from_secret(&Secret::generate().expect("random"), "shop", id).expect("issued");
+        Node::with(TransportOptions::new(loopback(), credentials, Incarnation([id as u8; 16])))
+    });
+    dialer.transport.set_peers(&[acceptor.peer()]);
+
+    for who in ["who=node 72, dialled".to_owned(), format!("at={} ", dialer.address)] {
+        let words = ["peer refused: this node and the peer have different secrets", &who];
+        retry(WAIT, || log.with(&words).pop().ok_or(&who));
     }
 }

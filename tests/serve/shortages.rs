@@ -90,6 +90,7 @@ async fn clients_leave_open_files_to_the_log() {
     assert!(open <= LIMIT - LIMIT / 4, "{open} files are open");
     drop(crowd);
     propose(&site).await;
+    assert!(site.log(1).contains("too many connections: the limit of 128 open files allows 64,"), "{}", site.log(1));
 }
 
 /// The program as on a machine of 128 cores, where about `threads` can be started. Their stacks fill a limit of memory,

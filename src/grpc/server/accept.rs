@@ -70,11 +70,18 @@ pub(crate) fn connection_of<T>(request: &tonic::Request<T>) -> Option<u64> {
 /// When a connection last received anything.
 pub(super) type LastRead = Arc<Mutex<tokio::time::Instant>>;
 
+/// How many connections a port may have.
+pub(crate) struct ConnectionLimit {
+    pub(crate) permits: Arc<Semaphore>,
+    /// What the log says about a connection beyond the limit: what sets it, and the cure.
+    pub(crate) refusal: String,
+}
+
 /// Accepts connections for ever. Each gets a task, which runs `serve` after the handshake.
 pub(crate) async fn accept<F: Future<Output = ()> + Send>(
     listener: EdgeListener,
     security: Security,
-    permits: Arc<Semaphore>,
+    limit: ConnectionLimit,
     connections: Arc<Connections>,
     overload: Arc<Overload>,
     serve: impl FnOnce(EdgeIo) -> F + Clone + Send + 'static,
@@ -92,8 +99,8 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
             }
         };
         let from = accepted.from();
-        let Ok(permit) = permits.clone().try_acquire_owned() else {
-            refusals.log(from, "too many connections; raise [edge] max_connections if this is wanted");
+        let Ok(permit) = limit.permits.clone().try_acquire_owned() else {
+            refusals.log(from, &limit.refusal);
             continue;
         };
         let security = security.clone();

@@ -288,6 +288,11 @@ impl Credentials {
         Self(self.0, Some(renew))
     }
 
+    /// Whether these are from a secret, and trust no company's CAs.
+    pub(crate) fn trusts_only_secret(&self) -> bool {
+        self.1.is_some() && self.0.parts.trust.company().is_none()
+    }
+
     /// New credentials, if these are from a secret and their dates do not fit the clock.
     pub(super) fn renewed(&self) -> Option<Self> {
         self.1.as_ref()?()

@@ -230,7 +230,7 @@ impl Shared {
         let reason = Reason::Ours(code, explain(why));
         let at = link.connection.remote_address();
         if reason.is_refusal() {
-            self.refusals.record(who, Some(at), &reason);
+            self.record_refusal(who, Some(at), &reason);
         } else {
             tracing::info!(%who, %at, %reason, "connection closed to reconnect with current certificates");
         }

@@ -17,7 +17,7 @@ use crate::network::LinkClass;
 use crate::quic::company::verifier::explain;
 use crate::quic::identity::{Identity, IdentityError};
 use crate::quic::limits::HELLO_TIMEOUT;
-use crate::quic::refusals::Reason;
+use crate::quic::refusals::{Flaw, Reason};
 use crate::quic::state::{Claim, Shared};
 use crate::quic::tls::TrustError;
 use crate::types::{NodeId, ReplicaId};
@@ -36,7 +36,7 @@ pub(in crate::quic) fn chain_of(connection: &Connection) -> Vec<CertificateDer<'
 pub(in crate::quic) fn refuse(connection: &Connection, reason: &Reason) {
     let code = match reason {
         Reason::Ours(code, _) => *code,
-        Reason::Certificate(_) => CloseCode::Role,
+        Reason::Certificate(..) => CloseCode::Role,
         _ => CloseCode::HelloTimeout,
     };
     close(connection, code);
@@ -108,7 +108,7 @@ impl Shared {
                 let why = "its certificate was revoked".to_owned();
                 Err(Reason::Ours(CloseCode::Revoked, why))
             }
-            Err(TrustError::Untrusted(why)) => Err(Reason::Certificate(explain(why))),
+            Err(TrustError::Untrusted(why)) => Err(Reason::Certificate(explain(why), Flaw::Other)),
         }
     }
 
