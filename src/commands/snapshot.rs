@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 use crate::commands::balancer::warn_of_balancers;
 use crate::commands::client::{Client, ClientArgs, answer};
 use crate::commands::output::{note, say};
-use crate::node::NO_SNAPSHOT_ADVICE;
+use crate::node::ReportedAdvice;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::{TriggerSnapshotRequest, TriggerSnapshotResponse};
 use crate::server::failure::{Exit, Failure};
@@ -68,8 +68,8 @@ async fn until_hopeless(client: &Client, node: Channel) -> Failure {
             Ok(status) => status,
             Err(failure) => break format!("the node no longer answers: {failure}"),
         };
-        if let Some(advice) = status.advice.filter(|advice| advice.contains(NO_SNAPSHOT_ADVICE)) {
-            break advice;
+        if ReportedAdvice::NoSnapshot.is_in(&status) {
+            break status.advice().to_owned();
         }
         if status.applied_index == 0 {
             break "the node has applied no entry yet".to_owned();

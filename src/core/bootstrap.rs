@@ -12,15 +12,8 @@ use super::features::Versions;
 use super::interface::BootstrapMembers;
 use super::message::{Found, FoundReply, FoundStatus, Message};
 use super::peer::Peer;
-use super::{AppendSource, Configuration, EntrySummary, Event, MemberInfo, Output, RaftCore, RaftRole};
+use super::{AdviceSubject, AppendSource, Configuration, EntrySummary, MemberInfo, Output, RaftCore, RaftRole};
 use crate::types::{HardState, LogId, Micros, NodeId, ReplicaId, Timeouts};
-
-/// The advice of a node that knows that it was removed.
-pub(crate) const REMOVED: &str =
-    "this node was removed from its cluster: stop it; to add it again, start it with an empty data directory";
-
-/// Part of the advice of a blank node that waits to be added.
-pub(crate) const LEFT_OUT: &str = "this node's data directory is empty";
 
 /// Election timeouts after a leader's heartbeat for which a blank node counts as added. They outlast an election.
 const ADDED_TIMEOUTS: Timeouts = Timeouts(5);
@@ -34,15 +27,13 @@ pub(super) struct Bootstrap {
     members: BootstrapMembers,
     /// Members that have stored entry 1 durably, as the founder knows.
     stored: BTreeSet<ReplicaId>,
-    /// The last advice, so that it is not repeated at every tick.
-    last_advice: String,
     /// Until then this blank node knows that it is a member, which waits for its first entries or snapshot.
     added_until: Micros,
 }
 
 impl Bootstrap {
     pub(super) fn new(members: BootstrapMembers) -> Self {
-        Self { members, stored: BTreeSet::new(), last_advice: String::new(), added_until: 0 }
+        Self { members, stored: BTreeSet::new(), added_until: 0 }
     }
 }
 
@@ -157,7 +148,7 @@ impl RaftCore {
              again",
             self.hard.term
         );
-        self.advise(text, out);
+        self.advise(AdviceSubject::Founding, text, out);
     }
 
     /// A blank node whose peers belong to a cluster: most likely its directory was wiped.
@@ -175,9 +166,7 @@ impl RaftCore {
     pub(super) fn note_added(&mut self, now: Micros) {
         self.bootstrap.added_until = now + ADDED_TIMEOUTS * self.settings.election_timeout_max;
         // The advice is due again if the node is removed while it is still blank.
-        if self.bootstrap.last_advice.contains(LEFT_OUT) {
-            self.bootstrap.last_advice.clear();
-        }
+        self.last_advice.forget(AdviceSubject::LeftOut);
     }
 
     fn advise_left_out(&mut self, now: Micros, member: NodeId, out: &mut Vec<Output>) {
@@ -185,11 +174,12 @@ impl RaftCore {
             return;
         }
         let text = format!(
-            "node {member} belongs to a cluster and {LEFT_OUT}: add this node as \
-             a member, use `replace` if it was one with another directory, or restore that directory; \
-             wait if the cluster is being created right now"
+            "this node's data directory is empty, but its cluster exists, as node {member} reports. If this node was a \
+             member, mount or restore its old directory, or else run `conveyor-raft members replace {}`. If it is \
+             new, add it as a member, or wait if the cluster is being created right now",
+            self.me.node
         );
-        self.advise(text, out);
+        self.advise(AdviceSubject::LeftOut, text, out);
     }
 
     pub(super) fn advise_if_seeded_twice(&mut self, out: &mut Vec<Output>) {
@@ -197,18 +187,7 @@ impl RaftCore {
             let text = "this node was seeded, but does not lead because its list has a lower id: if another node was \
                         seeded too, start this one with an empty data directory and `join = true` \
                         (`Cluster::joining`), and add it there; otherwise only set `join = true`";
-            self.advise(text.to_owned(), out);
-        }
-    }
-
-    pub(super) fn advise_removed(&mut self, out: &mut Vec<Output>) {
-        self.advise(REMOVED.to_owned(), out);
-    }
-
-    pub(super) fn advise(&mut self, text: String, out: &mut Vec<Output>) {
-        if self.bootstrap.last_advice != text {
-            self.bootstrap.last_advice.clone_from(&text);
-            out.push(Output::Event(Event::Advice(text)));
+            self.advise(AdviceSubject::Founding, text.to_owned(), out);
         }
     }
 
@@ -326,7 +305,7 @@ impl RaftCore {
              directories and start again; otherwise use `replace` for that node",
             peer.node
         );
-        self.advise(text, out);
+        self.advise(AdviceSubject::Founding, text, out);
     }
 
     fn advise_incomplete(&mut self, node: NodeId, out: &mut Vec<Output>) {
@@ -334,6 +313,6 @@ impl RaftCore {
             "the cluster was not created: node {node} has another data directory than when this began; \
              nothing was committed, so delete this data directory and start again"
         );
-        self.advise(text, out);
+        self.advise(AdviceSubject::Founding, text, out);
     }
 }

@@ -108,6 +108,11 @@ impl RaftCore {
         self.digests.tag = tag;
     }
 
+    /// The highest index at which a quorum is known to have the same digest, or 0.
+    pub(crate) fn agreed_digest_index(&self) -> LogIndex {
+        self.digests.agreed().0
+    }
+
     /// The own state has this digest at `index`.
     pub(super) fn note_digest(&mut self, now: Micros, index: LogIndex, digest: u128, out: &mut Vec<Output>) {
         self.digests.own.add(index, digest);

@@ -12,7 +12,7 @@
 //! replica finds [`LogId::VOTE_LOST`] in its place, and asks again.
 
 use super::message::{Message, VoteReply, VoteRequest};
-use super::{Event, Output, RaftCore};
+use super::{AdviceSubject, Output, RaftCore};
 use crate::types::{LogId, LogIndex, Micros, ReplicaId};
 
 /// The round of the requests for terms. No campaign reaches it.
@@ -41,11 +41,12 @@ impl RaftCore {
             return;
         }
         self.begin_repair(out);
-        out.push(Output::Event(Event::Advice(format!(
+        let text = format!(
             "this node has lost data: it had acknowledged entry {}, which its log lacks, so its directory may be \
              an older copy. It neither votes nor counts until it has caught up and all other voters have answered",
             acknowledged.index
-        ))));
+        );
+        self.advise_each_time(AdviceSubject::Repair, text, out);
     }
 
     /// The other voters whose terms this replica still has to learn.
@@ -104,7 +105,7 @@ impl RaftCore {
                  so start that node, or replace it",
                 voter.node
             );
-            self.advise(text, out);
+            self.advise(AdviceSubject::Repair, text, out);
             return false;
         }
         if self.hard.voted_for.node == 0 {

@@ -74,11 +74,12 @@
 //! * Members: `bootstrap` creates a cluster, `membership` changes it by joint consensus, and
 //!   `silent_voters` keeps a change from ending the quorum.
 //! * Faults: `repair` (a log that lost entries), `lost_data` (an older copy of a directory), `quarantine`
-//!   (a state machine that stopped), `digests` (states that differ).
+//!   (a state machine that stopped), `digests` (states that differ), `advice` (what the operator is told).
 //!
 //! Sections cited are those of the Raft paper (extended version) unless the thesis is named.
 #![forbid(unsafe_code)]
 
+mod advice;
 mod bootstrap;
 mod change;
 mod commit_notice;
@@ -129,9 +130,11 @@ pub use message::*;
 
 use crate::types::random::Random;
 use crate::types::{HardState, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term, TermRuns, WriteId};
+pub(crate) use advice::AdviceSubject;
+use advice::LastAdvice;
+#[cfg(feature = "grpc")]
+pub(crate) use advice::REMOVED;
 use bootstrap::Bootstrap;
-pub(crate) use bootstrap::LEFT_OUT;
-pub(crate) use bootstrap::REMOVED;
 pub(crate) use configuration::{FEATURES, LARGE_COMMANDS_LEVEL, READ_LEVEL};
 use digests::Digests;
 pub(crate) use digests::digests_conflict;
@@ -210,8 +213,10 @@ pub struct RaftCore {
     campaign: Campaign,
     /// The evidence for longer election timeouts. A new collection begins whenever a leader is known.
     stretch: Stretch,
-    /// The progress of creating the cluster, and the last advice to the operator. None of it is stored.
+    /// The progress of creating the cluster. None of it is stored.
     bootstrap: Bootstrap,
+    /// What the operator was told last. It is not stored.
+    last_advice: LastAdvice,
     /// The nodes that have connected or were led, members or not; none is ever removed. A leader has one for each of
     /// `others`, whose `match_index` lies within its log. In other roles only what concerns the streams is current.
     peers: BTreeMap<NodeId, Peer>,
@@ -306,6 +311,7 @@ impl RaftCore {
             campaign: Campaign::default(),
             stretch: Stretch::default(),
             bootstrap: Bootstrap::new(bootstrap),
+            last_advice: LastAdvice::default(),
             peers: BTreeMap::new(),
             reads: Reads::default(),
             transfer: Transfer::default(),

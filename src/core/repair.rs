@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use super::message::{Class, ReadIndexReply, ReplicaState};
 use super::peer::Peer;
-use super::{Output, RaftCore};
+use super::{AdviceSubject, Output, RaftCore};
 use crate::types::{LogId, NodeId, ReplicaId, Term, WriteId};
 
 /// The state of a repair.
@@ -193,7 +193,7 @@ impl RaftCore {
     pub(super) fn advise_repair(&mut self, out: &mut Vec<Output>) {
         let text = "the log of this replica is under repair: it does not vote until it has caught up \
                     with a leader, which the other voters must elect without it";
-        self.advise(text.to_owned(), out);
+        self.advise(AdviceSubject::Repair, text.to_owned(), out);
     }
 }
 

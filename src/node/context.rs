@@ -367,14 +367,21 @@ impl NodeContext {
 
     /// Shows the latest result of a check in the status. A new finding is also logged, counted and sent as an event.
     pub(super) fn advise(&self, check: Check, finding: Option<Finding>) {
-        let Some(text) = finding.map(|finding| finding.to_string()) else {
-            self.published().findings.remove(&check);
-            return;
+        let Some(finding) = finding else {
+            return self.published().findings.end(check);
         };
-        let before = self.published().findings.insert(check, text.clone());
-        if before.as_ref() != Some(&text) {
-            self.emit(NodeEvent::Advice(text));
+
+        let is_new = self.published().findings.get(check) != Some(&finding);
+        if is_new {
+            self.advise_each_time(check, finding);
         }
+    }
+
+    /// Shows, logs, counts and sends a finding, even if the status has it already.
+    pub(super) fn advise_each_time(&self, check: Check, finding: Finding) {
+        let text = finding.to_string();
+        self.published().findings.set(check, finding);
+        self.emit(NodeEvent::Advice(text));
     }
 
     pub(super) fn takes_fingerprints(&self) -> bool {

@@ -124,7 +124,6 @@ pub(crate) struct Driver<M: Medium, N: RaftNetwork> {
     checked_at: Micros,
     /// When the leader may be asked again where a repair ends.
     next_repair_query: Micros,
-    advice: Option<String>,
     failure: Option<String>,
     stopping: bool,
 }
@@ -204,7 +203,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             next_status: 0,
             checked_at: 0,
             next_repair_query: 0,
-            advice: None,
             failure: None,
             stopping: false,
         };

@@ -5,11 +5,11 @@ mod proto;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::findings::Check;
+use super::findings::{Finding, Findings};
 use super::versions::MemberSupport;
 use crate::core::{Configuration, Fitness, PeerProgress, RaftRole, Versions};
 use crate::error::LeaderHint;
-use crate::proto::UpgradeStatus;
+use crate::proto::{StatusResponse, UpgradeStatus};
 use crate::quic::PeerTransport;
 use crate::types::{ClusterId, Incarnation, LogId, LogIndex, Micros, NodeId, ReplicaId, Term};
 
@@ -148,13 +148,35 @@ pub struct SnapshotCounters {
 }
 
 /// The advice of a node whose last attempt at a snapshot has failed.
-/// It is public for the `conveyor-raft` program, and is no part of the API.
+/// Other releases look for this text, so it must not change. It is no part of the API.
 pub const NO_SNAPSHOT_ADVICE: &str = "no snapshot can be written, so the log grows";
 
 /// Part of the advice of a node that keeps out a member's successor. The member's [`ReplicaId`] follows, so that a
-/// replacement at another node can look for it. It is public for the `conveyor-raft` program, and is no part of the
-/// API.
+/// replacement at another node can look for it. So this text must not change. It is no part of the API.
 pub const CONTESTED_ADVICE: &str = "this node refuses an empty data directory in favour of";
+
+/// Advice on which another process acts. Only its text is sent, also by other releases.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReportedAdvice<'a> {
+    /// See [`NO_SNAPSHOT_ADVICE`].
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "the commands use it"))]
+    NoSnapshot,
+    /// See [`CONTESTED_ADVICE`].
+    Contested { node: NodeId, incarnation: &'a str },
+}
+
+impl ReportedAdvice<'_> {
+    /// Whether a node has answered with this advice. No other code decides by the text of advice.
+    pub(crate) fn is_in(self, status: &StatusResponse) -> bool {
+        let advice = status.advice();
+        match self {
+            Self::NoSnapshot => advice.contains(NO_SNAPSHOT_ADVICE),
+            Self::Contested { node, incarnation } => {
+                advice.contains(&format!("{CONTESTED_ADVICE} {node}@{incarnation}"))
+            }
+        }
+    }
+}
 
 /// Work that the node repeats if it fails. No caller sees the error, so the status shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -210,7 +232,6 @@ pub(crate) struct PublishedStatus {
     pub(crate) support: MemberSupport,
     /// While there is no configuration, the nodes that are dialled.
     pub(crate) awaited: Vec<PeerStatus>,
-    pub(crate) advice: Option<String>,
     /// Why this node is slow, while it is. The status adds that to the advice.
     pub(crate) slow: Option<String>,
     pub(crate) fitness: Fitness,
@@ -221,8 +242,8 @@ pub(crate) struct PublishedStatus {
     pub(crate) copy_progress: Option<String>,
     /// A sentence about each kind of work whose last attempt failed, which the status also adds to the advice.
     pub(crate) retried: BTreeMap<Retried, String>,
-    /// What the checks of a serde state have found, which is advice too.
-    pub(crate) findings: BTreeMap<Check, String>,
+    /// What the core, the driver and the checks of the state have found, which is advice too.
+    pub(crate) findings: Findings,
     pub(crate) failure: Option<String>,
     pub(crate) stopping: bool,
     pub(crate) disk_full: bool,
@@ -251,9 +272,14 @@ impl PublishedStatus {
 
     /// Computes [`NodeStatus::advice`].
     pub(crate) fn all_advice(&self) -> Option<String> {
-        let all = self.advice.iter().chain(&self.copy_troubles).chain(&self.stalls);
-        let all: Vec<_> =
-            all.chain(&self.slow).chain(self.retried.values()).chain(self.findings.values()).cloned().collect();
+        let sentences = self.copy_troubles.iter().chain(&self.stalls).chain(&self.slow).chain(self.retried.values());
+        let all: Vec<_> = self
+            .findings
+            .of_cluster()
+            .map(Finding::to_string)
+            .chain(sentences.cloned())
+            .chain(self.findings.of_state().map(Finding::to_string))
+            .collect();
         (!all.is_empty()).then(|| all.join("; "))
     }
 
@@ -266,4 +292,16 @@ impl PublishedStatus {
 pub(crate) fn leader_hint(node: Option<NodeId>, configuration: Option<&Arc<Configuration>>, term: Term) -> LeaderHint {
     let member = node.and_then(|node| configuration?.member(node));
     LeaderHint { node, endpoint: member.map_or_else(String::new, |member| member.client_endpoint.clone()), term }
+}
+
+#[cfg(test)]
+#[test]
+fn the_advice_of_earlier_releases_is_recognised() {
+    let advice = "no snapshot can be written, so the log grows: disk full; this node refuses an empty data directory \
+                  in favour of 2@0a, which has the same id: stop one of the two";
+    let status = StatusResponse { advice: Some(advice.to_owned()), ..StatusResponse::default() };
+    let contested = |node| ReportedAdvice::Contested { node, incarnation: "0a" };
+
+    assert!(ReportedAdvice::NoSnapshot.is_in(&status) && contested(2).is_in(&status));
+    assert!(!ReportedAdvice::NoSnapshot.is_in(&StatusResponse::default()) && !contested(3).is_in(&status));
 }

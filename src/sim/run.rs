@@ -365,7 +365,7 @@ impl<W: Workload> World<W> {
                 let role = core.role();
                 let repairing = if host.repairing { " under repair," } else { "" };
                 let published = process.context.published();
-                let advice = published.advice.clone().unwrap_or_default();
+                let advice = published.all_advice().unwrap_or_default();
                 let of = core.configurations().last().map(|(index, of)| (*index, summary(of)));
                 let (index, members) = of.unwrap_or_default();
                 format!(

@@ -15,7 +15,7 @@ use crate::commands::client::{Client, ClientArgs};
 use crate::commands::output::{self, note, say};
 use crate::commands::status::why_unreached;
 use crate::grpc::detail;
-use crate::node::CONTESTED_ADVICE;
+use crate::node::ReportedAdvice;
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::member_change::Change;
 use crate::proto::{
@@ -435,9 +435,8 @@ async fn runs(client: &Client, view: &MembershipResponse, member: &Member) -> bo
 /// Whether a member refuses an empty data directory because `member` is connected. The operator would take that one for
 /// the voter.
 async fn is_contested(client: &Client, member: &Member) -> bool {
-    let sentence = format!("{CONTESTED_ADVICE} {}@{}", member.node_id, member.incarnation);
-    let refuses = |status: &StatusResponse| status.advice().contains(&sentence);
-    find_status(client, None, refuses).await.is_some()
+    let advice = ReportedAdvice::Contested { node: member.node_id, incarnation: &member.incarnation };
+    find_status(client, None, |status| advice.is_in(status)).await.is_some()
 }
 
 /// The first `wanted` status of a member that any of the endpoints, or `another`, can get.

@@ -197,6 +197,7 @@ pub struct Probe {
     /// The node's disk is full, and its leader's is not.
     leader_has_room: bool,
     store_is_failing: bool,
+    is_removed: bool,
     why_not: Option<&'static str>,
     /// Why clients are better off at another node.
     why_clients_leave: Option<&'static str>,
@@ -223,6 +224,7 @@ impl Probe {
         self.leader_has_room = standing.leader_has_room;
         self.stale = stale;
         self.store_is_failing = node.store_is_failing();
+        self.is_removed = node.is_removed();
         self.judge(&status, edge, now, UnixTime::now().as_secs())
     }
 
@@ -265,7 +267,7 @@ impl Probe {
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
-            (status.advice.as_ref().is_some_and(|advice| advice.contains(REMOVED)), REMOVED),
+            (self.is_removed, REMOVED),
             (stopped, "the state machine has stopped at a command: see the status"),
             (own.any(|end| end < today), EXPIRED),
             (status.disk_full, DISK_FULL),
@@ -422,6 +424,17 @@ mod tests {
         let statuses = [ITSELF, LIVE].map(|name| serving(name, &names, verdict));
         let expected = [ServingStatus::NotServing, ServingStatus::Serving];
         assert_eq!(statuses, expected.map(Some));
+    }
+
+    #[test]
+    fn a_removal_makes_a_node_unready_and_advice_that_quotes_one_does_not() {
+        let mut removed = Probe { is_removed: true, ..Probe::default() };
+        assert_eq!(removed.judge(&healthy(1), None, Instant::now(), 0), (true, false));
+        assert_eq!((removed.why_not(), removed.why_clients_leave), (Some(REMOVED), Some(REMOVED)));
+
+        // Advice may hold the error of a state machine, which can say anything.
+        let quotes = NodeStatus { advice: Some(format!("the timers do not run: {REMOVED}")), ..healthy(1) };
+        assert_eq!(Probe::default().judge(&quotes, None, Instant::now(), 0), (true, true));
     }
 
     #[test]

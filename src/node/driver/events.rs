@@ -8,6 +8,7 @@ use crate::error::TransferError;
 use crate::network::RaftNetwork;
 use crate::node::context::NodeContext;
 use crate::node::events::NodeEvent;
+use crate::node::findings::{Check, Finding};
 use crate::node::inbox::Request;
 use crate::node::status::PublishedStatus;
 use crate::types::{LogIndex, NodeId};
@@ -61,13 +62,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 self.dial();
             }
             Event::Advice(text) => {
-                self.context.emit(NodeEvent::Advice(text.clone()));
-                self.advice = Some(text);
+                let subject = self.core.advice_subject();
+                self.context.advise_each_time(Check::Core, Finding::Core { subject, text });
             }
             Event::Diverged { index, own, agreed } => report_divergence(&self.context, index, own, agreed),
-            Event::StatesDiffer { index, digests } => {
-                self.advice = Some(report_different_states(&self.context, index, &digests));
-            }
+            Event::StatesDiffer { index, digests } => report_different_states(&self.context, index, digests),
             Event::Fatal(text) => self.failed(text),
         }
     }
@@ -172,7 +171,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.stopping = self.stopping;
             published.disk_full = self.log.refuses_entries();
             published.disk_stalls = self.health.disk.stalls();
-            published.advice.clone_from(&self.advice);
+            published.findings.note_agreement(self.core.agreed_digest_index());
             published.failure.clone_from(&self.failure);
             self.publish_peers(now, &mut published);
             let indexes = (self.core.commit(), self.core.applied());
@@ -205,17 +204,9 @@ fn report_divergence(context: &NodeContext, index: LogIndex, own: u128, agreed: 
     tracing::error!(node, index, own, agreed, "state digest differs from the quorum's");
 }
 
-/// Returns advice. No automatic repair would be safe: an operator has to find out which state is right.
-fn report_different_states(context: &NodeContext, index: LogIndex, digests: &[(NodeId, u128)]) -> String {
+fn report_different_states(context: &NodeContext, index: LogIndex, digests: Vec<(NodeId, u128)>) {
     context.metrics.digest_mismatches.increment(1);
-    let has = |(node, digest): &(NodeId, u128)| format!("node {node} has {digest:032x}");
-    let all: Vec<_> = digests.iter().map(has).collect();
-    let text = format!(
-        "the states of the members differ at index {index} and no majority agrees ({}): start \
-         any voter that is down, and run the same program on all. Only if they still differ then, find out \
-         which is right and `replace` the wrong one",
-        all.join(", ")
-    );
-    tracing::error!(node = context.me.node, "{text}");
-    text
+    let finding = Finding::StatesDiffer { index, digests };
+    tracing::error!(node = context.me.node, "{finding}");
+    context.published().findings.set(Check::States, finding);
 }

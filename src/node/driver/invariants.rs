@@ -8,6 +8,7 @@ use super::consistency::first_false;
 use super::{Driver, STATUS_INTERVAL};
 use crate::network::RaftNetwork;
 use crate::node::events::{EventsError, NodeEvent, NodeEvents};
+use crate::node::findings::{Check, Finding};
 use crate::node::snapshots::SnapshotObserver;
 use crate::node::status::SnapshotCounters;
 use crate::types::{LogId, LogIndex, Micros, Term};
@@ -75,7 +76,7 @@ impl DriverObserver {
             events: driver.context.events.listen(),
             heard: Heard {
                 configured: driver.core.configured_at(),
-                advice: Vec::from_iter(driver.advice.clone()),
+                advice: driver.context.published().findings.of_cluster().map(Finding::to_string).collect(),
                 ..Heard::default()
             },
             before: (driver.core.last(), SnapshotCounters::default()),
@@ -150,10 +151,12 @@ impl DriverObserver {
             || core.term_at(last.index) == Some(last.term)
             || counters.installed > before.installed;
         let truncated = heard.truncated.is_some_and(|from| from <= last.index);
-        // Advice ends with a repair. That about states that differ has no event.
-        let advised = driver.advice.as_ref().is_none_or(|text| {
-            let repaired = self.repairing && !core.is_repairing();
-            !repaired && (heard.advice.contains(text) || text.starts_with("the states"))
+        // The core's advice ends with a repair. The finding on states that differ has no event.
+        let repaired = self.repairing && !core.is_repairing();
+        let advised = driver.context.published().findings.of_cluster().all(|finding| match finding {
+            Finding::Core { .. } if repaired => false,
+            Finding::StatesDiffer { .. } => true,
+            _ => heard.advice.contains(&finding.to_string()),
         });
         first_false([
             ("its advice", advised),
@@ -225,6 +228,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let listed = listed.map(|peer| (peer.node, &peer.address, connected(peer.node)));
         let awaited = shown.awaited.iter().map(|peer| (peer.node, &peer.address, peer.connected));
         let stopped_at = core.quarantined().filter(|_| !core.failed());
+        let differ = shown.findings.get(Check::States);
+        let agrees =
+            matches!(differ, Some(Finding::StatesDiffer { index, .. }) if *index <= core.agreed_digest_index());
         first_false([
             ("its peers", peers.eq(shown.peers.iter().copied())),
             ("the nodes that it awaits", listed.eq(awaited)),
@@ -236,7 +242,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             ("its counters", shown.snapshots == self.snapshots.counters()),
             ("a full disk", shown.disk_full == self.log.refuses_entries()),
             ("a stalled disk", shown.disk_stalls == self.health.disk.stalls()),
-            ("its advice", shown.advice == self.advice),
+            ("states that differ", !agrees),
         ])
     }
 

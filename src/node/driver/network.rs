@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Cause, Driver, Now, protocol_log};
 use crate::config::limits;
-use crate::core::{AppendEntries, Class, Configuration, EntrySummary, Input, LEFT_OUT, Message, PeerHello};
+use crate::core::{AppendEntries, Class, Configuration, EntrySummary, Input, Message, PeerHello};
 use crate::entry::EntryBatch;
 use crate::network::{NetworkEvent, RaftNetwork, SendOutcome};
 use crate::node::events::NodeEvent;
@@ -217,9 +217,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if let Message::Heartbeat(_) = message {
             if self.core.is_blank() {
-                // The node was added, although its first snapshot may take long to arrive.
-                let advice = &mut self.advice;
-                advice.take_if(|text| text.contains(LEFT_OUT));
+                self.context.published().findings.note_added();
             }
             self.resume_early_offer(now);
         }

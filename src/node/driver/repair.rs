@@ -31,7 +31,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn drive_repair(&mut self, now: Now) {
         if self.local_facts.repairing && !self.core.is_repairing() {
             tracing::info!(node = self.context.me.node, "the log is complete again");
-            self.advice = None;
+            self.context.published().findings.note_repaired();
         }
         if self.local_facts.repairing != self.core.announces_repair() {
             self.announce_facts();

@@ -35,7 +35,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             next_status: _,
             checked_at: _,
             next_repair_query: _,
-            advice: _,
             failure: _,
             protocol_log: _,
             stopping: _,

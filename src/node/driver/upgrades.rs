@@ -6,7 +6,7 @@ use super::{Cause, Driver, Now};
 use crate::core::{Change, ChangeError, Input, LARGE_COMMANDS_LEVEL, RaftCore, Versions};
 use crate::error::ProposeError;
 use crate::network::{Forward, ForwardOutcome, RaftNetwork};
-use crate::node::events::NodeEvent;
+use crate::node::findings::{Check, Finding};
 use crate::node::handle::members::member_info;
 use crate::node::versions::MemberSupport;
 use crate::types::ReplicaId;
@@ -147,10 +147,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// Shows in the status that this node refuses its peers because it is too old for their cluster.
     pub(super) fn advise_if_too_old(&mut self) {
         let transport = self.context.transport.as_ref();
-        if let Some(text) = transport.and_then(|transport| transport.take_unsupported())
-            && self.advice.replace(text.clone()).as_ref() != Some(&text)
-        {
-            self.context.emit(NodeEvent::Advice(text));
+        if let Some(text) = transport.and_then(|transport| transport.take_unsupported()) {
+            self.context.advise(Check::Versions, Some(Finding::TooOld(text)));
         }
     }
 }

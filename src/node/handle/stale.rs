@@ -16,6 +16,12 @@ impl<S> RaftNode<S> {
         self.context().published().standing
     }
 
+    /// Whether this node knows that it was removed from its cluster.
+    #[cfg(feature = "grpc")]
+    pub(crate) fn is_removed(&self) -> bool {
+        self.context().published().findings.is_removed()
+    }
+
     #[cfg(feature = "grpc")]
     pub(crate) fn store_is_failing(&self) -> bool {
         self.context().store_is_failing()

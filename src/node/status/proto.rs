@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::{CONTESTED_ADVICE, NodeStatus, PeerStatus, PublishedStatus, Stale};
-use crate::core::{REMOVED, RaftRole};
+use crate::core::RaftRole;
 use crate::network::LinkClass;
 use crate::node::apply::applied::Summary;
 use crate::node::context::NodeContext;
@@ -80,7 +80,7 @@ impl NodeContext {
         let members = published.configuration.as_ref();
         members.is_some_and(|members| !members.is_voter(self.me))
             && *self.stale.borrow() == Some(Stale::NoLeader)
-            && published.advice.as_deref() != Some(REMOVED)
+            && !published.findings.is_removed()
     }
 
     /// Sentences about the addresses in this node's settings.
@@ -91,7 +91,7 @@ impl NodeContext {
         let members = published.configuration.as_deref();
         let mut advice = addresses.mistakes(members);
         // A blank node that has met a cluster has a leader, or the core's advice.
-        if members.is_none() && published.leader.is_none() && published.advice.is_none() {
+        if members.is_none() && published.leader.is_none() && published.findings.of_cluster().next().is_none() {
             let awaited = || published.awaited.iter();
             let is_connected = |node| awaited().any(|peer| peer.node == node && peer.connected);
             let missing = || addresses.missing_peers(is_connected);

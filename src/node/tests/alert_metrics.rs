@@ -172,6 +172,6 @@ fn states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
         let (shown, leads) = (drivers.node(node).context.published(), node == leader);
         let mismatches = figures.of("digest_mismatches_total", node);
         assert_eq!(mismatches, u64::from(leads));
-        assert_eq!((shown.advice.is_some(), &shown.failure), (leads, &None));
+        assert_eq!((shown.all_advice().is_some(), &shown.failure), (leads, &None));
     }
 }

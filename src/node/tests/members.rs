@@ -200,7 +200,7 @@ fn find_moved(drivers: &Drivers, member: NodeId) {
 fn the_configuration_follows_a_member_that_is_found_at_its_new_address_only() {
     let (mut drivers, leader, member) = with_moved_member();
     let command = format!("members update {member} --address node-{member}:1");
-    let advice = |drivers: &Drivers| drivers.node(member).context.published().advice.clone();
+    let advice = |drivers: &Drivers| drivers.node(member).context.published().all_advice();
     let moved = |drivers: &Drivers| entry(drivers, leader, member).peer_address == format!("node-{member}:1");
     assert!(!drivers.run(20 * SECOND, moved), "not before it is found there");
     assert!(advice(&drivers).is_some_and(|advice| advice.contains(&command)));
@@ -305,7 +305,7 @@ fn advice_disappears_once_followed() {
     drivers.crash(wiped, Crash::PowerCut);
     drivers.disks[wiped as usize - 1] = MemoryDisk::new();
     drivers.start(wiped);
-    let advised = |drivers: &Drivers| drivers.node(wiped).context.published().advice.is_some();
+    let advised = |drivers: &Drivers| drivers.node(wiped).context.published().findings.core_subject().is_some();
     assert!(drivers.run(5 * SECOND, advised), "it waits, and says for what");
     let new = MemberInfo {
         replica: drivers.node(wiped).context.me,
@@ -320,7 +320,7 @@ fn advice_disappears_once_followed() {
         committed.is_some_and(|(_, it)| it.outgoing.is_empty() && it.is_voter(drivers.node(wiped).context.me))
     };
     assert!(drivers.run(5 * SECOND, votes), "it votes again");
-    assert_eq!(drivers.node(wiped).context.published().advice, None);
+    assert_eq!(drivers.node(wiped).context.published().findings.core_subject(), None);
 }
 
 /// Adds a new node as a learner at `leader`, and waits until that node knows of it.
@@ -353,7 +353,7 @@ fn a_node_whose_addition_was_dropped_says_that_it_needs_an_empty_directory() {
     let members = drivers.node(former).context.published().configuration.clone();
     assert!(members.expect("a voter").member(new).is_none());
     // The driver's advice is the one that raises events.
-    assert_eq!(drivers.node(new).context.published().advice, None);
+    assert_eq!(drivers.node(new).context.published().findings.core_subject(), None);
 }
 
 #[test]

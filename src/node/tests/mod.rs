@@ -2,6 +2,7 @@
 
 mod absences;
 mod admission;
+mod advice;
 mod alert_metrics;
 mod answers;
 mod applying;

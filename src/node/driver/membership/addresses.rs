@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::core::{Change, MemberInfo};
 use crate::network::{Forward, ForwardOutcome, LocalFacts, PeerAddress, RaftNetwork, can_be_dialled};
 use crate::node::driver::{Driver, Now};
-use crate::node::events::NodeEvent;
+use crate::node::findings::{Check, Finding};
 use crate::node::inbox::Request;
 use crate::types::{Micros, NodeId};
 use crate::wal::Medium;
@@ -72,8 +72,10 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// this member, and reports an address that differs.
     pub(in crate::node::driver) fn check_own_address(&mut self) {
         let Some(mine) = self.own_entry() else {
-            return;
+            return self.context.advise(Check::Address, None);
         };
+        self.context.published().findings.note_member(self.core.is_repairing());
+
         let advertised = &self.local_facts.peer_address;
         let configured = &mine.peer_address;
         // A port that the system chooses is another one at each start, and no peer dials a cluster of one.
@@ -83,14 +85,15 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let is_listed = addresses.is_some_and(|addresses| addresses.advertises_listed);
         let matters = !is_listed && (self.membership.has_fixed_address || !is_alone);
         let differs = matters && advertised != configured && can_be_dialled(advertised);
-        let advice = differs.then(|| {
-            format!(
-                "this node advertises {advertised}, but the cluster's configuration has {configured}: another \
-                 leader that reaches it only at the new address updates that; otherwise correct `advertise` \
-                 or run `conveyor-raft members update {} --address {advertised}`",
-                mine.replica.node
-            )
-        });
+        if differs {
+            let node = mine.replica.node;
+            let finding =
+                Finding::OtherAddress { node, advertised: advertised.clone(), configured: configured.clone() };
+            self.context.advise_each_time(Check::Address, finding);
+        } else {
+            self.context.advise(Check::Address, None);
+        }
+
         // The first entry of a node that joins may have the address of an earlier start. Without such a start, an
         // address that differs is the operator's choice.
         if !self.membership.has_seen_own_entry && !self.log.is_new() {
@@ -99,11 +102,6 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             self.membership.entry_at_start = None;
         }
         self.membership.has_seen_own_entry = true;
-        if let Some(advice) = &advice {
-            self.context.emit(NodeEvent::Advice(advice.clone()));
-        }
-        // What there was concerned joining the cluster.
-        self.advice = advice;
     }
 
     /// The answer to [`ADDRESS_QUERY`].
