@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
 
-use crate::node::RaftNode;
+use crate::node::{RaftNode, Stale};
 use crate::router::{RouterState, limits};
 
 const USED: &str = "conveyor_raft_state_limit_used_ratio";
@@ -84,7 +84,7 @@ impl Warnings {
     }
 }
 
-/// Keeps the metric and the node's advice current, until the task is aborted.
+/// Keeps the metric and the node's advice current, until the node stops or the task is aborted.
 pub(super) async fn watch_limits(node: RaftNode) {
     describe_gauge!(USED, "share of a limit of the state that is used");
     let labels = node.labels();
@@ -99,6 +99,10 @@ pub(super) async fn watch_limits(node: RaftNode) {
         let Some(state) = node.applied_within(INTERVAL).await else {
             continue;
         };
+        // The gauges may belong to a successor in this process by now.
+        if node.stale() == Some(Stale::Stopped) {
+            return;
+        }
         seen_index = state.id.index;
         for (limit, gauge) in LIMITS.iter().zip(&gauges) {
             gauge.set(limit.share(&state.view));
@@ -121,5 +125,20 @@ mod tests {
             assert_eq!(advice.is_some(), warns, "at {percent} %");
             assert!(advice.is_none_or(|text| text.contains("limit of 1 GiB")));
         }
+    }
+
+    #[cfg(feature = "testing")]
+    #[tokio::test]
+    async fn a_node_that_has_stopped_leaves_the_gauges_to_its_successor() {
+        let cluster = crate::testing::TestCluster::start(1, |_| crate::router::RouterStateMachine::new()).await;
+        let node = cluster.leader().await;
+        node.shutdown().await;
+        let figures = crate::test_recorder::Figures::default();
+        let _recorder = metrics::set_default_local_recorder(&figures);
+        gauge!(USED, &node.labels().with(&[("section", CHECKPOINTS)])).set(0.9);
+
+        tokio::time::pause();
+        let _ = tokio::time::timeout(3 * INTERVAL, watch_limits(node.clone())).await;
+        assert_eq!(figures.gauge("state_limit_used_ratio", format!("1/{CHECKPOINTS}")), 0.9);
     }
 }

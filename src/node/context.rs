@@ -272,6 +272,7 @@ impl NodeContext {
             published.leader = None;
             published.stopping = true;
         }
+        self.metrics.show_stop();
         self.leading.send_replace(None);
         self.forwarded.stop();
         self.refresh_views();

@@ -367,6 +367,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.context.publish_stop();
         self.context.events.close();
         drop(self.network);
+        // The gauges of the peers end before the log is closed, since a successor in this process may start then.
+        drop(self.metrics);
         // A state that was not confirmed must not look complete at the next start. An empty log never does.
         if self.context.confirmed.load(Ordering::Relaxed) || self.readiness.is_still_empty {
             self.log.close()

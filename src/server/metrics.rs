@@ -11,6 +11,7 @@ use hyper::header::{ALLOW, CONTENT_TYPE};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use metrics::{describe_gauge, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -34,6 +35,11 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 const STATE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Concurrent connections; a scraper and a few probes need no more.
 const CONNECTIONS: usize = 64;
+
+const STATE_ENTRIES: &str = "conveyor_raft_state_entries";
+const STATE_BYTES: &str = "conveyor_raft_state_bytes";
+const SESSIONS: &str = "conveyor_raft_sessions";
+const WATCHERS: &str = "conveyor_raft_watchers";
 
 /// What a recorder without buckets writes in place of the histogram that an alert needs.
 const SUMMARY: &str = "# TYPE conveyor_raft_log_sync_duration_seconds summary";
@@ -93,6 +99,7 @@ pub(super) async fn serve(listener: Option<&TcpListener>, host: Arc<Host>, node:
             tokio::time::sleep(UPKEEP).await;
         }
     };
+    describe_state_metrics();
     let Some(listener) = listener else {
         return updating.await;
     };
@@ -220,6 +227,13 @@ fn without_former_peers(text: &str, own: Labels, is_peer: impl Fn(NodeId) -> boo
     lines.collect()
 }
 
+fn describe_state_metrics() {
+    describe_gauge!(STATE_ENTRIES, "records of the state, by section");
+    describe_gauge!(STATE_BYTES, "estimated size of the records in a snapshot");
+    describe_gauge!(SESSIONS, "open sessions");
+    describe_gauge!(WATCHERS, "open watches");
+}
+
 /// Updates the gauges that are computed on request only.
 async fn update_state_metrics(host: &Host, node: &AnyNode) {
     let labels = node.labels().with(&[]);
@@ -228,12 +242,12 @@ async fn update_state_metrics(host: &Host, node: &AnyNode) {
     {
         for (section, count) in (router.counts)(&applied.view) {
             let labels = node.labels().with(&[("section", section)]);
-            metrics::gauge!("conveyor_raft_state_entries", &labels).set(count as f64);
+            gauge!(STATE_ENTRIES, &labels).set(count as f64);
         }
-        metrics::gauge!("conveyor_raft_state_bytes", &labels).set((router.bytes)(&applied.view));
+        gauge!(STATE_BYTES, &labels).set((router.bytes)(&applied.view));
     }
-    metrics::gauge!("conveyor_raft_sessions", &labels).set(node.sessions() as f64);
-    metrics::gauge!("conveyor_raft_watchers", &labels).set(node.watchers() as f64);
+    gauge!(SESSIONS, &labels).set(node.sessions() as f64);
+    gauge!(WATCHERS, &labels).set(node.watchers() as f64);
 }
 
 async fn answer(

@@ -13,7 +13,7 @@ use crate::common;
 use crate::common::processes::{self, Running, Site, stderr};
 use crate::common::small_disk::SmallDisk;
 use crate::support::client::{Caller, Fate};
-use crate::support::metrics::{get, scraped, until, value};
+use crate::support::metrics::{assert_all_have_help, get, scraped, until, value};
 
 const FAILURES: &str = "conveyor_raft_backup_failures_total{node=\"1\"}";
 const DUE: &str = "conveyor_raft_backup_due_timestamp_seconds{node=\"1\"}";
@@ -73,6 +73,7 @@ impl Node {
 
     fn figure(&self, series: &str) -> Option<f64> {
         let (_, figures) = get(self.port, "GET /metrics").expect("figures");
+        assert_all_have_help(&figures);
         value(&figures, series)
     }
 

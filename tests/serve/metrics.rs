@@ -11,7 +11,7 @@ use conveyor_raft::proto::{
 use crate::common;
 use crate::common::processes::Site;
 use crate::support::client::{Caller, Fate};
-use crate::support::metrics::{get, scraped, until, value};
+use crate::support::metrics::{assert_all_have_help, get, scraped, until, value};
 
 const PREFIX: &str = "conveyor_raft_";
 
@@ -158,6 +158,7 @@ async fn every_metric_of_a_process_is_documented() {
         (value(&figures, sessions) == Some(0.0)).then_some(())
     });
 
+    assert_all_have_help(&figures);
     let told = names(&figures);
     let documented = names(&text("docs/metrics.md"));
     assert!(told.len() > 30, "{told:?}");

@@ -7,6 +7,7 @@ pub(crate) mod proposals;
 pub(crate) mod transfers;
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{
     Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
@@ -31,7 +32,7 @@ macro_rules! figures {
             pub(crate) fn new(node: NodeLabels) -> Self {
                 let labels = node.with(&[]);
                 $(figures!(@describe $make, concat!("conveyor_raft_", $name), $about);)*
-                Self { $($field: $make!(concat!("conveyor_raft_", $name), &labels),)* }
+                Self { $($field: $make!(concat!("conveyor_raft_", $name), &labels).into(),)* }
             }
 
             /// All names.
@@ -91,16 +92,37 @@ figures! {
     counter Counter stalls, "disk_stalls_total", "times the disk stalled";
     counter Counter advice, "advice_total", "times an operator was asked to do something";
     counter Counter log_time_jumps, "log_time_jumps_total", "times a new leader's clock was over an hour from log time";
-    counter Counter snapshots_taken, "snapshots_taken_total", "snapshots taken";
+    counter Total snapshots_taken, "snapshots_taken_total", "snapshots taken";
     counter Counter snapshots_failed, "snapshots_failed_total", "snapshots that could not be written";
-    counter Counter snapshots_installed, "snapshots_installed_total", "snapshots received and installed";
-    counter Counter snapshot_chunks, "snapshot_chunks_sent_total", "snapshot chunks sent to others";
-    counter Counter log_entries, "log_entries_total", "entries appended to the log";
-    counter Counter log_entry_bytes, "log_entry_bytes_total", "bytes of the appended entries";
-    counter Counter log_syncs, "log_syncs_total", "syncs of log data";
-    counter Counter log_synced_bytes, "log_synced_bytes_total", "bytes synced, with padding";
-    counter Counter log_meta_updates, "log_meta_updates_total", "updates of term and vote on disk";
-    counter Counter log_disk_full, "log_disk_full_total", "segments that found no room on the disk";
+    counter Total snapshots_installed, "snapshots_installed_total", "snapshots received and installed";
+    counter Total snapshot_chunks, "snapshot_chunks_sent_total", "snapshot chunks sent to others";
+    counter Total log_entries, "log_entries_total", "entries appended to the log";
+    counter Total log_entry_bytes, "log_entry_bytes_total", "bytes of the appended entries";
+    counter Total log_syncs, "log_syncs_total", "syncs of log data";
+    counter Total log_synced_bytes, "log_synced_bytes_total", "bytes synced, with padding";
+    counter Total log_meta_updates, "log_meta_updates_total", "updates of term and vote on disk";
+    counter Total log_disk_full, "log_disk_full_total", "segments that found no room on the disk";
+}
+
+/// A counter that follows a total which the node keeps. The series outlives the node, and `Counter::absolute` only
+/// rises, so it would hide the work of a later node in this process until that has done more.
+pub(crate) struct Total {
+    counter: Counter,
+    shown: AtomicU64,
+}
+
+impl From<Counter> for Total {
+    fn from(counter: Counter) -> Self {
+        Self { counter, shown: AtomicU64::new(0) }
+    }
+}
+
+impl Total {
+    /// Adds what the total has gained since the last call.
+    fn show(&self, total: u64) {
+        let before = self.shown.swap(total, Ordering::Relaxed);
+        self.counter.increment(total.saturating_sub(before));
+    }
 }
 
 /// Metrics of the driver with more labels, or that begin later.
@@ -214,9 +236,29 @@ impl NodeMetrics {
         self.proposals_queue_limit.set(budgets.queued as f64);
         let bytes = budgets.uncommitted_bytes;
         self.uncommitted_limit.set(bytes as f64);
-        self.snapshots_taken.absolute(published.snapshots.taken);
-        self.snapshots_installed.absolute(published.snapshots.installed);
-        self.snapshot_chunks.absolute(published.snapshots.chunks_sent);
+        self.snapshots_taken.show(published.snapshots.taken);
+        self.snapshots_installed.show(published.snapshots.installed);
+        self.snapshot_chunks.show(published.snapshots.chunks_sent);
+    }
+
+    /// Ends the gauges that hold only while the node runs. `failed` stays, for its alert.
+    ///
+    /// The node calls this when it stops, and not when it is dropped: a handle may keep it until a successor with the
+    /// same series runs.
+    pub(crate) fn show_stop(&self) {
+        for gauge in [
+            &self.is_leader,
+            &self.leader,
+            &self.log_time_skew,
+            &self.slow,
+            &self.lag,
+            &self.disk_stalls,
+            &self.log_oldest_unsynced,
+            &self.proposals_queued,
+            &self.uncommitted_bytes,
+        ] {
+            gauge.set(0.0);
+        }
     }
 
     /// Updates the metrics of the log.
@@ -226,11 +268,11 @@ impl NodeMetrics {
         let oldest = log.oldest_unsynced().unwrap_or(now);
         let waited = now.saturating_sub(oldest);
         self.log_oldest_unsynced.set(waited as f64 / 1e6);
-        self.log_entries.absolute(counters.entries);
-        self.log_entry_bytes.absolute(counters.entry_bytes);
-        self.log_syncs.absolute(counters.syncs);
-        self.log_synced_bytes.absolute(counters.synced_bytes);
-        self.log_meta_updates.absolute(counters.meta_updates);
-        self.log_disk_full.absolute(counters.disk_full);
+        self.log_entries.show(counters.entries);
+        self.log_entry_bytes.show(counters.entry_bytes);
+        self.log_syncs.show(counters.syncs);
+        self.log_synced_bytes.show(counters.synced_bytes);
+        self.log_meta_updates.show(counters.meta_updates);
+        self.log_disk_full.show(counters.disk_full);
     }
 }

@@ -62,3 +62,10 @@ impl PeerMetrics {
         });
     }
 }
+
+/// A node that has stopped does not lead, and the last values of a leader would keep an alert firing.
+impl Drop for PeerMetrics {
+    fn drop(&mut self) {
+        self.peers.values().flatten().for_each(|gauge| gauge.set(0.0));
+    }
+}

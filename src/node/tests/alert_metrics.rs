@@ -3,20 +3,22 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, mpsc};
 
-use super::drivers::{Drivers, Recording, led};
+use super::drivers::{Drivers, Recording, led, with_leader};
 use super::failures::Alone;
 use super::members::change;
+use super::quarantine::commit;
 use super::watching::drain;
 use crate::core::Change;
 use crate::error::ChangeError;
 use crate::labels::NodeLabels;
 use crate::node::event_loop;
 use crate::node::events::NodeEvent;
+use crate::node::inbox::Request;
 use crate::node::metrics::leases::LeaseMetrics;
 use crate::node::start::threads::Snapshotters;
 use crate::test_recorder::Figures;
 use crate::types::NodeId;
-use crate::wal::Memory;
+use crate::wal::{Memory, SyncPolicy};
 
 const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3600 * SECOND;
@@ -174,4 +176,49 @@ fn states_without_a_majority_are_reported_by_the_leader_and_stop_no_node() {
         assert_eq!(mismatches, u64::from(leads));
         assert_eq!((shown.all_advice().is_some(), &shown.failure), (leads, &None));
     }
+}
+
+#[test]
+fn a_leader_that_has_stopped_no_longer_exports_that_it_leads() {
+    let figures = Figures::default();
+    let _recorder = metrics::set_default_local_recorder(&figures);
+    let (mut drivers, leader) = led();
+    let silent = leader % 3 + 1;
+    let gauges = || {
+        let stalled = figures.gauge("peer_stalled_seconds", format!("{leader}/{silent}"));
+        [figures.gauge("is_leader", leader), figures.gauge("leader", leader), stalled]
+    };
+    drivers.hub.isolate(silent, true);
+    assert!(drivers.run(10 * SECOND, |_| gauges().iter().all(|value| *value > 0.0)));
+
+    drivers.stop(leader);
+    assert_eq!(gauges(), [0.0; 3]);
+}
+
+/// A restart within the process, as after a skipped entry, meets the series of the former node.
+#[test]
+fn a_successor_in_the_process_adds_to_the_counters_and_keeps_its_gauges() {
+    let figures = Figures::default();
+    let _recorder = metrics::set_default_local_recorder(&figures);
+    let (mut drivers, _) = with_leader(Drivers::new(1, SyncPolicy::Sync));
+    let counted = || ["log_entries_total", "log_syncs_total", "snapshots_taken_total"].map(|name| figures.of(name, 1));
+    let work = |drivers: &mut Drivers, commands| {
+        (0..commands).for_each(|_| commit(drivers, 1, "a"));
+        let context = &drivers.node(1).context;
+        context.inbox.request(Request::Snapshot(context.applied_index()));
+        drivers.run(2 * SECOND, |_| false);
+    };
+    work(&mut drivers, 20);
+    let first = counted();
+    let old_handle = Arc::clone(&drivers.node(1).context);
+
+    drivers.stop(1);
+    drivers.start(1);
+    let (mut drivers, _) = with_leader(drivers);
+    work(&mut drivers, 1);
+    let own = drivers.node(1).driver.log().counters();
+    assert_eq!(counted(), [first[0] + own.entries, first[1] + own.syncs, first[2] + 1]);
+
+    drop(old_handle);
+    assert_eq!(figures.gauge("is_leader", 1), 1.0);
 }

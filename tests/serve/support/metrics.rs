@@ -36,3 +36,10 @@ pub(crate) fn value(figures: &str, series: &str) -> Option<f64> {
     let line = figures.lines().find(|line| line.starts_with(series))?;
     line.rsplit(' ').next()?.parse().ok()
 }
+
+#[track_caller]
+pub(crate) fn assert_all_have_help(figures: &str) {
+    let names = figures.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
+    let lacking: Vec<_> = names.filter(|name| !figures.contains(&format!("# HELP {name} "))).collect();
+    assert!(lacking.is_empty(), "without a help text: {lacking:?}");
+}

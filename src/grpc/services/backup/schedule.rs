@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use metrics::{counter, gauge};
+use metrics::{counter, describe_counter, describe_gauge, gauge};
 use tonic::{Code, Status};
 
 use crate::backup::{Automatic, BackupId, Compression, Listed};
@@ -135,6 +135,9 @@ impl<S: 'static> BackupServiceImpl<S> {
         let Some(automatic) = self.automatic else {
             return;
         };
+        describe_gauge!(DUE, "when the next automatic backup is or was due, in Unix time, 0 = the state is unchanged");
+        describe_gauge!(LAST_SUCCESS, "when the newest automatic backup was made, in Unix time");
+        describe_counter!(FAILURES, "attempts at an automatic backup that failed");
         // An alert on an increase needs the value before the first failure.
         let failures = counter!(FAILURES, &self.node.labels().with(&[]));
         failures.increment(0);
