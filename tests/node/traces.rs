@@ -265,12 +265,25 @@ async fn spans_end_under_the_scoped_subscriber_of_their_proposer() {
     if !in_own_process() {
         return;
     }
-    let _guard = common::waiting_guard();
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(LevelFilter::INFO)).expect("the first");
+    trace_one_command_under_a_scoped_subscriber().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scoped_subscriber_needs_no_global_one() {
+    if !in_own_process() {
+        return;
+    }
+    trace_one_command_under_a_scoped_subscriber().await;
+}
+
+async fn trace_one_command_under_a_scoped_subscriber() {
+    let _guard = common::waiting_guard();
     let keep = Keep::default();
     let scoped = Dispatch::new(tracing_subscriber::registry().with(keep.clone()));
     let three = Three::start_with(common::clusters::patient(1)).await;
     let leader = three.settle().await;
+    leader.propose(RouterCommand::Noop).await.expect("applied without a trace");
 
     let caller = tracing::dispatcher::with_default(&scoped, || tracing::info_span!("caller"));
     let proposed = leader.propose(RouterCommand::Noop).instrument(caller).with_subscriber(scoped.clone());

@@ -10,7 +10,8 @@
 use std::ops::Deref;
 
 use tracing::level_filters::LevelFilter;
-use tracing::{Span, dispatcher, trace_span};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Dispatch, Span, dispatcher, trace_span};
 
 use crate::core::AppendAck;
 use crate::types::{LogIndex, NodeId, ReplicaId, Term};
@@ -71,6 +72,12 @@ pub(crate) fn is_enabled() -> bool {
 
 /// The span of a command that is proposed here.
 pub(crate) fn command(node: NodeId, name: impl Fn() -> &'static str) -> Option<Box<PortableSpan>> {
+    // While a process has only one subscriber, `tracing` asks the first caller's whether it wants a span, and keeps the
+    // answer. A caller without any would thus turn the span off for a later one with a scoped subscriber.
+    if !is_enabled() || dispatcher::get_default(Dispatch::is::<NoSubscriber>) {
+        return None;
+    }
+
     let span = trace_span!(
         target: target!(),
         "command",
