@@ -70,7 +70,8 @@ impl<S: StateMachine> TestServer<S> {
     }
 
     /// As [`start`](Self::start), with further `settings` in TOML, such as `"[shop]\ncurrency = 'EUR'"` for a section
-    /// of your own. They may also have keys of the node, and relative paths start at the temporary directory.
+    /// of your own. They may also have keys of the node, and relative paths start at the temporary directory. For
+    /// example, `wal.segment_bytes = '8 MiB'` saves room there, since the log otherwise has files of 64 MiB.
     ///
     /// # Panics
     /// As `start`.
