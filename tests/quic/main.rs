@@ -9,6 +9,8 @@ mod distant;
 mod extensions;
 mod floods;
 mod forward;
+#[cfg(feature = "grpc")]
+mod full_links;
 #[path = "../common/heap.rs"]
 mod heap;
 mod identity;

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::link::Link;
 use crate::core::{FEATURES, Message, RaftRole};
 use crate::entry::EntryBatch;
 use crate::error::ProposeError;
@@ -230,6 +231,8 @@ pub(super) struct Node<S: StateMachine = Journal> {
     pub(super) apply_pace: Micros,
     /// The earliest time of the applier's next step.
     pub(super) next_work: Micros,
+    /// Delays what this node receives.
+    pub(super) link: Option<Link>,
 }
 
 impl<S: StateMachine> Deref for Node<S> {
@@ -515,6 +518,7 @@ impl<S: StateMachine> Drivers<S> {
             next_turn: 0,
             apply_pace: 0,
             next_work: 0,
+            link: None,
         });
     }
 
@@ -617,6 +621,9 @@ impl<S: StateMachine> Drivers<S> {
             }
             let mut queues = Queues::default();
             node.context.inbox.take(&mut queues);
+            if let Some(link) = &mut node.link {
+                link.carry(self.now, &mut queues.network);
+            }
             if queues.is_empty() && self.now < node.deadline {
                 continue;
             }

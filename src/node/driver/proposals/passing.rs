@@ -5,21 +5,27 @@
 //! * A few commands may pass even if no time is spare, since a queue that is filled to its deadlines never has any.
 //!   They use the margin that each queued command has for its commit.
 //! * It passes none of its own [`Proposer`] or session.
-//! * At most half of the applied entries have passed others, so a patient caller waits about twice as long at most.
+//! * At most half of the work has passed other work, so a patient caller waits about twice as long at most.
 //! * Other commands never change their order. The command of `due` is never late, so it passes nothing.
+//!
+//! Work is counted in entries or in bytes, depending on the [`Bottleneck`].
 
 use std::collections::VecDeque;
 use std::num::NonZero;
 
 use hashbrown::HashMap;
 
-use crate::error::ProposeError;
+use crate::error::{LeaderLimit, ProposeError};
 use crate::node::proposal::envelope;
 use crate::node::proposal::pending::PendingProposal;
 use crate::node::proposal::proposer::Proposer;
 use crate::types::{EntryKind, LogIndex, Micros};
 
-/// The tokens that a command pays for passing. With two, at most half of the applied entries have passed others.
+/// How often the commands that are held back are checked.
+pub(super) const CHECK_INTERVAL: Micros = 20_000;
+/// The least margin of a command while commits are the bottleneck. It is committed only with the rest of its append.
+pub(super) const COMMIT_MARGIN: Micros = 250_000;
+/// The tokens that a command pays for passing, per unit of its work. With two, at most half of the work has passed.
 const TOKENS_PER_PASS: u64 = 2;
 /// A queued command keeps a sixteenth of its time as a margin for the commit. The margin shrinks while it waits, so
 /// sixteen applied entries free the time for one more.
@@ -30,7 +36,7 @@ const BUSY_QUEUE_LENGTH: usize = 16;
 /// The work for which tokens and spare time are kept for proposers that are not busy.
 const RESERVED_WORK: Micros = 500_000;
 
-/// Two token buckets, which limit passing during one overload. Each applied entry adds a token to both.
+/// Two token buckets, which limit passing during one overload. Each unit of finished work adds a token to both.
 #[derive(Debug, Default)]
 pub(super) struct Passing {
     /// Every command that passes pays from here. A check starts with at most the price of twice the reserved work.
@@ -42,30 +48,69 @@ pub(super) struct Passing {
     needs_spare_time: bool,
 }
 
+/// What the queued commands wait for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Bottleneck {
+    /// The state machine. Its work is counted in entries.
+    Applying,
+    /// The links or disks. Their work is counted in bytes, and a refusal names this limit.
+    Commits(LeaderLimit),
+}
+
 /// When queued commands will be applied.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Forecast {
     pub(super) now: Micros,
-    /// The entries in the log that come before all queued commands.
-    pub(super) unapplied: u64,
-    /// Microseconds for an entry.
+    /// The work in the log, which comes before all queued commands.
+    pub(super) in_log: u64,
+    /// Microseconds for a unit of work.
     pub(super) cost: f64,
+    pub(super) bottleneck: Bottleneck,
 }
 
 impl Forecast {
-    /// The time until a command is applied that is queued behind `before` others.
-    fn wait(&self, before: usize) -> Micros {
-        ((self.unapplied + before as u64 + 1) as f64 * self.cost) as Micros
+    fn work(&self, command: &PendingProposal) -> u64 {
+        match self.bottleneck {
+            Bottleneck::Applying => 1,
+            Bottleneck::Commits(_) => command.frame_len() as u64,
+        }
     }
 
-    /// How many entries are applied in `time`.
-    fn entries(&self, time: Micros) -> u64 {
+    /// The time until a command is applied that is queued behind the work `before`.
+    fn wait(&self, before: u64, command: &PendingProposal) -> Micros {
+        ((self.in_log + before + self.work(command)) as f64 * self.cost) as Micros
+    }
+
+    /// Whether a command that is queued behind the work `before` will be answered in time.
+    pub(super) fn is_in_time(&self, before: u64, command: &PendingProposal) -> bool {
+        self.wait(before, command) <= self.limit(command)
+    }
+
+    /// How much work is done in `time`.
+    fn work_in(&self, time: Micros) -> u64 {
         (time as f64 / self.cost) as u64
     }
 
     /// How long a queued command may still wait. The rest is left for the commit.
     fn limit(&self, command: &PendingProposal) -> Micros {
-        command.time_left(self.now) / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1)
+        let left = command.time_left(self.now);
+        let limit = left / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1);
+        match self.bottleneck {
+            Bottleneck::Applying => limit,
+            Bottleneck::Commits(_) => limit.min(left.saturating_sub(COMMIT_MARGIN)),
+        }
+    }
+
+    /// The refusal of a command that would be late by `excess`.
+    fn refusal(&self, excess: Micros) -> ProposeError {
+        match self.bottleneck {
+            Bottleneck::Applying => ProposeError::Overloaded {
+                budget: "the time that the state machine has for commands",
+                // An odd delay tells a follower which limit this is; see `LeaderLimit`.
+                retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
+            },
+            Bottleneck::Commits(limit) => limit.used_up(),
+        }
     }
 }
 
@@ -95,14 +140,17 @@ struct Queued {
 }
 
 impl Passing {
-    pub(super) fn earn(&mut self, applied_entries: u64) {
-        self.tokens += applied_entries;
-        self.margin_tokens += applied_entries;
+    pub(super) fn earn(&mut self, work: u64) {
+        self.tokens += work;
+        self.margin_tokens += work;
     }
 
     /// Moves forward or refuses the commands that would be late, and moves the entries of sessions to the front.
     pub(super) fn check(&mut self, forecast: Forecast, queued: &mut VecDeque<PendingProposal>) {
         let mut in_time = Vec::with_capacity(queued.len());
+        // The work that is queued before each position.
+        let mut before = Vec::with_capacity(queued.len() + 1);
+        before.push(0);
         let mut late = Vec::new();
         for mut command in std::mem::take(queued) {
             if command.kind == EntryKind::System {
@@ -113,18 +161,22 @@ impl Passing {
             if command.patience.is_none() {
                 command.patience = NonZero::new(command.time_left(forecast.now));
                 if self.needs_spare_time {
-                    limit = command.time_to_apply(forecast.now);
+                    limit = limit.min(command.time_to_apply(forecast.now));
                 }
             }
-            if forecast.wait(in_time.len()) <= limit || command.is_internal() {
+            let ahead = before[in_time.len()];
+            if forecast.wait(ahead, &command) <= limit || command.is_internal() {
+                before.push(ahead + forecast.work(&command));
                 in_time.push(command);
             } else {
                 late.push(Late { command, position: in_time.len(), limit, new_position: None });
             }
         }
+
         if !late.is_empty() {
-            self.find_positions(forecast, &in_time, &mut late);
+            self.find_positions(forecast, &in_time, &before, &mut late);
         }
+
         // The sort is stable, so commands of one group that get the same position keep their order.
         late.sort_by_key(|late| late.new_position);
         let mut in_time = in_time.into_iter();
@@ -135,23 +187,19 @@ impl Passing {
                 queued.push_back(late.command);
                 taken = position;
             } else {
-                let excess = forecast.wait(late.position) - late.limit;
-                late.command.answer(Err(ProposeError::Overloaded {
-                    budget: "the time that the state machine has for commands",
-                    // An odd delay tells a follower which limit this is; see `LeaderLimit`.
-                    retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
-                }));
+                let excess = forecast.wait(before[late.position], &late.command) - late.limit;
+                late.command.answer(Err(forecast.refusal(excess)));
             }
         }
         queued.extend(in_time);
     }
 
     /// Gives each late command the first position that the rules allow, if it is in time there.
-    fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], late: &mut [Late]) {
-        let reserve = forecast.entries(RESERVED_WORK).max(1);
+    fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], before: &[u64], late: &mut [Late]) {
+        let reserve = forecast.work_in(RESERVED_WORK).max(1);
         self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
         self.margin_tokens = self.margin_tokens.min(reserve.saturating_mul(MARGIN_DIVISOR));
-        let spare = spare_entries(forecast, in_time);
+        let spare = spare_work(forecast, in_time, before);
         let mut urgent = UrgentCommands::default();
         let mut groups = Groups::default();
         for late in late.iter() {
@@ -167,7 +215,8 @@ impl Passing {
             noted = late.position;
             let is_busy = groups.is_busy(&late.command);
             let reserved = if is_busy { reserve } else { 0 };
-            if self.tokens / TOKENS_PER_PASS <= reserved {
+            let work = forecast.work(&late.command);
+            if self.tokens / TOKENS_PER_PASS < reserved.saturating_add(work) {
                 continue;
             }
             let allowed = urgent.first_position(&late.command);
@@ -175,25 +224,25 @@ impl Passing {
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
             // Those that have passed in this check count as if they were all at the front.
-            let is_in_time = |position| forecast.wait(position + passed) <= limit;
+            let is_in_time = |position: usize| forecast.wait(before[position] + passed, &late.command) <= limit;
             if !is_in_time(allowed) {
                 continue;
             }
-            let needed = reserve.saturating_add(passed as u64);
-            let mut position = allowed.max(spare.partition_point(|spare| *spare <= needed));
+            let needed = reserve.saturating_add(passed + work);
+            let mut position = allowed.max(spare.partition_point(|spare| *spare < needed));
             if !is_in_time(position) {
-                if is_busy || self.margin_tokens < MARGIN_DIVISOR {
+                if is_busy || self.margin_tokens < MARGIN_DIVISOR * work {
                     self.needs_spare_time = true;
                     continue;
                 }
-                self.margin_tokens -= MARGIN_DIVISOR;
+                self.margin_tokens -= MARGIN_DIVISOR * work;
                 position = allowed;
             }
             debug_assert!(position < late.position);
             groups.close_before(&late.command, position);
             late.new_position = Some(position);
-            self.tokens -= TOKENS_PER_PASS;
-            passed += 1;
+            self.tokens -= TOKENS_PER_PASS * work;
+            passed += work;
         }
     }
 }
@@ -204,14 +253,14 @@ fn deadline_tolerance(time: Micros) -> Micros {
     time / 8
 }
 
-/// For each position, how many more entries may be applied before all commands from there on. The numbers never fall.
-fn spare_entries(forecast: Forecast, commands: &[PendingProposal]) -> Vec<u64> {
+/// For each position, how much more work may be done before all commands from there on. The numbers never fall.
+fn spare_work(forecast: Forecast, commands: &[PendingProposal], before: &[u64]) -> Vec<u64> {
     let mut least = u64::MAX;
     let mut spare = vec![0; commands.len()];
     for (position, command) in commands.iter().enumerate().rev() {
         let limit = forecast.limit(command);
-        let spare_time = limit.saturating_sub(forecast.wait(position));
-        least = least.min(forecast.entries(spare_time));
+        let spare_time = limit.saturating_sub(forecast.wait(before[position], command));
+        least = least.min(forecast.work_in(spare_time));
         spare[position] = least;
     }
     spare

@@ -1,0 +1,241 @@
+//! The backlog of uncommitted commands: a leader whose links or disks are the bottleneck keeps it short.
+//!
+//! Such a leader commits at the full rate, but would commit each command only after its deadline. So it keeps about a
+//! second of commits in the log. The other commands wait in the queue, where they can still pass or be refused.
+//!
+//! A limit that follows the rate of commits must not lower that rate, or the two would fall together. It therefore
+//! always covers the time that a commit takes without any backlog: the round trip, and the syncs. Both are recent
+//! measurements, since a route can get longer and a follower's disk slower within a term.
+
+use std::collections::VecDeque;
+
+use super::passing::{Bottleneck, CHECK_INTERVAL, COMMIT_MARGIN, Forecast, Passing};
+use crate::core::Backlogged;
+use crate::error::LeaderLimit;
+use crate::node::proposal::pending::PendingProposal;
+use crate::types::Micros;
+
+/// A sample ends with the first commit after this time.
+const SAMPLE_TIME: Micros = 500_000;
+/// The samples that are kept.
+const SAMPLES: usize = 4;
+/// So many of them must end with a backlog before the limit starts. A stalled disk, a lost quorum or an election does
+/// not cause that, and the rate of these samples is not that of the callers.
+const BACKLOGGED_SAMPLES: usize = 3;
+/// The limit starts once the newest entry will wait this long.
+const LONG_WAIT: Micros = 2_000_000;
+/// The log holds the commits of at least this time, besides those of a round trip.
+const HORIZON: Micros = 1_000_000;
+/// The pauses between commits that an entry may have to wait for. It can just miss a sync, and the syncs of two
+/// followers can take turns.
+const PAUSES_PER_COMMIT: u64 = 3;
+/// So many commands may be uncommitted whatever their size, so that one travels while the other is synced.
+const LEAST_COMMANDS: u64 = 2;
+/// While the backlog is limited, it travels in about so many appends.
+const APPENDS: u64 = 16;
+/// The limit ends once it has held back no command for this long.
+const LINGER: Micros = 1_000_000;
+
+/// How fast commands are committed, in one sample or by the last ones.
+#[derive(Clone, Copy, Debug, Default)]
+struct Speed {
+    /// Microseconds for a byte.
+    cost: f64,
+    /// The longest time between two commits. Slow syncs show here, also those of the followers.
+    pause: Micros,
+    /// The quorum's round trip.
+    round_trip: Micros,
+}
+
+impl Speed {
+    /// Combines samples, so that a stall or a short queue in the network leaves the result unchanged.
+    fn of(samples: &[Sample; SAMPLES]) -> Self {
+        let speeds = samples.map(|sample| sample.speed);
+        let mut costs = speeds.map(|speed| speed.cost);
+        costs.sort_by(f64::total_cmp);
+
+        let least = |time: fn(&Self) -> Micros| speeds.iter().map(time).min().unwrap_or(0);
+        // The lowest cost may be that of commits which a stall has pushed together.
+        Self { cost: costs[1], pause: least(|speed| speed.pause), round_trip: least(|speed| speed.round_trip) }
+    }
+
+    /// The bytes that are committed in a round trip and `time`.
+    fn bytes(&self, time: Micros) -> u64 {
+        ((self.round_trip + time) as f64 / self.cost) as u64
+    }
+
+    /// The bytes that keep the links and disks busy. Up to here a command is appended even if it seems to be late.
+    fn least_bytes(&self) -> u64 {
+        self.bytes(COMMIT_MARGIN.max(2 * self.pause))
+    }
+
+    /// The bytes that the log may hold.
+    fn most_bytes(&self) -> u64 {
+        self.bytes(HORIZON.max(COMMIT_MARGIN + PAUSES_PER_COMMIT * self.pause))
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Sample {
+    end: Micros,
+    speed: Speed,
+    /// At its end, an entry had waited far longer than the round trip and a pause explain.
+    is_backlogged: bool,
+}
+
+/// The situation after a commit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Commit {
+    /// The bytes of proposals that were committed in this term.
+    pub(super) total_bytes: u64,
+    /// The bytes of those that are still uncommitted, and how long the oldest of them has waited.
+    pub(super) left_in_log: u64,
+    pub(super) waited: Micros,
+    /// The quorum's round trip.
+    pub(super) round_trip: Micros,
+}
+
+/// The leader's proposals that are appended and not committed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InLog {
+    pub(super) entries: u64,
+    pub(super) bytes: u64,
+}
+
+/// A time during which the backlog is limited.
+#[derive(Debug, Default)]
+struct Limit {
+    speed: Speed,
+    /// When it ends, unless it holds back a further command.
+    until: Micros,
+    next_check: Micros,
+    passing: Passing,
+}
+
+/// What the leader knows of the speed of its commits in this term.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// Newest first.
+    samples: [Sample; SAMPLES],
+    last_commit: Micros,
+    /// The longest time between two commits since the newest sample.
+    pause: Micros,
+    /// The bytes that were committed at the end of the newest sample.
+    sampled_bytes: u64,
+    /// When the last large command was appended.
+    large_at: Micros,
+    /// The samples show a lasting backlog.
+    is_lasting: bool,
+    limit: Option<Limit>,
+}
+
+impl Backlog {
+    /// Notes a commit, and returns whether [`measure`](Self::measure) has anything to do.
+    pub(super) fn note_commit(&mut self, now: Micros) -> bool {
+        self.pause = self.pause.max(now.saturating_sub(self.last_commit));
+        self.last_commit = now;
+        self.is_lasting || now >= self.samples[0].end + SAMPLE_TIME
+    }
+
+    /// Ends a sample and starts the limit, if these are due. Returns how to replicate while there is a backlog.
+    pub(super) fn measure(&mut self, now: Micros, commit: Commit) -> Option<Backlogged> {
+        if now >= self.samples[0].end + SAMPLE_TIME {
+            self.end_sample(now, commit);
+        }
+        if !self.is_limited(now) && !self.is_lasting {
+            return None;
+        }
+
+        let speed = Speed::of(&self.samples);
+        if self.is_lasting && commit.left_in_log as f64 * speed.cost >= LONG_WAIT as f64 {
+            self.limit.get_or_insert_default().until = now + LINGER;
+        }
+
+        let mut append_bytes = usize::MAX;
+        if let Some(limit) = &mut self.limit {
+            limit.speed = speed;
+            append_bytes = (speed.most_bytes() / APPENDS).max(1) as usize;
+        }
+        Some(Backlogged { append_bytes, until: now + LINGER + 2 * speed.pause })
+    }
+
+    fn end_sample(&mut self, now: Micros, Commit { total_bytes, waited, round_trip, .. }: Commit) {
+        let bytes = total_bytes.saturating_sub(std::mem::replace(&mut self.sampled_bytes, total_bytes));
+        let cost = (now - self.samples[0].end) as f64 / bytes.max(1) as f64;
+        let pause = std::mem::take(&mut self.pause);
+        let is_backlogged = waited >= round_trip + pause + SAMPLE_TIME;
+        self.samples.rotate_right(1);
+        self.samples[0] = Sample { end: now, speed: Speed { cost, pause, round_trip }, is_backlogged };
+
+        let backlogged = self.samples.iter().filter(|sample| sample.is_backlogged).count();
+        self.is_lasting = backlogged >= BACKLOGGED_SAMPLES && self.large_at < self.samples[SAMPLES - 1].end;
+        if let Some(limit) = &mut self.limit {
+            limit.passing.earn(bytes);
+        }
+    }
+
+    /// Notes that a large command is appended. A wait behind it is no sign of an overload.
+    pub(super) fn note_large(&mut self, now: Micros) {
+        self.large_at = now;
+        self.is_lasting = false;
+    }
+
+    /// Whether the backlog is limited. This ends a limit that is not needed any more.
+    pub(super) fn is_limited(&mut self, now: Micros) -> bool {
+        self.limit.take_if(|limit| limit.until <= now);
+        self.limit.is_some()
+    }
+
+    /// Notes that the limit holds back a command.
+    pub(super) fn note_held(&mut self, now: Micros) {
+        if let Some(limit) = &mut self.limit {
+            limit.until = now + LINGER;
+        }
+    }
+
+    /// How many of the queued commands may be appended, in their order.
+    pub(super) fn admitted(&self, now: Micros, mut in_log: InLog, queued: &VecDeque<PendingProposal>) -> usize {
+        let Some(Limit { speed, .. }) = &self.limit else {
+            return queued.len();
+        };
+        let least = speed.least_bytes();
+        let most = speed.most_bytes();
+        let forecast = forecast(now, speed, 0, LeaderLimit::UNCOMMITTED);
+
+        let passes = |proposal: &&PendingProposal| {
+            let is_needed = in_log.entries < LEAST_COMMANDS || in_log.bytes < least;
+            let fits = in_log.bytes < most && forecast.is_in_time(in_log.bytes, proposal);
+            in_log.entries += 1;
+            in_log.bytes += proposal.frame_len() as u64;
+            is_needed || fits || proposal.is_internal()
+        };
+        queued.iter().take_while(passes).count()
+    }
+
+    /// Lets the queued commands that would be committed too late pass others, or refuses them for `reason`. Returns
+    /// whether a check was due.
+    pub(super) fn check_late(
+        &mut self,
+        now: Micros,
+        in_log: InLog,
+        reason: LeaderLimit,
+        queued: &mut VecDeque<PendingProposal>,
+    ) -> bool {
+        let is_due = |limit: &&mut Limit| limit.next_check <= now && in_log.bytes >= limit.speed.least_bytes();
+        let Some(limit) = self.limit.as_mut().filter(is_due) else {
+            return false;
+        };
+        limit.next_check = now + CHECK_INTERVAL;
+
+        let before = queued.len();
+        limit.passing.check(forecast(now, &limit.speed, in_log.bytes, reason), queued);
+        if queued.len() < before {
+            self.note_held(now);
+        }
+        true
+    }
+}
+
+fn forecast(now: Micros, speed: &Speed, in_log: u64, reason: LeaderLimit) -> Forecast {
+    Forecast { now, in_log, cost: speed.cost, bottleneck: Bottleneck::Commits(reason) }
+}
