@@ -168,7 +168,7 @@ impl RaftCore {
             let allowance = self.settings.allowance(took);
             // One slow answer is not worth a line in the log.
             if peer.latency.allowance.replace(allowance) > Some(0) {
-                self.stretch.report(allowance, StretchCause::RoundTrip(took));
+                self.stretch.report(allowance, StretchCause::Follower(node, took));
             }
         }
     }

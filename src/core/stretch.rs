@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 
 use super::message::{VoteReply, VoteRequest};
 use super::{RaftCore, RaftRole, Settings};
-use crate::types::{Backoff, Micros, ReplicaId, Term, Timeouts};
+use crate::types::{Backoff, Micros, NodeId, ReplicaId, Term, Timeouts};
 
 /// The most that a timeout is stretched by. Election timeouts get up to half as much again, at random.
 pub(super) const MAX_STRETCH: Micros = 5_000_000;
@@ -31,6 +31,20 @@ pub(crate) enum StretchCause {
     LateAnswers,
     #[error("{0} campaigns in a row have elected no leader")]
     Failures(u32),
+    /// A leader times the answers of each peer.
+    #[error("peers took {} ms to answer", .1 / 1000)]
+    Follower(NodeId, Micros),
+}
+
+impl StretchCause {
+    /// The peer that was slow to answer, if any. A candidate times only its quorum, so `slowest` stands for that.
+    pub(crate) fn peer(self, slowest: Option<NodeId>) -> Option<NodeId> {
+        match self {
+            Self::Follower(peer, _) => Some(peer),
+            Self::RoundTrip(_) | Self::LateAnswers => slowest,
+            Self::Disk(_) | Self::Failures(_) => None,
+        }
+    }
 }
 
 /// What a replica has seen of the election since it last knew a leader.

@@ -5,10 +5,12 @@
 
 mod forward;
 mod in_process;
+mod quality;
 
 pub use forward::{Forward, ForwardOutcome, ForwardReply, Forwarded, InLine, Unsent};
 pub(crate) use forward::{TAKES_OWN_RESPONSE, is_question};
 pub use in_process::{InProcessHub, InProcessNetwork};
+pub(crate) use quality::{LinkQualities, LinkQuality};
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

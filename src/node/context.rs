@@ -39,7 +39,7 @@ use crate::config::{Budgets, limits};
 use crate::core::RaftRole;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
-use crate::network::InProcessHub;
+use crate::network::{InProcessHub, LinkQualities};
 use crate::quic::TransportObserver;
 use crate::state_machine::{CommandError, StateMachine};
 use crate::types::{ClusterId, EntryKind, LogId, LogIndex, Micros, ReplicaId, Term};
@@ -95,6 +95,8 @@ pub(crate) struct NodeContext {
     pub(super) footprint: super::footprint::Footprint,
     /// Statistics of the connections, which the transport keeps; none over a network without them. Fixed.
     pub(crate) transport: Option<TransportObserver>,
+    /// The round trip and the lost packets of each peer, for the log. The transport writes them.
+    pub(super) links: LinkQualities,
     /// The network of a test cluster. Fixed.
     pub(super) hub: Option<InProcessHub>,
     /// The status, which the driver writes. The applier adds its findings and the failures that it retries, and a
@@ -200,6 +202,7 @@ impl NodeContext {
             large_commands: false,
             footprint: Default::default(),
             transport: None,
+            links: LinkQualities::default(),
             hub: None,
             published: Mutex::default(),
             sessions: AtomicU64::new(view.count_sessions() as u64),

@@ -209,7 +209,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let now = Now { mono: 0, wall: 0 };
         #[cfg(feature = "testing")]
         driver.log_time.advance_to(driver.context.advanced_at_start);
-        driver.health.incidents.start(&driver.core);
+        driver.health.incidents.start(&driver.core, driver.context.links.clone());
         driver.carry_out_all(now);
         driver.core.set_digest_tag(driver.context.machine.digest_tag);
         driver.applying.skips.restore(&driver.core);
@@ -300,7 +300,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         self.transfer.complete(&self.core, &self.context);
         self.membership.complete_change(&self.core);
         let Health { incidents, progress, .. } = &mut self.health;
-        incidents.report(&self.core, progress, now.mono);
+        incidents.report(&self.core, progress, now);
     }
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.

@@ -22,6 +22,7 @@ use super::limits::{HELLO_TIMEOUT, Mtu, STALLS, Side, discover_up_to, transport_
 use super::link::Link;
 use super::link::handshake::{Opened, in_time, read_hello, refuse, send_hello};
 use super::link::stream::{End, Io};
+use super::loopback::LoopbackWarning;
 use super::metrics::record_handshake;
 use super::names::{LookUp, Name};
 use super::peer::Peer;
@@ -131,6 +132,7 @@ impl Dialer {
     async fn dial_on(mut self) {
         let mut before = None;
         let mut has_warned = false;
+        let mut loopback = LoopbackWarning::default();
         loop {
             self.state(LinkState::Down);
             let Some(target) = self.peer.target(self.class) else {
@@ -142,6 +144,7 @@ impl Dialer {
                 self.dial_failures = DialFailures::default();
                 before = Some(target.clone());
                 has_warned = false;
+                loopback = LoopbackWarning::default();
             }
             let peer = Arc::clone(&self.peer);
             let class = self.class;
@@ -160,6 +163,7 @@ impl Dialer {
             };
             let reason = match dialled {
                 Ok(dialled) => {
+                    loopback = LoopbackWarning::default();
                     let since = Instant::now();
                     peer.counters.class(class).connects += 1;
                     self.state(LinkState::Up);
@@ -168,7 +172,12 @@ impl Dialer {
                     reason
                 }
                 Err(reason) => {
-                    has_warned = has_warned || self.warn_of_other_family(&target.address);
+                    if let Some((local, addresses)) = self.ends(&target.address) {
+                        has_warned = has_warned || warn_of_other_family(peer.node, local, &addresses);
+                        if !attempt.answered.load(Ordering::Relaxed) {
+                            loopback.note_unanswered(shared.me.node, peer.node, local, &addresses);
+                        }
+                    }
                     reason
                 }
             };
@@ -196,16 +205,16 @@ impl Dialer {
         self.peer.counters.class(self.class).state = state;
     }
 
-    /// Returns whether it has warned. Only one of a peer's dialers does.
-    fn warn_of_other_family(&self, name: &str) -> bool {
+    /// This node's address and those of the peer, for warnings. Only one of a peer's dialers gets them.
+    fn ends(&self, name: &str) -> Option<(SocketAddr, Vec<SocketAddr>)> {
         let (LinkClass::Control, Ok(local)) = (self.class, self.endpoint.local_addr()) else {
-            return false;
+            return None;
         };
         let addresses = match name.parse() {
             Ok(address) => vec![address],
             Err(_) => self.peer.names.get(name).known(),
         };
-        warn_of_other_family(self.peer.node, local, &addresses)
+        Some((local, addresses))
     }
 
     fn note(&self, reason: &Reason, wait: Duration) {

@@ -31,10 +31,12 @@ pub mod fuzz;
 mod identity;
 mod limits;
 mod link;
+mod loopback;
 mod metrics;
 mod names;
 mod options;
 mod peer;
+mod quality;
 #[doc(hidden)]
 pub mod raw;
 mod refusals;

@@ -22,7 +22,7 @@ use super::stats::{LinkId, PeerTransport, Totals};
 use crate::concurrency::lock;
 use crate::in_use::InUse;
 use crate::labels::NodeLabels;
-use crate::network::{EventSink, LinkClass, LocalFacts, NetworkEvent};
+use crate::network::{EventSink, LinkClass, LinkQualities, LocalFacts, NetworkEvent};
 use crate::types::random::Random;
 use crate::types::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::wire::{Compressor, Extensions, FrameLimits, extensions_fit};
@@ -58,6 +58,7 @@ pub(super) struct Shared {
     pub(super) links: Mutex<Vec<Arc<Link>>>,
     /// Totals of connections that have ended. Locked before `links`.
     pub(super) ended: Mutex<HashMap<LinkId, Totals>>,
+    pub(super) qualities: LinkQualities,
     /// The highest META counter that each incarnation stated.
     pub(super) meta_seqs: Mutex<HashMap<ReplicaId, u64>>,
     pub(super) refusals: Refusals,
@@ -116,6 +117,7 @@ impl Shared {
             accepted: Mutex::default(),
             links: Mutex::default(),
             ended: Mutex::default(),
+            qualities: LinkQualities::default(),
             meta_seqs: Mutex::default(),
             refusals: Refusals::default(),
             claim: Mutex::default(),

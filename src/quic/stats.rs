@@ -225,3 +225,18 @@ impl Totals {
         self.datagrams_received += link.datagrams_received;
     }
 }
+
+/// What a connection has counted of this node's packets.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Packets {
+    pub(super) sent: u64,
+    /// QUIC finds a loss only when a later packet is acknowledged.
+    pub(super) lost: u64,
+    pub(super) acknowledgements: u64,
+}
+
+impl Packets {
+    pub(super) fn of(stats: &quinn::ConnectionStats) -> Self {
+        Self { sent: stats.path.sent_packets, lost: stats.path.lost_packets, acknowledgements: stats.frame_rx.acks }
+    }
+}

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::certs::expiry::ExpiryMonitor;
 use super::metrics::{EXPORT_INTERVAL, Exporter};
+use super::quality::QualityMeter;
 use super::state::Shared;
 use crate::concurrency::lock;
 use crate::wire::CloseCode;
@@ -35,9 +36,9 @@ impl Drop for ReportPanic {
     }
 }
 
-/// Watches the certificates and exports metrics. Never returns.
+/// Watches the certificates, and measures the connections. Never returns.
 pub(super) async fn periodic_work(shared: Arc<Shared>) {
-    tokio::join!(shared.follow_clock(), watch_expiry(&shared), shared.close_untrusted(), export_metrics(&shared));
+    tokio::join!(shared.follow_clock(), watch_expiry(&shared), shared.close_untrusted(), measure(&shared));
 }
 
 /// Warns before certificates expire, and closes connections of expired ones if `strict_expiry` is
@@ -56,11 +57,13 @@ async fn watch_expiry(shared: &Shared) {
     }
 }
 
-/// Exports metrics periodically. Never returns.
-async fn export_metrics(shared: &Shared) {
+/// Exports metrics and samples the quality of the links, periodically. Never returns.
+async fn measure(shared: &Shared) {
     let mut figures = Exporter::default();
+    let mut qualities = QualityMeter::default();
     loop {
         figures.show(shared);
+        qualities.sample(shared);
         tokio::time::sleep(EXPORT_INTERVAL).await;
     }
 }

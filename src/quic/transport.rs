@@ -33,7 +33,9 @@ use super::tasks::{close, periodic_work, watched};
 use super::threads::{Threads, default_threads};
 use crate::concurrency::lock;
 use crate::core::{Class, Message};
-use crate::network::{EventSink, Forward, LinkClass, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent};
+use crate::network::{
+    EventSink, Forward, LinkClass, LinkQualities, LocalFacts, PeerAddress, RaftNetwork, SendOutcome, Unsent,
+};
 use crate::types::random::Random;
 use crate::types::{NodeId, ReplicaId};
 use crate::wire::{CloseCode, Kind, SECOND_LIFE_RETRY, addresses_fit};
@@ -378,6 +380,11 @@ impl TransportObserver {
     /// The connections to and from a node, with counts of earlier ones.
     pub fn peer(&self, node: NodeId) -> PeerTransport {
         self.0.peer_transport(node)
+    }
+
+    /// The round trip and the lost packets of each peer, which the transport keeps current.
+    pub(crate) fn qualities(&self) -> LinkQualities {
+        self.0.qualities.clone()
     }
 
     /// Replaces the transport's credentials, as [`RaftTransport::reload`] does.

@@ -16,6 +16,7 @@ use super::reload;
 use super::start::{node_id, release};
 use super::supervisor::{Closed, Phase, Supervisor};
 use crate::labels::{cluster_span, label_cluster};
+use crate::node::start::lines::log_start;
 use crate::node::{AnyNode, RaftNode, Untyped};
 use crate::state_machine::StateMachine;
 
@@ -88,13 +89,15 @@ impl<S: StateMachine> ServerBuilder<S> {
 
 impl Server<Untyped> {
     pub(super) fn spawn(host: Host, config: Config, origins: &Origins) -> Result<Self, Failure> {
-        let certificates = Certificates::new(&config, node_id(&config)?)?;
+        let node = node_id(&config)?;
+        let certificates = Certificates::new(&config, node)?;
         let cluster = certificates.peers()?.cluster();
         if let Some(name) = &host.label {
             label_cluster(cluster, name);
         }
         let span = cluster_span(cluster);
-        for setting in config.without_effect(origins) {
+        span.in_scope(|| log_start(node, &config.node.data_dir));
+        for setting in config.overrides.iter().chain(&config.without_effect(origins)) {
             tracing::warn!(parent: &span, "{setting}");
         }
         let (publish, phase) = watch::channel(Phase::Starting);

@@ -99,6 +99,7 @@ pub(super) async fn start(host: &Host, config: &Config, opened: impl FnOnce()) -
     let mut builder = changes.fold(node_builder(config, raft), |builder, change| change(builder));
     // After the host's changes, which may replace all options of the log.
     builder.log_options().distrust_page_cache |= config.wal.distrust_page_cache;
+    builder.is_start_logged = true;
     let replica = open(host, config).await?;
     let node = builder.start_untyped(replica, cluster.client_endpoint(&endpoint)).await?;
     opened();

@@ -16,6 +16,7 @@ use super::tasks::{Tasks, log_late_failure};
 use super::{metrics, reload};
 use crate::grpc::Edge;
 use crate::node::handle::store::ReleaseStore;
+use crate::node::start::lines::log_start;
 use crate::node::{AnyNode, NodeStatus};
 
 /// How often the status of the node is checked for a failure.
@@ -104,6 +105,7 @@ impl Supervisor {
                     tracing::info!("restarting without the entry that the cluster skips")
                 }
             }
+            log_start(node.id(), &self.config.node.data_dir);
         }
     }
 

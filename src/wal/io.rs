@@ -138,6 +138,16 @@ pub trait Medium: Send + 'static {
 #[derive(Debug)]
 pub struct MediumEvent(pub(super) Event);
 
+#[cfg(test)]
+impl MediumEvent {
+    /// Lets a test in virtual time say how long a sync has taken.
+    pub(crate) fn set_sync_time(&mut self, time: Duration) {
+        if let Event::Flushed { took, .. } = &mut self.0 {
+            *took = time;
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum Event {
     /// A sync job has ended.

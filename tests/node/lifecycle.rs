@@ -200,3 +200,24 @@ async fn a_new_log_beside_the_files_of_another_library_is_warned_of_once() {
         assert_eq!(said.lines().filter(warns).count(), 1, "{said}");
     }
 }
+
+#[cfg(feature = "server")]
+#[tokio::test]
+async fn an_embedded_node_logs_its_start_before_it_opens_its_directory() {
+    if !common::own_process::in_own_process() {
+        return;
+    }
+    let _guard = common::waiting_guard();
+    let log = tempfile::NamedTempFile::new().expect("a file");
+    tracing_subscriber::fmt().with_writer(log.reopen().expect("opened")).init();
+    let places = Places::new(1);
+    for _ in 0..2 {
+        start_leader(&places).await.shutdown().await;
+    }
+
+    let said = std::fs::read_to_string(log.path()).expect("read");
+    let lines = Vec::from_iter(said.lines().filter(|line| line.contains("node::start::lines")));
+    let expected = ["this node starts", "the log is new", "this node starts", "the log was closed cleanly"];
+    assert!(lines.len() == 4 && lines.iter().zip(expected).all(|(line, text)| line.contains(text)), "{said}");
+    assert_eq!(said.lines().next(), Some(lines[0]));
+}

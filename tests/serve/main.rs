@@ -17,6 +17,7 @@ mod shell;
 mod shortages;
 mod shutdown;
 mod silent_source;
+mod start_lines;
 mod support;
 mod tasks;
 #[cfg(feature = "testing")]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Cause, Driver, Now, STATUS_INTERVAL};
 use crate::core::Input;
-use crate::network::RaftNetwork;
+use crate::network::{LinkQuality, RaftNetwork};
 use crate::node::apply::applier::ApplyJob;
 use crate::node::health::PauseChange;
 use crate::node::proposal::pending::{PendingProposal, Reply};
@@ -23,6 +23,9 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         incidents.note_pause(&self.core, now.mono, paused);
         if self.log.oldest_unsynced().is_some() {
             self.health.disk.excuse(paused);
+        }
+        if self.log.syncing() {
+            self.health.slow_syncs.excuse(paused);
         }
     }
 
@@ -52,6 +55,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         self.check_progress(now, elapsed);
         self.check_pause(now, elapsed);
+        self.health.slow_syncs.check(&self.core, now.mono);
         self.log_stretch(now);
     }
 
@@ -144,13 +148,21 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         };
         // A stretch is twice the measured time, so such a pause was at least half of that.
         let since = now.mono.saturating_sub(by + STATUS_INTERVAL);
-        let why = if self.health.speed.was_paused(since, by / 4) {
-            "this process was paused or lacked processor time".to_owned()
+        let links = &self.context.links;
+        let (why, peer) = if self.health.speed.was_paused(since, by / 4) {
+            ("this process was paused or lacked processor time".to_owned(), None)
         } else {
-            why.to_string()
+            (why.to_string(), why.peer(links.slowest()))
         };
-        let node = self.context.me.node;
-        tracing::info!(node, by_ms = by / 1000, "election timeouts are stretched: {why}");
+        let link = peer.and_then(|peer| links.of(peer));
+        tracing::info!(
+            node = self.context.me.node,
+            by_ms = by / 1000,
+            peer,
+            rtt_ms = link.map(LinkQuality::rtt_ms),
+            lost_percent = link.map(|link| link.lost_percent),
+            "election timeouts are stretched: {why}"
+        );
     }
 
     /// Tells the core when the disk stalls, and when it answers again.

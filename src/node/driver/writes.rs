@@ -147,6 +147,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     pub(super) fn log_event(&mut self, now: Now, event: MediumEvent) {
         let handled = self.log.handle(event);
         if let Some(took) = self.log.take_sync_time() {
+            self.health.slow_syncs.note_sync(took, self.log.counters().synced_bytes);
             let syncs = &self.context.metrics.log_syncs_took;
             let took = self.health.disk.without_pauses(took);
             syncs.record(took.as_secs_f64());

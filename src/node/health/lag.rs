@@ -54,7 +54,7 @@ impl Lag {
     }
 
     /// The lag of a node that has applied up to this index, and at most that of this node.
-    fn at(&self, applied: LogIndex) -> Micros {
+    pub(super) fn at(&self, applied: LogIndex) -> Micros {
         let oldest = self.unapplied.iter().find(|(index, _)| *index > applied);
         oldest.map_or(0, |(_, since)| self.clock - since)
     }

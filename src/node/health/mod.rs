@@ -7,6 +7,7 @@
 mod apply_race;
 mod disk;
 mod fingerprints;
+mod follower_log;
 mod idle_digest;
 mod incidents;
 mod lag;
@@ -14,7 +15,9 @@ mod pause;
 mod progress;
 mod repeated_query;
 mod room;
+mod slow_syncs;
 mod slowness;
+mod subject;
 mod successors;
 mod wakeups;
 
@@ -28,6 +31,7 @@ use progress::Progress;
 pub(super) use repeated_query::RepeatedQuery;
 use room::Room;
 pub(super) use room::{NO_ROOM, lacks_room, room_answer};
+use slow_syncs::SlowSyncs;
 use slowness::Speed;
 use successors::Successors;
 
@@ -35,6 +39,7 @@ use successors::Successors;
 #[derive(Debug, Default)]
 pub(super) struct Health {
     pub(super) disk: Disk,
+    pub(super) slow_syncs: SlowSyncs,
     pub(super) room: Room,
     pub(super) speed: Speed,
     pub(super) successors: Successors,

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 
+use super::follower_log::FollowerLog;
 use super::lag::Lag;
 use super::repeated_query::RepeatedQuery;
+use super::subject::Look;
 use crate::core::{Message, PeerProgress, RaftCore};
-use crate::network::Forward;
+use crate::network::{Forward, LinkQuality};
 use crate::node::facts::Facts;
 use crate::node::status::{Retried, Stale};
 use crate::proto::StatusResponse;
@@ -45,6 +47,8 @@ pub(crate) struct Progress {
     leader_status: RepeatedQuery,
     /// The leader's view of the other members.
     followers: BTreeMap<NodeId, Follower>,
+    /// The lines about the members that this node has led. Their limits outlast a term.
+    follower_logs: BTreeMap<NodeId, FollowerLog>,
     /// Chunks of snapshots that were sent until the last look.
     chunks_sent: u64,
 }
@@ -89,7 +93,7 @@ impl Progress {
         }
     }
 
-    /// Logs each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
+    /// Notes each follower that begins or ends a stall. Returns a sentence about each stalled one that still answers:
     /// the status shows the others as unreachable. It has other sentences for the `recipients` of an export.
     fn stalled_followers(
         &mut self,
@@ -99,7 +103,7 @@ impl Progress {
         now: Micros,
         elapsed: Micros,
     ) -> Vec<String> {
-        let node = core.me().node;
+        let look = Look::of(core, now);
         let last = core.last().index;
         let limit = MIN_STALL.max(STALL_TIMEOUTS * core.stall_limit());
         let sends_chunks = std::mem::replace(&mut self.chunks_sent, chunks) != chunks;
@@ -117,26 +121,23 @@ impl Progress {
             if answers && recipients.contains(&follower) {
                 continue;
             }
-            if stalled_for >= limit {
-                let text = if answers {
-                    format!(
-                        "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
-                         so check its status, its disk and its connections"
-                    )
-                } else {
-                    format!(
-                        "node {follower} makes no progress: it does not answer, \
-                         so check that it runs and can be reached"
-                    )
-                };
-                if known.stalled_for < limit {
-                    tracing::warn!(node, follower, "{text}");
-                }
-                if answers {
-                    stalls.push(text);
-                }
-            } else if known.stalled_for >= limit {
-                tracing::info!(node, follower, "a follower makes progress again");
+            let log = self.follower_logs.entry(follower).or_default();
+            if stalled_for == 0 {
+                log.note_progress(look);
+            } else if stalled_for < limit {
+                // A new term counts from zero again, which is no progress.
+            } else if answers {
+                let text = format!(
+                    "node {follower} makes no progress: it has acknowledged entry {match_index} of {last}, \
+                     so check its status, its disk and its connections"
+                );
+                stalls.push(text.clone());
+                log.note_stall(look, text);
+            } else {
+                let text = format!(
+                    "node {follower} makes no progress: it does not answer, so check that it runs and can be reached"
+                );
+                log.note_stall(look, text);
             }
         }
         stalls
@@ -209,6 +210,12 @@ impl Progress {
         let node = context.me.node;
         let is_behind = self.lag.judge(lag_limit(core), core.is_leader());
         let mut stalls = self.stalled_followers(core, chunks, recipients, facts.now, elapsed);
+        self.follower_logs.retain(|follower, log| {
+            log.log_due(facts.now, node, *follower, &context.links);
+            // A member with the same id may be added later, and has its own history.
+            core.tracked().any(|peer| peer.node == *follower) || !core.is_leader()
+        });
+
         let failed = facts.has_failed.then_some(Stale::Failed);
         let stale = failed.or(self.staleness(core, is_behind));
         let lag = &self.lag;
@@ -225,13 +232,38 @@ impl Progress {
         let differs = |shown: &mut Option<Stale>| std::mem::replace(shown, stale) != stale;
         if context.stale.send_if_modified(differs) {
             match stale {
-                Some(why @ Stale::Behind) => {
-                    tracing::warn!(node, lag_seconds, applied, commit, "{why}")
-                }
+                Some(Stale::Behind) => self.log_behind(facts),
                 Some(why) => tracing::info!(node, %why, "the state is no longer kept current"),
                 None => tracing::info!(node, lag_seconds, "the state is kept current again"),
             }
         }
+    }
+
+    fn log_behind(&self, facts: &Facts<'_, impl Medium>) {
+        let core = facts.core;
+        // The stage before which the entries have spent most of their wait.
+        let explains = |reached: LogIndex| 2 * self.lag.at(reached) > self.lag.own();
+        let (cause, peer) = if explains(core.commit()) {
+            ("the entries have not arrived", core.leader())
+        } else if facts.context.machine.on_disk && explains(core.durable()) {
+            ("the store waits for the syncs of the log", None)
+        } else {
+            ("the state machine is slow", None)
+        };
+
+        let link = peer.and_then(|peer| facts.context.links.of(peer));
+        tracing::warn!(
+            node = core.me().node,
+            lag_seconds = self.lag.own() / 1_000_000,
+            applied = self.lag.applied(),
+            commit = self.known_commit,
+            cause,
+            peer,
+            rtt_ms = link.map(LinkQuality::rtt_ms),
+            lost_percent = link.map(|link| link.lost_percent),
+            "{}",
+            Stale::Behind
+        );
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use super::peers::live_peers;
 use crate::core::RaftCore;
 use crate::network::Forward;
+use crate::network::{LinkQualities, LinkQuality};
 use crate::node::health::RepeatedQuery;
 use crate::snapshot::CopyAttempts;
 use crate::types::{Micros, NodeId, Timeouts};
@@ -110,7 +111,14 @@ impl Recipients {
     }
 
     /// Makes the recipients wait if none of them advances. They are judged together, since one may wait for its turn.
-    pub(super) fn postpone_if_still(&mut self, core: &RaftCore, now: Micros, size: u64, chunk: u32) {
+    pub(super) fn postpone_if_still(
+        &mut self,
+        core: &RaftCore,
+        now: Micros,
+        size: u64,
+        chunk: u32,
+        links: &LinkQualities,
+    ) {
         let limit = STANDSTILL_TIME.max(STANDSTILL_TIMEOUTS * core.stall_limit());
         let advances = |recipient: &Recipient| {
             // The last chunk is answered only when the file has been verified.
@@ -124,10 +132,14 @@ impl Recipients {
         for (&follower, recipient) in &mut self.0 {
             if recipient.is_ready(now) {
                 let again_in_s = recipient.standstills.fail(now, None) / 1_000_000;
+                let link = links.of(follower);
                 tracing::warn!(
                     node = core.me().node,
                     follower,
                     again_in_s,
+                    peer = follower,
+                    rtt_ms = link.map(LinkQuality::rtt_ms),
+                    lost_percent = link.map(|link| link.lost_percent),
                     "the transfer of an export stands still and is given up"
                 );
             }

@@ -187,7 +187,7 @@ impl Store {
         let all_served = core.is_leader() && peers(core).all(|(_, peer)| peer.match_index >= start);
         let unneeded = !needed && all_served || now > exporting.needed + LINGER;
         let recipients = &mut self.recipients;
-        recipients.postpone_if_still(core, now, size, options.chunk_bytes);
+        recipients.postpone_if_still(core, now, size, options.chunk_bytes, &facts.context.links);
         let all_wait = !recipients.is_empty() && !recipients.any_ready(now);
         if outgrown || unneeded || all_wait || exporting.after < start {
             self.end_export(actions);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::foreign_files::warn_of_foreign_files;
 use super::founding::{check_start, raise_term};
+use super::lines::{log_opened, log_start};
 use super::restore::{Restored, mark_state_in_memory, restore_replica};
 use super::threads::{start_applier, start_snapshotters};
 use crate::config::{Budgets, Cluster, ConfigError, RaftConfig, limits, validate_network_threads};
@@ -72,6 +73,8 @@ pub struct NodeBuilder {
     /// How far a test has advanced the log time of its cluster.
     #[cfg(feature = "testing")]
     pub(crate) advanced_us: u64,
+    /// A server logs the first line itself, since it opens the store before it starts the node.
+    pub(crate) is_start_logged: bool,
 }
 
 impl NodeBuilder {
@@ -323,7 +326,11 @@ impl NodeBuilder {
         let direct = self.direct_writes;
         let node = self.config.node_id;
         let has_store = replica.state().machine.info().on_disk;
+        let is_start_logged = self.is_start_logged;
         let open = move |sink, options: &LogOptions| {
+            if !is_start_logged {
+                log_start(node, &dir);
+            }
             let medium = MappedDir::open(&dir, sink, options)?;
             warn_of_foreign_files(node, &dir, has_store);
             Ok(medium.with_direct_writes(direct))
@@ -397,6 +404,7 @@ impl RaftNode<DefaultStateMachine> {
             budgets: Budgets::default(),
             #[cfg(feature = "testing")]
             advanced_us: 0,
+            is_start_logged: false,
         }
     }
 }
@@ -429,6 +437,7 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
     };
     let restored = restore_replica(&log, replica.state(), identity, support.pack());
     let mut restored = restored.map_err(|why| StartError::Storage(why.to_string()))?;
+    log_opened(config.node_id, &log, &restored);
     let me = ReplicaId::new(config.node_id, log.incarnation());
     advertise_listed(&mut cluster, me, stored_members(&restored));
     let transport = TransportOptions {
@@ -520,6 +529,7 @@ fn launch<M: Medium, N: RaftNetwork>(
     context.limit(builder.budgets, applied);
     let on_disk = context.machine.on_disk;
     context.footprint = Footprint::new(cluster, &builder.log, &builder.snapshots, on_disk);
+    context.links = attached.transport.as_ref().map(TransportObserver::qualities).unwrap_or_default();
     context.transport = attached.transport;
     context.hub = attached.hub;
     #[cfg(feature = "testing")]

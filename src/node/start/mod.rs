@@ -5,6 +5,7 @@ mod foreign_files;
 pub(super) mod founding;
 #[cfg(feature = "testing")]
 mod in_memory;
+pub(crate) mod lines;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) mod one_thread;
 pub(crate) mod restore;

@@ -216,6 +216,8 @@ pub(super) struct Node<S: StateMachine = Journal> {
     deadline: Micros,
     /// Syncs do not happen while set.
     pub(super) disk_stalls: bool,
+    /// The time that each sync reports, in place of its real one.
+    pub(super) sync_time: Option<std::time::Duration>,
     /// The log prepares no new room while this is set.
     pub(super) room_stalls: bool,
     prepared_at: Micros,
@@ -509,6 +511,7 @@ impl<S: StateMachine> Drivers<S> {
             exports: Vec::new(),
             deadline: self.now,
             disk_stalls: false,
+            sync_time: None,
             room_stalls: false,
             prepared_at: 0,
             writing_stalls: false,
@@ -626,6 +629,9 @@ impl<S: StateMachine> Drivers<S> {
             }
             if queues.is_empty() && self.now < node.deadline {
                 continue;
+            }
+            if let Some(time) = node.sync_time {
+                queues.log.iter_mut().for_each(|event| event.set_sync_time(time));
             }
             busy = true;
             node.deadline = node.driver.turn(now, &mut queues);

@@ -1,8 +1,10 @@
 //! How long a leader keeps the export of a state machine on disk.
 
 use tokio::sync::oneshot;
+use tracing::level_filters::LevelFilter;
 
 use super::drivers::Drivers;
+use super::log_causes::{LOSSY, measure};
 use crate::core::{Change, MemberInfo};
 use crate::node::apply::snapshotter::SnapshotEvent;
 use crate::node::inbox::Request;
@@ -11,6 +13,7 @@ use crate::node::proposal::pending::PendingProposal;
 use crate::sim::{DiskLedger, DiskLedgerWorkload, Workload};
 use crate::snapshot::{NoRoom, SnapshotOptions};
 use crate::state_machine::OnDisk;
+use crate::test_subscriber::Logged;
 use crate::types::{EntryKind, Micros, NodeId};
 use crate::wal::{Crash, LogOptions};
 
@@ -210,7 +213,10 @@ fn a_transfer_that_stands_still_gives_up_its_export_and_is_tried_ever_more_rarel
     transfer.assert_progress(transfer.learner, "this node is receiving an export: 64 bytes of");
     transfer.drivers.node_mut(transfer.learner).disk_stalls = true;
     assert_eq!(transfer.exports_after(55), [true]);
+    let logged = Logged::at(LevelFilter::WARN);
+    measure(&transfer.drivers, transfer.leader, &[LOSSY]);
     assert_eq!(transfer.exports_after(8), [false]);
+    assert!(logged.take().concat().contains("again_in_s=10 peer=2 rtt_ms=0.3 lost_percent=35 "));
     transfer.assert_advice(transfer.leader, "node 2 makes no progress with its export");
     assert_eq!(transfer.exports_after(10), [false, true]);
     assert_eq!(transfer.exports_after(70), [false, false]);

@@ -285,7 +285,7 @@ fn a_link_that_flaps_for_five_minutes_causes_few_lines_and_the_last_ones_are_tru
             assert!(last(&[LOST, FOLLOWS, WON]).is_none_or(|line| !line.starts_with(LOST)));
             if drivers.leader() == Some(node) {
                 let peer = format!("peer={} ", leader + flapping - node);
-                let last = own.iter().rfind(|line| line.contains(&peer));
+                let last = own.iter().rfind(|line| line.contains(&peer) && !line.starts_with(LOST));
                 assert!(last.is_some_and(|line| line.starts_with(HEARD)), "{own:#?}");
             }
         }

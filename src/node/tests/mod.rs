@@ -24,6 +24,7 @@ mod interleavings;
 mod large_commands;
 mod leaks;
 mod link;
+mod log_causes;
 mod log_lines;
 mod long_work;
 mod lost_leaders;

@@ -10,14 +10,14 @@ pub(super) mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use quinn::{Connection, VarInt};
 
 use super::limits::{UNREAD_BYTES, UNREAD_FRAMES};
 use super::peer::Peer;
-use super::stats::{LinkId, PeerTransportStats};
+use super::stats::{LinkId, Packets, PeerTransportStats};
 use crate::concurrency as sync;
 use crate::network::{LinkClass, LocalFacts};
 use crate::types::ReplicaId;
@@ -47,6 +47,9 @@ pub(super) struct Link {
     pub(super) epoch: AtomicU64,
     pub(super) frames_in: AtomicU64,
     pub(super) frames_out: AtomicU64,
+    /// The packets up to the last sample of the link's quality. Those of the handshake do not count, since they are
+    /// lost whenever the peer starts later.
+    sampled: Mutex<Packets>,
     /// Bounds received appends that wait for the core.
     pub(super) credits: Arc<Credits>,
 }
@@ -70,6 +73,7 @@ impl Link {
             is_address_proven: AtomicBool::new(false),
             at_other_address: AtomicBool::new(false),
             generation,
+            sampled: Mutex::new(Packets::of(&connection.stats())),
             connection,
             facts: hello.facts.clone(),
             extensions: hello.extensions,
@@ -104,6 +108,11 @@ impl Link {
 
     pub(super) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
+    }
+
+    /// Returns the packets up to the previous sample.
+    pub(super) fn replace_sampled(&self, packets: Packets) -> Packets {
+        std::mem::replace(&mut sync::lock(&self.sampled), packets)
     }
 
     pub(super) fn stats(&self) -> PeerTransportStats {

@@ -12,6 +12,7 @@ use quinn::{Connection, Endpoint, RecvStream, SendStream};
 use rustls::pki_types::UnixTime;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout};
+use tracing::level_filters::LevelFilter;
 
 use super::memnet::{Link, MemNet};
 use super::{hello, options};
@@ -29,12 +30,14 @@ use crate::quic::limits::{
 use crate::quic::link::close;
 use crate::quic::link::handshake::{read_hello, send_hello};
 use crate::quic::peer::Peer;
+use crate::quic::quality::QualityMeter;
 use crate::quic::raw::RawEnd;
 use crate::quic::refusals::Reason;
 use crate::quic::state::Shared;
 use crate::quic::tls::WRONG_CLOCK;
 use crate::quic::transport::new_endpoint;
 use crate::quic::{Credentials, LinkState, RaftTransportService};
+use crate::test_subscriber::Logged;
 use crate::types::{ClusterId, Incarnation};
 use crate::wire::{CloseCode, Hello, SLOW_RETRY};
 
@@ -573,4 +576,58 @@ async fn an_acceptor_keeps_a_connection_whose_dialer_is_too_quiet() {
     let call = local.greet(connect(&end).await, 2).await;
     sleep(MINUTE).await;
     assert_eq!(call.connection.close_reason(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_quality_of_a_link_follows_its_losses_and_its_round_trip() {
+    let local = LocalNode::new();
+    let two = local.listen(2);
+    // The first packets of the handshake are lost, which says nothing about the link.
+    local.net.set_all(Link { cut: true, ..Link::default() });
+    local.dial(LinkClass::Control, 2);
+    sleep(Duration::from_millis(200)).await;
+    let good = Link { delay: Duration::from_millis(5), ..Link::default() };
+    local.net.set_all(good);
+    let mut call = Call::next(&two).await;
+    local.answer(&mut call, |_| ()).await;
+
+    let mut meter = QualityMeter::default();
+    let mut measure = async |link, seconds| {
+        local.net.set(at(1), at(2), link);
+        for _ in 0..seconds {
+            sleep(Duration::from_secs(1)).await;
+            meter.sample(&local.shared);
+        }
+        local.shared.qualities.of(2)
+    };
+    let usual = measure(good, 2).await.expect("connected");
+    assert!(usual.lost_percent == 0 && (10_000..20_000).contains(&usual.round_trip), "{usual:?}");
+
+    let lossy = measure(Link { lost_ppm: 350_000, ..good }, 6).await.expect("connected");
+    assert!((20..=50).contains(&lossy.lost_percent), "{lossy:?}");
+
+    measure(good, 1).await;
+    let queued = measure(Link { delay: Duration::from_millis(150), ..good }, 10).await.expect("connected");
+    assert!(queued.round_trip > 140_000 && queued.usual_round_trip < 20_000 && queued.lost_percent == 0, "{queued:?}");
+
+    let cut = Link { cut: true, ..good };
+    local.net.set(at(2), at(1), cut);
+    assert_eq!(measure(cut, 7).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_on_loopback_warns_at_growing_intervals_of_a_peer_elsewhere_that_it_does_not_reach() {
+    for (address, warnings) in [("192.0.2.2:2", 3), ("127.0.0.1:2", 0)] {
+        let local = LocalNode::new();
+        let logged = Logged::at(LevelFilter::WARN);
+        local.dial(LinkClass::Control, 2);
+        local.dial(LinkClass::Data, 2);
+        *lock(&local.peer.target) = Some(PeerAddress { node: 2, incarnation: None, address: address.to_owned() });
+        sleep(MINUTE).await;
+        *lock(&local.peer.target) = None;
+
+        let lines = logged.take();
+        let names_both = |line: &String| line.contains("peer=2 addresses=[192.0.2.2:2] listen=127.0.0.1:1");
+        assert!(lines.len() == warnings && lines.iter().all(names_both), "{lines:#?}");
+    }
 }

@@ -37,6 +37,9 @@ pub(crate) struct Config {
     pub(crate) metrics: Metrics,
     #[serde(default)]
     pub(crate) log: Log,
+    /// A sentence about each key of the file that a variable without our prefix overrides.
+    #[serde(skip)]
+    pub(crate) overrides: Vec<String>,
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]

@@ -57,7 +57,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
 
-    /// [edge] listen; GRPC_PORT sets the port alone
+    /// [edge] listen; GRPC_PORT sets the port, and listens on all addresses
     #[arg(long, value_name = "HOST:PORT")]
     listen_addr: Option<String>,
 

@@ -31,7 +31,7 @@ pub(super) fn load(
         Some(path) => (read(path)?, path.display().to_string()),
         None => (Table::new(), "the settings".to_owned()),
     };
-    let mut settings = Settings::new(table, &source);
+    let mut settings = Settings::new(table.clone(), &source);
     let mut pod = BTreeMap::new();
     let mut secret = None;
     // Aliases first, so that a key's own variable wins.
@@ -82,7 +82,42 @@ pub(super) fn load(
             "no settings: name a file with --config; `conveyor-raft help serve` shows an example",
         ));
     }
-    parse(settings, secret, &source, file.and_then(Path::parent))
+    let (mut config, origins) = parse(settings, secret, &source, file.and_then(Path::parent))?;
+    config.overrides = file.map(|file| overrides(file, &table, &config, &origins)).unwrap_or_default();
+    Ok((config, origins))
+}
+
+/// A sentence about each key of the file that `DATA_DIR` or `GRPC_PORT` has changed. Those variables may be meant for
+/// another program.
+fn overrides(file: &Path, table: &Table, config: &Config, origins: &Origins) -> Vec<String> {
+    let hidden_by = |variable: &str, section: &str, key: &str| {
+        let origin = origins.get(&(section.to_owned(), key.to_owned()))?;
+        table.get(section)?.get(key)?.as_str().filter(|_| origin == variable)
+    };
+    let base = file.parent().unwrap_or(Path::new(""));
+    let absolute = |dir: &Path| std::path::absolute(dir).ok();
+    let file = file.display();
+
+    let mut found = Vec::new();
+    if let Some(dir) = hidden_by(aliases::DATA_DIR, "node", "data_dir")
+        && absolute(&base.join(dir)) != absolute(&config.node.data_dir)
+    {
+        found.push(format!(
+            "the variable DATA_DIR overrides [node] data_dir = {dir:?} of {file}, so the node uses {}: unset it if it \
+             is meant for another program",
+            config.node.data_dir.display()
+        ));
+    }
+    if let Some(listen) = hidden_by(aliases::GRPC_PORT, "edge", "listen")
+        && listen != config.edge.listen
+    {
+        found.push(format!(
+            "the variable GRPC_PORT overrides [edge] listen = {listen:?} of {file}, so the node listens for clients on \
+             all addresses, at {}: unset it if it is meant for another program",
+            config.edge.listen
+        ));
+    }
+    found
 }
 
 /// Checks the merged settings. Relative paths start at `base`.

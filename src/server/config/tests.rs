@@ -262,6 +262,29 @@ fn the_variables_and_peers_of_conveyors_present_node_are_taken() {
 }
 
 #[test]
+fn a_common_variable_is_warned_of_only_if_it_changes_a_key_of_the_file() {
+    let with_edge = format!("{FILE}\n[edge]\nlisten = \"127.0.0.1:7000\"\n");
+    let warnings = |file: &str, env: &[(&str, &str)], flags| from(file, env, flags).expect("config").overrides;
+    let both = [("DATA_DIR", "/other"), ("GRPC_PORT", "7000")];
+
+    let [dir, port] = &warnings(&with_edge, &both, vec![])[..] else { panic!("two warnings") };
+    assert!(dir.contains("DATA_DIR overrides [node] data_dir = \"data\"") && dir.contains("uses /other"), "{dir}");
+    assert!(port.contains("\"127.0.0.1:7000\"") && port.contains("all addresses, at 0.0.0.0:7000"), "{port}");
+
+    let flags = vec![("node", "data_dir", "/flag".into()), ("edge", "listen", "[::1]:1".into())];
+    let equal = [("DATA_DIR", "./data/"), ("GRPC_PORT", "7000")];
+    for none in [
+        warnings(&with_edge, &[], vec![]),
+        warnings(&with_edge, &both, flags),
+        warnings(&with_edge, &[("CONVEYOR_RAFT__NODE__DATA_DIR", "/own"), both[0]], vec![]),
+        warnings(&with_edge.replace("127.0.0.1", "0.0.0.0"), &equal, vec![]),
+        warnings(&FILE.replace("data_dir = \"data\"", ""), &both, vec![]),
+    ] {
+        assert_eq!(none, [""; 0]);
+    }
+}
+
+#[test]
 fn unknown_keys_of_every_source_are_named() {
     let misspelt = FILE.replace("data_dir", "data_dri");
     let error = from(&misspelt, &[], vec![]).expect_err("refused");

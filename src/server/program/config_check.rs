@@ -54,6 +54,9 @@ pub async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
             }
         }
     }
+    for setting in &config.overrides {
+        note!("warning: {setting}");
+    }
     for setting in config.without_effect(&origins) {
         note!("note: {setting}");
     }

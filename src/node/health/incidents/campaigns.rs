@@ -1,8 +1,8 @@
 //! Why this node is not elected: who refused its last campaign, and who did not answer.
 
 use super::line::{Answers, Line};
-use super::subject::{Look, Subject};
 use crate::core::VoteReason;
+use crate::node::health::subject::{Look, Subject};
 use crate::types::NodeId;
 
 /// Campaigns that may fail without a line, since votes also split on a healthy network.
@@ -18,7 +18,7 @@ pub(super) struct Campaigns {
     last_answers: Answers,
     /// The subject has been told of these failures.
     is_failing: bool,
-    pub(super) subject: Subject,
+    pub(super) subject: Subject<Line>,
 }
 
 impl Campaigns {

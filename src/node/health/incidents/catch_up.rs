@@ -1,7 +1,7 @@
 //! A follower that needs a snapshot, until it has caught up.
 
 use super::line::Line;
-use super::subject::{Look, Subject};
+use crate::node::health::subject::{Look, Subject};
 use crate::types::{LogIndex, Micros, NodeId};
 
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(super) struct CatchUp {
     since: Option<Micros>,
     /// The commit index when it last needed one. The goal then stays fixed, so that it is reached under load.
     goal: LogIndex,
-    pub(super) subject: Subject,
+    pub(super) subject: Subject<Line>,
 }
 
 impl CatchUp {

@@ -1,7 +1,7 @@
 //! Whether a leader hears one of its peers.
 
 use super::line::Line;
-use super::subject::{Look, Subject};
+use crate::node::health::subject::{Look, Subject};
 use crate::types::{Micros, NodeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub(super) struct Contact {
     /// The first and the last of its campaigns since then.
     campaigns: Option<(Micros, Micros)>,
     fault: Option<Fault>,
-    pub(super) subject: Subject,
+    pub(super) subject: Subject<Line>,
 }
 
 impl Contact {

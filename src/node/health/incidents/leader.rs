@@ -1,7 +1,7 @@
 //! Which leader this node has: it follows one, has lost it, or has won an election itself.
 
 use super::line::Line;
-use super::subject::{Look, Subject};
+use crate::node::health::subject::{Look, Subject};
 use crate::types::{Micros, NodeId, Term};
 
 #[derive(Debug, Default)]
@@ -10,7 +10,7 @@ pub(super) struct Leader {
     followed: Option<(NodeId, Term)>,
     /// When that leader was last heard, once it counts as lost.
     lost_since: Option<Micros>,
-    pub(super) subject: Subject,
+    pub(super) subject: Subject<Line>,
 }
 
 impl Leader {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use crate::core::VoteReason;
+use crate::network::{LinkQualities, LinkQuality};
+use crate::node::health::subject::{Record, log_record};
 use crate::types::{LogIndex, Micros, NodeId, ReplicaId, Term};
 
 const TARGET: &str = "conveyor_raft::cluster";
@@ -23,33 +25,41 @@ pub(super) enum Line {
     Heard { peer: NodeId, silent: Option<Micros> },
     NeedsSnapshot { peer: NodeId },
     CaughtUp { peer: NodeId, took: Micros },
+    AllLinksBad { links: Vec<(NodeId, LinkQuality)> },
+    GoodLink { peer: NodeId },
+    ClockStep { seconds: i64 },
 }
 
-/// A line that is due.
-#[derive(Debug)]
-pub(super) struct Record {
-    pub(super) line: Line,
-    pub(super) term: Term,
-    /// The changes of its subject since the last line.
-    pub(super) changes: u32,
-    /// How often the line has been repeated, with this time.
-    pub(super) repeats: u32,
-    /// How long it was held back.
-    pub(super) age: Micros,
+impl Line {
+    /// The peer whose link may explain the line.
+    fn link_to(&self) -> Option<NodeId> {
+        match *self {
+            Self::Lost { leader: peer, .. }
+            | Self::Silent { peer, .. }
+            | Self::OneWay { peer, .. }
+            | Self::Heard { peer, .. }
+            | Self::NeedsSnapshot { peer }
+            | Self::GoodLink { peer } => Some(peer),
+            _ => None,
+        }
+    }
 }
 
-impl Record {
-    pub(super) fn log(&self, node: NodeId) {
+impl Record<Line> {
+    pub(super) fn log(&self, node: NodeId, links: &LinkQualities) {
+        let link = self.line.link_to().and_then(|peer| links.of(peer));
         macro_rules! log {
             ($text:literal $(, $field:ident = $value:expr)*) => {
-                tracing::info!(
-                    target: TARGET,
-                    node,
-                    $($field = $value,)*
-                    term = self.term,
-                    changes = (self.changes > 1).then_some(self.changes),
-                    repeats = (self.repeats > 0).then_some(self.repeats),
-                    ago_ms = (self.age > 0).then_some(ms(self.age)),
+                log_record!(
+                    info,
+                    TARGET,
+                    self,
+                    [
+                        node,
+                        $($field = $value,)*
+                        rtt_ms = link.map(LinkQuality::rtt_ms),
+                        lost_percent = link.map(|link| link.lost_percent)
+                    ],
                     $text
                 )
             };
@@ -57,7 +67,7 @@ impl Record {
         match self.line {
             Line::Paused { time } => log!("this process was paused or lacked processor time", paused_ms = ms(time)),
             Line::Lost { leader, silent } => {
-                log!("this node has lost its leader", leader = leader, silent_ms = ms(silent))
+                log!("this node has lost its leader", leader = leader, silent_ms = ms(silent), peer = leader)
             }
             Line::Follows { leader, leaderless } => {
                 log!("this node follows a leader", leader = leader, leaderless_ms = leaderless.map(ms))
@@ -95,6 +105,26 @@ impl Record {
             Line::CaughtUp { peer, took } => {
                 log!("a follower has caught up after a snapshot", peer = peer, leader = node, took_ms = ms(took))
             }
+            Line::AllLinksBad { ref links } => log_record!(
+                warn,
+                TARGET,
+                self,
+                [node, links = list(links.iter().map(describe_link))],
+                "the links to all peers lose packets or are far slower than usual, although each peer still answers: \
+                 check this leader's own network"
+            ),
+            Line::GoodLink { peer } => {
+                log!("this leader has a good link to a peer again", peer = peer, leader = node)
+            }
+            Line::ClockStep { seconds } => log_record!(
+                warn,
+                TARGET,
+                self,
+                [node, step_s = seconds],
+                "the wall clock of this node has stepped {} by {} s",
+                if seconds < 0 { "back" } else { "forward" },
+                seconds.unsigned_abs()
+            ),
         }
     }
 }
@@ -106,6 +136,11 @@ fn ms(time: Micros) -> u64 {
 /// Joins the items. Without any, the field is left out.
 fn list(items: impl Iterator<Item = String>) -> Option<String> {
     items.reduce(|list, item| format!("{list}, {item}"))
+}
+
+fn describe_link((peer, link): &(NodeId, LinkQuality)) -> String {
+    let usual = LinkQuality { round_trip: link.usual_round_trip, ..*link };
+    format!("to {peer}: {} % lost and {} ms (usually {})", link.lost_percent, link.rtt_ms(), usual.rtt_ms())
 }
 
 fn voters_with(answers: &Answers, wanted: Option<VoteReason>) -> Option<String> {

@@ -1,8 +1,9 @@
-//! The lines at the level `info` by which the log alone explains an incident. A healthy cluster has none.
+//! The lines at the default level by which the log alone explains an incident. A healthy cluster has none.
 //!
 //! [`Incidents`] reads the core a few times a second, and whenever its term or leader changes. It passes plain numbers
-//! to the parts that decide: `leader`, `campaigns`, `contact` and `catch_up`. Each has a `subject`, which limits its
-//! lines. `changes` compares committed configurations, and `line` has the texts. None of this changes what a node does.
+//! to the parts that decide: `leader`, `campaigns`, `contact`, `catch_up`, `own_network` and `wall_clock`. Each has a
+//! [`Subject`], which limits its lines. `changes` compares committed configurations, and `line` has the texts. None of
+//! this changes what a node does.
 
 mod campaigns;
 mod catch_up;
@@ -10,13 +11,17 @@ mod changes;
 mod contact;
 mod leader;
 mod line;
-mod subject;
+mod own_network;
+mod wall_clock;
 
 use std::collections::BTreeMap;
 
 use super::progress::{Progress, longest_election};
+use super::subject::{Look, Subject};
 use super::wakeups::Paused;
 use crate::core::{Message, RaftCore, RaftRole, Sending};
+use crate::network::LinkQualities;
+use crate::node::clock::Now;
 use crate::types::{Micros, NodeId, Term};
 use campaigns::Campaigns;
 use catch_up::CatchUp;
@@ -24,7 +29,8 @@ use changes::Changes;
 use contact::Contact;
 use leader::Leader;
 use line::Line;
-use subject::{Look, Subject};
+use own_network::{ANSWER_GRACE, OwnNetwork};
+use wall_clock::WallClock;
 
 /// The time between two looks at a core whose term and leader stay the same.
 const LOOK_INTERVAL: Micros = 100_000;
@@ -37,7 +43,10 @@ pub(crate) struct Incidents {
     seen: (Term, Option<NodeId>),
     /// Until then a pause of this process may be the reason why it has not heard a peer.
     excused_until: Micros,
-    pauses: Subject,
+    links: LinkQualities,
+    pauses: Subject<Line>,
+    wall_clock: WallClock,
+    own_network: OwnNetwork,
     leader: Leader,
     campaigns: Campaigns,
     /// The members that this node has led. They outlast a term, so that the limits on their lines do too.
@@ -53,7 +62,8 @@ struct Follower {
 
 impl Incidents {
     /// Takes the committed configuration of a node that starts as known.
-    pub(crate) fn start(&mut self, core: &RaftCore) {
+    pub(crate) fn start(&mut self, core: &RaftCore, links: LinkQualities) {
+        self.links = links;
         self.changes = Changes::after(core.committed_configuration());
     }
 
@@ -63,6 +73,7 @@ impl Incidents {
         // Messages have queued up meanwhile, and after a long pause the peers have to connect again.
         let excuse = longest_election(core).min(2 * paused.at_least);
         self.excused_until = self.excused_until.max(now + excuse);
+        self.own_network.note_pause(now, paused.at_least);
         if paused.at_most >= core.shortest_election_timeout() {
             let line = Line::Paused { time: paused.at_most };
             self.pauses.change(self.look_at(core, now), line);
@@ -105,8 +116,8 @@ impl Incidents {
 
     /// Logs what is due at the end of a turn. A busy turn pays only for the comparisons.
     #[inline]
-    pub(crate) fn report(&mut self, core: &RaftCore, progress: &Progress, now: Micros) {
-        if now >= self.next_look || self.seen != (core.term(), core.leader()) {
+    pub(crate) fn report(&mut self, core: &RaftCore, progress: &Progress, now: Now) {
+        if now.mono >= self.next_look || self.seen != (core.term(), core.leader()) {
             self.look(core, progress.heard_leader_at(), now);
         }
         if self.changes.index() < core.configured_at() {
@@ -115,10 +126,12 @@ impl Incidents {
     }
 
     #[cold]
-    fn look(&mut self, core: &RaftCore, heard_at: Micros, now: Micros) {
+    fn look(&mut self, core: &RaftCore, heard_at: Micros, Now { mono: now, wall }: Now) {
         self.next_look = now + LOOK_INTERVAL;
         let node = core.me().node;
         let look = self.look_at(core, now);
+        self.wall_clock.observe(look, wall);
+
         let (seen_term, seen_leader) = std::mem::replace(&mut self.seen, (core.term(), core.leader()));
         let has_led = seen_leader == Some(node);
         if core.is_leader() {
@@ -128,7 +141,9 @@ impl Incidents {
             }
             self.campaigns.observe(look, true);
             self.observe_followers(core, look);
+            self.observe_links(core, look);
         } else if !core.failed() {
+            self.own_network.note_no_lead();
             if has_led {
                 // A leader without a quorum steps down as soon as its peers count as silent.
                 let term = seen_term;
@@ -146,13 +161,7 @@ impl Incidents {
     }
 
     fn look_at(&self, core: &RaftCore, now: Micros) -> Look {
-        Look {
-            now,
-            term: core.term(),
-            shortest_timeout: core.shortest_election_timeout(),
-            longest_timeout: core.stall_limit(),
-            is_excused: now < self.excused_until,
-        }
+        Look { is_excused: now < self.excused_until, ..Look::of(core, now) }
     }
 
     fn begin_term(&mut self, core: &RaftCore, now: Micros) {
@@ -177,15 +186,30 @@ impl Incidents {
         }
     }
 
+    fn observe_links(&mut self, core: &RaftCore, look: Look) {
+        let peers = core.tracked().map(|peer| {
+            let limit = look.longest_timeout + peer.allowance + ANSWER_GRACE;
+            let answers = peer.answered_at.is_some_and(|at| look.now <= at + limit);
+            (peer.node, self.links.of(peer.node).filter(|_| answers))
+        });
+        self.own_network.observe(look, &Vec::from_iter(peers));
+    }
+
     fn log_due(&mut self, node: NodeId, now: Micros) {
-        let own = [&mut self.pauses, &mut self.leader.subject, &mut self.campaigns.subject];
+        let own = [
+            &mut self.pauses,
+            &mut self.wall_clock.subject,
+            &mut self.leader.subject,
+            &mut self.campaigns.subject,
+            &mut self.own_network.subject,
+        ];
         let followers = self
             .followers
             .values_mut()
             .flat_map(|follower| [&mut follower.contact.subject, &mut follower.catch_up.subject]);
         for subject in own.into_iter().chain(followers) {
             if let Some(record) = subject.take_due(now) {
-                record.log(node);
+                record.log(node, &self.links);
             }
         }
     }

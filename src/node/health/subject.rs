@@ -1,6 +1,6 @@
 //! Limits the lines about one subject, such as a peer, without losing its newest state.
 
-use super::line::{Line, Record};
+use crate::core::RaftCore;
 use crate::types::{Backoff, Micros, Term};
 
 /// Changes that are logged at once. They cover a start and two failovers.
@@ -22,11 +22,53 @@ pub(super) struct Look {
     pub(super) is_excused: bool,
 }
 
-/// The newest state of something that the log follows, and when to log it.
-#[derive(Debug, Default)]
-pub(super) struct Subject {
+impl Look {
+    /// A look that no pause excuses.
+    pub(super) fn of(core: &RaftCore, now: Micros) -> Self {
+        Self {
+            now,
+            term: core.term(),
+            shortest_timeout: core.shortest_election_timeout(),
+            longest_timeout: core.stall_limit(),
+            is_excused: false,
+        }
+    }
+}
+
+/// A line that is due.
+#[derive(Debug)]
+pub(super) struct Record<L> {
+    pub(super) line: L,
+    pub(super) term: Term,
+    /// The changes of its subject since the last line.
+    pub(super) changes: u32,
+    /// How often the line has been repeated, with this time.
+    pub(super) repeats: u32,
+    /// How long it was held back.
+    pub(super) age: Micros,
+}
+
+/// Logs a [`Record`] at a level and with a target. The fields that every record has follow the given ones.
+macro_rules! log_record {
+    ($level:ident, $target:expr, $record:ident, [$($fields:tt)*], $($text:tt)*) => {
+        tracing::$level!(
+            target: $target,
+            $($fields)*,
+            term = $record.term,
+            changes = ($record.changes > 1).then_some($record.changes),
+            repeats = ($record.repeats > 0).then_some($record.repeats),
+            ago_ms = ($record.age > 0).then_some($record.age / 1000),
+            $($text)*
+        )
+    };
+}
+pub(super) use log_record;
+
+/// The newest state of something that the log follows, and when to log it. `L` is the line for a state.
+#[derive(Debug)]
+pub(super) struct Subject<L> {
     /// The line for that state, if it has one, with the time and term in which it was observed.
-    newest: Option<(Look, Line)>,
+    newest: Option<(Look, L)>,
     /// The state is a fault that was observed again since the last [`take_due`](Self::take_due).
     lasts: bool,
     /// The changes since the last line.
@@ -39,9 +81,15 @@ pub(super) struct Subject {
     logged_at: Micros,
 }
 
-impl Subject {
+impl<L> Default for Subject<L> {
+    fn default() -> Self {
+        Self { newest: None, lasts: false, changes: 0, changed_at: 0, lines: 0, repeats: 0, logged_at: 0 }
+    }
+}
+
+impl<L: Clone> Subject<L> {
     /// Notes a new state, which may have no line.
-    pub(super) fn change(&mut self, look: Look, line: impl Into<Option<Line>>) {
+    pub(super) fn change(&mut self, look: Look, line: impl Into<Option<L>>) {
         self.forget_if_calm(look.now);
         self.newest = line.into().map(|line| (look, line));
         self.changes = self.changes.saturating_add(1);
@@ -49,7 +97,7 @@ impl Subject {
     }
 
     /// Notes a fault with its present numbers. Unless it `is_new`, its line is repeated at growing intervals.
-    pub(super) fn fault(&mut self, look: Look, line: Line, is_new: bool) {
+    pub(super) fn fault(&mut self, look: Look, line: L, is_new: bool) {
         if is_new {
             self.change(look, line);
         } else {
@@ -59,7 +107,7 @@ impl Subject {
     }
 
     /// Returns the line of the newest state, if it is to be logged now.
-    pub(super) fn take_due(&mut self, now: Micros) -> Option<Record> {
+    pub(super) fn take_due(&mut self, now: Micros) -> Option<Record<L>> {
         self.forget_if_calm(now);
         let lasts = std::mem::take(&mut self.lasts);
         let waited = now.saturating_sub(self.logged_at);
@@ -107,13 +155,9 @@ mod tests {
 
     const SECOND: Micros = 1_000_000;
 
-    /// A line that shows the second in which it was observed.
-    fn line(second: u64) -> Line {
-        Line::Paused { time: second }
-    }
-
-    /// Calls `observe` once a second, and returns what is logged in which second.
-    fn logged(seconds: u64, observe: impl Fn(&mut Subject, Look, u64)) -> Vec<(u64, Record)> {
+    /// Calls `observe` once a second, and returns what is logged in which second. Each line is the second in which it
+    /// was observed.
+    fn logged(seconds: u64, observe: impl Fn(&mut Subject<u64>, Look, u64)) -> Vec<(u64, Record<u64>)> {
         let mut subject = Subject::default();
         let records = (0..seconds).filter_map(|second| {
             observe(&mut subject, Look::at(second * 1000), second);
@@ -126,7 +170,7 @@ mod tests {
     fn a_flapping_subject_is_logged_at_growing_intervals_and_ends_with_its_newest_state() {
         let records = logged(1000, |subject, look, second| {
             if second <= 300 {
-                subject.change(look, line(second));
+                subject.change(look, second);
             }
         });
         let seconds: Vec<_> = records.iter().map(|(second, _)| *second).collect();
@@ -134,28 +178,28 @@ mod tests {
         let changes = records.iter().map(|(_, record)| record.changes);
         assert_eq!(changes.sum::<u32>(), 301);
         let (_, last) = &records[10];
-        assert_eq!((&last.line, last.age), (&line(300), 15 * SECOND));
+        assert_eq!((last.line, last.age), (300, 15 * SECOND));
     }
 
     #[test]
     fn a_lasting_fault_is_repeated_at_growing_intervals_and_its_end_is_logged_at_once() {
         let records = logged(2000, |subject, look, second| match second {
-            ..1000 => subject.fault(look, line(second), second == 0),
-            1000 => subject.change(look, line(second)),
+            ..1000 => subject.fault(look, second, second == 0),
+            1000 => subject.change(look, second),
             _ => {}
         });
         let seconds: Vec<_> = records.iter().map(|(second, _)| *second).collect();
         assert_eq!(seconds, [0, 10, 30, 70, 150, 310, 610, 910, 1000]);
         let repeats: Vec<_> = records.iter().map(|(_, record)| record.repeats).collect();
         assert_eq!(repeats, [0, 1, 2, 3, 4, 5, 6, 7, 0]);
-        assert!(records.iter().all(|(at, record)| record.line == line(*at)));
+        assert!(records.iter().all(|(at, record)| record.line == *at));
     }
 
     #[test]
     fn a_subject_that_was_calm_for_a_minute_is_logged_at_once_again() {
         let records = logged(300, |subject, look, second| {
             if second <= 160 || second == 230 || second == 231 {
-                subject.change(look, line(second));
+                subject.change(look, second);
             }
         });
         let seconds: Vec<_> = records.iter().map(|(second, _)| *second).collect();
