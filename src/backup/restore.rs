@@ -124,7 +124,14 @@ pub fn restored_directory(data_dir: &Path) -> PathBuf {
 
 /// Where to create the data directory `into`.
 fn new_directory(into: &Path) -> PathBuf {
-    if stays_in_place(into) && !into.join(META_FILE).exists() { restored_directory(into) } else { into.to_owned() }
+    if stays_in_place(into) && !has_data(into) { restored_directory(into) } else { into.to_owned() }
+}
+
+/// Whether a directory has a log or the remains of one, which a start on the restored log would destroy.
+fn has_data(dir: &Path) -> bool {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut names = entries.flat_map(|entry| entry.file_name().into_string());
+    names.any(|name| name == META_FILE || name.starts_with("seg-") || name.starts_with("snap-"))
 }
 
 /// Whether a restore must keep the directory and replace its content. A mount point cannot be renamed, and a directory
@@ -288,8 +295,12 @@ mod tests {
             assert_eq!(new_directory(&data_dir), link.join("restored"), "{spelling}");
         }
 
-        fs::write(link.join(META_FILE), "a log").expect("written");
-        assert_eq!(new_directory(&link), link);
+        // A log that has lost a file may still hold the only copy of commands.
+        for name in [META_FILE, "seg-0000000000000001.wal", "snap-0000000000000002-000000000002"] {
+            fs::write(link.join(name), "data").expect("written");
+            assert_eq!(new_directory(&link), link, "{name}");
+            fs::remove_file(link.join(name)).expect("removed");
+        }
     }
 
     #[test]
