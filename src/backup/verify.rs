@@ -41,10 +41,10 @@ impl Verified<()> {
 /// `InvalidData` if it is damaged, `FileTooLarge` if it exceeds the limits, `OutOfMemory` if its state does not fit
 /// into memory, otherwise those of the file.
 pub fn verify_file<S: StateMachine>(path: &Path, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
-    Ok(verify_file_into(path, &mut machine, limits)?.with(machine))
+    Ok(verify_file_into(path, &mut machine, limits).map_err(unmarked)?.with(machine))
 }
 
-/// [`verify_file`] for any state machine.
+/// [`verify_file`] for any state machine. An error may be marked as an [`UnreadableState`].
 pub(crate) fn verify_file_into(
     path: &Path,
     machine: &mut dyn DynMachine,
@@ -75,7 +75,7 @@ pub(super) fn verify_for(
         verify_into(&mut input, known_len(file, wrapping), machine, limits, Some(job))
     });
     // A cancelled job looks like a file that ends too early.
-    job.go_on().and(verified)
+    job.go_on().and(verified.map_err(unmarked))
 }
 
 /// The bytes that a backup really has. A pipe does not tell, and a small file can unpack to a large one.
@@ -100,7 +100,7 @@ fn state_bytes(file: &File) -> u64 {
 /// # Errors
 /// Those of [`verify_file`].
 pub fn verify<S: StateMachine>(input: &mut dyn Read, mut machine: S, limits: BackupLimits) -> io::Result<Verified<S>> {
-    Ok(verify_into(input, None, &mut machine, limits, None)?.with(machine))
+    Ok(verify_into(input, None, &mut machine, limits, None).map_err(unmarked)?.with(machine))
 }
 
 fn verify_into(
@@ -117,7 +117,7 @@ fn verify_into(
     let body = head.body();
     let versions = Versions::unpack(info.feature_level);
     let supported = machine.info().check_versions(versions, READ_LEVEL);
-    supported.map_err(|why| unreadable(io::ErrorKind::InvalidData, why))?;
+    supported.map_err(|why| unreadable(invalid(why.to_string())))?;
     limits.allow(body.state_len, body.len)?;
 
     // The writer judges the ratio of the whole body, whose beginning may compress far better than the rest. A head
@@ -151,9 +151,9 @@ fn verify_into(
         return Err(invalid("its state is longer than its head says"));
     }
     restored.map_err(|error| match error {
-        RestoreError::Io(error) if drained.is_ok() && is_about_content(&error) => unreadable(error.kind(), error),
+        RestoreError::Io(error) if drained.is_ok() && is_about_content(&error) => unreadable(error),
         RestoreError::Io(error) => error,
-        RestoreError::Invalid(why) if drained.is_ok() => unreadable(io::ErrorKind::InvalidData, why),
+        RestoreError::Invalid(why) if drained.is_ok() => unreadable(invalid(why)),
         RestoreError::Invalid(why) => invalid(why),
     })?;
     if rest? > 0 || state_len != body.state_len || input.read(&mut [0])? > 0 {
@@ -168,10 +168,15 @@ fn verify_into(
 /// Why the state machine refuses a backup whose checksums have matched so far. Another program may read that state.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct UnreadableState(String);
+pub(crate) struct UnreadableState(io::Error);
 
-fn unreadable(kind: io::ErrorKind, why: impl ToString) -> io::Error {
-    io::Error::new(kind, UnreadableState(why.to_string()))
+fn unreadable(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), UnreadableState(error))
+}
+
+/// The error as the state machine has returned it, since a caller may look for its own type in it.
+fn unmarked(error: io::Error) -> io::Error {
+    error.downcast().map_or_else(|error| error, |UnreadableState(error)| error)
 }
 
 /// Whether a state machine has refused the bytes themselves, and not run out of space or memory.

@@ -24,7 +24,13 @@ struct Checksum {
     crc: u32,
     /// The bytes that a restore has read, also if it failed.
     read: Arc<AtomicU64>,
+    /// Whether a restore fails with [`OwnError`].
+    refuses: bool,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the schema is too old")]
+struct OwnError;
 
 impl StateMachine for Checksum {
     type Command = ();
@@ -50,6 +56,10 @@ impl StateMachine for Checksum {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
+        if self.refuses {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, OwnError).into());
+        }
+
         let mut state = Hashed::new(reader);
         let copied = io::copy(&mut state, &mut io::sink());
         self.read.store(state.len, Ordering::Relaxed);
@@ -148,6 +158,19 @@ fn a_backup_at_the_limit_of_size_is_either_readable_or_not_made() {
                 assert_eq!(files(&store).len(), 0, "{case}");
             }
         }
+    }
+}
+
+#[test]
+fn the_caller_gets_the_error_of_its_state_machine_with_its_type() {
+    let (_dir, store) = store(LIMITS);
+    let made = create(&store, b"state", Compression::None).expect("made");
+    let path = store.path(&made.id, SUFFIX);
+    let machine = || Checksum { refuses: true, ..Checksum::default() };
+
+    let mut file = File::open(&path).expect("a file");
+    for verified in [verify(&mut file, machine(), LIMITS), verify_file(&path, machine(), LIMITS)] {
+        verified.expect_err("refused").downcast::<OwnError>().expect("its own error");
     }
 }
 
