@@ -43,7 +43,7 @@ struct Inner {
     withdrawn: Vec<CertificateDer<'static>>,
     /// The bundle without its joined texts, if it has any and is valid so.
     verbatim: Option<Arc<Inner>>,
-    /// The warning that joined texts were left out.
+    /// The warning that joined or indented texts were left out.
     skipped: Option<String>,
 }
 
@@ -86,6 +86,7 @@ impl CaBundle {
         let all_cas = ca.separated();
         let all_crls = crl.as_ref().map(Pem::separated);
         let whole = Self::parse_verbatim(&all_cas, all_crls.as_ref());
+        let whole = whole.map(|inner| Inner { skipped: ca.indented(), ..inner });
         let joined = match &crl {
             _ if all_cas != *ca => ca,
             Some(lists) if all_crls != crl => lists,
@@ -134,7 +135,7 @@ impl CaBundle {
         Ok(Inner { cas, roots, crls, parsed_crls, withdrawn, verbatim: None, skipped: None })
     }
 
-    /// The warning that joined texts were left out, if any were.
+    /// The warning that joined or indented texts were left out, if any were.
     pub(crate) fn skipped(&self) -> Option<&str> {
         self.0.skipped.as_deref()
     }

@@ -53,6 +53,11 @@ impl Pem {
         format!("{from}: a PEM text that follows another without a line break is ignored: {why}")
     }
 
+    /// The warning that a certificate of this text is indented, and so does not count.
+    pub(super) fn indented(&self) -> Option<String> {
+        indented(&self.from, &self.text)
+    }
+
     /// Everything of one kind; at least one.
     pub(super) fn all<T: PemObject>(&self, what: &str) -> Result<Vec<T>, CompanyError> {
         pem_objects(&self.text).map_err(|why| self.error(format!("no {what} in PEM form: {why}")))
@@ -63,9 +68,21 @@ impl Pem {
     }
 }
 
-/// The warning about joined texts among the cluster's own CAs. They do not count, since such a CA can
+/// The warning about joined or indented texts among the cluster's own CAs. They do not count, since such a CA can
 /// issue any identity.
 pub(crate) fn skipped_own_cas(from: &str, text: &[u8]) -> Option<String> {
     let pem = Pem::new(from, text);
-    (pem.separated() != pem).then(|| pem.skipped("add the line break if that CA is the cluster's own"))
+    let joined = (pem.separated() != pem).then(|| pem.skipped("add the line break if that CA is the cluster's own"));
+    joined.or_else(|| indented(from, text))
+}
+
+/// The warning about a certificate that the parser skips, because its first line does not begin with the dashes.
+fn indented(from: &str, text: &[u8]) -> Option<String> {
+    let is_blank = |char: char| char.is_whitespace() || char == '\u{feff}';
+    let is_indented =
+        |line: &str| line.starts_with(is_blank) && line.trim_matches(is_blank) == "-----BEGIN CERTIFICATE-----";
+
+    let has_one = String::from_utf8_lossy(text).split(['\n', '\r']).any(is_indented);
+    has_one
+        .then(|| format!("{from}: a certificate is ignored, since spaces or a byte order mark precede its first line"))
 }

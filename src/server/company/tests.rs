@@ -423,6 +423,11 @@ async fn the_log_confirms_no_ca_of_a_company_that_is_skipped() {
     assert_eq!(confirmed_reloads(&server, &logged).await, [false; 2], "it is joined, and has no list");
     fs::write(pod.path("trust.crl"), pod.ca.list(&[]) + &next.list(&[])).expect("written");
     assert_eq!(confirmed_reloads(&server, &logged).await, [true; 2]);
+
+    for (before, is_in_force) in [("  ", false), ("\u{feff}", true)] {
+        fs::write(pod.path("trust.crt"), [pod.ca.pem.trim(), "\n", before, &next.pem].concat()).expect("written");
+        assert_eq!(confirmed_reloads(&server, &logged).await, [is_in_force; 2], "{before:?}");
+    }
     server.stop().await.expect("stopped");
 }
 
@@ -453,7 +458,8 @@ async fn the_log_confirms_no_own_ca_that_is_skipped_or_lacks_its_list() {
         let [cas, lists] = ["pem", "crl"].map(|extension| pod.path(name).with_extension(extension));
         let [old_ca, old_list] = [&cas, &lists].map(|path| fs::read_to_string(path).expect("readable"));
         let next_list = next.list(&[]);
-        for (between, list, is_in_force) in [("\n", "", false), ("", &*next_list, false), ("\n", &*next_list, true)] {
+        let skipped = ["", "\n  ", "\n\u{feff}"].map(|between| (between, &*next_list, false));
+        for (between, list, is_in_force) in skipped.into_iter().chain([("\n", "", false), ("\n", &*next_list, true)]) {
             fs::write(&cas, [old_ca.trim(), between, &next.pem].concat()).expect("written");
             fs::write(&lists, old_list.clone() + list).expect("written");
             let confirmed = confirmed_reloads(&server, &logged).await;
