@@ -45,7 +45,11 @@ pub enum RecoverError {
     #[error("{} exists, and nothing is ever overwritten: name another directory, or move it away", .0.display())]
     Exists(PathBuf),
     /// The new directory would be inside the old one.
-    #[error("{} is inside the old directory, which is not changed", .0.display())]
+    #[error(
+        "{} is inside the old directory, which is not changed: name a directory outside it, or move the old files into \
+         a subdirectory and recover from that",
+        .0.display()
+    )]
     Within(PathBuf),
     /// The new member is invalid.
     #[error("the new member: {0}")]

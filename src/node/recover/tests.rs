@@ -187,7 +187,8 @@ async fn the_old_id_and_existing_directories_are_refused() {
     assert!(matches!(said, RecoverError::SameCluster(_)), "{said}");
     let nobody = NewCluster::new(ClusterId([9; 16]), 0);
     assert!(matches!(check("new", &nobody), RecoverError::Nobody));
-    assert!(matches!(check("old/new", &cluster), RecoverError::Within(_)));
+    let within = check("old/new", &cluster);
+    assert!(matches!(within, RecoverError::Within(_)) && within.to_string().contains("into a subdirectory"));
     fs::create_dir(place.path("there")).expect("a folder");
     assert!(matches!(check("there", &cluster), RecoverError::Exists(_)));
     // As a crash leaves it.

@@ -36,7 +36,7 @@ pub(super) struct FirstMember {
 }
 
 impl Flags<'_> {
-    /// Returns `None` if the flags name no new cluster. `old_node` is the id if neither flags nor settings give one.
+    /// Returns `None` if the flags name no new cluster. `old_node` is the id without settings or a flag for it.
     pub(super) async fn member(&self, host: &Host, old_node: Option<NodeId>) -> Result<Option<FirstMember>, Failure> {
         if let Some(file) = self.config {
             return self.member_with_settings(host, file).await.map(Some);
