@@ -471,6 +471,40 @@ fn callers_that_wait_long_but_within_their_deadline_are_not_refused() {
 }
 
 #[test]
+fn links_that_recover_within_the_deadline_cause_no_refusal() {
+    for (deadline, narrow_for) in [(5, 2), (5, 3), (30, 10)] {
+        let mut cluster = Cluster::new();
+        let load = cluster.load(200, &[4 * KIB], deadline * SECOND);
+        for (rate, seconds) in [(10 * RATE, 2), (RATE / 5, narrow_for), (10 * RATE, 3)] {
+            cluster.set_links(|link| link.rate = rate);
+            cluster.run(seconds * SECOND, &[&load]);
+        }
+
+        let tally = cluster.tally(0..15);
+        assert_eq!(tally.succeeded, tally.calls, "{deadline}, {narrow_for}: {tally:?}");
+    }
+}
+
+#[test]
+fn a_backlog_before_an_idle_time_does_not_start_the_limit() {
+    let mut cluster = Cluster::new();
+    cluster.set_links(|link| link.rate = RATE / 10);
+    let earlier = cluster.load(40, &[4 * KIB], 5 * SECOND);
+    cluster.run(4 * SECOND, &[&earlier]);
+    cluster.finish();
+
+    cluster.set_links(|link| link.rate = 10 * RATE);
+    cluster.run(20 * SECOND, &[]);
+    cluster.set_links(|link| link.delay = 20 * MILLISECOND);
+    // By the earlier rate, these would be late.
+    let burst = cluster.load(100, &[64 * KIB], SECOND);
+    cluster.run(SECOND, &[&burst]);
+
+    let tally = cluster.tally(0..30);
+    assert_eq!(tally.succeeded, tally.calls, "{tally:?}");
+}
+
+#[test]
 fn syncs_of_half_a_second_refuse_nothing() {
     for deadline in [300 * MILLISECOND, 5 * SECOND] {
         let mut cluster = Cluster::new();

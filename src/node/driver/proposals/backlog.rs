@@ -109,6 +109,8 @@ struct Limit {
     /// When it ends, unless it holds back a further command.
     until: Micros,
     next_check: Micros,
+    /// A queued command has run out of time. Until then none is refused as late, since the links may recover.
+    has_run_out: bool,
     passing: Passing,
 }
 
@@ -147,7 +149,9 @@ impl Backlog {
         }
 
         let speed = Speed::of(&self.samples);
-        if self.is_lasting && commit.left_in_log as f64 * speed.cost >= LONG_WAIT as f64 {
+        let is_long = commit.left_in_log as f64 * speed.cost >= LONG_WAIT as f64;
+        // The earlier samples may be from before an idle time of any length.
+        if self.is_lasting && self.samples[0].is_backlogged && is_long {
             self.limit.get_or_insert_default().until = now + LINGER;
         }
 
@@ -226,6 +230,13 @@ impl Backlog {
             return false;
         };
         limit.next_check = now + CHECK_INTERVAL;
+
+        let behind_log = forecast(now, &limit.speed, 0, reason);
+        let most = limit.speed.most_bytes();
+        limit.has_run_out = limit.has_run_out || queued.iter().any(|command| !behind_log.is_in_time(most, command));
+        if !limit.has_run_out {
+            return true;
+        }
 
         let before = queued.len();
         limit.passing.check(forecast(now, &limit.speed, in_log.bytes, reason), queued);
