@@ -1,4 +1,4 @@
-//! A replicated map with settings, TLS, probes, metrics and backups. `docs/embedding.md` shows how to run it.
+//! A replicated map with settings, TLS, probes, metrics and backups. `service dev` runs three nodes of it.
 use conveyor_raft::{ApplyContext, InMemory, SerdeStateMachine, server::ServerBuilder};
 
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -17,5 +17,6 @@ fn main() -> std::process::ExitCode {
     ServerBuilder::new(InMemory::<Map>::default)
         .deny_unknown_fields()
         .typed_queries(|map, key: String| Ok(map.0.get(&key).cloned()))
+        .all_commands(env!("CARGO_PKG_VERSION"))
         .run()
 }

@@ -86,7 +86,8 @@
 //! | `client` | through `grpc` | the Rust client, without the servers |
 //! | `backup` | through `grpc` | backup files |
 //! | `conveyor` | through `cli` | the gRPC services that Conveyor's own programs call |
-//! | `server` | through `cli` | a node with the settings, probes and commands of the program; includes `grpc` |
+//! | `server` | through `cli` | a node with the settings and probes of the program, and `serve`; includes `grpc` |
+//! | `commands` | through `cli` | `dev` and all other commands for your own program; includes `server` |
 //! | `sim` | no | the deterministic simulator |
 //!
 //! With `default-features = false`, the crate depends on neither tonic nor clap.
@@ -105,9 +106,8 @@ compile_error!("conveyor-raft needs Linux, or for development another Unix syste
 
 #[cfg(feature = "backup")]
 pub mod backup;
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod commands;
+#[cfg(feature = "commands")]
+mod commands;
 mod concurrency;
 pub mod config;
 #[cfg(feature = "grpc")]
@@ -188,3 +188,7 @@ pub use wal::LogStorage;
 
 #[cfg(feature = "grpc")]
 pub use grpc::BackupServiceImpl;
+// For the `main` of `conveyor-raft`. These are no part of the API.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub use {commands::run_program, os::heap::own_heap};

@@ -1,6 +1,6 @@
-//! A job queue with an HTTP API at every node, whose leader does the jobs. `jobs serve` takes the
-//! settings of `conveyor-raft serve`, and `JOBS_LISTEN` is the address of the API. `queue.rs` has the
-//! state machine and the handlers.
+//! A job queue with an HTTP API at every node, whose leader does the jobs. `jobs dev` runs three nodes.
+//! Node 1 has its API at 127.0.0.1:8080, node 2 at port 8081, and so on, unless `JOBS_LISTEN` has another address.
+//! `queue.rs` has the state machine and the handlers.
 pub(crate) mod queue;
 
 use conveyor_raft::server::{ServerBuilder, StopSignal, TaskError};
@@ -10,7 +10,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// A task: serves the API with this node, and lets running calls end before the node closes.
 async fn serve_http(node: Node, stop: StopSignal) -> Result<(), TaskError> {
-    let address = std::env::var("JOBS_LISTEN").unwrap_or("127.0.0.1:8080".into());
+    let address =
+        std::env::var("JOBS_LISTEN").unwrap_or_else(|_| format!("127.0.0.1:{}", node.id().saturating_add(8079)));
     let listener = TcpListener::bind(address).await?;
     let mut connections = tokio::task::JoinSet::new();
     while let Some(accepted) = stop.until_requested(listener.accept()).await {
@@ -49,5 +50,5 @@ pub(crate) fn server() -> ServerBuilder<Jobs> {
 }
 
 fn main() -> std::process::ExitCode {
-    server().run()
+    server().all_commands(env!("CARGO_PKG_VERSION")).run()
 }

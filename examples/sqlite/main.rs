@@ -32,7 +32,7 @@ async fn main() -> Result<ExitCode> {
             let rows = client.query(sql, ReadConsistency::default()).await?;
             print!("{}", String::from_utf8(rows.answer)?);
         }
-        _ => return Ok(server().run()),
+        _ => return Ok(server().all_commands(env!("CARGO_PKG_VERSION")).run()),
     }
     Ok(ExitCode::SUCCESS)
 }

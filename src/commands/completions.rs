@@ -3,14 +3,18 @@
 use std::io;
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command, Subcommand};
 use clap_complete::Shell;
 
-use crate::commands::Cli;
 use crate::commands::output;
 use crate::server::failure::{Context, Failure};
 
-const NAME: &str = "conveyor-raft";
+// A doc comment here would become the help of the program.
+#[derive(Debug, Subcommand)]
+pub(crate) enum HelpCommand {
+    Completions(CompletionsArgs),
+    Man(ManArgs),
+}
 
 /// Print shell completions.
 #[derive(Debug, Args)]
@@ -32,9 +36,10 @@ pub(crate) struct ManArgs {
     dir: Option<PathBuf>,
 }
 
-pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
+pub(crate) fn completions(args: &CompletionsArgs, mut program: Command) -> Result<(), Failure> {
+    let name = program.get_name().to_owned();
     let mut text = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), NAME, &mut text);
+    clap_complete::generate(args.shell, &mut program, name, &mut text);
     let mut text = String::from_utf8(text)?;
     if args.shell == Shell::Bash {
         // Workaround: clap_complete 4.6 mixes two names for commands with a hyphen, and then
@@ -45,13 +50,13 @@ pub(crate) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(crate) fn man(args: &ManArgs) -> Result<(), Failure> {
+pub(crate) fn man(args: &ManArgs, program: Command) -> Result<(), Failure> {
     if let Some(dir) = &args.dir {
-        let written = clap_mangen::generate_to(Cli::command(), dir);
+        let written = clap_mangen::generate_to(program, dir);
         return written.context(format!("cannot write to {}", dir.display()));
     }
     let mut text = Vec::new();
-    clap_mangen::Man::new(Cli::command()).render(&mut text)?;
+    clap_mangen::Man::new(program).render(&mut text)?;
     print(&text);
     Ok(())
 }

@@ -2,15 +2,15 @@
 
 use clap::Command;
 
-/// The first command of each group, and the group's heading. A group reaches to the next one in the order of
-/// declaration, so a new command needs no entry here.
-const GROUPS: [(&str, &str); 6] = [
-    ("dev", "Commands to start a cluster:"),
-    ("propose", "Commands to call a cluster:"),
-    ("status", "Commands to operate a cluster:"),
-    ("backup", "Commands to back up and recover:"),
-    ("state", "Commands for Conveyor's router:"),
-    ("completions", "Commands for help:"),
+/// The commands with which each group may begin, and the group's heading. A group reaches to the next one in the order
+/// of declaration, so a new command needs no entry here.
+const GROUPS: [(&[&str], &str); 6] = [
+    (&["dev"], "Commands to start a cluster:"),
+    (&["propose", "query", "watch"], "Commands to call a cluster:"),
+    (&["status"], "Commands to operate a cluster:"),
+    (&["backup"], "Commands to back up and recover:"),
+    (&["state"], "Commands for Conveyor's router:"),
+    (&["completions"], "Commands for help:"),
 ];
 
 /// Puts headings into clap's own list of the commands, which so keeps its columns and colours.
@@ -20,10 +20,12 @@ pub(crate) fn grouped(program: Command) -> Command {
     let plain = list.to_string();
     let styled = list.ansi().to_string();
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    let mut groups = GROUPS.to_vec();
     for (plain, styled) in plain.lines().zip(styled.lines()) {
         // The further lines of a description are indented more, and so yield an empty name.
-        let name = plain.strip_prefix("  ").and_then(|rest| rest.split(' ').next());
-        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| name == Some(*first)) {
+        let name = plain.strip_prefix("  ").and_then(|rest| rest.split(' ').next()).unwrap_or_default();
+        if let Some(group) = groups.iter().position(|(first, _)| first.contains(&name)) {
+            let (_, heading) = groups.remove(group);
             template += &format!("\n{header}{heading}{header:#}\n");
         }
         template += styled;
@@ -33,13 +35,14 @@ pub(crate) fn grouped(program: Command) -> Command {
     program.help_template(template)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "cli"))]
 #[test]
 fn the_groups_add_their_headings_and_change_nothing_else() {
     for width in [40, 100] {
-        let mut program = <crate::commands::Cli as clap::CommandFactory>::command().term_width(width);
+        let mut program = <super::conveyor::Cli as clap::CommandFactory>::command().term_width(width);
         let mut help = grouped(program.clone()).render_long_help().to_string();
         for (index, (first, heading)) in GROUPS.into_iter().enumerate() {
+            let first = first[0];
             let start = format!("\n{heading}\n");
             assert!(help.contains(&format!("{start}  {first}")), "{first}: {help}");
             help = help.replace(&start, if index == 0 { "\nCommands:\n" } else { "" });

@@ -25,6 +25,7 @@ use crate::server::failure::{Exit, Failure};
 /// A session that was idle for longer is replaced; it would expire after twice this time.
 const RESTED: Duration = Duration::from_secs(300);
 const BATCH_BYTES: usize = 1 << 20;
+const NO_SERDE_STATE: &str = "the cluster takes no commands of a serde state";
 
 /// Propose commands to a cluster.
 ///
@@ -79,6 +80,47 @@ pub(crate) struct ProposeArgs {
         requires = "input"
     )]
     pace: Option<f64>,
+
+    /// Let a follower forward commands to the leader, for clients that cannot reach every node
+    #[arg(long)]
+    forward: bool,
+}
+
+/// Propose commands to a cluster.
+///
+/// Commands are any JSON that serde would write for their type, given as arguments or in a file; docs/shell.md has the
+/// forms for bytes, large integers and other keys than strings. They are proposed in order and in a session: a command
+/// whose outcome was lost is sent again until the outcome is known, and applied exactly once. The response to each
+/// command is printed as JSON.
+///
+/// The exit code is 1 if a line is not a command, 3 if no leader accepted a command within the timeout, 4 if a command
+/// is not allowed, and 5 if an outcome is still unknown after the timeout. It is also 5 in place of 3 if earlier
+/// commands were applied, since a second run would apply them again.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+        conveyor-raft propose --config client.toml '{\"Set\":{\"key\":\"colour\",\"value\":\"red\"}}'\n  \
+        conveyor-raft propose --endpoint https://10.0.0.1:50051 --certs certs --file commands.ndjson")]
+pub(crate) struct SerdeProposeArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+
+    /// Commands, each a JSON value
+    #[arg(
+        value_name = "COMMAND",
+        conflicts_with = "input",
+        required_unless_present = "input",
+        allow_negative_numbers = true
+    )]
+    commands: Vec<String>,
+
+    /// File of commands: one per line, pretty-printed or in an array; UTF-8 or UTF-16, also gzip; - reads
+    /// standard input
+    #[arg(long, visible_alias = "file", value_name = "FILE|-")]
+    input: Option<PathBuf>,
+
+    // A script that was written for `conveyor-raft` keeps working.
+    #[arg(long, hide = true)]
+    serde: bool,
 
     /// Let a follower forward commands to the leader, for clients that cannot reach every node
     #[arg(long)]
@@ -177,10 +219,24 @@ struct Batch<C> {
 type Input<C> = mpsc::Receiver<Item<C>>;
 
 pub(crate) async fn run(args: ProposeArgs) -> Result<(), Failure> {
-    if args.serde { propose_all::<SerdeCommand>(args).await } else { propose_all::<json::Line>(args).await }
+    if args.serde {
+        let unserved = format!("{NO_SERDE_STATE}: if it runs Conveyor's router, leave out --serde");
+        propose_all::<SerdeCommand>(args, Some(&unserved)).await
+    } else {
+        propose_all::<json::Line>(args, None).await
+    }
 }
 
-async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
+/// The `propose` of a host that has a serde state.
+pub(crate) async fn run_for_serde_state(args: SerdeProposeArgs) -> Result<(), Failure> {
+    let SerdeProposeArgs { client, commands, input, serde: _, forward } = args;
+    let args = ProposeArgs { client, commands, input, serde: true, pace: None, forward };
+    let unserved = format!("{NO_SERDE_STATE}: check that the endpoints belong to this service");
+    propose_all::<SerdeCommand>(args, Some(&unserved)).await
+}
+
+/// `unserved` replaces the error of a cluster that lacks the gRPC service for these commands.
+async fn propose_all<C: Command>(args: ProposeArgs, unserved: Option<&str>) -> Result<(), Failure> {
     let source = match args.input {
         Some(path) => Source::open_as(&path, C::SHAPE)?,
         None => Source::of_arguments(args.commands, C::SHAPE),
@@ -189,6 +245,7 @@ async fn propose_all<C: Command>(args: ProposeArgs) -> Result<(), Failure> {
     let client = Client::forwarding(args.client, args.forward)?;
     let mut run = Run {
         client: &client,
+        unserved,
         session: None,
         next: None,
         pace: args.pace.map(Pace::new),
@@ -239,6 +296,7 @@ fn cut_short(failure: Failure, unknown: u64) -> Failure {
 
 struct Run<'a, C> {
     client: &'a Client,
+    unserved: Option<&'a str>,
     /// The session, and when it was last used.
     session: Option<(Session, Instant)>,
     /// Read, and left for the next batch.
@@ -308,13 +366,23 @@ impl<C: Command> Run<'_, C> {
         // The whole batch was sent, so the commands after a failed one have outcomes too.
         let mut failures = Vec::new();
         for (place, result) in batch.places.into_iter().zip(results.map_err(failure)?) {
-            match CommandOutcome::of(result) {
+            match CommandOutcome::of(result.map_err(|error| self.explain(error))) {
                 Ok(outcome) => self.print(place, &outcome)?,
                 Err(failure) => failures.push(failure),
             }
         }
         self.bar.set_position(batch.position);
         gravest(failures)
+    }
+
+    fn explain(&self, error: ClientError) -> ClientError {
+        let is_unserved = matches!(&error, ClientError::Refused(status) if status.code() == Code::Unimplemented);
+        match self.unserved {
+            Some(why) if is_unserved && error.certainty() != Certainty::Unknown => {
+                ClientError::Refused(tonic::Status::unimplemented(why).into())
+            }
+            _ => error,
+        }
     }
 
     async fn open_session(&self) -> Result<Session, Failure> {
@@ -435,11 +503,6 @@ impl CommandOutcome {
             Err(ClientError::Refused(status)) if status.code() == Code::PermissionDenied => {
                 let why = status.message().to_owned();
                 Ok(Self::Denied { why })
-            }
-            Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
-                let why =
-                    "the cluster takes no commands of a serde state: if it runs Conveyor's router, leave out --serde";
-                Err(ClientError::Refused(tonic::Status::unimplemented(why).into()))
             }
             Err(error) => Err(error),
         }

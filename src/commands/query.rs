@@ -1,12 +1,11 @@
 //! `conveyor-raft query`.
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use serde_json::json;
 use tonic::Code;
 
 use crate::client::ClientError;
 use crate::commands::client::{Client, ClientArgs, unanswered, unread};
-use crate::commands::conveyor::state::Consistency;
 use crate::commands::input;
 use crate::commands::msgpack;
 use crate::commands::output::{self, say};
@@ -40,7 +39,15 @@ pub(crate) struct QueryArgs {
     at_least: Option<u64>,
 }
 
-pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
+/// Read consistency.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Consistency {
+    Local,
+    Lease,
+    Linearizable,
+}
+
+pub(crate) async fn run(args: QueryArgs, knows_router: bool) -> Result<(), Failure> {
     let query = input::single_value(&args.query).map_err(|error| {
         if error.is_data() {
             return Failure::new(format!("the query is ambiguous: {error}"));
@@ -56,7 +63,7 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
     };
     let client = Client::new(args.client)?;
     let read = client.cluster.query_from_json(query, consistency).await;
-    let read = read.map_err(explain)?;
+    let read = read.map_err(|error| explain(error, knows_router))?;
     let answer = msgpack::to_json(&read.answer).map_err(|why| {
         Failure::new(format!("the answer cannot be shown as JSON: {why}; does the service use `typed_queries`?"))
     })?;
@@ -70,12 +77,12 @@ pub(crate) async fn run(args: QueryArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn explain(error: ClientError) -> Failure {
+fn explain(error: ClientError, knows_router: bool) -> Failure {
     match error {
-        ClientError::Refused(status) if status.code() == Code::Unimplemented => Failure::new(format!(
-            "{}; a service needs `typed_queries` for this command, and Conveyor's router is read with `state`",
-            unread(&status)
-        )),
+        ClientError::Refused(status) if status.code() == Code::Unimplemented => {
+            let router = if knows_router { ", and Conveyor's router is read with `state`" } else { "" };
+            Failure::new(format!("{}; a service needs `typed_queries` for this command{router}", unread(&status)))
+        }
         error => unanswered(error),
     }
 }

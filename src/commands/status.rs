@@ -12,6 +12,7 @@ use crate::commands::split;
 use crate::commands::upgrade::in_use;
 use crate::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
 use crate::server::failure::{Exit, Failure};
+use crate::server::own_command::own_command;
 
 /// Show the status of nodes.
 ///
@@ -143,9 +144,11 @@ pub(crate) fn why_unreached(leader: &StatusResponse, node: u64) -> Option<String
     let reasons = failed.map_or_else(String::new, |link| format!(" ({})", counted(&link.downs)));
     Some(format!(
         "the leader, node {}, cannot reach it at {}{reasons}. Check that it runs and that this UDP port is open. \
-         If the address is wrong, run `conveyor-raft members update {node} --address HOST:PORT` and correct its \
+         If the address is wrong, run `{} members update {node} --address HOST:PORT` and correct its \
          [peers] advertise",
-        leader.node_id, peer.address
+        leader.node_id,
+        peer.address,
+        own_command()
     ))
 }
 

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
 use crate::commands::client::{Client, ClientArgs, FullStatus};
+#[cfg(feature = "cli")]
 use crate::commands::conveyor::fleet::pipelines;
 use crate::commands::output::{self, CLEAR, note, say};
 use crate::commands::split;
@@ -51,10 +52,16 @@ pub(crate) struct TopArgs {
     wide: bool,
 }
 
-pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
+/// Whether `top` has its line about pipelines, which is read as by the commands for Conveyor's router.
+pub(crate) fn counts_pipelines(knows_router: bool) -> bool {
+    knows_router && cfg!(feature = "cli")
+}
+
+pub(crate) async fn run(args: TopArgs, knows_router: bool) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     let every = Duration::from_secs(args.every);
     let (counted, mut line) = watch::channel(String::new());
+    let is_counting = counts_pipelines(knows_router) && !client.json;
     let show = async {
         let mut view = View::default();
         view.look(&client).await;
@@ -71,7 +78,7 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
             if live {
                 continue;
             }
-            if args.once && !client.json && view.leader().is_some() {
+            if args.once && is_counting && view.leader().is_some() {
                 let _ = line.changed().await;
             }
             client.print(&view.rows(), |_| say!("{}{}", view.table(args.wide), *line.borrow()))?;
@@ -85,11 +92,17 @@ pub(crate) async fn run(args: TopArgs) -> Result<(), Failure> {
     };
     tokio::select! {
         ended = show => ended,
-        never = count_pipelines(&client, every, counted), if !client.json => match never {},
+        never = count_pipelines(&client, every, counted), if is_counting => match never {},
     }
 }
 
+#[cfg(not(feature = "cli"))]
+async fn count_pipelines(_: &Client, _: Duration, _: watch::Sender<String>) -> Infallible {
+    std::future::pending().await
+}
+
 /// Keeps the line about pipelines current. The read needs a leader, so the table of nodes does not wait for it.
+#[cfg(feature = "cli")]
 async fn count_pipelines(client: &Client, every: Duration, line: watch::Sender<String>) -> Infallible {
     loop {
         let began = Instant::now();

@@ -132,20 +132,24 @@ struct WalRepairArgs {
     format: FormatArgs,
 }
 
-pub(crate) fn run(args: WalArgs) -> Result<(), Failure> {
+pub(crate) fn run(args: WalArgs, knows_router: bool) -> Result<(), Failure> {
     match args.command {
-        WalCommand::Dump(args) => dump(&args),
-        WalCommand::Verify(args) => check(&args),
+        WalCommand::Dump(args) => dump(&args, knows_router),
+        WalCommand::Verify(args) => check(&args, knows_router),
         WalCommand::Repair(args) => mend(&args),
     }
 }
 
-fn dump(args: &WalDumpArgs) -> Result<(), Failure> {
+fn dump(args: &WalDumpArgs, knows_router: bool) -> Result<(), Failure> {
     let files = DirReader::open(&args.dir)?;
     note_use(&files);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     let mut each = |item: Item<'_>| {
-        let line = if args.format.json() { json_line(&item, args) } else { text_line(&item, args) };
+        let line = if args.format.json() {
+            json_line(&item, args, knows_router)
+        } else {
+            text_line(&item, args, knows_router)
+        };
         if output::written(writeln!(out, "{line}")) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
     inspect(&files, args.from..=args.to, &mut each)?;
@@ -161,13 +165,13 @@ fn note_use(files: &DirReader) -> bool {
     holder.is_some()
 }
 
-fn json_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
+fn json_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
     let mut value = serde_json::to_value(item).unwrap_or_default();
     if let Item::Entry(entry) = item {
         if let Some(form) = args.payloads {
             value["payload"] = preview(entry.payload, form, args.preview).into();
         }
-        if let Some(command) = command(entry) {
+        if let Some(command) = command(entry).filter(|_| knows_router) {
             value["command"] = serde_json::to_value(command).unwrap_or_default();
         } else if let Some(command) = serde_command(entry) {
             value["command"] = command;
@@ -186,8 +190,8 @@ fn serde_command(entry: &EntryItem<'_>) -> Option<serde_json::Value> {
     msgpack::entry_to_json((entry.kind == "command").then_some(entry.payload)?)
 }
 
-fn command_text(entry: &EntryItem<'_>) -> Option<String> {
-    let text = match command(entry) {
+fn command_text(entry: &EntryItem<'_>, knows_router: bool) -> Option<String> {
+    let text = match command(entry).filter(|_| knows_router) {
         Some(command) => serde_json::to_string(&command).ok()?,
         None => serde_command(entry)?.to_string(),
     };
@@ -195,7 +199,7 @@ fn command_text(entry: &EntryItem<'_>) -> Option<String> {
     Some(output::printable_json(&text))
 }
 
-fn text_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
+fn text_line(item: &Item<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
     match item {
         Item::Meta(meta) => meta_text(meta),
         Item::Hint(hint) => format!(
@@ -210,7 +214,7 @@ fn text_line(item: &Item<'_>, args: &WalDumpArgs) -> String {
             format!("{}  {}, {size} bytes{header}", segment.file, segment.state)
         }
         Item::Batch(batch) => batch_text(batch),
-        Item::Entry(entry) => entry_text(entry, args),
+        Item::Entry(entry) => entry_text(entry, args, knows_router),
         Item::Stop(stop) => stop_text(stop),
     }
 }
@@ -275,7 +279,7 @@ fn batch_text(batch: &BatchItem) -> String {
     )
 }
 
-fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs) -> String {
+fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs, knows_router: bool) -> String {
     let time = i64::try_from(entry.time_us).map(Timestamp::from_microsecond);
     let time = match time {
         Ok(Ok(time)) => time.to_string(),
@@ -283,7 +287,7 @@ fn entry_text(entry: &EntryItem<'_>, args: &WalDumpArgs) -> String {
     };
     let payload = match args.payloads {
         Some(form) => Some(preview(entry.payload, form, args.preview)),
-        None => command_text(entry),
+        None => command_text(entry, knows_router),
     };
     let payload = payload.map_or(String::new(), |text| format!("  {text}"));
     format!(
@@ -330,12 +334,12 @@ fn shown_char(char: char) -> String {
     }
 }
 
-fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
+fn check(args: &WalVerifyArgs, knows_router: bool) -> Result<(), Failure> {
     let files = DirReader::open(&args.dir)?;
     let live = note_use(&files);
     let verified = verify(&files, false);
     let snapshot = match &verified {
-        Ok(log) => check_snapshot(&args.dir, &files, log),
+        Ok(log) => check_snapshot(&args.dir, &files, log, knows_router),
         Err(_) => Ok(None),
     };
     if args.format.json() {
@@ -358,7 +362,7 @@ fn check(args: &WalVerifyArgs) -> Result<(), Failure> {
 }
 
 /// Returns the last entry of the snapshot that the node would start from.
-fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Option<LogId>, Failure> {
+fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified, knows_router: bool) -> Result<Option<LogId>, Failure> {
     let start = log.start.index;
     let advice = match start {
         0 => "the log still has every entry, so move that file away while the node is stopped",
@@ -368,7 +372,7 @@ fn check_snapshot(dir: &Path, files: &DirReader, log: &Verified) -> Result<Optio
         Err(damage @ VerifyError::Damaged { .. }) => Err(Failure::new(format!("{damage}; {advice}"))),
         Ok(None) if start > 0 => {
             let missing = format!("the log begins after entry {start}, and no snapshot covers that entry");
-            if dir.join(IN_MEMORY_FILE).exists() || is_of_router(files) {
+            if dir.join(IN_MEMORY_FILE).exists() || knows_router && is_of_router(files) {
                 return Err(Failure::new(format!("{missing}; {advice}")));
             }
             note!("warning: {missing}; the node starts only if its state machine has a store on disk");

@@ -87,20 +87,20 @@ struct Shown {
     is_up_to_date: bool,
 }
 
-pub(crate) async fn run(args: WatchArgs, matches: &ArgMatches) -> Result<(), Failure> {
+pub(crate) async fn run(args: WatchArgs, matches: &ArgMatches, knows_router: bool) -> Result<(), Failure> {
     let own_matches = matches.subcommand().map(|(_, own)| own);
     let timeout_source = own_matches.and_then(|own| own.value_source("timeout"));
     // Without a timeout of its own, a script waits for a cluster that is still starting.
     let is_limited = args.once && timeout_source != Some(ValueSource::DefaultValue);
     tokio::select! {
-        shown = show(args, is_limited) => shown,
+        shown = show(args, is_limited, knows_router) => shown,
         _ = tokio::signal::ctrl_c() => Ok(()),
         Ok(()) = until_output_closes() => Ok(()),
     }
 }
 
 /// Prints the events. With `is_limited`, the first one has to arrive within the timeout.
-async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
+async fn show(args: WatchArgs, is_limited: bool, knows_router: bool) -> Result<(), Failure> {
     let client = Client::new(args.client)?;
     if let Some(files) = &client.files {
         client.cluster.reread_certificates(files.clone());
@@ -112,7 +112,10 @@ async fn show(args: WatchArgs, is_limited: bool) -> Result<(), Failure> {
         from: args.from.map_or(WatchFrom::State, WatchFrom::After),
         renewals: args.renewals,
     };
-    let mut source = Source::Router(client.cluster.watch(options.clone()));
+    let mut source = match knows_router {
+        true => Source::Router(client.cluster.watch(options.clone())),
+        false => Source::Machine(client.cluster.watch_machine(options.clone())),
+    };
     let mut has_shown = false;
     loop {
         let due = first_due.filter(|_| !has_shown);

@@ -23,7 +23,7 @@ use crate::state_machine::{DiskStateMachine, InMemory, OnDisk, SerdeStateMachine
 /// [`start`](Self::start) then reads the settings. The [module](super) has a whole program.
 #[must_use]
 pub struct ServerBuilder<S: StateMachine> {
-    pub(super) host: Host,
+    pub(crate) host: Host,
     machine: PhantomData<fn() -> S>,
 }
 
@@ -102,6 +102,7 @@ impl<S: StateMachine> ServerBuilder<S> {
         answer: impl Fn(&S::View, &[u8]) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
     ) -> Self {
         self.host.handlers.answer_with::<S>(answer);
+        self.host.has_typed_queries = false;
         self
     }
 

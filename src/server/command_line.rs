@@ -1,7 +1,6 @@
 //! The command line of a host.
 
 use std::ffi::OsString;
-use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -45,6 +44,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// Runs the command that the process's arguments name, and returns the exit code for `main`, as in the
     /// [module's example](super). The commands are `serve`, `config check`, `backup verify`, `backup restore` and
     /// `recover`, with the flags and the output of the `conveyor-raft` program. Without arguments it prints its help.
+    /// `all_commands` adds the other commands of that program.
     ///
     /// It blocks, and has a runtime of its own. It logs to standard error, unless you have installed a subscriber.
     /// `serve` also raises the limit of open files, stops on SIGTERM and Ctrl-C, and reloads on SIGHUP. To keep these
@@ -82,22 +82,14 @@ impl<S: StateMachine> ServerBuilder<S> {
 }
 
 impl Host {
-    fn run(self, args: Vec<OsString>) -> ExitCode {
-        let (matches, cli) = match parse(args) {
-            Ok(parsed) => parsed,
-            Err(error) => {
-                let _ = error.print();
-                return ExitCode::from(error.exit_code() as u8);
-            }
-        };
-        let run = move || process::run(&matches, self.execute(cli));
-        if tokio::runtime::Handle::try_current().is_err() {
-            return run();
+    fn run(mut self, args: Vec<OsString>) -> ExitCode {
+        if let Some(all_commands) = self.all_commands.take() {
+            return all_commands(self, args);
         }
-        // A thread of one runtime cannot run another, and many hosts have an asynchronous `main`.
-        match std::thread::Builder::new().spawn(run) {
-            Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
-            Err(why) => process::fail(&Failure::new(format!("cannot start a thread: {why}"))),
+
+        match parse(args) {
+            Ok((matches, cli)) => process::outside_runtime(move || process::run(&matches, self.execute(cli))),
+            Err(error) => process::print_usage(&error),
         }
     }
 

@@ -1,6 +1,8 @@
 //! [`Host`]: what a `ServerBuilder` has collected, without the types of its state machine.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use crate::router::{RouterState, RouterStateMachine};
 
 type Task = dyn Fn(AnyNode, StopSignal) -> TaskFuture + Send + Sync;
 type Services = dyn Fn(EdgeBuilder, AnyNode) -> EdgeBuilder + Send + Sync;
+type CommandLine = dyn FnOnce(Host, Vec<OsString>) -> ExitCode + Send + Sync;
 /// The number of records in each section of a state.
 type Counts = Vec<(&'static str, u64)>;
 
@@ -28,9 +31,10 @@ pub struct Host {
     pub(super) machines: Arc<dyn Machines>,
     pub(super) router: Option<Router>,
     pub(super) handlers: Handlers,
+    pub(crate) has_typed_queries: bool,
     pub(super) services: Vec<Box<Services>>,
     pub(super) tasks: Vec<Box<Task>>,
-    pub(super) task_stop_timeout: Duration,
+    pub(crate) task_stop_timeout: Duration,
     pub(super) node_options: Vec<Box<dyn Fn(NodeBuilder) -> NodeBuilder + Send + Sync>>,
     pub(super) file: Option<PathBuf>,
     /// The node takes its settings from `file` alone.
@@ -38,6 +42,8 @@ pub struct Host {
     pub(super) sections: Vec<Section>,
     pub(super) label: Option<String>,
     pub(super) render: Option<Box<dyn Fn() -> String + Send + Sync>>,
+    /// Replaces the few commands that every host has.
+    pub(crate) all_commands: Option<Box<CommandLine>>,
 }
 
 /// What the server does for Conveyor's router only.
@@ -53,6 +59,7 @@ impl Host {
             machines,
             router: None,
             handlers,
+            has_typed_queries: false,
             services: Vec::new(),
             tasks: Vec::new(),
             task_stop_timeout: DEFAULT_STOP_TIMEOUT,
@@ -62,6 +69,7 @@ impl Host {
             sections: Vec::new(),
             label: None,
             render: None,
+            all_commands: None,
         }
     }
 
@@ -77,9 +85,14 @@ impl Host {
         Self { router: Some(router), ..Self::new(machines, Handlers::of::<RouterStateMachine>()) }
     }
 
+    #[cfg(feature = "commands")]
+    pub(crate) fn is_router(&self) -> bool {
+        self.router.is_some()
+    }
+
     /// Makes `file` the only source of the node's settings, for a node that must stay apart from the deployment which
     /// the host's own file and the variables describe. Variables of the host's sections still apply.
-    #[allow(dead_code, reason = "its callers are behind features")]
+    #[cfg_attr(not(any(feature = "commands", feature = "testing")), allow(dead_code))]
     pub(crate) fn isolate(&mut self, file: PathBuf) {
         self.file = Some(file);
         self.is_isolated = true;

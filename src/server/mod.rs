@@ -27,7 +27,8 @@
 //! ```
 //!
 //! [`ServerBuilder::run`] takes over the process, and gives it the commands `serve`, `config check`, `backup verify`,
-//! `backup restore` and `recover`. [`ServerBuilder::start`] only starts a [`Server`] on your runtime.
+//! `backup restore` and `recover`. With the feature `commands`, `ServerBuilder::all_commands` adds `dev` and those that
+//! call and operate a cluster. [`ServerBuilder::start`] only starts a [`Server`] on your runtime.
 //! [`ServerBuilder::task`] adds work of your own, such as an HTTP API.
 
 mod builder;
@@ -43,6 +44,7 @@ mod host;
 mod logging;
 mod machines;
 mod metrics;
+pub(crate) mod own_command;
 mod preflight;
 #[doc(hidden)]
 pub mod program;

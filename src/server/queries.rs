@@ -25,6 +25,8 @@ impl<S: StateMachine> ServerBuilder<S> {
         self,
         answer: impl Fn(&S::View, Q) -> Result<A, Status> + Send + Sync + 'static,
     ) -> Self {
-        self.queries(typed_queries(answer))
+        let mut builder = self.queries(typed_queries(answer));
+        builder.host.has_typed_queries = true;
+        builder
     }
 }

@@ -141,6 +141,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
     // A response may contain a hash map, which each node writes in another order.
     const COMPARES_SESSIONS: bool = false;
     const DIGEST_TAG: u128 = u128::MAX << DIGEST_BITS;
+    const IS_SERDE_STATE: bool = true;
     const VERSIONS: RangeInclusive<u16> = T::VERSIONS;
 
     fn command_version(command: &T::Command) -> u16 {

@@ -438,6 +438,10 @@ pub trait StateMachine: Send + 'static {
     #[doc(hidden)]
     const DIGEST_TAG: u128 = 0;
 
+    /// Whether this is an [`InMemory`], whose commands can be written as JSON.
+    #[doc(hidden)]
+    const IS_SERDE_STATE: bool = false;
+
     /// The stored fields with values that an [`InMemory`] ignored in its last restore.
     #[doc(hidden)]
     fn fields_ignored_by_restore(&self) -> &[String] {

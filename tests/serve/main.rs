@@ -7,6 +7,7 @@ mod client;
 mod cluster;
 #[path = "../common/mod.rs"]
 mod common;
+mod dev;
 mod embedded;
 mod ipv6;
 mod metrics;

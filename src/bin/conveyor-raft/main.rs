@@ -1,6 +1,6 @@
 //! The `conveyor-raft` program: runs a node or a trial cluster, and talks to either.
 
 fn main() -> std::process::ExitCode {
-    conveyor_raft::server::program::own_heap();
-    conveyor_raft::commands::main()
+    conveyor_raft::own_heap();
+    conveyor_raft::run_program()
 }

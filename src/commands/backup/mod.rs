@@ -131,7 +131,7 @@ enum BackupCommand {
     },
 }
 
-pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
+pub(crate) async fn run(host: &Host, args: BackupArgs) -> Result<(), Failure> {
     match args.command {
         BackupCommand::Create { client, id, compression } => {
             let client = Client::new(client)?;
@@ -144,8 +144,8 @@ pub(crate) async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::Describe { client, id } => describe(client, id).await,
         BackupCommand::Fetch(args) => transfer::fetch(args).await,
         BackupCommand::Upload(args) => transfer::upload(args).await,
-        BackupCommand::Verify(args) => local::verify(&Host::router(), &args),
-        BackupCommand::Restore(args) => local::restore(&Host::router(), &args).await,
+        BackupCommand::Verify(args) => local::verify(host, &args),
+        BackupCommand::Restore(args) => local::restore(host, &args).await,
         BackupCommand::RestoreNode { client, id, cluster, validate_only } => {
             let request = RestoreSnapshotRequest {
                 snapshot_id: id,

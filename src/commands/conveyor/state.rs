@@ -2,10 +2,11 @@
 
 use std::io::{self, BufWriter, Write};
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use crate::commands::client::{Client, ClientArgs, read, unread};
 use crate::commands::output::{self, say};
+use crate::commands::query::Consistency;
 use crate::proto::router_client::RouterClient;
 use crate::proto::{self, GetStateRequest, SummaryRequest, SummaryResponse};
 use crate::server::failure::Failure;
@@ -37,14 +38,6 @@ pub(crate) struct StateArgs {
     /// Wait until the node has applied this index
     #[arg(long, value_name = "INDEX")]
     at_least: Option<u64>,
-}
-
-/// Read consistency.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Consistency {
-    Local,
-    Lease,
-    Linearizable,
 }
 
 pub(crate) async fn run(args: StateArgs) -> Result<(), Failure> {

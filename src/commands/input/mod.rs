@@ -25,6 +25,7 @@ use crate::text;
 
 pub(crate) use problems::Problems;
 use text::{Bytes, NOT_UTF8, unreadable};
+#[cfg(feature = "cli")]
 pub(crate) use text::{pasted_character, read_text};
 use unique_keys::AnyValue;
 pub(crate) use values::Shape;
@@ -91,6 +92,7 @@ impl Source {
     }
 
     /// Reads what a command has printed with `-o json` or `-o yaml`, from a file or from standard input for `-`.
+    #[cfg(feature = "cli")]
     pub(crate) fn saved(path: &Path) -> Result<Self, Failure> {
         let file: Bytes = if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
         let mut bytes = Vec::new();

@@ -23,6 +23,7 @@ use crate::proto::{
     StatusResponse,
 };
 use crate::server::failure::{Context, Failure};
+use crate::server::own_command::own_command;
 
 /// Interval of requests while a change is in progress.
 const POLL: Duration = Duration::from_millis(100);
@@ -393,8 +394,9 @@ fn loopback_advice(view: &MembershipResponse) -> Option<String> {
     is_loopback(address).then(|| {
         format!(
             "the only member, node {node_id}, has the loopback address {address}. Unless the new node can dial that, \
-             restart node {node_id} with [peers] advertise = \"HOST:PORT\" and run `conveyor-raft members update \
-             {node_id} --address HOST:PORT`"
+             restart node {node_id} with [peers] advertise = \"HOST:PORT\" and run `{} members update \
+             {node_id} --address HOST:PORT`",
+            own_command()
         )
     })
 }

@@ -14,6 +14,7 @@ use super::{address, aliases, kubernetes};
 use crate::backup::restored_directory;
 use crate::quic::Secret;
 use crate::server::failure::{Context, Failure};
+use crate::server::own_command::own_command;
 use crate::text::read_text;
 use crate::wal::META_FILE;
 
@@ -78,9 +79,10 @@ pub(super) fn load(
         set.map_err(Failure::new)?;
     }
     if file.is_none() && settings.table.is_empty() {
-        return Err(Failure::new(
-            "no settings: name a file with --config; `conveyor-raft help serve` shows an example",
-        ));
+        return Err(Failure::new(format!(
+            "no settings: name a file with --config; `{} help serve` shows an example",
+            own_command()
+        )));
     }
     let (mut config, origins) = parse(settings, secret, &source, file.and_then(Path::parent))?;
     config.overrides = file.map(|file| overrides(file, &table, &config, &origins)).unwrap_or_default();

@@ -16,4 +16,3 @@ mod yaml;
 pub use super::certificates::edge_hosts;
 pub use super::config::{SECRET_VARIABLE, ServeArgs};
 pub use super::host::Host;
-pub use crate::os::heap::own_heap;

@@ -1,5 +1,6 @@
 //! The runtime, the log and the exit code of a command.
 
+use std::panic::resume_unwind;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
@@ -27,14 +28,37 @@ pub fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failur
     }
 }
 
+/// Calls `run` on a thread that belongs to no runtime. A thread of one runtime cannot run another, and many hosts have
+/// an asynchronous `main`.
+pub(crate) fn outside_runtime(run: impl FnOnce() -> ExitCode + Send + 'static) -> ExitCode {
+    if tokio::runtime::Handle::try_current().is_err() {
+        return run();
+    }
+
+    match std::thread::Builder::new().spawn(run) {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+        Err(why) => fail(&Failure::new(format!("cannot start a thread: {why}"))),
+    }
+}
+
+/// Prints the help, the version or the error that clap has in place of a command, and returns its exit code.
+pub(crate) fn print_usage(error: &clap::Error) -> ExitCode {
+    let _ = error.print();
+    ExitCode::from(error.exit_code() as u8)
+}
+
 /// Prints the failure, and returns its exit code.
-pub(in crate::server) fn fail(failure: &Failure) -> ExitCode {
+fn fail(failure: &Failure) -> ExitCode {
     logging::print_error(failure);
     ExitCode::from(failure.exit() as u8)
 }
 
 fn block_on(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let serves = matches.subcommand_name() == Some("serve");
+    let serves = match matches.subcommand() {
+        // A host's `dev` runs each of its nodes with this flag.
+        Some(("dev", dev)) => dev.try_contains_id("node").unwrap_or(false),
+        command => matches!(command, Some(("serve", _))),
+    };
     // The settings of `serve` may have the filter and the format.
     if !serves {
         let filter = matches.get_one("log").map_or("error", String::as_str);

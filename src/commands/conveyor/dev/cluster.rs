@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use tokio::net::TcpListener;
 
-use super::folder::{Folder, Ports};
+use super::folder::Folder;
 use crate::commands::output::note;
+use crate::commands::ports::Ports;
 use crate::config::{Budgets, Cluster, RaftConfig};
 use crate::grpc::{Edge, EdgeOptions, EdgeSecurity, Role, serve};
 use crate::node::{Applied, RaftNode};

@@ -1,12 +1,11 @@
 //! The directory of a trial cluster, with its secret and logs.
 
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::commands::ports::{Ports, free_ports};
 use crate::quic::certs::ClusterCa;
 use crate::quic::{ClientRole, CredentialFiles, Credentials, Secret};
 use crate::server::failure::{Context, Failure};
@@ -15,23 +14,12 @@ const DEV_FILE: &str = "dev.toml";
 const SECRET: &str = "secret";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "dev";
-/// Below the ports that the system hands out by itself. Any new socket could get one of those before its node has
-/// started, or between two runs.
-const PORTS: Range<u16> = 10_000..20_000;
 
 /// A directory, removed on drop if it is temporary.
 pub(super) struct Folder {
     path: PathBuf,
     pub(super) ports: Vec<Ports>,
     _temporary: Option<tempfile::TempDir>,
-}
-
-/// Loopback ports of a node. They are stored, since the nodes know each other by them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Ports {
-    pub(super) peers: u16,
-    pub(super) clients: u16,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -107,20 +95,6 @@ fn create_cluster_dir(dir: &Path, nodes: u64) -> Result<Vec<Ports>, Failure> {
     Ok(file.nodes)
 }
 
-/// Free ports, from a random one on, so that directories do not get each other's.
-fn free_ports(nodes: u64) -> Result<Vec<Ports>, Failure> {
-    let first = getrandom::u32().context("cannot choose ports")? as usize % PORTS.len();
-    let is_free = |port: &u16| {
-        let address = (Ipv4Addr::LOCALHOST, *port);
-        UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok()
-    };
-    let mut free = PORTS.skip(first).chain(PORTS.take(first)).filter(is_free);
-    let ports = (0..nodes).map(|_| Some(Ports { peers: free.next()?, clients: free.next()? }));
-    ports.collect::<Option<_>>().ok_or_else(|| {
-        Failure::new(format!("cannot find free ports from {} to {} on 127.0.0.1", PORTS.start, PORTS.end - 1))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,16 +109,6 @@ mod tests {
         assert_eq!(first, again);
         let other = Folder::open(Some(&path), 5).err().expect("refused");
         assert!(other.to_string().contains("--nodes 3"), "{other}");
-    }
-
-    #[test]
-    fn the_ports_are_distinct_and_none_is_ephemeral() {
-        let nodes = free_ports(9).expect("ports");
-        let ports = nodes.iter().flat_map(|node| [node.peers, node.clients]);
-        let ports = std::collections::BTreeSet::from_iter(ports);
-        assert_eq!(ports.len(), 18);
-        // Linux's ephemeral ports begin here by default, and those of macOS later.
-        assert!(ports.iter().all(|port| *port < 32_768), "{ports:?}");
     }
 
     #[test]

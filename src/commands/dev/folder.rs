@@ -1,0 +1,222 @@
+//! The directory of a trial cluster: its secret, the settings of its nodes, and what a client needs.
+
+use std::fs::{self, File, Permissions};
+use std::io::Write;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::commands::ports::{Ports, free_ports};
+use crate::grpc::{EdgeFiles, EdgeIdentity};
+use crate::quic::certs::ClusterCa;
+use crate::quic::{ClientRole, Secret};
+use crate::server::failure::{Context, Failure};
+use crate::text::{parse_toml, read_text};
+
+/// The directory holds a secret, and the key of an operator.
+pub(super) const MODE: u32 = 0o700;
+const MARK: &str = "made-by-dev.toml";
+const CLIENT: &str = "client.toml";
+const CERTS: &str = "certs";
+const CA: &str = "certs/client-ca.pem";
+const CERT: &str = "certs/clients/operator.pem";
+const KEY: &str = "certs/clients/operator.key";
+const SECRET: &str = "secret";
+const CLUSTER: &str = "dev";
+const DEFAULT_NODES: u64 = 3;
+
+pub(super) struct Folder {
+    /// The path is absolute, since it is printed in commands for other shells.
+    path: PathBuf,
+    nodes: u64,
+}
+
+/// The file by which `dev` knows a directory of its own.
+#[derive(Serialize, Deserialize)]
+struct Mark {
+    /// The state machine of another program could not read the logs.
+    program: String,
+    nodes: u64,
+}
+
+/// The settings file of a node.
+pub(super) fn settings(dir: &Path, node: u64) -> PathBuf {
+    dir.join(format!("node-{node}.toml"))
+}
+
+impl Folder {
+    /// Continues a directory that `program` has made, or fills a new or empty one.
+    pub(super) fn open(dir: &Path, program: &str, nodes: Option<u64>) -> Result<Self, Failure> {
+        let path = std::path::absolute(dir).context(format!("cannot use {dir:?}"))?;
+        let mark_file = path.join(MARK);
+        if !mark_file.exists() {
+            let folder = Self { path, nodes: nodes.unwrap_or(DEFAULT_NODES) };
+            folder.make_empty()?;
+            folder.fill(program)?;
+            return Ok(folder);
+        }
+
+        let mark: Mark = parse_toml(&read_text(&mark_file)?).context(mark_file.display())?;
+        if mark.program != program {
+            return Err(Failure::new(format!(
+                "{} was made by the program {}: choose another directory or, if that is this service, change the name \
+                 in {MARK}",
+                path.display(),
+                mark.program
+            )));
+        }
+        if nodes.is_some_and(|nodes| nodes != mark.nodes) {
+            return Err(Failure::new(format!(
+                "{} was made with --nodes {}: give that number, or choose another directory",
+                path.display(),
+                mark.nodes
+            )));
+        }
+        Ok(Self { path, nodes: mark.nodes })
+    }
+
+    fn make_empty(&self) -> Result<(), Failure> {
+        let what = format!("cannot use {}", self.path.display());
+        fs::create_dir_all(&self.path).context(&what)?;
+        if fs::read_dir(&self.path).context(&what)?.next().is_some() {
+            return Err(Failure::new(format!(
+                "{} is not empty and was not made by this program's `dev`: choose another directory",
+                self.path.display()
+            )));
+        }
+        fs::set_permissions(&self.path, Permissions::from_mode(MODE)).context(what)
+    }
+
+    fn fill(&self, program: &str) -> Result<(), Failure> {
+        let ports = free_ports(self.nodes)?;
+        let secret = Secret::generate()?;
+        secret.save(self.path.join(SECRET))?;
+        ClusterCa::from_secret(&secret, CLUSTER)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
+
+        for (id, own) in (1..).zip(&ports) {
+            write_new(&settings(&self.path, id), &node_settings(id, *own, &ports))?;
+        }
+        let endpoints = Vec::from_iter(ports.iter().map(|node| format!("https://127.0.0.1:{}", node.clients)));
+        let client = format!("endpoints = {endpoints:?}\nca = {CA:?}\ncert = {CERT:?}\nkey = {KEY:?}\n");
+        write_new(&self.client_settings(), &client)?;
+
+        // The mark comes last, so that a directory which lacks a file is not continued.
+        let mark = Mark { program: program.to_owned(), nodes: self.nodes };
+        write_new(&self.path.join(MARK), &toml::to_string(&mark)?)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn ids(&self) -> RangeInclusive<u64> {
+        1..=self.nodes
+    }
+
+    pub(super) fn certs(&self) -> PathBuf {
+        self.path.join(CERTS)
+    }
+
+    pub(super) fn client_settings(&self) -> PathBuf {
+        self.path.join(CLIENT)
+    }
+
+    /// The file that takes the output of a node.
+    pub(super) fn log(&self, node: u64) -> PathBuf {
+        self.path.join(format!("node-{node}.log"))
+    }
+
+    pub(super) fn operator(&self) -> Result<EdgeIdentity, Failure> {
+        let [ca, cert, key] = [CA, CERT, KEY].map(|file| self.path.join(file));
+        Ok(EdgeIdentity::load(&EdgeFiles { ca, cert, key, crl: None })?)
+    }
+
+    /// Where a node takes clients, by its settings as they are now. The server's own reader is of no use here, since
+    /// it hands the host its sections, which happens only once in a process.
+    pub(super) fn endpoint(&self, node: u64) -> Result<String, Failure> {
+        let file = settings(&self.path, node);
+        let settings: toml::Table = parse_toml(&read_text(&file)?).context(file.display())?;
+        let edge = |key| settings.get("edge")?.get(key)?.as_str();
+        let listen = edge("listen").ok_or_else(|| Failure::new(format!("{} lacks [edge] listen", file.display())))?;
+
+        if let Some(socket) = listen.strip_prefix("unix:") {
+            return Ok(format!("unix:{}", self.path.join(socket).display()));
+        }
+        let scheme = if edge("plaintext") == Some("loopback") { "http" } else { "https" };
+        Ok(match listen.rsplit_once(':') {
+            Some(("0.0.0.0", port)) => format!("{scheme}://127.0.0.1:{port}"),
+            Some(("[::]", port)) => format!("{scheme}://[::1]:{port}"),
+            _ => format!("{scheme}://{listen}"),
+        })
+    }
+}
+
+fn node_settings(id: u64, Ports { peers, clients }: Ports, all: &[Ports]) -> String {
+    let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node.peers));
+    let members = match all {
+        [_] => "single = true".to_owned(),
+        _ => format!("list = [\n{}]", String::from_iter(list)),
+    };
+    format!(
+        "[node]\nid = {id}\ndata_dir = \"node-{id}\"\n\n\
+         [peers]\ncluster = {CLUSTER:?}\nsecret_file = {SECRET:?}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
+         [edge]\nlisten = \"127.0.0.1:{clients}\"\n\n\
+         [backup]\ndir = \"backups-{id}\"\n\n\
+         [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
+    )
+}
+
+fn write_new(path: &Path, text: &str) -> Result<(), Failure> {
+    let written = File::create_new(path).and_then(|mut file| file.write_all(text.as_bytes()));
+    written.context(format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(dir: &Path, program: &str, nodes: Option<u64>) -> String {
+        Folder::open(dir, program, nodes).err().expect("refused").to_string()
+    }
+
+    #[test]
+    fn only_the_same_program_continues_a_directory_and_with_its_number_of_nodes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        assert_eq!(Folder::open(dir.path(), "shop", Some(5)).expect("new").ids(), 1..=5);
+        for nodes in [None, Some(5)] {
+            assert_eq!(Folder::open(dir.path(), "shop", nodes).expect("continued").ids(), 1..=5);
+        }
+
+        assert!(refusal(dir.path(), "shop", Some(3)).contains("--nodes 5"));
+        assert!(refusal(dir.path(), "bank", None).contains("made by the program shop"));
+    }
+
+    #[test]
+    fn a_directory_with_other_files_is_left_as_it_is() {
+        let dir = tempfile::tempdir().expect("a directory");
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("a mode");
+        // The mark of `conveyor-raft dev`.
+        fs::write(dir.path().join("dev.toml"), "nodes = []").expect("written");
+
+        assert!(refusal(dir.path(), "shop", None).contains("is not empty"));
+        assert_eq!(fs::read_dir(dir.path()).expect("a list").count(), 1);
+        assert_eq!(fs::metadata(dir.path()).expect("metadata").permissions().mode() & 0o777, 0o755);
+    }
+
+    #[test]
+    fn the_endpoint_of_a_node_follows_its_edited_settings() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let folder = Folder::open(dir.path(), "shop", Some(1)).expect("new");
+        let socket = format!("unix:{}/1.sock", dir.path().display());
+        for (edge, endpoint) in [
+            ("listen = '0.0.0.0:7'", "https://127.0.0.1:7"),
+            ("listen = 'localhost:7'\nplaintext = 'loopback'", "http://localhost:7"),
+            ("listen = 'unix:1.sock'\nplaintext = 'unix'", &socket),
+        ] {
+            fs::write(settings(dir.path(), 1), format!("[edge]\n{edge}")).expect("written");
+            assert_eq!(folder.endpoint(1).expect("an endpoint"), endpoint);
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! What `dev` prints once its nodes serve.
+
+use serde::Serialize;
+
+use super::folder::Folder;
+use super::nodes::Nodes;
+use crate::commands::invocation::quoted;
+use crate::commands::output::say;
+
+/// Whether the program has the commands that need JSON for the types of its state machine.
+#[derive(Clone, Copy)]
+pub(in crate::commands) struct Calls {
+    pub(in crate::commands) propose: bool,
+    pub(in crate::commands) query: bool,
+}
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    dir: String,
+    client_config: String,
+    leader: u64,
+    nodes: Vec<NodeReport>,
+    commands: Commands,
+}
+
+#[derive(Serialize)]
+struct NodeReport {
+    id: u64,
+    endpoint: String,
+    pid: u32,
+    log: String,
+}
+
+/// Commands for a shell.
+#[derive(Serialize)]
+struct Commands {
+    write: Option<String>,
+    read: Option<String>,
+    status: String,
+    kill: Option<String>,
+    restart: String,
+}
+
+impl Report {
+    /// `program` is what a shell needs before a command.
+    pub(super) fn new(folder: &Folder, nodes: &Nodes, leader: u64, program: &str, calls: Calls) -> Self {
+        let nodes = Vec::from_iter(nodes.iter().map(|node| NodeReport {
+            id: node.id,
+            endpoint: node.endpoint.clone(),
+            pid: node.pid(),
+            log: node.log.display().to_string(),
+        }));
+
+        // Variables override the content of `client.toml`, but not these flags.
+        let endpoints = Vec::from_iter(nodes.iter().map(|node| node.endpoint.as_str())).join(",");
+        let cluster = format!("--endpoint {} --certs {}", quoted(endpoints), quoted(folder.certs()));
+        let commands = Commands {
+            write: calls.propose.then(|| format!("{program} propose {cluster} 'COMMAND'")),
+            read: calls.query.then(|| format!("{program} query {cluster} 'QUERY'")),
+            status: format!("{program} status --all {cluster}"),
+            kill: nodes.iter().find(|node| node.id == leader).map(|node| format!("kill -9 {}", node.pid)),
+            restart: format!("{program} dev --dir {} --node {leader}", quoted(folder.path())),
+        };
+
+        let dir = folder.path().display().to_string();
+        Self { dir, client_config: folder.client_settings().display().to_string(), leader, nodes, commands }
+    }
+
+    pub(super) fn print(&self, is_temporary: bool) {
+        let Self { dir, client_config, leader, nodes, commands } = self;
+        for node in nodes {
+            say!("node {} serves at {}{}", node.id, node.endpoint, if node.id == *leader { " and leads" } else { "" });
+        }
+        say!("The settings, data and logs are in {dir}{}.", if is_temporary { " until the end" } else { "" });
+        say!("The settings of a client are in {client_config}.");
+
+        for (heading, command) in [
+            ("Write, with JSON in place of COMMAND", commands.write.as_ref()),
+            ("Read, with JSON in place of QUERY", commands.read.as_ref()),
+            ("See the status", Some(&commands.status)),
+            ("Kill the leader", commands.kill.as_ref()),
+            ("Start it again", Some(&commands.restart)),
+        ] {
+            if let Some(command) = command {
+                say!("\n{heading}:\n  {command}");
+            }
+        }
+        say!("\nThe cluster runs until Ctrl-C, so paste these commands into another terminal.");
+    }
+}
