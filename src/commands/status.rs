@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::Args;
 use futures_util::future::join_all;
 
-use crate::client::MemberStatus;
+use crate::client::{ClientError, MemberStatus};
 use crate::commands::client::{Client, ClientArgs, FullStatus, unanswered};
 use crate::commands::output::{count, note, say, table};
 use crate::commands::split;
@@ -52,7 +52,11 @@ async fn of_endpoints(client: &Client, links: bool) -> Result<(), Failure> {
 
 /// The status of every member. Members without an answer are reported last.
 async fn of_all(client: &Client, links: bool) -> Result<(), Failure> {
-    let mut all = client.cluster.status_of_all().await.map_err(unanswered)?;
+    let mut all = client.cluster.status_of_all().await.map_err(|error| match error {
+        // Other commands advise this one.
+        ClientError::Deadline { .. } => Failure::from(error).with(Exit::Unavailable),
+        error => unanswered(error),
+    })?;
     if all.nodes.is_empty() {
         let node = all.membership.node_id;
         note!("node {node} has no members yet; this is the status of the endpoints:");

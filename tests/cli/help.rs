@@ -89,6 +89,16 @@ fn a_directory_of_certificates_replaces_those_of_the_environment() {
     assert_eq!(output.status.code(), Some(3), "{}", stderr(&output));
 }
 
+#[test]
+fn status_of_all_is_advised_by_other_commands_but_not_by_itself() {
+    let endpoint = format!("http://127.0.0.1:{}", crate::common::ports::reserve());
+    for (args, advises) in [(["query", "1"], true), (["status", "--all"], false)] {
+        let output = run(&[&args[..], &["--endpoint", &endpoint, "--timeout", "1"]].concat());
+        assert_eq!(output.status.code(), Some(3), "{output:?}");
+        assert_eq!(stderr(&output).contains("`status --all`"), advises, "{output:?}");
+    }
+}
+
 /// Listeners that accept no connection, as of machines that hang.
 #[test]
 fn silent_nodes_delay_a_command_by_its_timeout_only() {
