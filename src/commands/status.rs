@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 
 use crate::client::{ClientError, MemberStatus};
 use crate::commands::client::{Client, ClientArgs, FullStatus, unanswered};
-use crate::commands::output::{count, note, say, table};
+use crate::commands::output::{self, count, note, say, table};
 use crate::commands::split;
 use crate::commands::upgrade::in_use;
 use crate::proto::{LinkState, PeerLink, PeerStatus, ReasonCount, StatusResponse};
@@ -204,7 +204,7 @@ fn print(endpoint: &str, full: &FullStatus, links: bool) {
     say!("  applied     {}", status.applied_index);
     match status.digest.as_str() {
         "" => say!("  digest      not computed"),
-        digest => say!("  digest      {digest}"),
+        digest => say!("  digest      {}", output::digest(digest)),
     }
     say!("  version     {}", version(status));
     if let Some(upgrade) = &status.upgrade {

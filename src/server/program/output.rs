@@ -198,6 +198,14 @@ mod tests {
     }
 
     #[test]
+    fn a_digest_of_zeros_is_none_also_after_a_version() {
+        for (number, is_none) in [(0, true), (0xffff << 112, true), (1, false), (1_u128 << 111, false)] {
+            let digits = format!("{number:032x}");
+            assert_eq!(digest(&digits), if is_none { "none" } else { &digits });
+        }
+    }
+
+    #[test]
     fn numbers_have_separators() {
         let text: Vec<_> = [0, 999, 1_000, 26_201, 1_234_567].map(count).into();
         assert_eq!(text, ["0", "999", "1,000", "26,201", "1,234,567"]);
