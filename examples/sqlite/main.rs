@@ -16,19 +16,26 @@ fn server() -> ServerBuilder<OnDisk<Sqlite>> {
     })
 }
 
+/// `cluster` is the path of a `client.toml`, or an endpoint without TLS.
+fn client(cluster: &str) -> Result<Client> {
+    let is_endpoint = cluster.starts_with("unix:") || cluster.contains("://");
+    let options =
+        if is_endpoint { ClientOptions::new([cluster.to_owned()], None) } else { ClientOptions::load(cluster)? };
+    Ok(Client::new(options)?)
+}
+
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
     let args: Vec<_> = std::env::args().skip(1).collect();
-    let client = |endpoint: &str| Client::new(ClientOptions::new([endpoint.to_owned()], None));
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["write", endpoint, sql] => {
-            let client = client(endpoint)?;
+        ["write", cluster, sql] => {
+            let client = client(cluster)?;
             let sql = sql.into();
             let response = client.propose_to::<OnDisk<Sqlite>>(&sql).await?;
             outcome(&sql, response)?;
         }
-        ["read", endpoint, sql] => {
-            let client = client(endpoint)?;
+        ["read", cluster, sql] => {
+            let client = client(cluster)?;
             let rows = client.query(sql, ReadConsistency::default()).await?;
             print!("{}", String::from_utf8(rows.answer)?);
         }

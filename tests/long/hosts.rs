@@ -208,6 +208,24 @@ fn a_store_on_disk_is_backed_up_restored_and_recovered_by_commands() {
 }
 
 #[test]
+fn the_sqlite_example_runs_dev_and_its_client_takes_the_settings_from_there() {
+    let service = Service::new("sqlite");
+    let _guard = common::real_time_guard();
+    let log = fs::File::create(service.site.path("dev.log")).expect("a file");
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut command = service.command(&service.program, "dev --nodes 1 --dir");
+    let dev = Running::spawn(command.arg(dir.path()), 1, log);
+
+    let sql = |verb: &str, sql: &str| {
+        service.command(&service.program, verb).arg(dir.path().join("client.toml")).arg(sql).output()
+    };
+    until("the node serves", || sql("read", "SELECT 1").ok()?.status.success().then_some(()));
+    succeeded(sql("write", "CREATE TABLE stock (item)"));
+    assert!(succeeded(sql("read", "SELECT name FROM sqlite_schema")).contains("stock"));
+    assert!(dev.terminate().success());
+}
+
+#[test]
 fn the_sqlite_example_holds_upgrades_but_begins_at_its_newest_version() {
     let service = Service::new("sqlite");
     let _guard = common::real_time_guard();
