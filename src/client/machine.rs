@@ -85,10 +85,9 @@ impl Client {
         self.query_any_node(query.into(), consistency, false).await
     }
 
-    /// As [`query`](Self::query), with a query that was converted from JSON. It is public for the `conveyor-raft`
-    /// program, and is no part of the API.
-    #[doc(hidden)]
-    pub async fn query_from_json(
+    /// As [`query`](Self::query), with a query that was converted from JSON.
+    #[cfg_attr(not(feature = "commands"), allow(dead_code))]
+    pub(crate) async fn query_from_json(
         &self,
         query: Vec<u8>,
         consistency: ReadConsistency,

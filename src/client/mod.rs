@@ -239,9 +239,9 @@ impl Client {
     }
 
     /// Takes the certificate for each new connection from these files, which it reads on a thread of the runtime.
-    /// It is public for the `conveyor-raft` program. Other callers use [`EdgeIdentity::reloading`].
-    #[doc(hidden)]
-    pub fn reread_certificates(&self, files: EdgeFiles) {
+    /// This is for the command `watch`. Other callers use [`EdgeIdentity::reloading`].
+    #[cfg_attr(not(feature = "commands"), allow(dead_code))]
+    pub(crate) fn reread_certificates(&self, files: EdgeFiles) {
         self.inner.nodes.renewal.read_from(files);
     }
 

@@ -177,10 +177,9 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
         self.read_all().await
     }
 
-    /// As [`all`](Self::all), and also returns the endpoint that has answered. It is public for the `conveyor-raft`
-    /// program, and is no part of the API.
-    #[doc(hidden)]
-    pub async fn all_with_endpoint(mut self) -> Result<(Q::Answer, String), ClientError> {
+    /// As [`all`](Self::all), and also returns the endpoint that has answered.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
+    pub(crate) async fn all_with_endpoint(mut self) -> Result<(Q::Answer, String), ClientError> {
         let all = self.read_all().await?;
         Ok((all, self.endpoint.unwrap_or_default()))
     }

@@ -36,10 +36,8 @@ pub struct MemberStatus {
 }
 
 impl MemberStatus {
-    /// Takes what another node has found out about this member, and returns whether that is a status. It is public for
-    /// the `conveyor-raft` program, and is no part of the API.
-    #[doc(hidden)]
-    pub fn take_relayed(&mut self, relayed: &StatusOfAllResponse) -> bool {
+    /// Takes what another node has found out about this member, and returns whether that is a status.
+    pub(crate) fn take_relayed(&mut self, relayed: &StatusOfAllResponse) -> bool {
         let found = relayed.nodes.iter().find(|node| node.node_id == self.node_id);
         match found.and_then(|node| node.answer.clone()) {
             Some(Answer::Status(status)) => self.status = Ok(Box::new(status)),

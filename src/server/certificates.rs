@@ -282,7 +282,7 @@ fn hosts(config: &Config, node: NodeId) -> Vec<String> {
 }
 
 /// The names in an edge certificate: the local ones and `others`, each once.
-pub fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
+pub(crate) fn edge_hosts<'a>(others: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let all = ["localhost", "127.0.0.1", "::1"].into_iter().chain(others);
     all.filter(|host| seen.insert(*host)).map(str::to_owned).collect()

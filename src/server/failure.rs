@@ -1,4 +1,4 @@
-//! Errors of servers and commands: one line of text, and an exit code for scripts. This is no part of the API.
+//! Errors of servers and commands: one line of text, and an exit code for scripts.
 
 use std::error::Error;
 use std::fmt;
@@ -6,7 +6,8 @@ use std::fmt;
 /// The exit code of a failure. Code 2 is clap's, for an invalid command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Exit {
+#[cfg_attr(not(feature = "commands"), allow(dead_code, reason = "only calls of a cluster have the other codes"))]
+pub(crate) enum Exit {
     /// A permanent error; see the text.
     Failed = 1,
     /// Unavailable, and nothing was done: retry later.
@@ -19,24 +20,24 @@ pub enum Exit {
 
 /// Why a command failed, in one line.
 #[derive(Clone, Debug)]
-pub struct Failure {
+pub(crate) struct Failure {
     text: String,
     exit: Exit,
 }
 
 impl Failure {
-    pub fn new(text: impl Into<String>) -> Self {
+    pub(crate) fn new(text: impl Into<String>) -> Self {
         // Texts of causes may contain line breaks.
         let text = text.into();
         Self { text: text.split_whitespace().collect::<Vec<_>>().join(" "), exit: Exit::Failed }
     }
 
     /// Sets the exit code.
-    pub fn with(self, exit: Exit) -> Self {
+    pub(crate) fn with(self, exit: Exit) -> Self {
         Self { exit, ..self }
     }
 
-    pub fn exit(&self) -> Exit {
+    pub(crate) fn exit(&self) -> Exit {
         self.exit
     }
 }
@@ -64,7 +65,7 @@ impl<E: Error> From<E> for Failure {
 }
 
 /// Adds what was being done to an error.
-pub trait Context<T> {
+pub(crate) trait Context<T> {
     fn context(self, what: impl fmt::Display) -> Result<T, Failure>;
 }
 

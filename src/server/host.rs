@@ -27,7 +27,7 @@ type CommandLine = dyn FnOnce(Host, Vec<OsString>) -> ExitCode + Send + Sync;
 type Counts = Vec<(&'static str, u64)>;
 
 /// A program's state machine, and what it adds to the settings. The server is compiled once for all of them.
-pub struct Host {
+pub(crate) struct Host {
     pub(super) machines: Arc<dyn Machines>,
     pub(super) router: Option<Router>,
     pub(super) handlers: Handlers,
@@ -75,7 +75,7 @@ impl Host {
 
     /// Conveyor's router, with all of its control plane.
     #[cfg(feature = "conveyor")]
-    pub fn router() -> Self {
+    pub(crate) fn router() -> Self {
         let router = Router {
             serve: |edge, node, listener| edge.serve(node.into_typed(), listener),
             counts: |view| Vec::from_iter(view.typed::<RouterState>().summary().counts),

@@ -37,8 +37,7 @@ mod command_line;
 mod company;
 mod config;
 mod edge_options;
-#[doc(hidden)]
-pub mod failure;
+pub(crate) mod failure;
 mod handle;
 mod host;
 mod logging;
@@ -46,8 +45,7 @@ mod machines;
 mod metrics;
 pub(crate) mod own_command;
 mod preflight;
-#[doc(hidden)]
-pub mod program;
+pub(crate) mod program;
 mod queries;
 mod reload;
 mod start;
@@ -55,8 +53,7 @@ mod supervisor;
 mod tasks;
 #[cfg(feature = "testing")]
 mod test_server;
-#[doc(hidden)]
-pub mod units;
+pub(crate) mod units;
 
 pub use builder::ServerBuilder;
 pub use handle::{Server, ServerError};

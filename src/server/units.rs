@@ -6,14 +6,14 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use jiff::{Span, SpanRelativeTo};
 
-/// What a plain number counts. It is public for the `conveyor-raft` program, and is no part of the API.
+/// What a plain number counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Unit {
+pub(crate) enum Unit {
     Bytes,
     BytesPerSecond,
     Milliseconds,
     Seconds,
+    #[cfg_attr(not(feature = "commands"), allow(dead_code))]
     Days,
 }
 
@@ -65,12 +65,13 @@ impl Unit {
     }
 
     /// A parser for clap of any value that fits into `T`.
-    pub fn any<T: TryFrom<u64>>(self) -> impl Fn(&str) -> Result<T, String> + Clone {
+    pub(crate) fn any<T: TryFrom<u64>>(self) -> impl Fn(&str) -> Result<T, String> + Clone {
         move |text| T::try_from(self.parse(text)?).map_err(|_| "it is too large".to_owned())
     }
 
     /// A parser for clap of the values in `range`.
-    pub fn within(self, range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    #[cfg_attr(not(feature = "commands"), allow(dead_code))]
+    pub(crate) fn within(self, range: RangeInclusive<u64>) -> impl Fn(&str) -> Result<u64, String> + Clone {
         move |text| match self.parse(text)? {
             number if range.contains(&number) => Ok(number),
             _ => Err(format!("expected {} to {} {}", range.start(), range.end(), self.name())),

@@ -23,7 +23,8 @@ pub(crate) use address::resolve;
 pub(crate) use file::{Config, Plaintext, UNIX};
 pub(crate) use origins::Origins;
 pub(crate) use section::Section;
-pub use sources::SECRET_VARIABLE;
+#[cfg(any(test, feature = "commands"))]
+pub(crate) use sources::SECRET_VARIABLE;
 
 const FILE_VARIABLE: &str = "CONVEYOR_RAFT_CONFIG";
 
@@ -44,7 +45,7 @@ client_ca = \"certs/client-ca.pem\"\n  crl = \"certs/client-ca.crl\"\n  \
 cert = \"certs/node-1/edge.pem\"\n  key = \"certs/node-1/edge.key\"\n\n\
     With a secret from `certs secret`, two keys of [peers] replace the eight files: cluster and secret_file.\n\
     Paths in the file are relative to it. All keys: docs/configuration.md")]
-pub struct ServeArgs {
+pub(crate) struct ServeArgs {
     /// Settings file (TOML)
     #[arg(short, long, value_name = "FILE", env = FILE_VARIABLE)]
     config: Option<PathBuf>,

@@ -19,7 +19,7 @@ use crate::text::read_text;
 use crate::wal::META_FILE;
 
 /// The variable that holds the secret of a cluster.
-pub const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
+pub(crate) const SECRET_VARIABLE: &str = "CONVEYOR_RAFT_SECRET";
 
 /// Merges `file`, the variables `env` and `flags`, and checks the values. The host gets its `sections`.
 pub(super) fn load(

@@ -25,7 +25,7 @@ const COUNTED: [&str; 4] = ["services", "sidecars", "pipelines", "groups"];
 /// named, but leave the exit code at 0, since they may be obsolete.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  conveyor-raft backup verify nightly-1.snapshot")]
-pub struct FileArgs {
+pub(crate) struct FileArgs {
     /// Backup file
     file: PathBuf,
 
@@ -49,7 +49,7 @@ pub struct FileArgs {
         --data-dir /var/lib/conveyor-raft/data-2 --certs new-certs --node 1 \\\n    \
         --address 10.0.0.1:50052 --client-endpoint https://10.0.0.1:50051\n\
         All steps: docs/backups.md")]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     file: FileArgs,
 
@@ -85,7 +85,7 @@ pub struct RestoreArgs {
     dry_run: bool,
 }
 
-pub fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
+pub(crate) fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
     let (backup, _) = args.read(host)?;
 
     args.print(&backup);
@@ -97,7 +97,7 @@ pub fn verify(host: &Host, args: &FileArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub async fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
+pub(crate) async fn restore(host: &Host, args: &RestoreArgs) -> Result<(), Failure> {
     let (data_dir, new) = args.target(host).await?;
     let (backup, mut replica) = args.file.read(host)?;
     let info = &backup.verified.info;

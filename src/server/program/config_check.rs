@@ -13,7 +13,7 @@ use crate::server::start::{certificate_warnings, dry_run};
 
 /// Check the settings of a node.
 #[derive(Debug, Args)]
-pub struct ConfigArgs {
+pub(crate) struct ConfigArgs {
     #[command(subcommand)]
     command: ConfigCommand,
 }
@@ -35,7 +35,7 @@ enum ConfigCommand {
     },
 }
 
-pub async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
+pub(crate) async fn run(host: &Host, args: ConfigArgs) -> Result<(), Failure> {
     let ConfigCommand::Check { settings, format } = args.command;
     let (config, origins) = host.load(settings)?;
     let mut all = Table::try_from(&config).context("the settings")?;

@@ -1,18 +1,18 @@
-//! The commands of hosts, and their input and output. Only this part of the library prints.
-//!
-//! It is public because the `conveyor-raft` program has the same commands. It is no part of the API, and may change in
-//! any release.
+//! The commands that every host has, and their input and output. Only these and the module `commands` print.
 
-pub mod backup;
-pub mod config_check;
+pub(crate) mod backup;
+pub(crate) mod config_check;
 mod first_member;
-pub mod output;
-pub mod process;
-pub mod recover;
+pub(crate) mod output;
+pub(crate) mod process;
+pub(crate) mod recover;
 mod runtime;
-pub mod serve;
+pub(crate) mod serve;
 mod yaml;
 
-pub use super::certificates::edge_hosts;
-pub use super::config::{SECRET_VARIABLE, ServeArgs};
-pub use super::host::Host;
+#[cfg(feature = "commands")]
+pub(crate) use super::{
+    certificates::edge_hosts,
+    config::{SECRET_VARIABLE, ServeArgs},
+    host::Host,
+};

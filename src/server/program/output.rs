@@ -12,7 +12,7 @@ use crate::server::failure::Failure;
 
 // The flags of every command that reports. A doc comment here would become the help of commands.
 #[derive(Debug, Args)]
-pub struct FormatArgs {
+pub(crate) struct FormatArgs {
     /// Output format
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "text")]
     output: Format,
@@ -31,7 +31,7 @@ enum Format {
 
 impl FormatArgs {
     /// Whether the output is for programs. [`document`] writes it as JSON or YAML.
-    pub fn json(&self) -> bool {
+    pub(crate) fn json(&self) -> bool {
         self.json || self.output != Format::Text
     }
 }
@@ -39,7 +39,7 @@ impl FormatArgs {
 static FORMAT: OnceLock<Format> = OnceLock::new();
 
 /// Remembers the `--output` of whichever command runs.
-pub fn choose_format(matches: &ArgMatches) {
+pub(crate) fn choose_format(matches: &ArgMatches) {
     if let Some((_, command)) = matches.subcommand() {
         choose_format(command);
     } else if let Ok(Some(format)) = matches.try_get_one("output") {
@@ -48,7 +48,7 @@ pub fn choose_format(matches: &ArgMatches) {
 }
 
 /// Shows a value as JSON, or as a YAML document with `-o yaml`.
-pub fn document(value: Value) -> impl fmt::Display {
+pub(crate) fn document(value: Value) -> impl fmt::Display {
     fmt::from_fn(move |f| match FORMAT.get() {
         Some(Format::Yaml) => f.write_str(&super::yaml::document(&value)),
         _ => fmt::Display::fmt(&value, f),
@@ -56,7 +56,7 @@ pub fn document(value: Value) -> impl fmt::Display {
 }
 
 /// For commands that ask before they act: a program cannot answer, so JSON needs a flag of the group `decided`.
-pub fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
+pub(crate) fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
     match arg.get_id().as_str() {
         "json" => arg.requires("decided"),
         "output" => arg
@@ -70,29 +70,25 @@ pub fn json_needs_decision(arg: clap::Arg) -> clap::Arg {
 static CLOSED: OnceLock<String> = OnceLock::new();
 
 /// Prints a line to standard output. What went wrong is for [`finish`].
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __say {
+macro_rules! say {
     ($($text:tt)*) => {{
         use std::io::Write as _;
         $crate::server::program::output::written(writeln!(std::io::stdout(), $($text)*));
     }};
 }
-pub use __say as say;
+pub(crate) use say;
 
 /// Prints a line to standard error, and ignores errors.
-#[doc(hidden)]
-#[macro_export]
-macro_rules! __note {
+macro_rules! note {
     ($($text:tt)*) => {{
         use std::io::Write as _;
         let _ = writeln!(std::io::stderr(), $($text)*);
     }};
 }
-pub use __note as note;
+pub(crate) use note;
 
 /// Takes the result of a write to standard output. Returns whether to continue writing.
-pub fn written(result: io::Result<()>) -> bool {
+pub(crate) fn written(result: io::Result<()>) -> bool {
     let Err(error) = result else {
         return true;
     };
@@ -104,7 +100,8 @@ pub fn written(result: io::Result<()>) -> bool {
 }
 
 /// Whether standard output takes no more.
-pub fn is_closed() -> bool {
+#[cfg(feature = "commands")]
+pub(crate) fn is_closed() -> bool {
     CLOSED.get().is_some()
 }
 
@@ -112,7 +109,7 @@ pub fn is_closed() -> bool {
 ///
 /// # Errors
 /// If not everything could be written. A closed pipe, as behind `head`, is not an error.
-pub fn finish() -> Result<(), Failure> {
+pub(crate) fn finish() -> Result<(), Failure> {
     written(io::stdout().flush());
     match CLOSED.get() {
         Some(why) if !why.is_empty() => Err(Failure::new(format!("cannot write to standard output: {why}"))),
@@ -124,7 +121,7 @@ pub fn finish() -> Result<(), Failure> {
 ///
 /// # Errors
 /// If standard input is not a terminal.
-pub fn confirm(question: &str) -> Result<bool, Failure> {
+pub(crate) fn confirm(question: &str) -> Result<bool, Failure> {
     if !io::stdin().is_terminal() {
         return Err(Failure::new("standard input is not a terminal: give --yes to confirm; nothing was changed"));
     }
@@ -135,12 +132,12 @@ pub fn confirm(question: &str) -> Result<bool, Failure> {
 }
 
 /// A [`document`] without null and empty fields.
-pub fn json(value: &impl Serialize) -> Result<String, Failure> {
+pub(crate) fn json(value: &impl Serialize) -> Result<String, Failure> {
     Ok(document(prune(serde_json::to_value(value)?)).to_string())
 }
 
 /// Removes null and empty fields.
-pub fn prune(value: Value) -> Value {
+pub(crate) fn prune(value: Value) -> Value {
     let is_set = |value: &Value| match value {
         Value::Null => false,
         Value::Array(items) => !items.is_empty(),
@@ -158,7 +155,7 @@ pub fn prune(value: Value) -> Value {
 }
 
 /// A number with thousands separators: `1,234,567`.
-pub fn count(number: u64) -> String {
+pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -172,13 +169,13 @@ pub fn count(number: u64) -> String {
 
 /// A digest of 32 hexadecimal digits for people: "none" if the state has no digest, since equal zeros prove nothing.
 /// The first four digits may be the tag of a version.
-pub fn digest(hex: &str) -> &str {
+pub(crate) fn digest(hex: &str) -> &str {
     let is_none = hex.len() == 32 && hex.bytes().skip(4).all(|digit| digit == b'0');
     if is_none { "none" } else { hex }
 }
 
 /// Unix time in milliseconds as an RFC 3339 timestamp.
-pub fn time(ms: u64) -> String {
+pub(crate) fn time(ms: u64) -> String {
     let time = i64::try_from(ms).ok();
     let time = time.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     time.map_or_else(|| format!("{ms} ms"), |time| time.to_string())

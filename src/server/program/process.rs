@@ -11,15 +11,15 @@ use crate::server::logging::{self, Format};
 
 // A doc comment here would become the help of the program.
 #[derive(Debug, Args)]
-pub struct LogArgs {
+pub(crate) struct LogArgs {
     /// Log filter for standard error: error, warn, info, debug, or by module, such as
     /// `warn,conveyor_raft::node=debug`
     #[arg(long, global = true, value_name = "FILTER", env = "CONVEYOR_RAFT_LOG")]
-    pub log: Option<String>,
+    pub(crate) log: Option<String>,
 }
 
 /// Runs the command that was parsed from `matches` on a runtime of its own, and prints its error.
-pub fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+pub(crate) fn run(matches: &ArgMatches, command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
     let _flush = logging::FlushOnDrop;
     output::choose_format(matches);
     match block_on(matches, command).and_then(|()| output::finish()) {

@@ -35,7 +35,7 @@ const QUESTION: &str = "Is a majority of the old cluster lost for good? Type yes
         conveyor-raft recover /var/lib/conveyor-raft/data \\\n    \
         --into /var/lib/conveyor-raft/data-2 --certs new-certs\n\
         All steps: docs/recovery.md")]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Data directory of a stopped node, or a copy of it
     dir: PathBuf,
 
@@ -78,7 +78,7 @@ pub struct RecoverArgs {
     format: FormatArgs,
 }
 
-pub async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
+pub(crate) async fn run(host: &Host, args: RecoverArgs) -> Result<(), Failure> {
     let copy = || host.machines.temporary(&std::env::temp_dir(), Some(&args.dir));
     let read = SurvivingDirectory::read(&args.dir, copy);
     let (survivor, mut replica) = read.map_err(|error| match error {

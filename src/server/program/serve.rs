@@ -10,7 +10,7 @@ use crate::server::host::Host;
 use crate::server::logging;
 use crate::server::{Server, metrics};
 
-pub async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Result<(), Failure> {
+pub(crate) async fn run(mut host: Host, args: ServeArgs, filter: Option<String>) -> Result<(), Failure> {
     let (config, origins) = host.load(args)?;
     let filter = logging::filter(filter.as_deref().unwrap_or(&config.log.filter))?;
     logging::init(filter, config.log.format)?;
