@@ -268,6 +268,9 @@ impl<S> RaftNode<S> {
 
     /// The progress of the copies of a store that this node is sending, receiving or importing, as text for an
     /// operator. Like the [status](Self::status), it never waits.
+    ///
+    /// The gRPC call `Status` has the same text in the metadata `conveyor-raft-copy-progress`. A status that another
+    /// node relays lacks it.
     pub fn copy_progress(&self) -> Option<String> {
         self.context().published().copy_progress.clone()
     }

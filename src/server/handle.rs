@@ -148,9 +148,30 @@ impl<S> Server<S> {
     /// Loads secrets, certificates and revocation lists at once, as SIGHUP does for [`ServerBuilder::run`]. The server
     /// also notices changed files by itself, within a few seconds. The settings are not read again.
     ///
+    /// # A company's files that are refused
+    /// The listener for peers keeps all its old files. The client edge takes a part of the new ones, so that a
+    /// revocation need not wait for a good certificate:
+    ///
+    /// * **If the new certificate is unusable, the edge admits no client that it refused before**, since the files may
+    ///   be a stale copy. Unusable means unreadable, outside its dates or not for servers. The edge keeps its
+    ///   certificate and lists. A client needs both the old CAs and those of all later files, so a new CA waits, even
+    ///   if it replaces the only one. The removal of a CA counts at once, but not that of a list.
+    /// * **If only the listener for peers refuses the new certificate, the edge keeps its old one** while that whole
+    ///   chain is valid and no list of either section revokes it. The edge takes the new CAs. An expired or revoked
+    ///   certificate that the chain does not need to reach a trusted root is ignored, unless the edge's own list names
+    ///   it.
+    /// * **A list is judged by the edge's CAs and the chain that the edge presents.** While the files for peers are
+    ///   refused, the edge keeps an issuer's old list if that issuer has not signed the new one.
+    ///
+    /// If the CAs have changed and lack the old certificate's root, the edge takes them only with a usable new
+    /// certificate. Otherwise it keeps all old files, as it does if CAs or lists are unreadable.
+    ///
+    /// Until the edge takes a reload whole, it also refuses every certificate that its old lists or a later one have
+    /// named.
+    ///
     /// # Errors
-    /// If the server has ended, or if files were refused. The listener that they are for then keeps the old ones.
-    /// An edge that keeps a company's certificate still takes new CAs and lists.
+    /// If the server has ended, or if files were refused. The listener that they are for then keeps the old ones, or
+    /// the part described above.
     pub async fn reload(&self) -> Result<(), ServerError> {
         let (request, answer) = oneshot::channel();
         self.reloads.send(request).await.map_err(|_| has_stopped())?;

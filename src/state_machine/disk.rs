@@ -32,6 +32,7 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     type Response: Send + 'static;
     /// A read transaction or snapshot of the store: later changes must not show in it. Readers of a node that has
     /// stopped use it after the store is dropped, so it should own what it needs, such as an `Arc` of the database.
+    /// After `Server::stop`, a read opens the store again, which can fail.
     type View: Send + Sync + 'static;
 
     /// Whether readers of the same state share one view. Set it to `false` if a view serves one thread at a time, as
@@ -97,6 +98,9 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// empty for the first part.
     ///
     /// Parts are read more than once: the same view and position must give the same bytes.
+    ///
+    /// The view stays open until the transfer ends. With redb, commands can pause for seconds at the end of a very
+    /// large transfer.
     fn export(_view: &Self::View, _from: &[u8], _out: &mut Vec<u8>) -> Result<Option<Vec<u8>>, StoreError> {
         Err("it has to implement `export`, or `export_stream` and set `EXPORTS_STREAM`".into())
     }
@@ -132,6 +136,9 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     const TELLS_CHANGES: bool = false;
 
     /// Lists the state for a new watcher, as [`StateMachine::scan`] does. An error ends that watch.
+    ///
+    /// The watcher's first event waits for the running transaction or sync. `scan` runs in the watcher's task, or for a
+    /// remote watcher on a thread for blocking work.
     fn scan(
         _view: &Self::View,
         _prefix: &str,

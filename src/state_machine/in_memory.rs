@@ -53,6 +53,11 @@ const DIGEST_BITS: u32 = 112;
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.
+/// A 128-bit integer within `flatten`, `tag` or `untagged` cannot be read, so use a string there. A type may ask for a
+/// `&str` or `&[u8]`, as with `try_from = "&str"`, but a snapshot is then decoded from a copy of its file in memory.
+///
+/// A restore names the stored fields that it ignored, if they held values. Within `flatten`, `tag` and `untagged` it
+/// can miss some.
 ///
 /// A node [reads each snapshot back](crate::NodeBuilder::read_back_snapshots), and
 /// [compares its state](crate::NodeBuilder::compare_fingerprints) with the others' when writes pause. What it finds is

@@ -158,6 +158,9 @@ pub enum ResponseKind {
 /// [`COMMANDS`](Self::COMMANDS), [`command_kind`](Self::command_kind) and [`response_kind`](Self::response_kind) label
 /// the metrics of proposals. [`LEASES`](Self::LEASES) and [`expired`](Self::expired) count the leases that ended.
 ///
+/// A panic in `command_kind` reaches the proposing task, before anything is proposed. A panic in `response_kind` or
+/// `expired` is logged, and affects only the metrics.
+///
 /// # Speed
 ///
 /// [`apply_payload`](Self::apply_payload) applies a command straight from the bytes of the log, without an owned copy.
@@ -198,7 +201,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// No command is applied during this call, so it should take constant time. Best keep the state in an `Arc`,
     /// return a clone of that, and change it through [`Arc::make_mut`]. The node then sees which views are still held,
-    /// and lets short reads end before the next command, which saves the copy.
+    /// and lets short reads end before the next command, which saves the copy. A view that is built anew stays with the
+    /// node until the next one.
     fn view(&self) -> Arc<Self::View>;
 
     /// Captures the current state for a snapshot, which is then written on another thread.

@@ -17,6 +17,9 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 /// minutes it gives up, so that a command that never fits can be [skipped](crate::RaftNode::skip_entry). The mark has
 /// no effect during a start or an import.
 ///
+/// The node tries again only while it hears a leader, and makes no backup or export meanwhile. No caller or watcher
+/// sees a response or a change of a failed attempt.
+///
 /// ```
 /// use conveyor_raft::state_machine::{StoreError, TemporaryError};
 ///

@@ -170,6 +170,9 @@ impl Client {
     /// If no node has the next changes any more, a watch that began with the state gets a [`MachineNews::Reset`] and
     /// the state again. One that began after an index fails with [`WatchFailure::Compacted`].
     ///
+    /// The node ends a watch that holds an outdated state and takes no message for 10 s. Reading a few KiB a second
+    /// prevents that. A slower caller gets a `Reset`, and the watcher then receives the next state ahead of its caller.
+    ///
     /// ```no_run
     /// use conveyor_raft::client::{Client, MachineNews};
     /// use conveyor_raft::{WatchOptions, state_machine::decode_value};

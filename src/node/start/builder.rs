@@ -97,6 +97,10 @@ impl NodeBuilder {
     /// either way, so it may differ between members and between starts.
     ///
     /// The log's memory then asks for transparent huge pages, since a direct write from scattered pages is slower.
+    /// So direct writes are slower if those pages are set to `never`.
+    ///
+    /// Entries that wait for `apply` pin about 8 MiB of the log's pages at most. A store on disk is exempt, since that
+    /// would limit its rate. Its transaction may pin a page for each small command.
     pub fn direct_writes(mut self, wanted: bool) -> Self {
         self.direct_writes = wanted;
         self
@@ -135,7 +139,8 @@ impl NodeBuilder {
     }
 
     /// Decodes each new snapshot of a [`SerdeStateMachine`](crate::SerdeStateMachine) before it replaces the log. On by
-    /// default. If decoding fails, the log stays and the status names the field.
+    /// default. If decoding fails, the log stays and the status names the field. The pauses between further attempts
+    /// grow to ten minutes.
     ///
     /// This needs a second copy of the state for a moment. If memory lacks the room, the check is skipped with advice.
     ///
@@ -152,7 +157,7 @@ impl NodeBuilder {
     /// writes pause. On by default. A difference is advice in the status.
     ///
     /// The order of maps and sequences does not count. Turn it off if equal states serialise
-    /// differently in another way.
+    /// differently in another way. Only nodes whose programs have the same newest version are compared.
     ///
     /// ```
     /// # use conveyor_raft::{RaftConfig, RaftNode};
@@ -177,9 +182,10 @@ impl NodeBuilder {
     /// Lets this node transfer leadership to a faster voter when it is slow: for most of 10 s, it has lacked processor
     /// time or has applied entries much later than the other voters. Off by default, so that a slow leader only warns.
     ///
-    /// A node hands over at most once in ten minutes, and that time doubles with each handover. Its
-    /// priority does not bring leadership back during that time, or while it is slow. An election and
-    /// [`RaftNode::transfer_leadership`] always can. Set it to the same value on every member.
+    /// A node hands over at most once in ten minutes, and that time doubles with each handover, up to about ten
+    /// hours. If all voters have the option, the node's priority does not bring leadership back during that time, or
+    /// while it is slow. An election and [`RaftNode::transfer_leadership`] always can. Set it to the same value on
+    /// every member.
     pub fn hand_over_when_slow(mut self, wanted: bool) -> Self {
         self.hand_over_when_slow = wanted;
         self
@@ -201,6 +207,9 @@ impl NodeBuilder {
     ///
     /// Large commands are invalid until all members have this option and the cluster has risen to feature level 4.
     /// **There is no way back:** from then on, a node without it can neither start nor join.
+    ///
+    /// If a leader fails while it raises the level, its log may be the only one at level 4. Members that you then
+    /// restart without the option refuse that node. Give them the option again, or replace the node to stay at level 3.
     ///
     /// The start fails if [`LogOptions::segment_bytes`] or [`Budgets::uncommitted_bytes`] cannot hold two such
     /// commands, if [`LogOptions::max_entry_bytes`] was changed and is too low for one, and for Conveyor's router.
@@ -276,6 +285,10 @@ impl NodeBuilder {
     ///
     /// Recovery reads the log on another thread, and applies everything that the log proves committed. The node then
     /// connects to its peers in the background; [`RaftNode::status`] shows the progress.
+    ///
+    /// With glibc, the node returns freed memory by `malloc_trim` when the process has grown. Your other threads may
+    /// wait for that call, so the node makes it only for a state of at least 16 MiB that is a notable part of the heap.
+    /// Returned memory still counts for `ulimit -d` and `ulimit -v`.
     ///
     /// # Errors
     /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and

@@ -28,6 +28,8 @@ const SAME_SUBJECT: &str = "two CAs have the same subject, so their revocation l
 
 /// The CAs of a company. They need no revocation list. If there is any, every issuer needs one, intermediates too: a
 /// certificate whose status is unknown is refused. Cheap to clone.
+///
+/// Each issuer then needs one complete list, and a subject of its own. A list counts beyond its next update.
 #[derive(Clone)]
 pub struct CaBundle(Arc<Inner>, OwnKeys);
 

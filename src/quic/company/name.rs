@@ -18,6 +18,8 @@ const SHOWN_NAMES: usize = 8;
 /// `spiffe://example.org/ns/prod/sa/billing`.
 ///
 /// Names match exactly, DNS names ignoring case. `*.example.org` matches only a certificate with that very wildcard.
+///
+/// A CA with name constraints for URIs cannot be used with URI names.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StatedName {
     /// A DNS name is in lower case.
