@@ -326,6 +326,13 @@ impl EdgeBuilder {
     /// default is 256 MiB. The excess is refused as overload and has no effect, but one request is always admitted. At
     /// a node with large commands, messages above 2 MiB in streams of commands or queries count too, and wait for room.
     ///
+    /// A slow upload is refused only if the budget is full. At an overloaded edge, large calls keep to fair queueing
+    /// while the waiting calls fit into the budget. Beyond that they skip their turn, and are admitted or refused at
+    /// once.
+    ///
+    /// Streams take at most a quarter of the budget, so that unary requests still fit. A stream ends if its caller
+    /// stalls for 10 s while it holds bytes that other streams wait for.
+    ///
     /// Requests to [your own services](Self::add_service) do not count, so limit those yourself.
     pub fn request_budget_bytes(mut self, bytes: usize) -> Self {
         self.request_budget_bytes = bytes;

@@ -78,6 +78,14 @@ pub struct ProposeOptions {
     /// shutdown comes before that, the error is [`AnswerNotKept`](crate::SessionRefusal::AnswerNotKept), whose
     /// certainty is `Applied`. The same holds if the command arrives within a snapshot and the leader could not send
     /// its response ([`StateMachine::response_to_peer`]).
+    ///
+    /// | what else happens | what the caller is told |
+    /// |---|---|
+    /// | There is no connection to the leader, or the receiver does not lead. | The node is not the leader. Nothing was appended. |
+    /// | No answer arrives within 100 ms after the deadline. | The outcome is unknown. |
+    /// | Another node leads, and the former leader answers nothing for 500 ms plus three round trips. | The outcome is unknown. |
+    /// | The proposal still waits behind others at its deadline. | The deadline has passed. Nothing was sent. |
+    /// | The receiver's release cannot read the entry, which would stop every replica. | The command is invalid. |
     pub forward: bool,
 }
 
@@ -619,7 +627,8 @@ impl<S> RaftNode<S> {
     /// commands wait meanwhile; they are then refused with the new leader's ID, and none of them entered the log.
     ///
     /// If the target's store is importing a snapshot, this first waits up to 5 s for that, while commands go on. A
-    /// member that still imports then takes the lead, but passes it on to a voter that can answer commands.
+    /// member that still imports then takes the lead, but passes it on to a voter that can answer commands. For a gRPC
+    /// client, the wait takes at most three quarters of the call's deadline.
     ///
     /// ```
     /// # #[cfg(feature = "testing")] conveyor_raft::testing::example::on_cluster(3, async |cluster| {

@@ -125,6 +125,8 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// after a crash the node repeats it before anything is read. Reading from `parts` fails once the node shuts down.
     ///
     /// A store that exports a stream may lose the records here, as it does when it replaces its whole file.
+    ///
+    /// A shutdown cannot interrupt other work inside the store, such as a single command or a sync.
     fn import(&mut self, parts: &mut dyn Read) -> Result<(), StoreError>;
 
     /// Returns a [digest](StateMachine::digest) after each transaction. Without it, states are not compared.

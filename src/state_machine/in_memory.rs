@@ -116,6 +116,21 @@ pub trait SerdeStateMachine: Clone + Serialize + DeserializeOwned + Send + Sync 
 }
 
 /// A [`SerdeStateMachine`] as the [`StateMachine`] of a node.
+///
+/// # Copies
+/// Readers share the state itself, so a command must first clone a state that a view still shares. The node measures
+/// such a copy, and calls it *cheap* if it takes at most 0.2 ms. That holds for small states and for persistent
+/// collections.
+///
+/// | | a copy is cheap | a copy is costly |
+/// |---|---|---|
+/// | A reader holds a view. | The next command clones the state at once. | The next command waits for the reader, at most as long as a copy takes, and then clones the state. |
+/// | A read arrives during a command. | It gets the view of the previous read, if that is still current and the node has kept it. Otherwise it waits. | It waits for about 1 ms of commands, or for one slow command. |
+/// | A snapshot or backup is being written. | The next command clones the state. | The same. |
+/// | A fingerprint is being taken. | The next command usually clones the state. | The next command cancels the fingerprint. |
+///
+/// The first copies also grow the heap, and so take longer. A new node keeps a clone of its initial state, in place of
+/// a first snapshot. Even a persistent collection copies every part that commands change while a view shares it.
 #[derive(Debug, Default)]
 pub struct InMemory<T> {
     state: Arc<T>,

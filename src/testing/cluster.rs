@@ -75,6 +75,9 @@ impl<S: StateMachine> TestCluster<S> {
     /// timing, with election timeouts of 500 to 1,000 ms, and passes them to [`RaftNode::builder`]. The options of the
     /// log are ignored.
     ///
+    /// To force the transfer of a snapshot, set `keep_tail_entries` and `keep_for_peers_entries` of `SnapshotOptions`
+    /// to 0. Kill a follower, write, call [`RaftNode::take_snapshot`] at the other nodes, and restart the follower.
+    ///
     /// # Panics
     /// As `start`.
     pub async fn start_with(

@@ -43,6 +43,10 @@ pub enum WriteMode {
     Auto,
     /// The mapping is shared with the file, and `msync` makes it durable. On a disk, each page that was written back
     /// faults when it is written again.
+    ///
+    /// Do not use it on btrfs, ZFS or overlayfs, or on XFS while a copy shares the log's blocks. A full disk can then
+    /// kill the process with SIGBUS. The log refuses this mode on the first three, unless it may run on an unsupported
+    /// file system.
     Mapped,
     /// The mapping is private; the sync lane writes closed batches to the file and calls `fdatasync`. The private
     /// pages take memory: under heavy load `hot_bytes`, two of `ready_window_bytes`, and what is not yet durable.

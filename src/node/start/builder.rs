@@ -290,6 +290,9 @@ impl NodeBuilder {
     /// wait for that call, so the node makes it only for a state of at least 16 MiB that is a notable part of the heap.
     /// Returned memory still counts for `ulimit -d` and `ulimit -v`.
     ///
+    /// On Linux, the node briefly takes a file lease before it reuses or frees a file. If that file is opened just
+    /// then, your process gets a SIGURG, which is ignored unless you handle it.
+    ///
     /// # Errors
     /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
     /// nothing on disk was damaged.

@@ -25,6 +25,9 @@ use limits::DEFAULT_LEASE_MS;
 ///
 /// Where a field has a default, an empty `String` stands for it: a `service_name` or `name` that is
 /// the id, a `service_type` "unknown", a pod and namespace taken from an id `namespace/pod`.
+///
+/// In JSON, you may write 64-bit numbers as strings, and times in RFC 3339. A string in `services` or `stages` stands
+/// for an object with that name. The field names of Conveyor's own router are accepted too.
 #[non_exhaustive]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum RouterCommand {
