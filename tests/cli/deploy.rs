@@ -451,7 +451,7 @@ fn free_ports() -> u16 {
     (first..30_000).step_by(30).find(free).expect("free ports")
 }
 
-/// What the README has a newcomer do.
+/// What `examples/README.md` has a reader do.
 #[test]
 fn one_command_starts_three_processes_and_stops_them() {
     let _guard = common::waiting_guard();

@@ -14,28 +14,19 @@ use std::sync::{Arc, Mutex};
 use conveyor_raft::client::{Client, ClientOptions, MachineNews, MachineWatcher};
 use conveyor_raft::state_machine::decode_value;
 use conveyor_raft::{InMemory, ReadConsistency, WatchOptions};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Pid;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::common;
 use crate::common::processes::{BINARY, Running};
 use crate::hosts::{Service, example};
-use crate::pages::{KilledOnDrop, at_own_address, blocks};
+use crate::pages::{Jobs, KilledOnDrop, at_own_address, blocks};
 use crate::support::metrics::until;
 use store::{Setting, Store};
 
 const README: &str = include_str!("../../examples/config_store/README.md");
 const KEYS: u64 = 7;
-
-/// Ends a shell that leads a process group, with the jobs that it has started.
-struct Jobs(Pid);
-
-impl Drop for Jobs {
-    fn drop(&mut self) {
-        let _ = kill_process_group(self.0, Signal::KILL);
-    }
-}
 
 #[test]
 fn the_readme_writes_reads_and_watches_from_a_shell_and_from_python() {

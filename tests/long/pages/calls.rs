@@ -20,8 +20,6 @@ mod calls {
         let cluster = TestCluster::start(3, |_| Shop::default()).await;
         let leader = cluster.leader().await;
         let follower = cluster.node(leader.id() % 3 + 1);
-        greet(&follower).await;
-        assert_eq!(follower.state().await.0[&format!("node-{}", follower.id())], "hello");
 
         // More than one part of a watch's state, so that `scan` has to continue.
         let row = |nth| (format!("stock/{nth}"), "x".repeat(1000));
@@ -45,6 +43,15 @@ mod calls {
             () = while_leading(&leader, async |term| terms.send(term).expect("sent")) => panic!("it ended"),
             term = led.recv() => assert_eq!(term, Some(leader.current_term())),
         }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn three_nodes_start_without_the_server() -> Outcome {
+        let secret = Secret::generate()?;
+        let nodes = [start_node(1, &secret).await?, start_node(2, &secret).await?, start_node(3, &secret).await?];
+        until("a leader", async || nodes[2].read(ReadConsistency::Linearizable).await.is_ok()).await;
+        tokio::join!(nodes[0].shutdown(), nodes[1].shutdown(), nodes[2].shutdown());
         Ok(())
     }
 

@@ -1,6 +1,6 @@
-// Appended to the blocks of the client's page. It runs while the five nodes of the guide do.
+// Appended to the blocks of the client's page. It runs while the four nodes of the tutorial do.
 
 #[tokio::test]
-async fn the_client_reaches_the_nodes_of_the_guide() -> Result<(), Box<dyn std::error::Error>> {
+async fn the_client_reaches_the_nodes_of_the_tutorial() -> Result<(), Box<dyn std::error::Error>> {
     call_the_map().await
 }
