@@ -15,9 +15,10 @@ use super::verify::Verified;
 use crate::node::apply::replica_state::ReplicaState;
 use crate::node::recover::{NewCluster, RecoverError, SavedState, aside, is_blank};
 use crate::node::untyped::machine::DynMachine;
+use crate::snapshot::last_of;
 use crate::state_machine::StateMachine;
 use crate::types::ReplicaId;
-use crate::wal::{DirReader, META_FILE, OpenError};
+use crate::wal::{DirReader, META_FILE, OpenError, is_segment};
 
 /// Why a backup cannot be restored, or a restored directory not be put in place.
 ///
@@ -131,7 +132,7 @@ fn new_directory(into: &Path) -> PathBuf {
 fn has_data(dir: &Path) -> bool {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut names = entries.flat_map(|entry| entry.file_name().into_string());
-    names.any(|name| name == META_FILE || name.starts_with("seg-") || name.starts_with("snap-"))
+    names.any(|name| name == META_FILE || is_segment(&name) || last_of(&name).is_some())
 }
 
 /// Whether a restore must keep the directory and replace its content. A mount point cannot be renamed, and a directory
@@ -182,6 +183,11 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     }
     let within = restored.starts_with(data_dir);
     let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
+    // No restore waits in a member's directory. Within a link, the operator may have had that name all along.
+    if within && has_log && !is_mounted(data_dir) && !is_blank(data_dir)? {
+        return Ok(false);
+    }
+
     // The blank one was replaced, and a crash left an empty directory behind.
     let is_done = within && !exists(&restored.join(META_FILE))?;
     if is_done && fs::read_dir(&restored).map_err(io_error(&restored))?.next().is_some() {
@@ -225,7 +231,8 @@ fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
     if old.try_exists()? {
         for entry in fs::read_dir(data_dir)? {
             let entry = entry?;
-            let prefixes = ["seg-", "pool-", "snap-", "HINT"];
+            // A blank log has no complete snapshot, so other names with "snap-" may be the operator's backups.
+            let prefixes = ["seg-", "pool-", "snap-receiving-", "HINT"];
             let name = entry.file_name().into_string().unwrap_or_default();
             if prefixes.iter().any(|prefix| name.starts_with(prefix)) {
                 fs::remove_file(entry.path())?;
@@ -268,6 +275,8 @@ fn beside(path: &Path, what: &str) -> PathBuf {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::core::FEATURES;
+    use crate::types::{ClusterId, LogId};
 
     #[test]
     fn a_mount_point_is_told_from_a_directory() {
@@ -295,6 +304,9 @@ mod tests {
             assert_eq!(new_directory(&data_dir), link.join("restored"), "{spelling}");
         }
 
+        fs::write(link.join("snap-monday.backup"), "a backup").expect("written");
+        assert_eq!(new_directory(&link), link.join("restored"));
+
         // A log that has lost a file may still hold the only copy of commands.
         for name in [META_FILE, "seg-0000000000000001.wal", "snap-0000000000000002-000000000002"] {
             fs::write(link.join(name), "data").expect("written");
@@ -316,16 +328,45 @@ mod tests {
         assert!(replace_blank(&link).expect("finished") && !link.join("restored").exists());
     }
 
+    #[test]
+    fn a_member_in_a_link_starts_beside_whatever_is_named_restored() {
+        let dir = tempfile::tempdir().expect("directory");
+        let found = |name: &str| {
+            let saved = SavedState {
+                machine: crate::RouterStateMachine::new(),
+                cluster: ClusterId([1; 16]),
+                last: LogId::new(1, 1),
+                time_us: 0,
+                feature_level: FEATURES.0,
+            };
+            let peer_address = Some("127.0.0.1:1".to_owned());
+            let new = NewCluster { peer_address, ..NewCluster::new(ClusterId([2; 16]), 1) };
+            saved.found(dir.path().join(name), &new).expect("founded");
+        };
+        found("disk");
+        let link = dir.path().join("data");
+        std::os::unix::fs::symlink("disk", &link).expect("linked");
+        let restored = link.join("restored");
+
+        fs::write(&restored, "on Monday").expect("written");
+        assert!(!replace_blank(&link).expect("a file is left alone"));
+
+        fs::remove_file(&restored).expect("removed");
+        found("disk/restored");
+        assert!(!replace_blank(&link).expect("a rehearsal is left alone") && restored.join(META_FILE).exists());
+    }
+
     /// A mount point cannot be renamed, so a restore replaces its content.
     #[test]
     fn the_log_in_a_mount_point_is_replaced_after_a_crash_at_any_step() {
-        let old = ["HINT", "pool-1", "seg-1", "META"];
+        let old = ["HINT", "pool-1", "seg-1", "snap-receiving-1.partial", "META"];
         let new = ["HINT", "LOCK", "seg-1", "snap-7", "META"];
         for crash in 0..=old.len() + new.len() {
             let dir = tempfile::tempdir().expect("directory");
             let (data, restored) = (dir.path(), dir.path().join("restored"));
             fs::create_dir(&restored).expect("made");
             fs::create_dir(data.join("lost+found")).expect("made");
+            fs::write(data.join("snap-monday.backup"), "new").expect("written");
             for name in old {
                 fs::write(data.join(name), "old").expect("written");
             }
@@ -343,7 +384,7 @@ mod tests {
             let names = names.map(|entry| entry.expect("entry").file_name());
             let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
             names.sort();
-            assert_eq!(names, ["HINT", "LOCK", "META", "seg-1", "snap-7"], "{crash}");
+            assert_eq!(names, ["HINT", "LOCK", "META", "seg-1", "snap-7", "snap-monday.backup"], "{crash}");
             for name in names {
                 let text = fs::read_to_string(data.join(name)).expect("read");
                 assert_eq!(text, "new", "{crash}");

@@ -25,7 +25,8 @@ pub(crate) fn name_of(last: LogId) -> String {
     format!("{PREFIX}{:016x}-{:012x}", last.index, last.term)
 }
 
-fn last_of(name: &str) -> Option<LogId> {
+/// The last entry of a snapshot, if this is the file name of one.
+pub(crate) fn last_of(name: &str) -> Option<LogId> {
     let (index, term) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let number = |digits: &str| u64::from_str_radix(digits, 16).ok();
     let last = LogId::new(number(term)?, number(index)?);

@@ -107,6 +107,8 @@ pub use preflight::{check_directory, check_writable};
 pub use read::Runs;
 #[doc(hidden)]
 pub use repair::{RepairPlan, plan_repair, repair};
+#[cfg(feature = "backup")]
+pub(crate) use scan::is_segment;
 #[doc(hidden)]
 pub use survey::{LogEnd, Verified, VerifiedSegment};
 #[doc(hidden)]
