@@ -301,6 +301,23 @@ tests:
               summary: Node 2 needs an operator.
               description: Its status and its log say what to do.
       - {eval_time: 45m, alertname: ConveyorRaftAdvice}
+  - name: a new node that has been added needs no operator, unless it has further advice
+    interval: 1m
+    input_series:
+      - {series: 'conveyor_raft_advice_total{node="3"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_configurations_total{node="3"}', values: _x5 4x10}
+      - {series: 'conveyor_raft_advice_total{node="4"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_snapshots_installed_total{node="4"}', values: _x5 1x10}
+      - {series: 'conveyor_raft_advice_total{node="5"}', values: _x5 2x10}
+      - {series: 'conveyor_raft_snapshots_installed_total{node="5"}', values: _x5 1x10}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: ConveyorRaftAdvice
+        exp_alerts:
+          - exp_labels: {severity: warn, node: "5"}
+            exp_annotations:
+              summary: Node 5 needs an operator.
+              description: Its status and its log say what to do.
   - name: an event before the first sample of its series is reported, and not for ever
     interval: 1m
     input_series:
