@@ -17,7 +17,7 @@ use crate::wire::{CloseCode, HelloError, Malformed};
 /// The shortest time between two log lines for the same reason and peer.
 const QUIET: Duration = Duration::from_secs(10);
 /// That time doubles up to this while the refusals go on.
-const LONGEST_QUIET: Duration = Duration::from_secs(600);
+const LONGEST_QUIET: Duration = Duration::from_secs(300);
 /// A refusal that follows the last one after this time begins a new incident. A refused peer dials again much sooner.
 const CALM: Duration = Duration::from_secs(120);
 /// Peers remembered for these limits; the oldest are dropped, so that a flood of addresses costs no memory.
@@ -47,7 +47,7 @@ impl fmt::Display for Remote {
 }
 
 /// What is wrong with a refused certificate.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Flaw {
     /// No trusted CA has issued it.
     Issuer,
@@ -144,6 +144,13 @@ impl Reason {
             }
             Self::TheirsUnknown(_) | Self::Certificate(..) | Self::OwnCertificate(..) | Self::Tls(_) => true,
             Self::Dns(..) | Self::Address(..) | Self::Timeout | Self::Lost(_) | Self::Stream(_) => false,
+        }
+    }
+
+    fn flaw(&self) -> Option<Flaw> {
+        match self {
+            Self::Certificate(_, flaw) | Self::OwnCertificate(_, flaw) => Some(*flaw),
+            _ => None,
         }
     }
 
@@ -251,7 +258,8 @@ pub(super) struct Refusals {
 #[derive(Debug, Default)]
 struct State {
     counts: BTreeMap<&'static str, u64>,
-    recent: BTreeMap<(&'static str, Remote), Recent>,
+    /// Each flaw has its own intervals, so that an operator who has cured one soon reads of the next.
+    recent: BTreeMap<(&'static str, Option<Flaw>, Remote), Recent>,
 }
 
 #[derive(Debug)]
@@ -269,7 +277,7 @@ impl Refusals {
     /// node trusts comes from a secret.
     pub(super) fn record(&self, who: Remote, at: Option<SocketAddr>, reason: &Reason, has_secret: bool) {
         let now = Instant::now();
-        let Some(suppressed) = self.count(who, reason.name(), now) else {
+        let Some(suppressed) = self.count(who, reason, now) else {
             return;
         };
         tracing::warn!(
@@ -283,10 +291,12 @@ impl Refusals {
     }
 
     /// Counts a refusal. If a log line is due, returns how many were suppressed since the last one.
-    fn count(&self, who: Remote, name: &'static str, now: Instant) -> Option<u64> {
+    fn count(&self, who: Remote, reason: &Reason, now: Instant) -> Option<u64> {
         let mut state = lock(&self.state);
-        *state.counts.entry(name).or_default() += 1;
-        if let Some(recent) = state.recent.get_mut(&(name, who)) {
+        *state.counts.entry(reason.name()).or_default() += 1;
+
+        let key = (reason.name(), reason.flaw(), who);
+        if let Some(recent) = state.recent.get_mut(&key) {
             let lasts = now.duration_since(std::mem::replace(&mut recent.seen, now)) < CALM;
             if lasts && now.duration_since(recent.logged) < recent.quiet {
                 recent.suppressed += 1;
@@ -298,12 +308,12 @@ impl Refusals {
         }
         if state.recent.len() >= REMEMBERED {
             let oldest = state.recent.iter().min_by_key(|(_, recent)| recent.logged);
-            if let Some(key) = oldest.map(|(&key, _)| key) {
-                state.recent.remove(&key);
+            if let Some(oldest) = oldest.map(|(&key, _)| key) {
+                state.recent.remove(&oldest);
             }
         }
         let fresh = Recent { logged: now, seen: now, quiet: QUIET, suppressed: 0 };
-        state.recent.insert((name, who), fresh);
+        state.recent.insert(key, fresh);
         Some(0)
     }
 
@@ -317,6 +327,8 @@ impl Refusals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const ROLE: Reason = Reason::Theirs(CloseCode::Role);
 
     #[test]
     fn what_strangers_say_stays_on_one_short_line() {
@@ -359,16 +371,16 @@ mod tests {
     fn refusal_log_is_rate_limited() {
         let refusals = Refusals::default();
         let (start, who) = (Instant::now(), Remote::Node(3));
-        assert_eq!(refusals.count(who, "role", start), Some(0));
+        assert_eq!(refusals.count(who, &ROLE, start), Some(0));
         for _ in 0..7 {
-            assert_eq!(refusals.count(who, "role", start), None);
+            assert_eq!(refusals.count(who, &ROLE, start), None);
         }
-        assert_eq!(refusals.count(Remote::Node(4), "role", start), Some(0));
-        assert_eq!(refusals.count(who, "revoked", start), Some(0));
-        assert_eq!(refusals.count(who, "role", start + QUIET), Some(7));
-        assert_eq!(refusals.count(who, "role", start + QUIET), None);
-        assert_eq!(refusals.count(who, "role", start + 3 * QUIET), Some(1));
-        assert_eq!(refusals.counts(), [("revoked", 1), ("role", 12)]);
+        assert_eq!(refusals.count(Remote::Node(4), &ROLE, start), Some(0));
+        assert_eq!(refusals.count(who, &Reason::Theirs(CloseCode::Revoked), start), Some(0));
+        assert_eq!(refusals.count(who, &ROLE, start + QUIET), Some(7));
+        assert_eq!(refusals.count(who, &ROLE, start + QUIET), None);
+        assert_eq!(refusals.count(who, &ROLE, start + 3 * QUIET), Some(1));
+        assert_eq!(refusals.counts(), [("revoked", 1), ("role not allowed", 12)]);
     }
 
     #[test]
@@ -376,12 +388,28 @@ mod tests {
         let refusals = Refusals::default();
         let start = Instant::now();
         let logged = |seconds: std::ops::Range<u64>| -> Vec<u64> {
-            let is_due = |at: &u64| refusals.count(Remote::Node(3), "role", start + Duration::from_secs(*at)).is_some();
+            let is_due = |at: &u64| refusals.count(Remote::Node(3), &ROLE, start + Duration::from_secs(*at)).is_some();
             seconds.filter(is_due).collect()
         };
 
-        assert_eq!(logged(0..1900), [0, 10, 30, 70, 150, 310, 630, 1230, 1830]);
+        assert_eq!(logged(0..1900), [0, 10, 30, 70, 150, 310, 610, 910, 1210, 1510, 1810]);
         assert_eq!(logged(2020..2040), [2020, 2030]);
+    }
+
+    #[test]
+    fn another_flaw_of_a_certificate_does_not_wait_for_the_interval_of_the_last() {
+        let refusals = Refusals::default();
+        let start = Instant::now();
+        let count = |flaw, second| {
+            let reason = Reason::Certificate(String::new(), flaw);
+            refusals.count(Remote::Dialled(3), &reason, start + Duration::from_secs(second))
+        };
+        for second in 0..400 {
+            count(Flaw::Issuer, second);
+        }
+
+        assert_eq!(count(Flaw::Issuer, 400), None);
+        assert_eq!(count(Flaw::Dates, 400), Some(0));
     }
 
     #[test]
@@ -389,7 +417,7 @@ mod tests {
         let refusals = Refusals::default();
         for n in 0..10 * REMEMBERED as u32 {
             let who = Remote::Address(IpAddr::from(n.to_be_bytes()));
-            refusals.count(who, "tls", Instant::now());
+            refusals.count(who, &ROLE, Instant::now());
         }
         assert_eq!(lock(&refusals.state).recent.len(), REMEMBERED);
     }
