@@ -62,6 +62,8 @@ pub(super) struct Uncommitted {
     pub(super) bytes: usize,
     /// When they were appended, monotonic time.
     appended: Micros,
+    /// The latest of their deadlines.
+    deadline: Micros,
 }
 
 impl Uncommitted {
@@ -164,6 +166,7 @@ impl Proposals {
             if proposal.deadline > now {
                 self.queue(proposal);
             } else {
+                self.backlog.note_expired(now);
                 proposal.answer(Err(if disk_stalls {
                     LeaderLimit::STALLED_DISK.used_up()
                 } else {
@@ -216,7 +219,10 @@ impl Proposals {
             round_trip: core.quorum_round_trip(now),
         };
 
-        if let Some(backlogged) = self.backlog.measure(now, commit) {
+        let in_log =
+            self.uncommitted.iter().map(|batch| (batch.bytes as u64 - batch.bytes_through(index), batch.deadline));
+        let queued = self.queued.iter().map(|proposal| (proposal.frame_len() as u64, proposal.deadline));
+        if let Some(backlogged) = self.backlog.measure(now, commit, in_log.chain(queued)) {
             core.set_backlogged(backlogged);
         }
     }
@@ -231,12 +237,13 @@ impl Proposals {
     fn admit_queued(&mut self, now: Micros, core: &RaftCore, unapplied: u64, disk_stalls: bool) -> usize {
         let in_log = self.in_log(core);
         let reason = if disk_stalls { LeaderLimit::STALLED_DISK } else { LeaderLimit::UNCOMMITTED };
-        if self.backlog.check_late(now, in_log, reason, &mut self.queued) {
+        let front = self.backlog.check_late(now, in_log, reason, &mut self.queued);
+        if front.is_some() {
             self.refuse_beyond_budget(now, unapplied, reason);
         }
         self.admission.check_late(now, unapplied, &mut self.queued);
 
-        let by_commits = self.backlog.admitted(now, in_log, &self.queued);
+        let by_commits = self.backlog.admitted(now, in_log, &self.queued).max(front.unwrap_or(0));
         let admitted = self.admission.admitted(now, unapplied, self.queued.iter().take(by_commits));
         if admitted == by_commits && admitted < self.queued.len() {
             self.backlog.note_held(now);
@@ -271,6 +278,7 @@ impl Proposals {
         let count = proposals.len() as u64;
         context.metrics.batches.record(count as f64);
         let mut bytes = 0;
+        let mut deadline = 0;
         let mut index = first;
         let traces = &mut self.traces;
         let appended = proposals.drain(..).map(|mut proposal| {
@@ -280,11 +288,12 @@ impl Proposals {
             }
             index += 1;
             bytes += proposal.frame_len();
+            deadline = proposal.deadline.max(deadline);
             entries.push(NewEntry { kind: proposal.kind, time_us, payload: std::mem::take(&mut proposal.payload) });
             proposal
         });
         context.pending.add(appended);
-        self.uncommitted.push_back(Uncommitted { first, last: first + count - 1, bytes, appended: now.mono });
+        self.uncommitted.push_back(Uncommitted { first, last: first + count - 1, bytes, appended: now.mono, deadline });
         self.uncommitted_bytes += bytes;
     }
 }

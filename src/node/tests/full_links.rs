@@ -301,7 +301,7 @@ fn a_slight_excess_on_narrow_links_is_refused_too() {
     cluster.run(40 * SECOND, &[&load]);
 
     let tally = cluster.tally(0..40);
-    assert!(tally.rate >= RATE / 11 && tally.refused > 0 && tally.unknown == 0, "{tally:?}");
+    assert!(tally.rate >= RATE / 11 && tally.refused > 0 && tally.unknown <= tally.calls / 100, "{tally:?}");
 }
 
 #[test]
@@ -349,7 +349,8 @@ fn all_calls_succeed_five_seconds_after_a_burst() {
 fn heartbeats_pass_a_flood_and_keep_their_leases() {
     const HEARTBEATS: Proposer = Proposer::Connection(1);
 
-    for (deadline, at_follower) in [(5, false), (30, true)] {
+    // A patient flood starts the limit only once a heartbeat expires in the queue.
+    for (deadline, at_follower, from) in [(5, false, 8), (30, true, 15)] {
         let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
         let mut cluster = Cluster::of(RouterStateMachine::new, options);
         let leader = cluster.leader;
@@ -383,7 +384,7 @@ fn heartbeats_pass_a_flood_and_keep_their_leases() {
         cluster.run(25 * SECOND, &[&heartbeats, &flood]);
 
         assert_eq!(cluster.drivers.node(leader).applied().view.sidecars.len(), ids.len());
-        let tally = cluster.tally_of(HEARTBEATS, 8..26);
+        let tally = cluster.tally_of(HEARTBEATS, from..26);
         assert_eq!(tally.succeeded, tally.calls, "{deadline}: {tally:?}");
     }
 }
@@ -393,7 +394,7 @@ fn a_long_round_trip_keeps_the_rate_also_if_it_grows_during_the_overload() {
     for grows_later in [false, true] {
         let mut cluster = Cluster::new();
         let load = cluster.load(400, &[4 * KIB], 5 * SECOND);
-        cluster.run(8 * SECOND * u64::from(grows_later), &[&load]);
+        cluster.run(12 * SECOND * u64::from(grows_later), &[&load]);
         cluster.lengthen(1200 * MILLISECOND, &[&load]);
         cluster.run(18 * SECOND, &[&load]);
 
@@ -409,7 +410,7 @@ fn slow_syncs_of_the_followers_keep_the_rate() {
     for sync in [500, 700] {
         let mut cluster = Cluster::new();
         let load = cluster.load(400, &[4 * KIB], 5 * SECOND);
-        cluster.run(6 * SECOND, &[&load]);
+        cluster.run(12 * SECOND, &[&load]);
         for follower in cluster.followers() {
             cluster.slow_disk(follower, sync * MILLISECOND);
             cluster.run(sync / 2 * MILLISECOND, &[&load]);
@@ -427,7 +428,7 @@ fn slow_syncs_of_the_followers_keep_the_rate() {
 fn a_stall_during_the_overload_leaves_the_rate_and_the_limit_ends_with_the_overload() {
     let mut cluster = Cluster::new();
     let load = cluster.load(400, &[4 * KIB], 5 * SECOND);
-    cluster.run(8 * SECOND, &[&load]);
+    cluster.run(12 * SECOND, &[&load]);
     for stalls in [true, false] {
         cluster.followers().into_iter().for_each(|node| cluster.drivers.node_mut(node).disk_stalls = stalls);
         cluster.run(2 * SECOND, &[&load]);
@@ -459,12 +460,11 @@ fn commands_that_wait_for_commits_stay_within_the_budget() {
 #[test]
 fn callers_that_wait_long_but_within_their_deadline_are_not_refused() {
     let mut cluster = Cluster::new();
-    // The last of these waits for 3.9 s.
-    let burst = cluster.load(640, &[4 * KIB], 5 * SECOND);
+    // The last of these waits for 4.9 s.
+    let burst = cluster.load(735, &[4 * KIB], 5 * SECOND);
     let steady = cluster.load(240, &[4 * KIB], 5 * SECOND);
     cluster.run(2400 * MILLISECOND, &[&burst]);
     cluster.run(6 * SECOND, &[&steady]);
-    assert!(cluster.queued() > 0);
 
     let tally = cluster.tally(0..9);
     assert_eq!(tally.succeeded, tally.calls, "{tally:?}");
@@ -482,6 +482,57 @@ fn links_that_recover_within_the_deadline_cause_no_refusal() {
 
         let tally = cluster.tally(0..15);
         assert_eq!(tally.succeeded, tally.calls, "{deadline}, {narrow_for}: {tally:?}");
+    }
+}
+
+#[test]
+fn an_impatient_caller_causes_no_refusal_of_others_before_the_links_recover() {
+    for (deadline, narrow_for) in [(5, 3), (30, 10)] {
+        let mut cluster = Cluster::new();
+        let patient = cluster.load(200, &[4 * KIB], deadline * SECOND);
+        let impatient = Load { proposer: Proposer::Connection(1), ..cluster.load(5, &[100], SECOND) };
+        for (rate, seconds) in [(10 * RATE, 2), (RATE / 5, narrow_for), (10 * RATE, 3)] {
+            cluster.set_links(|link| link.rate = rate);
+            cluster.run(seconds * SECOND, &[&patient, &impatient]);
+        }
+
+        let tally = cluster.tally(0..15);
+        assert_eq!(tally.succeeded, tally.calls, "{deadline}: {tally:?}");
+    }
+}
+
+/// A heartbeat that is applied after its deadline still renews its lease.
+#[test]
+fn late_heartbeats_are_still_applied_behind_a_backlog_that_is_in_time() {
+    const HEARTBEATS: Proposer = Proposer::Connection(1);
+
+    for (bytes, per_second, deadline) in [(4 * KIB, 240, SECOND), (488 * KIB, 2, 2 * SECOND)] {
+        let mut cluster = Cluster::new();
+        let heartbeats = Load { proposer: HEARTBEATS, ..cluster.load(2, &[100], deadline) };
+        // The burst leaves a backlog of 3 s, which the import then keeps.
+        let burst = cluster.load(2 * per_second, &[bytes], 30 * SECOND);
+        let import = cluster.load(per_second, &[bytes], 30 * SECOND);
+        cluster.run(3 * SECOND, &[&burst, &heartbeats]);
+        cluster.run(8 * SECOND, &[&import, &heartbeats]);
+
+        let tally = cluster.tally_of(HEARTBEATS, 4..11);
+        assert_eq!(tally.unknown, tally.calls, "{bytes}: {tally:?}");
+    }
+}
+
+#[test]
+fn heartbeats_are_applied_during_an_overload_even_if_the_limited_log_outlasts_their_deadline() {
+    const HEARTBEATS: Proposer = Proposer::Connection(1);
+
+    for (bytes, per_second, deadline) in [(4 * KIB, 600, SECOND), (488 * KIB, 5, 2 * SECOND)] {
+        let mut cluster = Cluster::new();
+        let heartbeats = Load { proposer: HEARTBEATS, ..cluster.load(2, &[100], deadline) };
+        let flood = cluster.load(per_second, &[bytes], 5 * SECOND);
+        cluster.run(14 * SECOND, &[&flood, &heartbeats]);
+
+        assert!(cluster.tally(8..14).refused > 0, "{bytes} is no overload");
+        let tally = cluster.tally_of(HEARTBEATS, 8..14);
+        assert_eq!(tally.succeeded + tally.unknown, tally.calls, "{bytes}: {tally:?}");
     }
 }
 

@@ -3,6 +3,9 @@
 //! Such a leader commits at the full rate, but would commit each command only after its deadline. So it keeps about a
 //! second of commits in the log. The other commands wait in the queue, where they can still pass or be refused.
 //!
+//! A backlog alone is no harm. A command in the log is applied even if its caller has left, so a late heartbeat still
+//! renews its lease. The limit therefore starts only if much work would be late, or if queued commands expire.
+//!
 //! A limit that follows the rate of commits must not lower that rate, or the two would fall together. It therefore
 //! always covers the time that a commit takes without any backlog: the round trip, and the syncs. Both are recent
 //! measurements, since a route can get longer and a follower's disk slower within a term.
@@ -22,8 +25,10 @@ const SAMPLES: usize = 4;
 /// So many of them must end with a backlog before the limit starts. A stalled disk, a lost quorum or an election does
 /// not cause that, and the rate of these samples is not that of the callers.
 const BACKLOGGED_SAMPLES: usize = 3;
-/// The limit starts once the newest entry will wait this long.
+/// The limit does not start before the newest entry will wait this long.
 const LONG_WAIT: Micros = 2_000_000;
+/// The limit starts once commands that take this long to commit would be late. A few heartbeats take far less.
+const LATE_WORK: Micros = 250_000;
 /// The log holds the commits of at least this time, besides those of a round trip.
 const HORIZON: Micros = 1_000_000;
 /// The pauses between commits that an entry may have to wait for. It can just miss a sync, and the syncs of two
@@ -31,6 +36,8 @@ const HORIZON: Micros = 1_000_000;
 const PAUSES_PER_COMMIT: u64 = 3;
 /// So many commands may be uncommitted whatever their size, so that one travels while the other is synced.
 const LEAST_COMMANDS: u64 = 2;
+/// A queued command is not judged as late while it has time for this many full logs, since the links may recover.
+const LOGS_TO_SPARE: u64 = 2;
 /// While the backlog is limited, it travels in about so many appends.
 const APPENDS: u64 = 16;
 /// The limit ends once it has held back no command for this long.
@@ -64,9 +71,32 @@ impl Speed {
         ((self.round_trip + time) as f64 / self.cost) as u64
     }
 
-    /// The bytes that keep the links and disks busy. Up to here a command is appended even if it seems to be late.
+    /// The time that the commits of `bytes` take.
+    fn time(&self, bytes: u64) -> Micros {
+        (bytes as f64 * self.cost) as Micros
+    }
+
+    /// The time that would go to commands without a margin before their deadline, if all were committed in order.
+    fn late_work(&self, now: Micros, waiting: impl Iterator<Item = (u64, Micros)>) -> Micros {
+        let mut total = 0;
+        let mut late = 0;
+        for (bytes, deadline) in waiting {
+            total += bytes;
+            if self.time(total) > deadline.saturating_sub(now + COMMIT_MARGIN) {
+                late += bytes;
+            }
+        }
+        self.time(late)
+    }
+
+    /// The commits of this time and a round trip keep the links and disks busy.
+    fn least_time(&self) -> Micros {
+        COMMIT_MARGIN.max(2 * self.pause)
+    }
+
+    /// Up to so many bytes in the log, a command is appended even if it seems to be late.
     fn least_bytes(&self) -> u64 {
-        self.bytes(COMMIT_MARGIN.max(2 * self.pause))
+        self.bytes(self.least_time())
     }
 
     /// The bytes that the log may hold.
@@ -109,7 +139,7 @@ struct Limit {
     /// When it ends, unless it holds back a further command.
     until: Micros,
     next_check: Micros,
-    /// A queued command has run out of time. Until then none is refused as late, since the links may recover.
+    /// A queued command has run out of time. Until then the forecast refuses none, since it has a margin.
     has_run_out: bool,
     passing: Passing,
 }
@@ -126,6 +156,8 @@ pub(super) struct Backlog {
     sampled_bytes: u64,
     /// When the last large command was appended.
     large_at: Micros,
+    /// When the deadline of a queued command last passed.
+    expired_at: Micros,
     /// The samples show a lasting backlog.
     is_lasting: bool,
     limit: Option<Limit>,
@@ -140,8 +172,16 @@ impl Backlog {
     }
 
     /// Ends a sample and starts the limit, if these are due. Returns how to replicate while there is a backlog.
-    pub(super) fn measure(&mut self, now: Micros, commit: Commit) -> Option<Backlogged> {
-        if now >= self.samples[0].end + SAMPLE_TIME {
+    ///
+    /// `waiting` has the bytes and deadlines of what is in the log or queued, in its order.
+    pub(super) fn measure(
+        &mut self,
+        now: Micros,
+        commit: Commit,
+        waiting: impl Iterator<Item = (u64, Micros)>,
+    ) -> Option<Backlogged> {
+        let ends_sample = now >= self.samples[0].end + SAMPLE_TIME;
+        if ends_sample {
             self.end_sample(now, commit);
         }
         if !self.is_limited(now) && !self.is_lasting {
@@ -149,10 +189,13 @@ impl Backlog {
         }
 
         let speed = Speed::of(&self.samples);
-        let is_long = commit.left_in_log as f64 * speed.cost >= LONG_WAIT as f64;
+        let is_long = speed.time(commit.left_in_log) >= LONG_WAIT;
         // The earlier samples may be from before an idle time of any length.
-        if self.is_lasting && self.samples[0].is_backlogged && is_long {
-            self.limit.get_or_insert_default().until = now + LINGER;
+        if ends_sample && self.is_lasting && self.samples[0].is_backlogged && is_long {
+            let commands_expire = self.expired_at > self.samples[SAMPLES - 1].end;
+            if commands_expire || speed.late_work(now, waiting) >= LATE_WORK {
+                self.limit.get_or_insert_default().until = now + LINGER;
+            }
         }
 
         let mut append_bytes = usize::MAX;
@@ -182,6 +225,11 @@ impl Backlog {
     pub(super) fn note_large(&mut self, now: Micros) {
         self.large_at = now;
         self.is_lasting = false;
+    }
+
+    /// Notes that the deadline of a queued command has passed.
+    pub(super) fn note_expired(&mut self, now: Micros) {
+        self.expired_at = now;
     }
 
     /// Whether the backlog is limited. This ends a limit that is not needed any more.
@@ -216,37 +264,35 @@ impl Backlog {
         queued.iter().take_while(passes).count()
     }
 
-    /// Lets the queued commands that would be committed too late pass others, or refuses them for `reason`. Returns
-    /// whether a check was due.
+    /// Lets the queued commands that would be committed too late pass others, or refuses them for `reason`. If a
+    /// check was due, this returns how many have passed to the front, and are appended however full the log is.
     pub(super) fn check_late(
         &mut self,
         now: Micros,
         in_log: InLog,
         reason: LeaderLimit,
         queued: &mut VecDeque<PendingProposal>,
-    ) -> bool {
+    ) -> Option<usize> {
         let is_due = |limit: &&mut Limit| limit.next_check <= now && in_log.bytes >= limit.speed.least_bytes();
-        let Some(limit) = self.limit.as_mut().filter(is_due) else {
-            return false;
-        };
+        let limit = self.limit.as_mut().filter(is_due)?;
         limit.next_check = now + CHECK_INTERVAL;
 
-        let behind_log = forecast(now, &limit.speed, 0, reason);
-        let most = limit.speed.most_bytes();
-        limit.has_run_out = limit.has_run_out || queued.iter().any(|command| !behind_log.is_in_time(most, command));
+        let least_wait = limit.speed.round_trip + limit.speed.least_time();
+        limit.has_run_out = limit.has_run_out || queued.iter().any(|command| command.time_left(now) < least_wait);
         if !limit.has_run_out {
-            return true;
+            return Some(0);
         }
 
         let before = queued.len();
-        limit.passing.check(forecast(now, &limit.speed, in_log.bytes, reason), queued);
+        let front = limit.passing.check(forecast(now, &limit.speed, in_log.bytes, reason), queued);
         if queued.len() < before {
             self.note_held(now);
         }
-        true
+        Some(front)
     }
 }
 
 fn forecast(now: Micros, speed: &Speed, in_log: u64, reason: LeaderLimit) -> Forecast {
-    Forecast { now, in_log, cost: speed.cost, bottleneck: Bottleneck::Commits(reason) }
+    let spare_bytes = speed.most_bytes().saturating_mul(LOGS_TO_SPARE);
+    Forecast { now, in_log, cost: speed.cost, bottleneck: Bottleneck::Commits { reason, spare_bytes } }
 }

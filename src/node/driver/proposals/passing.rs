@@ -4,6 +4,8 @@
 //! * A command passes only commands that came with a longer deadline, and that have time to spare afterwards.
 //! * A few commands may pass even if no time is spare, since a queue that is filled to its deadlines never has any.
 //!   They use the margin that each queued command has for its commit.
+//! * While commits are the bottleneck, these few may go to the front even if they are late there too. A limited log
+//!   can be longer than the deadline of a heartbeat, which still renews its lease if it is applied late.
 //! * It passes none of its own [`Proposer`] or session.
 //! * At most half of the work has passed other work, so a patient caller waits about twice as long at most.
 //! * Other commands never change their order. The command of `due` is never late, so it passes nothing.
@@ -53,8 +55,13 @@ pub(super) struct Passing {
 pub(super) enum Bottleneck {
     /// The state machine. Its work is counted in entries.
     Applying,
-    /// The links or disks. Their work is counted in bytes, and a refusal names this limit.
-    Commits(LeaderLimit),
+    /// The links or disks. Their work is counted in bytes.
+    Commits {
+        /// The limit that a refusal names.
+        reason: LeaderLimit,
+        /// A command with time for this much work keeps its place, whatever is queued before it.
+        spare_bytes: u64,
+    },
 }
 
 /// When queued commands will be applied.
@@ -72,7 +79,7 @@ impl Forecast {
     fn work(&self, command: &PendingProposal) -> u64 {
         match self.bottleneck {
             Bottleneck::Applying => 1,
-            Bottleneck::Commits(_) => command.frame_len() as u64,
+            Bottleneck::Commits { .. } => command.frame_len() as u64,
         }
     }
 
@@ -86,6 +93,14 @@ impl Forecast {
         self.wait(before, command) <= self.limit(command)
     }
 
+    /// Whether it is too early to judge a command as late.
+    fn can_wait(&self, command: &PendingProposal) -> bool {
+        match self.bottleneck {
+            Bottleneck::Applying => false,
+            Bottleneck::Commits { spare_bytes, .. } => Self { in_log: 0, ..*self }.is_in_time(spare_bytes, command),
+        }
+    }
+
     /// How much work is done in `time`.
     fn work_in(&self, time: Micros) -> u64 {
         (time as f64 / self.cost) as u64
@@ -97,7 +112,7 @@ impl Forecast {
         let limit = left / MARGIN_DIVISOR * (MARGIN_DIVISOR - 1);
         match self.bottleneck {
             Bottleneck::Applying => limit,
-            Bottleneck::Commits(_) => limit.min(left.saturating_sub(COMMIT_MARGIN)),
+            Bottleneck::Commits { .. } => limit.min(left.saturating_sub(COMMIT_MARGIN)),
         }
     }
 
@@ -109,7 +124,7 @@ impl Forecast {
                 // An odd delay tells a follower which limit this is; see `LeaderLimit`.
                 retry_after_ms: (excess / 1000).clamp(50, 999) | 1,
             },
-            Bottleneck::Commits(limit) => limit.used_up(),
+            Bottleneck::Commits { reason, .. } => reason.used_up(),
         }
     }
 }
@@ -146,7 +161,8 @@ impl Passing {
     }
 
     /// Moves forward or refuses the commands that would be late, and moves the entries of sessions to the front.
-    pub(super) fn check(&mut self, forecast: Forecast, queued: &mut VecDeque<PendingProposal>) {
+    /// Returns the length of the queue up to the last command that has passed all others.
+    pub(super) fn check(&mut self, forecast: Forecast, queued: &mut VecDeque<PendingProposal>) -> usize {
         let mut in_time = Vec::with_capacity(queued.len());
         // The work that is queued before each position.
         let mut before = Vec::with_capacity(queued.len() + 1);
@@ -165,7 +181,7 @@ impl Passing {
                 }
             }
             let ahead = before[in_time.len()];
-            if forecast.wait(ahead, &command) <= limit || command.is_internal() {
+            if forecast.wait(ahead, &command) <= limit || command.is_internal() || forecast.can_wait(&command) {
                 before.push(ahead + forecast.work(&command));
                 in_time.push(command);
             } else {
@@ -181,20 +197,25 @@ impl Passing {
         late.sort_by_key(|late| late.new_position);
         let mut in_time = in_time.into_iter();
         let mut taken = 0;
+        let mut front = 0;
         for late in late {
             if let Some(position) = late.new_position {
                 queued.extend(in_time.by_ref().take(position - taken));
                 queued.push_back(late.command);
                 taken = position;
+                if position == 0 {
+                    front = queued.len();
+                }
             } else {
                 let excess = forecast.wait(before[late.position], &late.command) - late.limit;
                 late.command.answer(Err(forecast.refusal(excess)));
             }
         }
         queued.extend(in_time);
+        front
     }
 
-    /// Gives each late command the first position that the rules allow, if it is in time there.
+    /// Gives each late command the first position that the rules allow, if there is one.
     fn find_positions(&mut self, forecast: Forecast, in_time: &[PendingProposal], before: &[u64], late: &mut [Late]) {
         let reserve = forecast.work_in(RESERVED_WORK).max(1);
         self.tokens = self.tokens.min(reserve.saturating_mul(2 * TOKENS_PER_PASS));
@@ -225,7 +246,9 @@ impl Passing {
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
             // Those that have passed in this check count as if they were all at the front.
             let is_in_time = |position: usize| forecast.wait(before[position] + passed, &late.command) <= limit;
-            if !is_in_time(allowed) {
+            let passes_all = allowed == 0 && late.position > 0;
+            let may_be_late = passes_all && matches!(forecast.bottleneck, Bottleneck::Commits { .. });
+            if !is_in_time(allowed) && !may_be_late {
                 continue;
             }
             let needed = reserve.saturating_add(passed + work);
