@@ -340,6 +340,10 @@ fn a_host_has_only_the_commands_that_fit_its_state_machine() {
     assert!(stdout(&shop.run("typed --version")).ends_with(&version));
     assert!(shop.refusal("typed serve").contains("`shop --exact "));
     assert!(shop.refusal("plain serve").contains("`conveyor-raft help serve`"));
+    let no_secret = "[node]\nid = 1\ndata_dir = 'data'\n[peers]\nlist = [{ id = 1, addr = '127.0.0.1:1' }]\n";
+    fs::write(shop.path("node.toml"), no_secret).expect("written");
+    assert!(shop.refusal("typed config check -c node.toml").contains(" typed certs secret`"));
+    assert!(shop.refusal("plain config check -c node.toml").contains("`conveyor-raft certs secret`"));
     assert!(stdout(&shop.run("typed man")).contains(".TH shop 1"));
     assert!(stdout(&shop.run("typed completions fish")).contains("complete -c shop "));
 }
