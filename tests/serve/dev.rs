@@ -237,6 +237,20 @@ fn a_directory_is_continued_with_its_data_and_its_edited_settings() {
 }
 
 #[test]
+fn a_copy_of_a_directory_does_not_take_the_running_nodes_of_the_original_for_its_own() {
+    run_if_host(map);
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    let (_dev, _) = shop.start_with_json("dev --dir demo --nodes 1");
+
+    fs::create_dir(shop.path("copy")).expect("a directory");
+    for name in ["made-by-dev.toml", "node-1.toml", "secret", "certs"] {
+        symlink(shop.path("demo").join(name), shop.path("copy").join(name)).expect("a link");
+    }
+    assert!(shop.refusal("dev --dir copy").contains("another process with this directory's secret serves at"));
+}
+
+#[test]
 fn no_node_outlives_a_killed_dev_even_with_a_task_that_never_ends() {
     run_if_host(|| map().task(|_, _| std::future::pending()).task_stop_timeout(std::time::Duration::from_secs(3600)));
     let _guard = common::waiting_guard();

@@ -130,7 +130,7 @@ impl Trial<'_> {
     /// Returns only if the cluster cannot start.
     async fn run(&self, nodes: &mut Nodes, filter: Option<&str>, json: bool) -> Result<Infallible, Failure> {
         for id in self.folder.ids() {
-            nodes.start(self.invocation.again()?, self.folder, id, filter)?;
+            nodes.start(self.invocation.again()?, self.folder, id, filter).await?;
         }
         let leader = nodes.wait_until_serving(&self.folder.operator()?).await?;
 

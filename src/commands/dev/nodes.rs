@@ -42,7 +42,7 @@ pub(super) struct Node {
 
 impl Nodes {
     /// Starts a node with `program`, which lacks only its command. `filter` is the value of `--log`.
-    pub(super) fn start(
+    pub(super) async fn start(
         &mut self,
         mut program: Command,
         folder: &Folder,
@@ -51,6 +51,13 @@ impl Nodes {
     ) -> Result<(), Failure> {
         let what = format!("node {id} cannot start");
         let endpoint = folder.endpoint(id).context(&what)?;
+        // The answers of that process would pass for those of this node, and the printed commands would write to it.
+        if status(&endpoint, &folder.operator()?).await.is_ok() {
+            return Err(Failure::new(format!(
+                "{what}: another process with this directory's secret serves at {endpoint}, perhaps from a copy"
+            )));
+        }
+
         let log = folder.log(id);
         let output = File::options().create(true).append(true).open(&log).context(log.display())?;
         let log_start = output.metadata()?.len();
@@ -125,12 +132,7 @@ impl Node {
     }
 
     async fn status(&self, operator: &EdgeIdentity) -> Result<StatusResponse, Failure> {
-        let ask = async {
-            let channel = connect(&self.endpoint, Some(operator)).await?;
-            read(ClusterClient::new(channel).status(StatusRequest {}).await)
-        };
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
-        answer.unwrap_or_else(|_| Err(Failure::new("it does not answer in time"))).context(format!("node {}", self.id))
+        status(&self.endpoint, operator).await.context(format!("node {}", self.id))
     }
 
     /// The error with which the node has ended, or else its last words.
@@ -161,6 +163,15 @@ impl Drop for Node {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+async fn status(endpoint: &str, operator: &EdgeIdentity) -> Result<StatusResponse, Failure> {
+    let ask = async {
+        let channel = connect(endpoint, Some(operator)).await?;
+        read(ClusterClient::new(channel).status(StatusRequest {}).await)
+    };
+    let answer = tokio::time::timeout(STATUS_TIMEOUT, ask).await;
+    answer.unwrap_or_else(|_| Err(Failure::new("it does not answer in time")))
 }
 
 /// The leader that all members follow. A node that was removed in an earlier run follows none.
