@@ -237,6 +237,31 @@ fn a_directory_is_continued_with_its_data_and_its_edited_settings() {
 }
 
 #[test]
+fn the_backup_of_one_directory_is_restored_into_another() {
+    run_if_host(map);
+    let _guard = common::waiting_guard();
+    let shop = Shop::new();
+    let succeed = |args: &str| {
+        let output = shop.run(args);
+        assert!(output.status.success(), "{args}: {output:?}");
+    };
+
+    let (dev, report) = shop.start_with_json("dev --dir old --nodes 1");
+    shop.paste(&command_of(&report, "write").replace("COMMAND", r#"["colour","red"]"#));
+    succeed("backup create first --config old/client.toml --timeout 60");
+    succeed("backup fetch first --out first --config old/client.toml --timeout 60");
+    assert_eq!(dev.end_by(Signal::INT), Some(0));
+
+    let (dev, _) = shop.start_with_json("dev --dir new --nodes 1");
+    assert_eq!(dev.end_by(Signal::INT), Some(0));
+    fs::remove_dir_all(shop.path("new/node-1")).expect("removed");
+    succeed("backup restore first --config new/node-1.toml");
+
+    let (_dev, report) = shop.start_with_json("dev --dir new");
+    assert!(shop.paste(&command_of(&report, "read").replace("QUERY", r#""colour""#)).contains(r#""red""#));
+}
+
+#[test]
 fn a_copy_of_a_directory_does_not_take_the_running_nodes_of_the_original_for_its_own() {
     run_if_host(map);
     let _guard = common::waiting_guard();

@@ -24,7 +24,6 @@ const CA: &str = "certs/client-ca.pem";
 const CERT: &str = "certs/clients/operator.pem";
 const KEY: &str = "certs/clients/operator.key";
 const SECRET: &str = "secret";
-const CLUSTER: &str = "dev";
 const DEFAULT_NODES: u64 = 3;
 
 pub(super) struct Folder {
@@ -91,12 +90,14 @@ impl Folder {
 
     fn fill(&self, program: &str) -> Result<(), Failure> {
         let ports = free_ports(self.nodes)?;
+        // A backup can be restored only into a cluster with another name.
+        let cluster = format!("dev-{:08x}", getrandom::u32().context("cannot choose a name for the cluster")?);
         let secret = Secret::generate()?;
         secret.save(self.path.join(SECRET))?;
-        ClusterCa::from_secret(&secret, CLUSTER)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
+        ClusterCa::from_secret(&secret, &cluster)?.export_client(self.certs(), ClientRole::Operator, "operator")?;
 
         for (id, own) in (1..).zip(&ports) {
-            write_new(&settings(&self.path, id), &node_settings(id, *own, &ports))?;
+            write_new(&settings(&self.path, id), &node_settings(&cluster, id, *own, &ports))?;
         }
         let endpoints = Vec::from_iter(ports.iter().map(|node| format!("https://127.0.0.1:{}", node.clients)));
         let client = format!("endpoints = {endpoints:?}\nca = {CA:?}\ncert = {CERT:?}\nkey = {KEY:?}\n");
@@ -153,7 +154,7 @@ impl Folder {
     }
 }
 
-fn node_settings(id: u64, Ports { peers, clients }: Ports, all: &[Ports]) -> String {
+fn node_settings(cluster: &str, id: u64, Ports { peers, clients }: Ports, all: &[Ports]) -> String {
     let list = (1..).zip(all).map(|(id, node)| format!("    {{ id = {id}, addr = \"127.0.0.1:{}\" }},\n", node.peers));
     let members = match all {
         [_] => "single = true".to_owned(),
@@ -161,7 +162,7 @@ fn node_settings(id: u64, Ports { peers, clients }: Ports, all: &[Ports]) -> Str
     };
     format!(
         "[node]\nid = {id}\ndata_dir = \"node-{id}\"\n\n\
-         [peers]\ncluster = {CLUSTER:?}\nsecret_file = {SECRET:?}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
+         [peers]\ncluster = {cluster:?}\nsecret_file = {SECRET:?}\nlisten = \"127.0.0.1:{peers}\"\n{members}\n\n\
          [edge]\nlisten = \"127.0.0.1:{clients}\"\n\n\
          [backup]\ndir = \"backups-{id}\"\n\n\
          [wal]\n# The data of a trial does not need a reliable file system.\nallow_unsupported_fs = true\n"
