@@ -90,6 +90,13 @@ impl Host {
         self.router.is_some()
     }
 
+    /// The names of the variables that are set for the host's sections.
+    #[cfg(feature = "commands")]
+    pub(crate) fn section_variables(&self) -> Vec<String> {
+        let variables = super::config::section_variables(&self.sections);
+        variables.map(|(name, _)| name.to_string_lossy().into_owned()).collect()
+    }
+
     /// Makes `file` the only source of the node's settings, for a node that must stay apart from the deployment which
     /// the host's own file and the variables describe. Variables of the host's sections still apply.
     #[cfg_attr(not(any(feature = "commands", feature = "testing")), allow(dead_code))]

@@ -310,11 +310,17 @@ fn a_required_section_fails_with_the_files_kept_until_a_variable_or_a_file_has_i
     let settings = kept.join("node-1.toml");
     fs::write(&settings, fs::read_to_string(&settings).expect("settings") + "[shop]\ncurrency = 'EUR'\n")
         .expect("written");
-    let (dev, _) = shop.start_with_json(&format!("dev --dir {}", kept.file_name().expect("a name").display()));
+    let again = format!("dev --dir {}", kept.file_name().expect("a name").display());
+    let (dev, _) = shop.start_with_json(&again);
     assert_eq!(dev.end_by(Signal::INT), Some(0));
 
     shop.variables = vec![("CONVEYOR_RAFT__SHOP__CURRENCY", "EUR")];
+    let (dev, text) = shop.start(&again, "until Ctrl-C");
+    assert!(text.contains("Start it again, with the same CONVEYOR_RAFT__SHOP__CURRENCY:\n"), "{text}");
+    assert_eq!(dev.end_by(Signal::INT), Some(0));
+
     let (dev, report) = shop.start_with_json("dev --nodes 1");
+    assert_eq!(report["variables"], serde_json::json!(["CONVEYOR_RAFT__SHOP__CURRENCY"]));
     let temporary = Path::new(report["dir"].as_str().expect("a path"));
     assert_eq!(mode(temporary), 0o700);
     assert_eq!(dev.end_by(Signal::INT), Some(0));

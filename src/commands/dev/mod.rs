@@ -82,7 +82,8 @@ pub(super) async fn run(
     let folder = Folder::open(&dir, &invocation.name(), args.nodes)?;
     let lock = Lock::take(folder.path()).await?;
 
-    let trial = Trial { folder: &folder, invocation, calls, is_temporary: temporary.is_some() };
+    let variables = host.section_variables();
+    let trial = Trial { folder: &folder, invocation, calls, variables, is_temporary: temporary.is_some() };
     let mut nodes = Nodes::default();
     let ran = tokio::select! {
         Err(failure) = trial.run(&mut nodes, filter.as_deref(), args.format.json()) => Err(failure),
@@ -123,6 +124,8 @@ struct Trial<'a> {
     folder: &'a Folder,
     invocation: &'a Invocation,
     calls: Calls,
+    /// The variables that are set for the host's sections.
+    variables: Vec<String>,
     is_temporary: bool,
 }
 
@@ -134,7 +137,7 @@ impl Trial<'_> {
         }
         let leader = nodes.wait_until_serving(&self.folder.operator()?).await?;
 
-        let report = Report::new(self.folder, nodes, leader, &self.invocation.for_shell(), self.calls);
+        let report = Report::new(self.folder, nodes, leader, &self.invocation.for_shell(), self.calls, &self.variables);
         if json {
             say!("{}", output::json(&report)?);
         } else {
@@ -143,7 +146,7 @@ impl Trial<'_> {
 
         loop {
             let (id, why) = nodes.next_end().await;
-            note!("node {id} has ended: {why}\nStart it again:\n  {} --node {id}", self.command());
+            note!("node {id} has ended: {why}\n{}:\n  {} --node {id}", report.restart_heading(), self.command());
         }
     }
 

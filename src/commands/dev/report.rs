@@ -21,6 +21,8 @@ pub(super) struct Report {
     leader: u64,
     nodes: Vec<NodeReport>,
     commands: Commands,
+    /// The variables of the host's sections, which a node also needs in another shell. Their values may be secret.
+    variables: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -43,7 +45,14 @@ struct Commands {
 
 impl Report {
     /// `program` is what a shell needs before a command.
-    pub(super) fn new(folder: &Folder, nodes: &Nodes, leader: u64, program: &str, calls: Calls) -> Self {
+    pub(super) fn new(
+        folder: &Folder,
+        nodes: &Nodes,
+        leader: u64,
+        program: &str,
+        calls: Calls,
+        variables: &[String],
+    ) -> Self {
         let nodes = Vec::from_iter(nodes.iter().map(|node| NodeReport {
             id: node.id,
             endpoint: node.endpoint.clone(),
@@ -63,11 +72,19 @@ impl Report {
         };
 
         let dir = folder.path().display().to_string();
-        Self { dir, client_config: folder.client_settings().display().to_string(), leader, nodes, commands }
+        let client_config = folder.client_settings().display().to_string();
+        Self { dir, client_config, leader, nodes, commands, variables: variables.to_vec() }
+    }
+
+    pub(super) fn restart_heading(&self) -> String {
+        if self.variables.is_empty() {
+            return "Start it again".to_owned();
+        }
+        format!("Start it again, with the same {}", self.variables.join(", "))
     }
 
     pub(super) fn print(&self, is_temporary: bool) {
-        let Self { dir, client_config, leader, nodes, commands } = self;
+        let Self { dir, client_config, leader, nodes, commands, .. } = self;
         for node in nodes {
             say!("node {} serves at {}{}", node.id, node.endpoint, if node.id == *leader { " and leads" } else { "" });
         }
@@ -79,7 +96,7 @@ impl Report {
             ("Read, with JSON in place of QUERY", commands.read.as_ref()),
             ("See the status", Some(&commands.status)),
             ("Kill the leader", commands.kill.as_ref()),
-            ("Start it again", Some(&commands.restart)),
+            (self.restart_heading().as_str(), Some(&commands.restart)),
         ] {
             if let Some(command) = command {
                 say!("\n{heading}:\n  {command}");

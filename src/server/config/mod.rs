@@ -12,6 +12,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -117,6 +118,10 @@ impl ServeArgs {
 
 /// The settings in `file`, with no variables but those of the host's `sections`.
 pub(crate) fn load_isolated(file: &Path, sections: &[Section]) -> Result<(Config, Origins), Failure> {
-    let env = std::env::vars_os().filter(|(name, _)| sections.iter().any(|section| section.has_variable(name)));
-    sources::load(Some(file), env, Vec::new(), sections)
+    sources::load(Some(file), section_variables(sections), Vec::new(), sections)
+}
+
+/// The variables of this process that set keys of the host's `sections`.
+pub(crate) fn section_variables(sections: &[Section]) -> impl Iterator<Item = (OsString, OsString)> {
+    std::env::vars_os().filter(move |(name, _)| sections.iter().any(|section| section.has_variable(name)))
 }
