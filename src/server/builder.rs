@@ -244,7 +244,7 @@ impl<S: StateMachine> ServerBuilder<S> {
     /// `CONVEYOR_RAFT__NAME__KEY`. A missing section counts as an empty one.
     ///
     /// `accept` is called once, before the state machine is made. `config check` checks the section, but does not print
-    /// it. The commands `backup` and `recover` read no settings, so they do not call `accept`.
+    /// it. `backup restore` and `recover` call `accept` only with `--config`, and `backup verify` never does.
     ///
     /// ```no_run
     /// # fn example(builder: conveyor_raft::server::ServerBuilder<conveyor_raft::RouterStateMachine>) {
