@@ -1,6 +1,6 @@
-//! A job queue with an HTTP API at every node, whose leader does the jobs. `jobs dev` runs three nodes.
-//! Node 1 has its API at 127.0.0.1:8080, node 2 at port 8081, and so on, unless `JOBS_LISTEN` has another address.
-//! `queue.rs` has the state machine and the handlers.
+//! A job queue with an HTTP API at every node, whose leader does the jobs. `cargo run --example jobs dev` runs three
+//! nodes. Node 1 has its API at 127.0.0.1:8080, node 2 at port 8081, and so on, unless `JOBS_LISTEN` has another
+//! address. `queue.rs` has the state machine and the handlers.
 pub(crate) mod queue;
 
 use conveyor_raft::server::{ServerBuilder, StopSignal, TaskError};
