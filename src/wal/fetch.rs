@@ -65,10 +65,21 @@ impl<M: Medium> LogStorage<M> {
     /// Begins to read from `first` on, unless that is under way for `reader`. At the end it calls `done`, and the
     /// medium reports an event.
     pub(crate) fn fetch(&mut self, reader: u64, first: LogIndex, done: impl FnOnce() + Send + 'static) {
+        self.fetch_within(FETCH_BYTES, reader, first, done);
+    }
+
+    /// As [`fetch`](Self::fetch), for a store that makes one transaction of it. With direct writes, even recent entries
+    /// leave the memory, and an ordinary fetch may cover only 512 of them. So this covers the rest of the segment.
+    pub(crate) fn fetch_for_store(&mut self, reader: u64, first: LogIndex) {
+        let span = if self.has_direct_writes() { u32::MAX } else { FETCH_BYTES };
+        self.fetch_within(span, reader, first, || ());
+    }
+
+    fn fetch_within(&mut self, span: u32, reader: u64, first: LogIndex, done: impl FnOnce() + Send + 'static) {
         if self.is_fetching(reader, first) {
             return;
         }
-        let Some(excerpt) = self.segment_of(first).map(|segment| excerpt(segment, first)) else {
+        let Some(excerpt) = self.segment_of(first).map(|segment| excerpt(segment, first, span)) else {
             return;
         };
         let Some((_, last)) = excerpt.index.range() else {
@@ -135,7 +146,7 @@ impl<M: Medium> LogStorage<M> {
         if found.bytes > 0 {
             return Ok((Box::new(move || Ok(found.runs)), found.last));
         }
-        let excerpt = self.segment_of(first).map(|segment| excerpt(segment, first));
+        let excerpt = self.segment_of(first).map(|segment| excerpt(segment, first, FETCH_BYTES));
         let end = excerpt.as_ref().and_then(|excerpt| excerpt.index.range());
         // Without the entry in any segment, the read says so.
         let last = end.map_or(last, |(_, end)| end.clamp(first, last));
@@ -177,10 +188,10 @@ impl<M: Medium> LogStorage<M> {
 }
 
 /// An unmapped copy of a segment with the batches of one fetch. Those that are still mapped may not be in the file yet.
-fn excerpt(segment: &Segment, first: LogIndex) -> Segment {
+fn excerpt(segment: &Segment, first: LogIndex, span: u32) -> Segment {
     let is_in_file = |start| segment.map_at(start).is_none();
     Segment {
-        index: segment.index.excerpt(first, FETCH_BYTES, is_in_file),
+        index: segment.index.excerpt(first, span, is_in_file),
         ..Segment::new(segment.seq, segment.size, segment.base)
     }
 }

@@ -62,7 +62,11 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             match self.log.try_read(me, first, end, APPLY_PIECE) {
                 Ok(None) => {
                     // The log's event causes the next turn.
-                    self.log.fetch(me, first, || ());
+                    if self.context.machine.on_disk {
+                        self.log.fetch_for_store(me, first);
+                    } else {
+                        self.log.fetch(me, first, || ());
+                    }
                     break;
                 }
                 Ok(Some(read)) => {

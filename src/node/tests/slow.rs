@@ -75,7 +75,19 @@ fn only_with_direct_writes_does_the_backlog_count_with_its_padding() {
 
 #[test]
 fn with_direct_writes_a_store_gets_all_that_was_committed_meanwhile_in_one_transaction() {
-    let options = LogOptions { segment_bytes: 8 << 20, ..LogOptions::default() };
+    assert_eq!(second_transaction(LogOptions::default().hot_bytes), 299);
+}
+
+#[test]
+fn with_direct_writes_a_store_gets_the_rest_of_a_segment_that_has_left_the_memory() {
+    // A segment holds about 128 of the commands, and an ordinary fetch 32.
+    let commands = second_transaction(0);
+    assert!((100..=128).contains(&commands), "{commands}");
+}
+
+/// The commands in the second transaction of a store that has stalled while 300 were committed one by one.
+fn second_transaction(hot_bytes: u64) -> u64 {
+    let options = LogOptions { segment_bytes: 8 << 20, hot_bytes, ..LogOptions::default() };
     let mut drivers = Drivers::of(|| DiskLedgerWorkload.machine(), 1, options, |_| ());
     drivers.stop(1);
     // Each sync then takes a 128th of the 8 MiB that a state in memory may pin.
@@ -88,7 +100,7 @@ fn with_direct_writes_a_store_gets_all_that_was_committed_meanwhile_in_one_trans
     let commit = |drivers: &Drivers<_>| drivers.node(1).context.commit_index();
     let applied = |drivers: &Drivers<_>| drivers.node(1).context.applied_index();
     let first = commit(&drivers) + 1;
-    for index in first..first + 200 {
+    for index in first..first + 300 {
         let payload = encode::<OnDisk<DiskLedger>>(None, &0).expect("a command");
         let reply: oneshot::Sender<Result<u64, _>> = oneshot::channel().0;
         drivers.submit(1, PendingProposal::new(EntryKind::Command, payload, reply, drivers.now + SECOND));
@@ -99,7 +111,7 @@ fn with_direct_writes_a_store_gets_all_that_was_committed_meanwhile_in_one_trans
     drivers.node_mut(1).next_work = 0;
     drivers.node_mut(1).apply_pace = 100 * MILLI;
     assert!(drivers.run(SECOND, |drivers| applied(drivers) > first));
-    assert_eq!(applied(&drivers), first + 199);
+    applied(&drivers) - first
 }
 
 /// The commit latency of each of many commands, one after another, of three nodes of which one may
