@@ -275,8 +275,7 @@ impl Generator {
         for sidecar in crashed {
             let member = self.world.member(sidecar);
             let group = self.world.sidecars[sidecar].group;
-            let state = &self.world.groups[group];
-            zombies.push((member, group, state.generation));
+            zombies.push((member, group, self.world.groups[group].generation));
             self.deregister(sidecar);
             self.rebalance_of(sidecar);
         }
@@ -351,9 +350,7 @@ impl Generator {
 
     /// The sidecars that run a pipeline.
     fn runs(&self, pipeline: usize) -> Vec<usize> {
-        let all = self.world.assignments.iter();
-        let runs = all.filter(|(_, which)| *which == pipeline);
-        runs.map(|(sidecar, _)| *sidecar).collect()
+        self.world.assignments.iter().filter(|(_, which)| *which == pipeline).map(|(sidecar, _)| *sidecar).collect()
     }
 
     fn events(&mut self, tick: usize) -> Vec<Event> {
@@ -481,8 +478,7 @@ impl Generator {
             let generation = state.generation;
             let members = state.members.clone();
             for (service_id, partitions) in members {
-                let mine = partitions.first();
-                if mine.is_none_or(|first| !self.world.speaks(source, *first)) {
+                if partitions.first().is_none_or(|first| !self.world.speaks(source, *first)) {
                     continue;
                 }
                 let offset = |partition| (partition, self.raise_group(source, partition));

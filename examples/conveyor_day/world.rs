@@ -26,8 +26,7 @@ pub(crate) struct Group {
 impl Group {
     /// The owner of a partition.
     pub(crate) fn owner(&self, partition: u32) -> Option<&String> {
-        let mut members = self.members.iter();
-        let owner = members.find(|(_, partitions)| partitions.contains(&partition));
+        let owner = self.members.iter().find(|(_, partitions)| partitions.contains(&partition));
         owner.map(|(member, _)| member)
     }
 }

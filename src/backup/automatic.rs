@@ -330,10 +330,7 @@ mod tests {
         let automatic = Automatic { every: Duration::from_secs(3600), keep: 2 };
         make(&store, &Automatic::name(900, 900).expect("id"), 900);
         let now = SystemTime::now() + Duration::from_secs(1);
-        let due = |cluster| {
-            let due = automatic.due_in(&store, ClusterId([cluster; 16]), 150, now);
-            due.expect("readable").next
-        };
+        let due = |cluster| automatic.due_in(&store, ClusterId([cluster; 16]), 150, now).expect("readable").next;
         assert_eq!(due(7), None, "its own, of a state that it had before");
         assert_eq!(due(8), Some(now));
     }

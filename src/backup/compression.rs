@@ -89,8 +89,7 @@ impl FromStr for Compression {
     type Err = CompressionError;
 
     fn from_str(text: &str) -> Result<Self, CompressionError> {
-        let found = Self::ALL.into_iter().find(|how| how.to_string() == text);
-        found.ok_or(CompressionError)
+        Self::ALL.into_iter().find(|how| how.to_string() == text).ok_or(CompressionError)
     }
 }
 
@@ -252,8 +251,7 @@ mod tests {
         for how in [Compression::Gzip, Compression::Zstd] {
             let whole = packed(how, &bytes);
             for len in 5..whole.len() {
-                let cut = unpacked(&whole[..len], LIMITS);
-                let kind = cut.expect_err("cut").kind();
+                let kind = unpacked(&whole[..len], LIMITS).expect_err("cut").kind();
                 assert_eq!(kind, io::ErrorKind::InvalidData, "{how} cut to {len}");
             }
         }

@@ -137,8 +137,7 @@ fn a_writer_that_ignores_a_failed_sync_cannot_finish_the_file() {
     use crate::os::steps::MIN_STEP;
 
     // This device takes every write, and refuses every sync.
-    let file = File::options().write(true).open("/dev/null");
-    let file = file.expect("opened");
+    let file = File::options().write(true).open("/dev/null").expect("opened");
     let mut writer = SteppedWriter::new(&file);
     let half = vec![0; MIN_STEP as usize / 2];
     writer.write_all(&half).expect("less than a step");

@@ -380,8 +380,7 @@ mod tests {
                 fs::rename(restored.join(name), data.join(name)).expect("moved");
             }
             replace_content(data, &restored).expect("replaced");
-            let names = fs::read_dir(data).expect("names");
-            let names = names.map(|entry| entry.expect("entry").file_name());
+            let names = fs::read_dir(data).expect("names").map(|entry| entry.expect("entry").file_name());
             let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
             names.sort();
             assert_eq!(names, ["HINT", "LOCK", "META", "seg-1", "snap-7", "snap-monday.backup"], "{crash}");

@@ -87,8 +87,7 @@ fn known_len(file: &File, wrapping: Compression) -> Option<u64> {
 /// The bytes of a file's state without compression; 0 if its head is damaged, which the verification reports.
 fn state_bytes(file: &File) -> u64 {
     let mut head = [0; HEAD_LEN];
-    let read = file.read_exact_at(&mut head, 0).ok();
-    let head = read.and_then(|()| Head::open(&head).ok());
+    let head = file.read_exact_at(&mut head, 0).ok().and_then(|()| Head::open(&head).ok());
     head.map_or(0, |head| head.body().state_len)
 }
 

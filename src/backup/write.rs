@@ -72,8 +72,7 @@ impl BackupStore {
         check: impl FnMut(&mut dyn Read) -> io::Result<BackupInfo>,
     ) -> Result<Listed, BackupError> {
         let earlier = self.incomplete_now(id);
-        let made = self.write_and_publish(id, state, how, job, check);
-        made.inspect_err(|error| free_space_after(error, &earlier))
+        self.write_and_publish(id, state, how, job, check).inspect_err(|error| free_space_after(error, &earlier))
     }
 
     fn write_and_publish(
@@ -140,8 +139,7 @@ impl BackupStore {
         limits.allow(expected.len, expected.len).map_err(|error| self.explain(id, self.dir(), error))?;
         let earlier = self.incomplete_now(id);
         let free_space = |error: &BackupError| free_space_after(error, &earlier);
-        let opened = self.open_upload(id, from, expected);
-        let (mut arrived, under_way) = opened.inspect_err(free_space)?;
+        let (mut arrived, under_way) = self.open_upload(id, from, expected).inspect_err(free_space)?;
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain_write(id, &arrived.partial.path, error));
         let taken = taken.and_then(|()| self.verify_and_publish(id, &arrived.partial, job, machine));

@@ -24,8 +24,7 @@ impl Mount {
     pub(crate) fn of(dir: &File) -> Option<Self> {
         let device = dir.metadata().ok()?.dev() as _;
         let device = format!("{}:{}", major(device), minor(device));
-        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()));
-        let about = about.unwrap_or_default();
+        let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd())).unwrap_or_default();
         let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
         let table = fs::read("/proc/self/mountinfo").ok()?;
         Self::find(&String::from_utf8_lossy(&table), id.map(str::trim), &device)
@@ -46,8 +45,7 @@ impl Mount {
 
     /// Whether this is an overlay that ignores syncs. Newer kernels show the option in its second form.
     pub(crate) fn is_volatile(&self) -> bool {
-        let mut options = self.options.split(',');
-        options.any(|option| matches!(option, "volatile" | "fsync=volatile"))
+        self.options.split(',').any(|option| matches!(option, "volatile" | "fsync=volatile"))
     }
 }
 
@@ -90,8 +88,7 @@ fn sequence_of(device: u64) -> Option<u64> {
     let device = format!("/sys/dev/block/{major}:{minor}");
     // A partition has none of its own; that of its disk is in the directory above.
     let read = |name| fs::read_to_string(Path::new(&device).join(name)).ok();
-    let found = ["diskseq", "../diskseq"].into_iter().find_map(read);
-    found?.trim().parse().ok()
+    ["diskseq", "../diskseq"].into_iter().find_map(read)?.trim().parse().ok()
 }
 
 #[cfg(test)]

@@ -44,8 +44,7 @@ impl LargeFile {
         }
         // The open must not wait for the lease of another process.
         let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32;
-        let opened = File::options().write(true).custom_flags(flags).open(path);
-        let file = opened.ok()?;
+        let file = File::options().write(true).custom_flags(flags).open(path).ok()?;
         // On a network file system, the kernel knows nothing of readers on other machines.
         matches!(file_system(&file), Ok(Some(EXT4 | XFS))).then_some(Self { file, len })
     }

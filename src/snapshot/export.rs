@@ -119,8 +119,7 @@ impl Export {
     ) -> Result<Self, StoreError> {
         let file = StreamFile { files: Arc::clone(files), name: format!("{EXPORTED}{number}") };
         let write = || file::write(&**files, &file.name, head, state, pace);
-        let written = catch_unwind(AssertUnwindSafe(write));
-        let sum = written.map_err(|_| "its `export_stream` panicked")??;
+        let sum = catch_unwind(AssertUnwindSafe(write)).map_err(|_| "its `export_stream` panicked")??;
         Ok(Self::of(head, sum, Source::File(Box::new(file))))
     }
 
@@ -163,8 +162,7 @@ impl IndexedView {
                 Piece::Held(bytes) => bytes.clone(),
                 Piece::Part { from, crc } => self.part(*at, from, *crc)?,
             };
-            let rest = bytes.get(offset.saturating_sub(*at) as usize..);
-            let rest = rest.unwrap_or_default();
+            let rest = bytes.get(offset.saturating_sub(*at) as usize..).unwrap_or_default();
             out.extend_from_slice(&rest[..rest.len().min(len - out.len())]);
         }
         Ok(out)

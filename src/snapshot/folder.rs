@@ -116,8 +116,7 @@ impl<F: Files> SnapshotFolder<F> {
     /// Removes the exports of an earlier process. They may be incomplete.
     pub(crate) fn sweep_exports(&self) -> io::Result<()> {
         let names = self.files.list()?;
-        let mut exports = names.iter().filter(|name| name.starts_with(EXPORTED));
-        exports.try_for_each(|name| self.files.remove(name))
+        names.iter().filter(|name| name.starts_with(EXPORTED)).try_for_each(|name| self.files.remove(name))
     }
 
     /// Step 1 of a new snapshot: writes the file.
@@ -131,8 +130,7 @@ impl<F: Files> SnapshotFolder<F> {
         pace: &mut Pace,
     ) -> io::Result<SnapshotSum> {
         self.sweep()?;
-        let written = file::write(&*self.files, WRITING, head, state, pace);
-        written.inspect_err(|_| {
+        file::write(&*self.files, WRITING, head, state, pace).inspect_err(|_| {
             let _ = self.files.remove(WRITING);
         })
     }

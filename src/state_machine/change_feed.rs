@@ -139,8 +139,7 @@ impl Changes {
         let last: BTreeMap<_, usize> = each.map(|(nth, record)| (self.identity(record), nth)).collect();
         if last.len() < own.len() {
             let kept: BTreeSet<usize> = last.into_values().collect();
-            let own = self.recorded.split_off(self.first).into_iter().enumerate();
-            let own = own.filter(|(nth, _)| kept.contains(nth));
+            let own = self.recorded.split_off(self.first).into_iter().enumerate().filter(|(nth, _)| kept.contains(nth));
             self.recorded.extend(own.map(|(_, record)| record));
         }
     }
@@ -270,8 +269,7 @@ impl Changes {
 
     /// All changes but those that are still deferred.
     pub(crate) fn encoded(&self) -> impl Iterator<Item = Change<'_>> {
-        let encoded = self.recorded.iter().filter(|record| !record.is_deferred());
-        encoded.map(|record| self.change(record))
+        self.recorded.iter().filter(|record| !record.is_deferred()).map(|record| self.change(record))
     }
 
     /// Whether there is a change at position `nth` that is still deferred.
@@ -334,12 +332,13 @@ mod tests {
     use super::*;
 
     fn keys(changes: &Changes) -> Vec<(u64, String, Option<Vec<u8>>)> {
-        let each = changes.iter();
-        each.map(|change| {
-            let value = change.value.map(Cow::into_owned);
-            (change.index, change.key.into_owned(), value)
-        })
-        .collect()
+        changes
+            .iter()
+            .map(|change| {
+                let value = change.value.map(Cow::into_owned);
+                (change.index, change.key.into_owned(), value)
+            })
+            .collect()
     }
 
     #[test]

@@ -545,8 +545,7 @@ impl<D: DiskStateMachine> StateMachine for OnDisk<D> {
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), RestoreError> {
-        let imported = self.import(reader).inspect_err(|_| self.close());
-        Ok(imported.map_err(io::Error::other)?)
+        Ok(self.import(reader).inspect_err(|_| self.close()).map_err(io::Error::other)?)
     }
 
     fn digest(&self) -> u128 {

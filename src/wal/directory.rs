@@ -278,10 +278,8 @@ impl Files for DirFiles {
         if is_replaced(&self.path, &self.dir) {
             return Some(self.place());
         }
-        let names = [META_FILE, segment].into_iter();
-        let mut open = names.filter_map(|name| Some((self.path(name), self.opened(name)?)));
-        let replaced = open.find(|(path, file)| is_replaced(path, file));
-        replaced.map(|(path, _)| path.display().to_string())
+        let mut open = [META_FILE, segment].into_iter().filter_map(|name| Some((self.path(name), self.opened(name)?)));
+        open.find(|(path, file)| is_replaced(path, file)).map(|(path, _)| path.display().to_string())
     }
 
     fn warm(&self, mapping: &Mapping, range: Range<usize>) -> io::Result<()> {
@@ -385,8 +383,7 @@ impl MappedDir {
         });
         let spawn = |name, finish| {
             let sink = Arc::clone(&sink);
-            let worker = Worker::spawn(name, finish, move |task: Task| sink(task()));
-            worker.map_err(OpenError::io("starting a thread"))
+            Worker::spawn(name, finish, move |task: Task| sink(task())).map_err(OpenError::io("starting a thread"))
         };
         Ok(Self {
             here: files.ram,
@@ -433,8 +430,7 @@ pub(super) fn lock_file(file: File, how: FlockOperation, timeout: Duration, plac
 pub(super) fn unit_of(dir: &File) -> u32 {
     let page = rustix::param::page_size() as u32;
     let block = os::physical_block(dir).unwrap_or(MIN_UNIT);
-    let unit = MIN_UNIT.max(page).max(block).next_power_of_two();
-    unit.min(MAX_UNIT)
+    MIN_UNIT.max(page).max(block).next_power_of_two().min(MAX_UNIT)
 }
 
 impl Medium for MappedDir {

@@ -67,8 +67,7 @@ impl<M: Medium> LogStorage<M> {
     /// Why the log fails: files that are gone explain any other error.
     pub(super) fn cause(&self, why: String) -> String {
         let segment = self.tails.back().map_or("", |tail| &tail.name);
-        let replaced = self.files.replaced(segment);
-        replaced.map_or(why, |path| gone(&path))
+        self.files.replaced(segment).map_or(why, |path| gone(&path))
     }
 }
 

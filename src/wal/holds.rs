@@ -40,15 +40,13 @@ impl Holds {
 
     /// Whether [`take_free`](Self::take_free) would find a step.
     pub(super) fn has_free(&self, end: usize) -> bool {
-        let mut steps = self.0.iter().take(end / STEP as usize);
-        steps.any(|readers| readers.load(Ordering::Relaxed) == 0)
+        self.0.iter().take(end / STEP as usize).any(|readers| readers.load(Ordering::Relaxed) == 0)
     }
 
     /// The bytes of each whole step below `end` that has no reader, and was not taken before.
     pub(super) fn take_free(&self, end: usize) -> impl Iterator<Item = Range<usize>> {
         let step = STEP as usize;
-        let steps = self.0.iter().take(end / step).enumerate();
-        steps.filter_map(move |(nth, readers)| {
+        self.0.iter().take(end / step).enumerate().filter_map(move |(nth, readers)| {
             let taken = readers.compare_exchange(0, TAKEN, Ordering::Acquire, Ordering::Relaxed);
             taken.is_ok().then_some(nth * step..(nth + 1) * step)
         })

@@ -112,8 +112,7 @@ impl SegmentIndex {
         let first_mark = batch.first.next_multiple_of(STRIDE);
         let nth = first_mark.checked_sub(self.mark_first).map(|gap| (gap / STRIDE) as usize);
         let in_batch = batch.last().checked_sub(first_mark).map_or(0, |gap| gap / STRIDE + 1);
-        let marks = nth.and_then(|nth| self.marks.get(nth..nth + in_batch as usize));
-        let marks = marks.unwrap_or_default();
+        let marks = nth.and_then(|nth| self.marks.get(nth..nth + in_batch as usize)).unwrap_or_default();
         let below = marks.partition_point(|&at| at <= limit).checked_sub(1);
         let (index, at) =
             below.map_or((batch.first, batch.start), |below| (first_mark + below as u64 * STRIDE, marks[below]));

@@ -150,8 +150,7 @@ type Each<'e> = &'e mut dyn FnMut(Item<'_>) -> ControlFlow<()>;
 /// If the directory cannot be read, or was written by a newer version. Damage is not an error but an
 /// [`Item::Stop`].
 pub fn inspect<F: Files>(files: &F, indexes: RangeInclusive<LogIndex>, each: Each<'_>) -> Result<(), OpenError> {
-    let names = files.list();
-    let names = names.map_err(OpenError::io(format!("reading {}", files.place())))?;
+    let names = files.list().map_err(OpenError::io(format!("reading {}", files.place())))?;
     let is_log = |name: &String| name == META_FILE || scan::is_segment(name);
     if !names.iter().any(is_log) {
         return Err(OpenError::NoLog { directory: files.place() });

@@ -360,8 +360,7 @@ pub(crate) enum BatchKind {
 
 impl BatchKind {
     pub(crate) fn from_u8(number: u8) -> Option<Self> {
-        let mut kinds = [Self::Entries, Self::Mark, Self::Seal].into_iter();
-        kinds.find(|kind| *kind as u8 == number)
+        [Self::Entries, Self::Mark, Self::Seal].into_iter().find(|kind| *kind as u8 == number)
     }
 }
 

@@ -433,8 +433,7 @@ impl Disk {
 
     /// Drops files without a name in either image.
     fn drop_unnamed(&mut self) {
-        let names = self.names.values().chain(self.durable_names.values());
-        let named: HashSet<u64> = names.copied().collect();
+        let named: HashSet<u64> = self.names.values().chain(self.durable_names.values()).copied().collect();
         self.files.retain(|number, _| named.contains(number));
     }
 
@@ -642,8 +641,7 @@ impl Files for MemoryDisk {
         }
         // Page by page, since a killed process may leave a write incomplete.
         write_back(mapping, range, |at, bytes| {
-            let pages = bytes.chunks(PAGE).enumerate();
-            let mut pages = pages.map(|(nth, page)| (at + nth * PAGE, page));
+            let mut pages = bytes.chunks(PAGE).enumerate().map(|(nth, page)| (at + nth * PAGE, page));
             pages.try_for_each(|(at, page)| self.write(name, at as u64, page))
         })
     }

@@ -224,8 +224,7 @@ impl<'a, F: Files> OfflineLog<'a, F> {
     /// The configuration entries behind the log start, in order.
     pub(crate) fn configurations(&self) -> impl Iterator<Item = &Entry> {
         let start = self.verified.start.index;
-        let all = self.contents.configurations.iter();
-        all.filter(move |entry| entry.id.index > start)
+        self.contents.configurations.iter().filter(move |entry| entry.id.index > start)
     }
 
     /// Calls `each` for every entry behind `after`, in order.

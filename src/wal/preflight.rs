@@ -19,8 +19,7 @@ pub fn check_directory(path: &Path, identity: LogIdentity, options: &LogOptions)
     let place = path.display().to_string();
     let failed = || OpenError::io(format!("using the directory {place}"));
     legacy::refuse(path)?;
-    let nearest = check_writable(path).and_then(File::open);
-    let file_system = nearest.and_then(|dir| FileSystem::of(&dir));
+    let file_system = check_writable(path).and_then(File::open).and_then(|dir| FileSystem::of(&dir));
     file_system.map_err(failed())?.check(&place, options)?;
     if !path.exists() {
         return Ok(());

@@ -73,8 +73,7 @@ impl<M: Medium> LogStorage<M> {
 
     /// Live segments, and bytes of entry frames in them.
     pub fn extent(&self) -> (usize, u64) {
-        let segments = self.segments.iter();
-        let bytes = segments.map(|segment| frame_bytes(&*self.files, segment));
+        let bytes = self.segments.iter().map(|segment| frame_bytes(&*self.files, segment));
         (self.segments.len(), bytes.sum())
     }
 }
@@ -184,8 +183,7 @@ impl<'a, F: Files> BatchReader<'a, F> {
     fn near_end(&self, begin: Position, last: LogIndex, cap: u32) -> Position {
         let index = &self.segment.index;
         let by_bytes = index.last_mark_below(&self.batch, cap);
-        let by_index = index.seek(last.min(self.batch.last()));
-        let by_index = by_index.map_or(by_bytes, |found| found.1);
+        let by_index = index.seek(last.min(self.batch.last())).map_or(by_bytes, |found| found.1);
         let near = min_by_key(by_bytes, by_index, |position| position.index);
         max_by_key(near, begin, |position| position.index)
     }

@@ -130,8 +130,7 @@ impl<M: Medium> LogStorage<M> {
             counters: LogCounters::default(),
         };
         // Without it, a leader could give the next entry an earlier time.
-        let last_time = log.time_of(log.last().index);
-        log.last_time_us = last_time.map_err(unreadable)?.unwrap_or(0);
+        log.last_time_us = log.time_of(log.last().index).map_err(unreadable)?.unwrap_or(0);
         Ok(log)
     }
 }
@@ -171,8 +170,7 @@ pub(super) fn check_owner<F: Files>(files: &F, slot: &MetaSlot, identity: LogIde
 }
 
 fn usable_pool(listing: &Listing, size: u64) -> Vec<String> {
-    let right = listing.pool.iter().filter(|free| free.1 == size);
-    right.map(|free| free.0.clone()).collect()
+    listing.pool.iter().filter(|free| free.1 == size).map(|free| free.0.clone()).collect()
 }
 
 impl<F: Files> Recovery<'_, F> {

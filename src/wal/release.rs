@@ -105,8 +105,7 @@ impl<M: Medium> LogStorage<M> {
         let mut surplus = Surplus::default();
         if !self.activity.is_busy() {
             surplus = self.surplus_beyond(KEPT);
-            let pooled = self.pool.iter_mut();
-            let pooled = pooled.filter_map(|free| free.map.take_if(|map| map.has_file()));
+            let pooled = self.pool.iter_mut().filter_map(|free| free.map.take_if(|map| map.has_file()));
             surplus.maps.extend(pooled);
         }
         surplus.older.extend(abandoned);
@@ -145,8 +144,7 @@ impl<M: Medium> LogStorage<M> {
                 surplus.add(segment, end);
             }
         }
-        let fitting = to_keep / self.options.segment_bytes;
-        let fitting = fitting.min(self.spare.freed.len() as u64);
+        let fitting = (to_keep / self.options.segment_bytes).min(self.spare.freed.len() as u64);
         surplus.pages = self.spare.freed.split_off(fitting as usize);
         surplus
     }

@@ -165,8 +165,7 @@ impl Damaged {
     }
 
     fn segment_bytes(&self) -> u64 {
-        let newest = self.listing.live.last().map(|live| u64::from(live.size));
-        newest.unwrap_or(LogOptions::default().segment_bytes)
+        self.listing.live.last().map_or(LogOptions::default().segment_bytes, |live| u64::from(live.size))
     }
 
     /// A file for the new segment, before anything is changed, so that a full disk cannot interrupt the repair.

@@ -75,8 +75,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         if let Some((_, damage)) = listing.invalid.first() {
             return Err(OpenError::Corrupt(Box::new(damage.clone())));
         }
-        let chain = scan::chain(listing, self.meta.start());
-        let chain = chain.map_err(|missing| self.missing_link(&missing))?;
+        let chain = scan::chain(listing, self.meta.start()).map_err(|missing| self.missing_link(&missing))?;
         self.check_unused(listing, &chain)?;
         let mut recovered = self.begin(&chain);
         for (nth, live) in chain.iter().enumerate() {

@@ -55,8 +55,7 @@ impl<F: Files> Recovery<'_, F> {
     /// Continues a segment whose header is written. `None` if the pages behind `end` cannot be written.
     fn continue_in(&self, live: &LiveSegment, end: u32) -> Result<Option<Tail>, OpenError> {
         let failed = || io_error(self.files, "mapping a segment");
-        let map = self.files.map_to_append(&live.name, end as usize);
-        let map = map.map_err(failed())?;
+        let map = self.files.map_to_append(&live.name, end as usize).map_err(failed())?;
         let window = self.options.ready_window_bytes;
         let warm = map.len().min(end as usize + window);
         if let Err(error) = make_writable(self.files, &map, end as usize..warm) {
@@ -64,8 +63,7 @@ impl<F: Files> Recovery<'_, F> {
             return Ok(None);
         }
         let segment = PreparedSegment { seq: live.seq, map, warm: warm as u32, recycled: false };
-        let tail = Tail::new(segment, live.header.unit.get(), end, None);
-        tail.map(Some).map_err(failed())
+        Tail::new(segment, live.header.unit.get(), end, None).map(Some).map_err(failed())
     }
 
     /// The first segment of a new log. Its header is written with its first batch.
@@ -248,11 +246,9 @@ impl<F: Files> Recovery<'_, F> {
     fn write_header(&self, name: String, header: SegmentHeader, end: u32) -> Result<LiveSegment, OpenError> {
         let writing = || io_error(self.files, "writing a segment");
         let seq = header.segment_seq.get();
-        let header = SegmentHeader { synced_upto: Lsn::new(seq, end).0.into(), ..header };
-        let header = header.sealed();
+        let header = SegmentHeader { synced_upto: Lsn::new(seq, end).0.into(), ..header }.sealed();
         for offset in [0, u64::from(header.unit.get())] {
-            let written = self.files.write(&name, offset, header.as_bytes());
-            written.map_err(writing())?;
+            self.files.write(&name, offset, header.as_bytes()).map_err(writing())?;
         }
         self.files.sync(&name).map_err(writing())?;
         Ok(LiveSegment { seq, name, size: header.segment_size.get() as u32, header })
@@ -262,8 +258,7 @@ impl<F: Files> Recovery<'_, F> {
     fn reset(&mut self, recovered: &mut Recovered) -> Result<(), OpenError> {
         let start = self.meta.start();
         let request = self.next_request(self.options.segment_bytes);
-        let name = make_file(self.files, &request);
-        let name = name.map_err(io_error(self.files, "making a segment"))?;
+        let name = make_file(self.files, &request).map_err(io_error(self.files, "making a segment"))?;
         let header = SegmentHeader {
             flags: SEGMENT_RESET.into(),
             first_batch_seq: recovered.cursor.next_seq.into(),

@@ -94,8 +94,7 @@ impl Listing {
         let obsolete = self.live.iter().filter(|live| !in_chain(live.seq));
         let unused = self.unused.iter().map(|(_, name)| name);
         let pool = self.pool.iter().map(|(name, _)| name);
-        let names = obsolete.map(|live| &live.name).chain(unused).chain(pool);
-        names.cloned().collect()
+        obsolete.map(|live| &live.name).chain(unused).chain(pool).cloned().collect()
     }
 
     fn add<F: Files>(
@@ -183,8 +182,7 @@ impl<'a, F: Files> Reader<'a, F> {
                 self.window = vec![0; len];
             }
             self.at = range.start;
-            let read = self.files.read(self.name, range.start as u64, &mut self.window);
-            read.map_err(reading(self.files, self.name))?;
+            self.files.read(self.name, range.start as u64, &mut self.window).map_err(reading(self.files, self.name))?;
         }
         Ok(self.window.get(range.start - self.at..range.end - self.at))
     }

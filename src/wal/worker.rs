@@ -70,10 +70,7 @@ fn next_task<T>((queue, wake): &(Mutex<Queue<T>>, Condvar), finish: bool) -> Opt
         let now = Instant::now();
         held = match due {
             Some(due) if due <= now || held.stop => return held.tasks.pop_front().map(|(_, task)| task),
-            Some(due) => {
-                let waited = wake.wait_timeout(held, due - now);
-                waited.unwrap_or_else(PoisonError::into_inner).0
-            }
+            Some(due) => wake.wait_timeout(held, due - now).unwrap_or_else(PoisonError::into_inner).0,
             None => wake.wait(held).unwrap_or_else(PoisonError::into_inner),
         };
     }

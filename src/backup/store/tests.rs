@@ -60,8 +60,7 @@ fn what_is_written_is_read_back() {
     assert!(reader.chunk(size + 1, 10).expect("beyond").is_empty());
     assert_eq!(whole[HEAD_LEN..], body);
 
-    let mode = fs::metadata(store.path(&id("a"), SUFFIX)).expect("metadata");
-    assert_eq!(mode.permissions().mode() & 0o777, 0o600);
+    assert_eq!(fs::metadata(store.path(&id("a"), SUFFIX)).expect("metadata").permissions().mode() & 0o777, 0o600);
 }
 
 #[test]

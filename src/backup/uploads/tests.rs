@@ -21,8 +21,7 @@ fn backup(seed: u32) -> (Vec<u8>, u128) {
     machine.apply(&context, command);
     let info = info(9, machine.digest());
     store.create(&id("a"), machine.freeze(), Compression::None, &job(), |_| Ok(info)).expect("made");
-    let bytes = fs::read(dir.path().join("backups").join(format!("a{SUFFIX}")));
-    (bytes.expect("file"), machine.digest())
+    (fs::read(dir.path().join("backups").join(format!("a{SUFFIX}"))).expect("file"), machine.digest())
 }
 
 /// Gives what it has in pieces of all sizes, and breaks off behind it.
@@ -71,8 +70,7 @@ fn an_upload_that_breaks_off_anywhere_goes_on_to_the_same_state() {
             assert_eq!((known.received, known.sum), (at as u64, sum(&whole)));
             assert!(!known.under_way && known.finished.is_none());
         }
-        let taken = sent(&store, "a", (at, &whole[at..]), &whole);
-        assert_eq!(taken.expect("whole"), digest, "{cuts:?}");
+        assert_eq!(sent(&store, "a", (at, &whole[at..]), &whole).expect("whole"), digest, "{cuts:?}");
         assert_eq!(names(dir.path()), ["a.snapshot"]);
         let finished = store.upload(&id("a")).expect("remembered").finished;
         assert_eq!(finished.expect("it ended").size, end as u64);
@@ -103,8 +101,7 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
     assert!(matches!(ended, Err(BackupError::Cancelled(_))));
     let known = store.upload(&id("a")).expect("kept");
     assert_eq!(known.received, whole.len() as u64);
-    let taken = sent(&store, "a", (whole.len(), &[]), &whole);
-    assert_eq!(taken.expect("whole"), digest);
+    assert_eq!(sent(&store, "a", (whole.len(), &[]), &whole).expect("whole"), digest);
     assert_eq!(names(dir.path()), ["a.snapshot"]);
 }
 
@@ -124,16 +121,14 @@ fn two_files_are_never_mixed() {
     assert!(refused("a", half - 1, &whole), "some of it is there");
     assert!(refused("a", half + 1, &whole), "something is missing");
     // What was refused took nothing away.
-    let taken = sent(&store, "a", (half, &whole[half..]), &whole);
-    assert_eq!(taken.expect("whole"), digest);
+    assert_eq!(sent(&store, "a", (half, &whole[half..]), &whole).expect("whole"), digest);
     store.delete(&id("a")).expect("deleted");
 
     // Another file that begins at 0 takes the place of what is kept.
     breaks_off(&store, "a", half, &whole);
     breaks_off(&store, "a", 1000, &other);
     assert!(refused("a", half, &whole), "it gave way");
-    let taken = sent(&store, "a", (1000, &other[1000..]), &other);
-    assert_eq!(taken.expect("whole"), other_digest);
+    assert_eq!(sent(&store, "a", (1000, &other[1000..]), &other).expect("whole"), other_digest);
     store.delete(&id("a")).expect("deleted");
 
     // The right place in the wrong bytes: the sum is over the whole.

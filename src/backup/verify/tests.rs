@@ -86,8 +86,7 @@ fn create(store: &BackupStore, state: &[u8], how: Compression) -> Result<Listed,
 }
 
 fn upload(store: &BackupStore, file: &[u8], machine: Checksum) -> Result<Listed, BackupError> {
-    let taken = store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), machine);
-    taken.map(|(listed, _)| listed)
+    store.receive(&id("sent"), (0, &mut &*file), sum(file), &job(), machine).map(|(listed, _)| listed)
 }
 
 /// Each reader also compares the digest of the state with that in the head.

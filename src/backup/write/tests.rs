@@ -184,8 +184,7 @@ fn a_state_that_borrows_strings_is_checked_and_verified() {
         let restored = scratch.restore(written).map_err(io::Error::other);
         restored.map(|()| info(9, scratch.digest()))
     };
-    let made = store.create_rereading(&id("a"), state.freeze(), Compression::None, &job(), check);
-    made.expect("made");
+    store.create_rereading(&id("a"), state.freeze(), Compression::None, &job(), check).expect("made");
     let verified = store.verify(&id("a"), &job(), empty());
     assert_eq!(verified.expect("verified").machine.view().name, "ann");
     let verified = crate::backup::verify_file(&store.path(&id("a"), SUFFIX), empty(), LIMITS);
@@ -221,8 +220,7 @@ fn a_backup_fails_if_a_starting_node_has_removed_its_file() {
     let first = begin_unseen(&store, PARTIAL, "whole");
     let other = BackupStore::open(store.dir(), LIMITS).expect("opened");
     let _second = begin_unseen(&other, PARTIAL, "half");
-    let failed = store.publish(&id("a"), &first.path, &job());
-    let why = failed.expect_err("its file is gone").to_string();
+    let why = store.publish(&id("a"), &first.path, &job()).expect_err("its file is gone").to_string();
     assert!(why.contains("was removed"), "{why}");
     drop(first);
     assert_eq!(files(&store), ["a.partial"]);

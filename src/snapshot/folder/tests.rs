@@ -21,12 +21,10 @@ fn folder(disk: &MemoryDisk) -> SnapshotFolder<MemoryDisk> {
 fn take(disk: &MemoryDisk, last: LogId, text: &'static str, steps: usize) {
     let folder = folder(disk);
     let head = SnapshotHead { last, configuration: (1, vec![1]), ..SnapshotHead::default() };
-    let written = folder.write(&head, Box::new(Text(text)), &mut |_| Ok(()));
-    written.expect("written");
+    folder.write(&head, Box::new(Text(text)), &mut |_| Ok(())).expect("written");
     let rest: [&dyn Fn() -> io::Result<()>; 3] =
         [&|| folder.sync_written(), &|| folder.name_written(last), &|| folder.sync_names()];
-    let rest = rest.iter().take(steps.saturating_sub(1));
-    rest.for_each(|step| step().expect("done"));
+    rest.iter().take(steps.saturating_sub(1)).for_each(|step| step().expect("done"));
 }
 
 fn chosen(disk: &MemoryDisk, start: LogId, log_ends: u64) -> Result<Option<String>, String> {
@@ -34,8 +32,7 @@ fn chosen(disk: &MemoryDisk, start: LogId, log_ends: u64) -> Result<Option<Strin
     let fits = |last: LogId| last.index <= log_ends;
     let chosen = folder(disk).choose(start, fits, |mut file| {
         text.clear();
-        let read = file.read_to_string(&mut text);
-        Ok(read.map(drop)?)
+        Ok(file.read_to_string(&mut text).map(drop)?)
     });
     let chosen = chosen.map_err(|error| error.to_string())?;
     Ok(chosen.map(|_| text))
@@ -98,12 +95,10 @@ fn an_attempt_that_was_given_up_or_failed_leaves_nothing_behind() {
     take(&disk, LogId::new(1, 10), "longer than the next one", 1);
     let (folder, time_us) = (folder(&disk), 7);
     let head = SnapshotHead { last, time_us, ..SnapshotHead::default() };
-    let sum = folder.write(&head, Box::new(Text("new")), &mut |_| Ok(()));
-    let sum = sum.expect("written");
+    let sum = folder.write(&head, Box::new(Text("new")), &mut |_| Ok(())).expect("written");
     folder.name_written(last).expect("named");
     let mut stop = |_| Err(io::Error::other("the node stops"));
-    let stopped = folder.write(&head, Box::new(Text("newer")), &mut stop);
-    stopped.expect_err("stopped");
+    folder.write(&head, Box::new(Text("newer")), &mut stop).expect_err("stopped");
     assert_eq!(disk.list().expect("names"), [name_of(last)]);
     let chosen = folder.choose(last, |_| true, |_| Ok(()));
     assert_eq!(chosen.expect("usable"), Some(StoredSnapshot { last, time_us, sum }));

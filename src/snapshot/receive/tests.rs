@@ -48,8 +48,7 @@ fn receiver(disk: &MemoryDisk) -> Receiver<MemoryDisk> {
 fn give(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), nth: usize) -> Option<Taken> {
     let bytes = from.1.chunks(CHUNK).nth(nth).expect("a chunk");
     let (id, crc) = (from.0.sum.id(), crc32fast::hash(bytes));
-    let taken = to.chunk(id, (nth * CHUNK) as u64, crc, bytes);
-    taken.expect("the disk works")
+    to.chunk(id, (nth * CHUNK) as u64, crc, bytes).expect("the disk works")
 }
 
 fn give_all(to: &mut Receiver<MemoryDisk>, from: &(Offered, Vec<u8>), which: Range<usize>) {
@@ -95,8 +94,7 @@ fn any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_missin
                 _ => {
                     let id = from.0.sum.id();
                     let offset = (next * CHUNK) as u64;
-                    let wrong = to.chunk(id, offset, 5, &[1; CHUNK]);
-                    wrong.expect("the disk works").expect("of this snapshot")
+                    to.chunk(id, offset, 5, &[1; CHUNK]).expect("the disk works").expect("of this snapshot")
                 }
             };
             let now = match state {
@@ -232,8 +230,7 @@ fn a_transfer_resumes_after_the_last_whole_chunk_on_disk() {
     let (id, len, chunk) = (offered.sum.id(), offered.sum.len, CHUNK as u64);
     for (on_disk, next) in [(chunk - 1, 0), (chunk + 1, chunk), (len - 1, 5 * chunk), (len + 1, 0)] {
         let disk = MemoryDisk::new();
-        let written = disk.write(&partial_of(id), 0, &vec![9; on_disk as usize]);
-        written.expect("written");
+        disk.write(&partial_of(id), 0, &vec![9; on_disk as usize]).expect("written");
         let mut to = receiver(&disk);
         assert_eq!(to.offer(offered).ok(), Some(Taken::Next(next)));
         assert!(to.holds(id, next) && !to.holds(id, next + 1) && !to.holds(id + 1, 0));

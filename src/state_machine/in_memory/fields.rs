@@ -227,8 +227,7 @@ impl Visitor<'_> for Wide {
     }
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<i128, E> {
-        let number = bytes.try_into().map(i128::from_be_bytes);
-        number.map_err(|_| E::invalid_length(bytes.len(), &"16 bytes"))
+        bytes.try_into().map(i128::from_be_bytes).map_err(|_| E::invalid_length(bytes.len(), &"16 bytes"))
     }
 }
 

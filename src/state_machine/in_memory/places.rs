@@ -65,8 +65,7 @@ fn visit_fields<'a>(
 }
 
 pub(super) fn skip_value(rest: &mut &[u8]) -> Option<()> {
-    let skipped = IgnoredAny::deserialize(&mut Deserializer::new(rest));
-    skipped.ok().map(drop)
+    IgnoredAny::deserialize(&mut Deserializer::new(rest)).ok().map(drop)
 }
 
 fn at_position(place: u64, position: u32) -> u64 {

@@ -55,8 +55,7 @@ fn check_json_rules<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<()> {
 
 /// Improves on the `error` of the plain decoder, which names neither the field nor what it has expected.
 pub(super) fn explained<V: DeserializeOwned>(bytes: &[u8], error: io::Error) -> io::Error {
-    let again = follow::<V>(bytes, &mut Tracker::new(Mode::Explaining));
-    again.err().unwrap_or(error)
+    follow::<V>(bytes, &mut Tracker::new(Mode::Explaining)).err().unwrap_or(error)
 }
 
 /// Decodes a request whose nesting is known to be bounded. An error names the field at fault.

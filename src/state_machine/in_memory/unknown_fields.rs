@@ -28,8 +28,7 @@ pub(crate) fn deny_unknown_fields<C: Serialize + DeserializeOwned>(sent: &[u8]) 
     // This bounds the nesting for all that follows.
     read::<IgnoredAny>(sent, COMMAND_DEPTH).map_err(invalid)?;
     let mut tracker = Tracker::default();
-    let decoded = follow::<C>(sent, &mut tracker);
-    let command = decoded.map_err(|error| invalid(explained::<C>(sent, error)))?;
+    let command = follow::<C>(sent, &mut tracker).map_err(|error| invalid(explained::<C>(sent, error)))?;
     match first_unknown(sent, &command, &tracker) {
         Some(path) => {
             Err(CommandError { field: "command".to_owned(), why: format!("unknown field `{}`", path.escape_debug()) })

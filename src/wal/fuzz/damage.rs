@@ -209,8 +209,8 @@ fn seal_again(name: &str, file: &mut [u8]) {
 fn read_all(log: &LogStorage<Memory>) -> Result<(), String> {
     let mut next = log.first_index();
     while next <= log.last().index {
-        let read = log.read(next, log.last().index, 4096);
-        let read = read.map_err(|error| format!("an opened log cannot be read: {error}"))?;
+        let read =
+            log.read(next, log.last().index, 4096).map_err(|error| format!("an opened log cannot be read: {error}"))?;
         next = read.last + 1;
     }
     Ok(())

@@ -291,8 +291,7 @@ impl Model<'_> {
             return Ok(());
         }
         let start = common[self.draw.below(common.len() as u64) as usize];
-        let done = rig.log.compact(start);
-        done.map_err(|error| format!("compaction to {start}: {error}"))?;
+        rig.log.compact(start).map_err(|error| format!("compaction to {start}: {error}"))?;
         self.states.starts_at(self.next + 1, start);
         Ok(())
     }

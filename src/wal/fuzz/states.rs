@@ -63,8 +63,7 @@ impl Found {
         let mut configurations = Vec::new();
         let mut next = log.first_index();
         while next <= last {
-            let read = log.read(next, last, 20_000);
-            let read = read.map_err(|error| format!("reading back {next}: {error}"))?;
+            let read = log.read(next, last, 20_000).map_err(|error| format!("reading back {next}: {error}"))?;
             for found in read.runs.into_iter().flat_map(entry::entries) {
                 let found = found.map_err(|error| error.to_string())?;
                 let id = found.id;
@@ -119,8 +118,7 @@ impl States {
 
     /// What the log shows now.
     pub(super) fn current(&self) -> State {
-        let newest = self.list.last().cloned().unwrap_or_default();
-        newest.from(self.newest_start())
+        self.list.last().cloned().unwrap_or_default().from(self.newest_start())
     }
 
     /// Adds what write `id` makes of [`current`](Self::current). What a log start covers that is not
@@ -194,8 +192,7 @@ impl States {
         let known = first.is_some_and(exact) || reachable.any(|state| exact(state) || on_the_way(state));
         if !known {
             let same = |state: &State| {
-                let pairs = seen(state).entries.into_iter().zip(&found.entries);
-                pairs.take_while(|(a, b)| a == *b).count()
+                seen(state).entries.into_iter().zip(&found.entries).take_while(|(a, b)| a == *b).count()
             };
             let known = self.list.iter().map(|state| {
                 let start = state.start;

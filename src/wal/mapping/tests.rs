@@ -185,8 +185,7 @@ fn prefers_huge_pages(address: usize) -> bool {
         Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
     };
     let is_other = |line: &&str| !range(line).is_some_and(|range| range.contains(&address));
-    let mut lines = smaps.lines().skip_while(is_other);
-    let flags = lines.find(|line| line.starts_with("VmFlags:"));
+    let flags = smaps.lines().skip_while(is_other).find(|line| line.starts_with("VmFlags:"));
     flags.expect("flags").split(' ').any(|flag| flag == "hg")
 }
 
@@ -196,8 +195,7 @@ fn only_memory_that_is_written_directly_asks_for_huge_pages() {
     let (page, (file, _)) = (page_size(), filled());
     for is_direct in [false, true] {
         let direct = is_direct.then(|| file.try_clone().and_then(DirectSegment::new));
-        let map = Mapping::private(&file, page).expect("mapped");
-        let map = map.with_direct(direct.transpose().expect("a descriptor"));
+        let map = Mapping::private(&file, page).expect("mapped").with_direct(direct.transpose().expect("a descriptor"));
         let asks = [0, 1, 3].map(|nth| prefers_huge_pages(map.raw.as_ptr().addr() + nth * page));
         assert_eq!(asks, [false, is_direct && exist, is_direct && exist]);
     }

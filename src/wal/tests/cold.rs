@@ -86,8 +86,7 @@ fn pages_that_are_not_durable_are_not_released() {
     let dir = tempfile::tempdir().expect("directory");
     let (sender, events) = std::sync::mpsc::channel();
     let sink = Arc::new(move |event| _ = sender.send(event));
-    let medium = MappedDir::open(dir.path(), sink, &options).expect("opens");
-    let medium = medium.with_direct_writes(is_direct());
+    let medium = MappedDir::open(dir.path(), sink, &options).expect("opens").with_direct_writes(is_direct());
     let log = LogStorage::open_checked(medium, IDENTITY, options).expect("opens");
     let mut rig = Rig::over(log, Events::default());
     rig.append(1, &[1]);

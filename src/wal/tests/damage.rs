@@ -138,8 +138,7 @@ fn in_the_same_boot_the_last_batch_is_not_taken_for_torn() {
 /// Offset of the last batch.
 fn last_batch(bytes: &[u8]) -> usize {
     let magic = crate::wal::layout::BATCH_MAGIC.to_le_bytes();
-    let mut units = (8192..bytes.len()).step_by(4096);
-    units.rfind(|&at| bytes[at..at + 4] == magic).expect("a batch")
+    (8192..bytes.len()).step_by(4096).rfind(|&at| bytes[at..at + 4] == magic).expect("a batch")
 }
 
 #[test]
@@ -270,8 +269,7 @@ fn damage_in_entries_that_an_earlier_start_copied_is_refused() {
     let mut copied = disk.image();
     copied.remove("HINT");
     assert!(matches!(outcome(&copied, &all, true), Outcome::Exact));
-    let tail = copied.values_mut().rfind(|it| it.starts_with(b"cnvrSEGM"));
-    let tail = tail.expect("a live segment");
+    let tail = copied.values_mut().rfind(|it| it.starts_with(b"cnvrSEGM")).expect("a live segment");
     let at = last_batch(tail);
     tail[at + 64 + 40] ^= 4;
     let Outcome::Refused(OpenError::Corrupt(damage)) = outcome(&copied, &all, true) else {

@@ -18,8 +18,7 @@ fn open(dir: &Path) -> Result<(LogStorage<MappedDir>, Receiver<MediumEvent>), Op
     let sink = Arc::new(move |event| _ = sender.send(event));
     let mut options = small_for(real_unit());
     options.allow_unsupported_fs = true;
-    let medium = MappedDir::open(dir, sink, &options)?;
-    let medium = medium.with_direct_writes(is_direct());
+    let medium = MappedDir::open(dir, sink, &options)?.with_direct_writes(is_direct());
     Ok((LogStorage::open_checked(medium, IDENTITY, options)?, events))
 }
 
@@ -28,10 +27,8 @@ fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec
     // The lane keeps its order.
     let end = || MediumEvent(Event::Disk { room: None, usable: None, replaced: None });
     (log.medium).submit(Lane::Prepare, Duration::ZERO, Box::new(end));
-    let events = events.iter();
-    let before = events.take_while(|it| !matches!(it.0, Event::Disk { room: None, .. }));
-    let looks = before.filter(|it| matches!(it.0, Event::Disk { .. }));
-    looks.collect()
+    let before = events.iter().take_while(|it| !matches!(it.0, Event::Disk { room: None, .. }));
+    before.filter(|it| matches!(it.0, Event::Disk { .. })).collect()
 }
 
 #[test]

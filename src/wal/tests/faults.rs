@@ -151,8 +151,7 @@ fn recovery_cut_off_at_every_step_comes_to_the_same() {
                 disk.fail_after(step);
                 drop(try_open(&disk, small()));
                 disk.crash(crash);
-                let rig = try_open(&disk, small());
-                let rig = rig.unwrap_or_else(|error| panic!("step {step}, {crash:?}: {error}"));
+                let rig = try_open(&disk, small()).unwrap_or_else(|error| panic!("step {step}, {crash:?}: {error}"));
                 let found = rig.read_all();
                 // Entries that only the page cache held are still unacknowledged until an open
                 // has returned; a power cut may take them.
@@ -317,8 +316,7 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
     image.remove("seg-0000000000000002.wal").expect("prepared");
     let disk = MemoryDisk::from_image(&image);
     disk.set_quota(Some(1));
-    let refused = try_open(&disk, small()).err();
-    let refused = refused.expect("refused");
+    let refused = try_open(&disk, small()).err().expect("refused");
     assert!(matches!(refused, OpenError::Io { .. }), "{refused}");
     disk.set_quota(None);
     assert_eq!(open(&disk).read_all(), before);
@@ -411,8 +409,7 @@ fn a_vote_is_durable_in_both_slots_before_it_is_reported() {
 #[test]
 fn the_first_entry_is_never_there_without_its_founder() {
     let founder = Incarnation([9; 16]);
-    let crashes = (0..40).map(Crash::Subset);
-    for crash in crashes.chain([Crash::Kill, Crash::PowerCut]) {
+    for crash in (0..40).map(Crash::Subset).chain([Crash::Kill, Crash::PowerCut]) {
         let mut seen = Vec::new();
         for steps in 0..4 {
             let disk = MemoryDisk::new();

@@ -406,8 +406,7 @@ fn cold_segments_are_unmapped_on_a_lane() {
     rig.drain(&stepper);
     // The disk of this test holds one, the task another.
     let holders = |rig: &Rig<Memory>| {
-        let cold = rig.log.segments.iter().filter(|one| one.map.is_none());
-        cold.map(|one| one.pinned.strong_count()).max()
+        rig.log.segments.iter().filter(|one| one.map.is_none()).map(|one| one.pinned.strong_count()).max()
     };
     let mut handed_over = 0;
     for _ in 0..60 {
@@ -430,8 +429,7 @@ fn no_more_free_segments_are_kept_than_the_pool_holds() {
         }
         rig.compact(1, 80);
         rig.settle();
-        let names = disk.image().into_keys();
-        let free = names.filter(|name| name.starts_with("pool-"));
+        let free = disk.image().into_keys().filter(|name| name.starts_with("pool-"));
         assert_eq!(free.count(), pool_segments);
     }
 }

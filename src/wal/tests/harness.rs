@@ -26,8 +26,7 @@ pub(super) fn small() -> LogOptions {
 
 /// The unit of writing in a temporary directory, which follows this machine's pages.
 pub(super) fn real_unit() -> u32 {
-    let files = DirReader::open(std::env::temp_dir());
-    files.expect("a directory").unit()
+    DirReader::open(std::env::temp_dir()).expect("a directory").unit()
 }
 
 /// Whether logs on real files have direct writes, as under `tests/direct-writes`.
@@ -107,13 +106,11 @@ pub(super) fn entries(first: LogIndex, lens: &[usize]) -> Vec<NewEntry> {
 
 /// Why a log in these files does not open.
 pub(super) fn refused(image: &Image) -> OpenError {
-    let opened = try_open(&MemoryDisk::from_image(image), tiny());
-    opened.err().expect("refused")
+    try_open(&MemoryDisk::from_image(image), tiny()).err().expect("refused")
 }
 
 pub(super) fn segments(image: &Image) -> Vec<String> {
-    let names = image.keys().filter(|name| name.starts_with("seg-"));
-    names.cloned().collect()
+    image.keys().filter(|name| name.starts_with("seg-")).cloned().collect()
 }
 
 /// Overwrites up to `most` bytes of a random file, or now and then cuts or removes it. Returns its name.
@@ -126,8 +123,7 @@ pub(super) fn damage(image: &mut Image, random: &mut Random, most: u64) -> Strin
         1 => bytes.truncate(at),
         _ => {
             let len = random.below(most) as usize;
-            let damaged = bytes.iter_mut().skip(at).take(len);
-            damaged.for_each(|byte| *byte = random.next() as u8);
+            bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = random.next() as u8);
         }
     }
     name
@@ -174,8 +170,7 @@ impl<M: Medium> Rig<M> {
     }
 
     pub(super) fn vote(&mut self, term: u64, node: u64) -> WriteId {
-        let written = self.try_write(Some(state(term, node)), None, Append::None);
-        written.expect("written")
+        self.try_write(Some(state(term, node)), None, Append::None).expect("written")
     }
 
     pub(super) fn compact(&mut self, term: u64, index: LogIndex) {
@@ -185,8 +180,7 @@ impl<M: Medium> Rig<M> {
 
     /// Replaces `from` and everything after it.
     pub(super) fn replace(&mut self, from: LogIndex, term: u64, lens: &[usize]) -> WriteId {
-        let written = self.try_write(None, Some(from), own(from, term, &entries(from, lens)));
-        written.expect("written")
+        self.try_write(None, Some(from), own(from, term, &entries(from, lens))).expect("written")
     }
 
     pub(super) fn try_settle(&mut self) -> Result<WriteId, LogFailure> {

@@ -35,8 +35,7 @@ impl OnFiles {
         };
         let (sender, events) = channel();
         let sink = Arc::new(move |event| _ = sender.send(event));
-        let medium = MappedDir::open(dir, sink, &options).expect("opens");
-        let medium = medium.with_direct_writes(is_direct());
+        let medium = MappedDir::open(dir, sink, &options).expect("opens").with_direct_writes(is_direct());
         let log = LogStorage::open(medium, IDENTITY, options).expect("opens");
         let rig = Rig::over(log, Events::default());
         Self { rig, events }
@@ -62,8 +61,7 @@ impl OnFiles {
     }
 
     fn read(&self, index: LogIndex) -> Bytes {
-        let read = self.rig.log.read(index, index, 1);
-        read.expect("readable").runs.remove(0)
+        self.rig.log.read(index, index, 1).expect("readable").runs.remove(0)
     }
 
     /// The durable bytes that are read from memory, and the pages that wait for reuse.

@@ -165,8 +165,7 @@ fn the_log_survives_a_kill_while_batches_are_written_through() {
         let (promised, all) = (rig.log.durable(), rig.log.last().index);
         drop(rig);
         disk.crash(Crash::Kill);
-        let rig = try_open(&disk, small());
-        let rig = rig.unwrap_or_else(|error| panic!("cut after {cut}: {error}"));
+        let rig = try_open(&disk, small()).unwrap_or_else(|error| panic!("cut after {cut}: {error}"));
         let last = rig.log.last().index;
         assert!((promised..=all).contains(&last), "cut after {cut}");
         assert!(!whole || last == all);

@@ -312,8 +312,7 @@ impl Moment {
     fn check(&self, dir: &Path) -> Result<(), String> {
         let options = options(SyncPolicy::Sync, WriteMode::Auto);
         let medium = MappedDir::open(dir, Arc::new(|_| ()), &options).expect("opens");
-        let log = LogStorage::open_checked(medium, IDENTITY, options);
-        let log = log.map_err(|error| format!("refused: {error}"))?;
+        let log = LogStorage::open_checked(medium, IDENTITY, options).map_err(|error| format!("refused: {error}"))?;
         let (index, term) = self.acknowledged;
         let (last, hard) = (log.last(), log.hard_state());
         if last.index < index || hard.term < term {

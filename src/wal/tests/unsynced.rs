@@ -159,8 +159,7 @@ impl Cut {
         let disk = MemoryDisk::from_image(&image);
         disk.crash(Crash::PowerCut); // another boot: the page cache proves nothing
         let masks: Vec<u8> = (0..self.dirty.len()).map(sectors).collect();
-        let rig = try_open(&disk, tiny());
-        let rig = rig.unwrap_or_else(|error| panic!("{masks:x?}: refused: {error}"));
+        let rig = try_open(&disk, tiny()).unwrap_or_else(|error| panic!("{masks:x?}: refused: {error}"));
         let found = rig.read_all();
         let within = self.written.starts_with(&found) && found.starts_with(&self.durable);
         let ids = rig.ids();

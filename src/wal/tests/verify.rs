@@ -246,8 +246,7 @@ fn a_stopped_log_tells_the_terms_and_configurations_behind_its_start() {
     for index in 1..=4 {
         let mut list = entries(index, &[20]);
         list[0].kind = EntryKind::Configuration;
-        let written = rig.try_write(None, None, own(index, index + 10, &list));
-        written.expect("written");
+        rig.try_write(None, None, own(index, index + 10, &list)).expect("written");
     }
     rig.settle();
     rig.compact(12, 2);

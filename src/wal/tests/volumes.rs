@@ -34,8 +34,7 @@ impl Files for Volume {
 
     fn write(&self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         for (at, page) in (offset..).step_by(4096).zip(bytes.chunks(4096)) {
-            let free = self.free_pages.load(Ordering::Relaxed).checked_sub(1);
-            let free = free.ok_or(io::ErrorKind::StorageFull)?;
+            let free = self.free_pages.load(Ordering::Relaxed).checked_sub(1).ok_or(io::ErrorKind::StorageFull)?;
             self.free_pages.store(free, Ordering::Relaxed);
             self.disk.write(name, at, page)?;
         }
