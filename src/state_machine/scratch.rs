@@ -53,7 +53,7 @@ mod tests {
         let parent = tempfile::tempdir().expect("a directory");
         let names = || {
             let entries = fs::read_dir(&parent).expect("readable");
-            let mut names: Vec<_> = entries.map(|it| it.expect("entry").file_name()).collect();
+            let mut names: Vec<_> = entries.map(|entry| entry.expect("entry").file_name()).collect();
             names.sort();
             names
         };

@@ -75,7 +75,7 @@ fn restore(field: &str, value: impl Serialize) -> Result<String, RestoreError> {
 
 #[test]
 fn a_fingerprint_ignores_order_widths_and_empty_fields() {
-    let sets = || HashMap::<u8, HashSet<u8>>::from_iter((0..20).map(|it| (it, (0..it).collect())));
+    let sets = || HashMap::<u8, HashSet<u8>>::from_iter((0..20).map(|key| (key, (0..key).collect())));
     assert_eq!(hash(sets()), hash(sets()));
     assert_eq!(hash(vec![1_u8, 2]), hash(vec![2_i64, 1]));
     assert_eq!(hash(f64::NAN), hash(-f32::NAN));

@@ -99,7 +99,7 @@ fn pages_that_are_not_durable_are_not_released() {
     for index in 2..12 {
         rig.append(1, &[LEN]);
         rig.log.tick(index * 1_000_000);
-        assert!(rig.log.segments.iter().all(|it| it.released == 0));
+        assert!(rig.log.segments.iter().all(|segment| segment.released == 0));
     }
     assert_eq!((rig.log.durable(), rig.log.segments()), (1, 2));
     assert_eq!(rig.read_all()[1].payload, payload(2, LEN));

@@ -269,7 +269,7 @@ fn damage_in_entries_that_an_earlier_start_copied_is_refused() {
     let mut copied = disk.image();
     copied.remove("HINT");
     assert!(matches!(outcome(&copied, &all, true), Outcome::Exact));
-    let tail = copied.values_mut().rfind(|it| it.starts_with(b"cnvrSEGM")).expect("a live segment");
+    let tail = copied.values_mut().rfind(|bytes| bytes.starts_with(b"cnvrSEGM")).expect("a live segment");
     let at = last_batch(tail);
     tail[at + 64 + 40] ^= 4;
     let Outcome::Refused(OpenError::Corrupt(damage)) = outcome(&copied, &all, true) else {

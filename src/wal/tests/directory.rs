@@ -27,8 +27,8 @@ fn looks(log: &mut LogStorage<MappedDir>, events: &Receiver<MediumEvent>) -> Vec
     // The lane keeps its order.
     let end = || MediumEvent(Event::Disk { room: None, usable: None, replaced: None });
     (log.medium).submit(Lane::Prepare, Duration::ZERO, Box::new(end));
-    let before = events.iter().take_while(|it| !matches!(it.0, Event::Disk { room: None, .. }));
-    before.filter(|it| matches!(it.0, Event::Disk { .. })).collect()
+    let before = events.iter().take_while(|event| !matches!(event.0, Event::Disk { room: None, .. }));
+    before.filter(|event| matches!(event.0, Event::Disk { .. })).collect()
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn what_lies_behind_damage_is_shown_too() {
     // The third batch of the first segment: each takes one unit.
     damaged.get_mut(&name).expect("there")[8192 + 2 * 4096 + 200] ^= 8;
     let seen = dump(&damaged).expect("readable");
-    let missing: Vec<u64> = (1..=80).filter(|it| !seen.indexes.contains(it)).collect();
+    let missing: Vec<u64> = (1..=80).filter(|index| !seen.indexes.contains(index)).collect();
     assert_eq!(missing, [5, 6]);
     assert_eq!(seen.stops, [(name, 8192 + 2 * 4096)]);
     assert_eq!(seen.behind.first(), Some(&7));

@@ -220,7 +220,7 @@ fn a_repair_on_a_full_disk_leaves_the_files_of_the_log_as_they_were() {
     let (_, damaged) = damages(&image().0).remove(0);
     let disk = rebooted(&damaged);
     let plan = plan_repair(&disk).expect("damaged");
-    let size = |image: &Image| image.values().map(|it| it.len() as u64).sum::<u64>();
+    let size = |image: &Image| image.values().map(|bytes| bytes.len() as u64).sum::<u64>();
     let copies = plan.copied.iter().map(|name| damaged[name].len() as u64);
     // There is room for the copies, but not for a new segment.
     disk.set_quota(Some(size(&damaged) + copies.sum::<u64>() + 4096));

@@ -260,7 +260,7 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
             let mut next = events.recv_timeout(wait).ok();
             while let Some(event) = next {
                 if let Some(done) = log.handle(event).expect("no failure") {
-                    let known = written.iter().rfind(|it: &&(u64, u64, u64)| it.0 <= done);
+                    let known = written.iter().rfind(|write: &&(u64, u64, u64)| write.0 <= done);
                     let &(_, index, term) = known.expect("never empty");
                     files.index.store(index, Ordering::SeqCst);
                     files.term.store(term, Ordering::SeqCst);

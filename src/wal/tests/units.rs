@@ -102,7 +102,7 @@ fn a_log_that_moves_to_a_larger_unit_keeps_its_size() {
             drop(rig);
             disk.crash(Crash::PowerCut);
             let names = disk.list().expect("names");
-            let bytes: u64 = names.iter().map(|it| disk.size(it).expect("there")).sum();
+            let bytes: u64 = names.iter().map(|name| disk.size(name).expect("there")).sum();
             assert!(bytes < 5 * options().segment_bytes, "{end:?}: {names:?}");
             // After a failed sync, the page cache may hold the only copy.
             assert_eq!(first().file != before, end == FailedSync, "{end:?}");

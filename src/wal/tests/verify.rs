@@ -55,7 +55,7 @@ fn a_clean_log_and_an_unclean_one_are_told_apart() {
     assert_eq!(clean.end, LogEnd::Clean);
     assert_eq!((clean.last.index, clean.node), (120, 3));
     assert!(clean.segments.len() > 2, "{:?}", clean.segments);
-    let ranges: Vec<_> = clean.segments.iter().filter_map(|it| it.range).collect();
+    let ranges: Vec<_> = clean.segments.iter().filter_map(|segment| segment.range).collect();
     assert_eq!((ranges[0].0, ranges[ranges.len() - 1].1), (1, 120));
     assert!(ranges.windows(2).all(|pair| pair[0].1 + 1 == pair[1].0));
     let unclean = verify(&MemoryDisk::from_image(&image(60, false)), false).expect("opens");
@@ -148,7 +148,7 @@ fn all_frames_are_counted_after_a_truncation() {
     rig.replace(3, 4, &[40]);
     rig.settle();
     let verified = verify(&disk, false).expect("opens");
-    let bytes: u64 = verified.segments.iter().map(|it| it.frame_bytes).sum();
+    let bytes: u64 = verified.segments.iter().map(|segment| segment.frame_bytes).sum();
     let expected = [100, 200, 40].map(|len| frame_len(len) as u64);
     assert_eq!(bytes, expected.iter().sum::<u64>());
     assert_eq!(rig.log.extent(), (1, bytes));
@@ -255,6 +255,6 @@ fn a_stopped_log_tells_the_terms_and_configurations_behind_its_start() {
     let log = OfflineLog::read(&disk, false).expect("whole");
     let terms = [1, 2, 3, 4, 5].map(|index| log.term(index));
     assert_eq!(terms, [None, Some(12), Some(13), Some(14), None]);
-    let indexes: Vec<_> = log.configurations().map(|it| it.id.index).collect();
+    let indexes: Vec<_> = log.configurations().map(|entry| entry.id.index).collect();
     assert_eq!(indexes, [3, 4]);
 }
