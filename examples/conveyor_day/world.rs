@@ -17,7 +17,7 @@ const WORDS: [&str; 10] =
 /// A consumer group.
 #[derive(Default)]
 pub(crate) struct Group {
-    /// Its generation.
+    /// The generation of the group.
     pub(crate) generation: u64,
     /// Members and their partitions.
     pub(crate) members: BTreeMap<String, Vec<u32>>,
@@ -37,7 +37,7 @@ pub(crate) struct Sidecar {
     pub(crate) id: String,
     /// The group that its service joins.
     pub(crate) group: usize,
-    /// Its pipelines.
+    /// The pipelines that the sidecar runs.
     pub(crate) pipelines: Vec<usize>,
     /// Whether it is registered.
     pub(crate) present: bool,

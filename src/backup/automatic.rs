@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(due(5, now), None);
         let next = due(6, now).expect("something new");
         assert!(next > now + Duration::from_secs(3000));
-        // It stays due, since then, until it is made.
+        // The backup stays due, since then, until it is made.
         assert_eq!(due(6, now + Duration::from_secs(4000)), Some(next));
         assert_eq!(due(6, now - Duration::from_secs(3000)), Some(next));
         let set_back = now - Duration::from_secs(4000);

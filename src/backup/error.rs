@@ -30,7 +30,7 @@ pub enum BackupError {
         /// The reason, and what to do.
         why: String,
     },
-    /// It exceeds a limit.
+    /// The backup exceeds a limit.
     #[error("backup {id} is refused: {why}")]
     TooLarge {
         /// The name of the backup.

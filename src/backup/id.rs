@@ -9,7 +9,7 @@ const MAX_LEN: usize = 128;
 ///
 /// Clients choose names and the store joins them to its path, so no name may lead out of the directory.
 ///
-/// It is safe as a part of a path: it holds no separator or NUL, and names no parent directory or hidden file.
+/// A name is safe as a part of a path: it holds no separator or NUL, and names no parent directory or hidden file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackupId(String);
 

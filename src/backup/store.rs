@@ -168,7 +168,7 @@ impl BackupStore {
     pub fn delete(&self, id: &BackupId) -> Result<(), BackupError> {
         let path = self.path(id, SUFFIX);
         let kept = self.uploads.forget(id);
-        // It is not freed in steps, which would empty a bind mount of the file.
+        // The file is not freed in steps, which would empty a bind mount of it.
         match fs::remove_file(&path) {
             Ok(()) => {
                 // If a power failure undoes this, the backup can be deleted again.

@@ -1,7 +1,7 @@
 //! Returns freed memory to the system, which glibc's allocator does not do by itself.
 //!
-//! It gives each thread an arena, and reuses a freed block only within that arena. A state that one thread has loaded
-//! and another one has replaced therefore stays resident twice.
+//! The allocator gives each thread an arena, and reuses a freed block only within that arena. A state that one thread
+//! has loaded and another one has replaced therefore stays resident twice.
 
 #![allow(unsafe_code)]
 
@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A state is large if it is encoded in at least this many bytes.
 const LARGE_STATE: u64 = 16 << 20;
-/// It must also be one part in this many of the heap. Two copies in memory can take 20 times their encoding.
+/// A large state must also be one part in this many of the heap. Two copies in memory can take 20 times their encoding.
 const STATE_DIVISOR: u64 = 32;
 
 static IS_OWN: AtomicBool = AtomicBool::new(false);

@@ -1,7 +1,7 @@
 //! Snapshots of a replica, which replace the front of its log.
 //!
-//! They are kept in the log's directory and written through its [`Files`](crate::wal::Files), so that a simulation can
-//! crash them too.
+//! Snapshots are kept in the log's directory and written through its [`Files`](crate::wal::Files), so that a simulation
+//! can crash them too.
 
 mod attempts;
 mod export;

@@ -36,7 +36,7 @@ pub struct SnapshotOptions {
     /// Entries that the log keeps at most before the newest snapshot for a reachable peer that is further behind, or
     /// that is receiving a snapshot. Default 400,000.
     ///
-    /// They are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
+    /// These entries are also limited in bytes: the whole log then holds at most the bytes between two snapshots, plus
     /// `keep_tail_bytes` or the size of the snapshot, whichever is larger.
     pub keep_for_peers_entries: u64,
     /// Limit of the rate at which a snapshot is written to disk, bytes a second. Default 256 MiB.

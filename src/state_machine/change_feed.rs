@@ -1,6 +1,6 @@
 //! The change feed: which records of the state an entry changed, for those who watch them.
 //!
-//! It stands beside the state: neither a response nor the digest depends on whether changes are recorded.
+//! The feed stands beside the state: neither a response nor the digest depends on whether changes are recorded.
 
 pub(super) mod packed;
 

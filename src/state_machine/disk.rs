@@ -108,8 +108,9 @@ pub trait DiskStateMachine: Sized + Send + 'static {
     /// Writes the whole state, without the records, to `out`. Implement it, and set
     /// [`EXPORTS_STREAM`](Self::EXPORTS_STREAM), if the store copies itself in one piece, as with SQLite's backup API.
     ///
-    /// It is called once for an export, and the bytes may differ between calls. The node keeps them in a file of its
-    /// data directory, from which transfers resume. Writing to `out` or flushing it fails once the node shuts down.
+    /// This method is called once for an export, and the bytes may differ between calls. The node keeps them in a file
+    /// of its data directory, from which transfers resume. Writing to `out` or flushing it fails once the node shuts
+    /// down.
     fn export_stream(view: &Self::View, out: &mut dyn Write) -> Result<(), StoreError> {
         let mut next = Some(Vec::new());
         let mut part = Vec::new();

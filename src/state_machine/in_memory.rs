@@ -47,9 +47,9 @@ const DIGEST_BITS: u32 = 112;
 /// A state in memory that needs only [`apply`](Self::apply). Start a node with it in an [`InMemory`]. The
 /// [front page](crate) has an example.
 ///
-/// It must be deterministic, as a [`StateMachine`]. Readers get the state itself. If its `clone` is costly, a command
-/// clones it only while a snapshot is being written or a reader holds on to it, so std collections will do. From about
-/// a million keys, use persistent ones, such as those of the crate `imbl`.
+/// The state must be deterministic, as a [`StateMachine`]. Readers get the state itself. If its `clone` is costly, a
+/// command clones it only while a snapshot is being written or a reader holds on to it, so std collections will do.
+/// From about a million keys, use persistent ones, such as those of the crate `imbl`.
 ///
 /// Commands, responses and snapshots are stored as MessagePack, with the names of fields and variants and every bit of
 /// a float. As in JSON, `Some(None)` and `Some(())` are read as `None`, so use an enum in their place.

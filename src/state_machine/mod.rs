@@ -71,7 +71,7 @@ pub enum RestoreError {
     /// Reading it failed.
     #[error("the snapshot cannot be read: {0}")]
     Io(#[from] io::Error),
-    /// It is damaged or of an unknown version.
+    /// The snapshot is damaged or of an unknown version.
     #[error("the snapshot is not valid: {0}")]
     Invalid(String),
 }
@@ -188,10 +188,10 @@ pub trait StateMachine: Send + 'static {
 
     /// Applies one committed command and returns its response.
     ///
-    /// It must be deterministic: take the time and random seeds from `context`. To refuse a command, return a response
-    /// that says so. A panic stops the state machine of every node at this entry, until the program is mended or an
-    /// operator [skips](crate::RaftNode::skip_entry) the entry. To rebuild the state for readers, the node may then
-    /// call `apply` again for earlier commands.
+    /// This method must be deterministic: take the time and random seeds from `context`. To refuse a command, return a
+    /// response that says so. A panic stops the state machine of every node at this entry, until the program is mended
+    /// or an operator [skips](crate::RaftNode::skip_entry) the entry. To rebuild the state for readers, the node may
+    /// then call `apply` again for earlier commands.
     ///
     /// Do not wait here for a task that reads the state. That read waits for this command unless the node has kept a
     /// view, which it does only while the copies for it are cheap. `docs/state-machines.md` has the rules.
@@ -300,8 +300,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Lists the existing records, which a new watcher receives before any change.
     ///
-    /// It visits the records whose keys begin with `prefix` and come after the key `after`, until `visit` returns
-    /// `false`. Any order will do, provided that it is always the same.
+    /// This method visits the records whose keys begin with `prefix` and come after the key `after`, until `visit`
+    /// returns `false`. Any order will do, provided that it is always the same.
     ///
     /// ```
     /// # use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ impl ScratchDir {
             let entry = entry?;
             let is_scratch = entry.file_name().to_string_lossy().starts_with(PREFIX);
             if is_scratch && File::open(entry.path()).is_ok_and(|dir| dir.try_lock().is_ok()) {
-                // It may belong to another user.
+                // The directory may belong to another user.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }

@@ -211,7 +211,7 @@ pub struct LogFailure(pub(crate) String);
 /// Why entries could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// A snapshot has replaced them.
+    /// A snapshot has replaced the entries.
     #[error("index {wanted} was compacted away; the log starts at {first}")]
     Compacted {
         /// The requested index.
@@ -219,7 +219,7 @@ pub enum ReadError {
         /// The first index of the log.
         first: LogIndex,
     },
-    /// They do not exist yet.
+    /// The entries do not exist yet.
     #[error("index {wanted} is beyond the end of the log at {last}")]
     Beyond {
         /// The requested index.
@@ -227,7 +227,7 @@ pub enum ReadError {
         /// The last index of the log.
         last: LogIndex,
     },
-    /// They are damaged.
+    /// The entries are damaged.
     #[error("{file} is damaged at offset {offset} (index {index}); restart the node to have the log checked")]
     Damaged {
         /// The file.

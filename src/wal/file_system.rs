@@ -59,7 +59,7 @@ pub(super) struct Refused {
 /// The file system of a directory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileSystem {
-    /// Its type from `statfs`, unless the build is portable.
+    /// The file system's type from `statfs`, unless the build is portable.
     kind: Option<u64>,
     /// Whether an overlay ignores syncs, if that is known.
     is_volatile: Option<bool>,

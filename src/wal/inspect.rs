@@ -107,7 +107,7 @@ pub struct BatchItem {
     pub bytes: u32,
     pub synced_upto: String,
     pub commit_hint: LogIndex,
-    /// It follows damage, or is in a file without a valid header.
+    /// The batch follows damage, or is in a file without a valid header.
     pub behind_damage: bool,
 }
 
@@ -255,7 +255,7 @@ impl<F: Files> Dump<'_, '_, F> {
             name: name.to_owned(),
             size: size.min(MAX_SEGMENT) as u32,
             header: header.unwrap_or_else(|| SegmentHeader {
-                // Its own unit is not known, but is a multiple of this one.
+                // The segment's own unit is not known, but is a multiple of this one.
                 unit: MIN_UNIT.into(),
                 ..SegmentHeader::new_zeroed()
             }),

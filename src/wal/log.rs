@@ -24,7 +24,7 @@ pub(super) struct Segment {
     pub(super) size: u32,
     /// The last entry before this segment.
     pub(super) base: LogId,
-    /// Its mapping, unless the log has given that up to stay within `hot_bytes`.
+    /// The segment's mapping, unless the log has given that up to stay within `hot_bytes`.
     pub(super) map: Option<Arc<Mapping>>,
     /// Tells whether readers hold bytes of a segment that was unmapped.
     pub(super) pinned: Weak<Mapping>,
@@ -228,7 +228,7 @@ impl Activity {
 /// Memory of earlier segments that waits for later ones.
 #[derive(Debug, Default)]
 pub(super) struct Spare {
-    /// That of segments which a snapshot has freed. It counts within `hot_bytes`.
+    /// The memory of segments that a snapshot has freed. It counts within `hot_bytes`.
     pub(super) freed: Vec<Pages>,
     /// What the current segment had before it took over other pages. Only its first window is present.
     pub(super) for_next: Option<Pages>,
@@ -245,9 +245,9 @@ pub(super) struct SpaceBudget {
 
 /// The log of one replica, which most applications do not need, since a [`RaftNode`](crate::RaftNode) opens its own.
 ///
-/// It stores the entries, the term, the vote and the log's start.
+/// The log stores the entries, the term, the vote and its own start.
 ///
-/// It is synchronous and has one owner. Only [`open`](Self::open), [`close`](Self::close) and reads of
+/// The log is synchronous and has one owner. Only [`open`](Self::open), [`close`](Self::close) and reads of
 /// old segments wait for the disk: [`write`](Self::write) copies into memory that is already mapped,
 /// [`pump`](Self::pump) submits blocking work to the medium's lanes, and [`handle`](Self::handle) takes
 /// the results. Dropping a log without `close` is like killing the process.

@@ -1,6 +1,6 @@
 //! Memory that one writer fills while others read what it published.
 //!
-//! It is sound by these rules, which are enforced here at run time:
+//! Sharing the memory is sound by these rules, which are enforced here at run time:
 //! * a mapping has at most one [`Writer`] in its life, whose methods take `&mut self`;
 //! * readers see only `data..readable` without the open batch's header (`hole`); the writer never
 //!   stores into that range again, and everything in it was stored before `readable` was raised;

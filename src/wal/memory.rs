@@ -34,12 +34,12 @@ pub enum Crash {
 /// The effect of a failed sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncFault {
-    /// It reports the error once. The pages stay in the cache, count as clean and are never written (ext4,
+    /// The sync reports the error once. The pages stay in the cache, count as clean and are never written (ext4,
     /// XFS).
     Keep,
-    /// It reports the error once, and the cache has the old bytes again (btrfs).
+    /// The sync reports the error once, and the cache has the old bytes again (btrfs).
     Revert,
-    /// It reports success but loses the pages; the next sync reports the error.
+    /// The sync reports success but loses the pages; the next sync reports the error.
     Late,
 }
 

@@ -19,7 +19,7 @@ use crate::types::Micros;
 const INTERVAL: Micros = 1_000_000;
 /// A log that grows by this many bytes in an interval is busy.
 const BUSY_BYTES: u64 = 16 << 20;
-/// It stays so for this long, since load comes in bursts.
+/// A log stays busy for this long, since load comes in bursts.
 const BUSY_FOR: Micros = 30_000_000;
 /// The newest durable bytes that even a quiet log keeps, for the applier and for followers.
 const KEPT: u64 = 4 << 20;

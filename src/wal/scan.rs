@@ -38,7 +38,7 @@ impl LiveSegment {
 pub(crate) struct Listing {
     /// The live segments, in ascending order.
     pub(crate) live: Vec<LiveSegment>,
-    /// Their names, and what is wrong: copied from another log, or of a wrong size.
+    /// The names of invalid segments, and what is wrong: copied from another log, or of a wrong size.
     pub(crate) invalid: Vec<(String, Damage)>,
     /// Prepared, incomplete or obsolete.
     pub(crate) unused: Vec<(u64, String)>,
@@ -361,7 +361,7 @@ pub(crate) fn next_header<F: Files>(
 pub(crate) struct LogContents {
     /// One for each segment of the chain.
     pub(crate) indexes: Vec<SegmentIndex>,
-    /// They follow the entry before the first batch.
+    /// The terms, which follow the entry before the first batch.
     pub(crate) terms: TermRuns,
     pub(crate) configurations: Vec<Entry>,
     pub(crate) commit: LogIndex,
@@ -452,9 +452,9 @@ impl LogContents {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MissingSegment {
     pub(crate) wanted: u64,
-    /// Its last entry.
+    /// The last entry of the missing segment.
     pub(crate) last: LogIndex,
-    /// Its successor.
+    /// The successor of the missing segment.
     pub(crate) by: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The space that entries take in their segments.
 //!
-//! That is more than the bytes of their frames. Each sync is padded to a whole unit, and marks, truncated entries and
-//! the unused ends of segments stay on the disk for as long as the entries before them do.
+//! This space is more than the bytes of their frames. Each sync is padded to a whole unit, and marks, truncated entries
+//! and the unused ends of segments stay on the disk for as long as the entries before them do.
 
 use super::io::Medium;
 use super::log::LogStorage;

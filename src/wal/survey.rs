@@ -37,9 +37,9 @@ pub struct Verified {
 /// How a log ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LogEnd {
-    /// It was closed cleanly, or nothing was ever written.
+    /// The log was closed cleanly, or nothing was ever written.
     Clean,
-    /// It was not closed: it is in use, or its process was killed.
+    /// The log was not closed: it is in use, or its process was killed.
     Unclean {
         /// Bytes of a torn tail, which was never acknowledged and which opening drops; 0 if there is none.
         torn_bytes: u64,
@@ -55,9 +55,9 @@ pub struct VerifiedSegment {
     pub file: String,
     /// Bytes of the file.
     pub size: u64,
-    /// Its first and last index, without those that were truncated.
+    /// The segment's first and last index, without those that were truncated.
     pub range: Option<(LogIndex, LogIndex)>,
-    /// Bytes of their frames.
+    /// Bytes of the frames of those entries.
     pub frame_bytes: u64,
 }
 

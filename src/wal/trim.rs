@@ -43,7 +43,7 @@ impl<M: Medium> LogStorage<M> {
     /// Entries up to it can no longer be read, and segments that hold no others are removed once META records
     /// the new start. Does nothing if the log starts there or later.
     ///
-    /// It takes effect with the next [`pump`](Self::pump).
+    /// The compaction takes effect with the next [`pump`](Self::pump).
     ///
     /// # Errors
     /// If `start` is not an entry of this log.

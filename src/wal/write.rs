@@ -41,7 +41,7 @@ pub enum Append<'a> {
     Entries {
         /// Index of the first.
         first: LogIndex,
-        /// Their term.
+        /// The term of the entries.
         term: Term,
         /// The entries. An earlier time than that of the previous entry is raised to it.
         entries: &'a [NewEntry],

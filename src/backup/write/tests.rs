@@ -155,7 +155,7 @@ fn a_newer_cluster_s_state_is_refused() {
     assert!(why.contains("feature level 999"), "{why}");
 }
 
-/// It asks for a borrowed string behind much other data.
+/// A state that asks for a borrowed string behind much other data.
 #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
 struct Borrowing {
     padding: String,

@@ -177,7 +177,7 @@ fn what_a_power_cut_tore_is_noticed_and_begun_anew() {
     to.offer(from.0).expect("offered");
     give_all(&mut to, &from, 0..6);
     let name = disk.list().expect("names").remove(0);
-    // Its name and length got to the disk, a page of it did not.
+    // The file's name and length got to the disk, a page of it did not.
     let mut image = disk.image();
     image.get_mut(&name).expect("there")[700] ^= 0xff;
     let disk = MemoryDisk::from_image(&image);

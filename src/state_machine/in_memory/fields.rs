@@ -21,14 +21,14 @@ const FIELDS: usize = 1024;
 /// How a tracker changes the decoding. A value that was decoded in any mode but `Plain` is not to be used.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
 pub(super) enum Mode {
-    /// It changes nothing.
+    /// The tracker changes nothing.
     #[default]
     Plain,
     /// An error says what was found and what was expected, at any depth.
     Explaining,
-    /// It also refuses a number in place of a name, and a negative number for a `u128`.
+    /// The tracker also refuses a number in place of a name, and a negative number for a `u128`.
     Json,
-    /// It also makes serde refuse a number in place of a name when it reads from its buffer.
+    /// The tracker also makes serde refuse a number in place of a name when it reads from its buffer.
     JsonInBuffers,
 }
 

@@ -1,7 +1,7 @@
 //! A hash of what `Serialize` shows of a state, which is equal for equal states.
 //!
-//! It ignores the order of maps and of sequences, since serde shows a hash set as a sequence. Tuples keep their order.
-//! An empty value has the hash 0, and a field with that hash counts as absent, so a program may gain a field.
+//! The hash ignores the order of maps and of sequences, since serde shows a hash set as a sequence. Tuples keep their
+//! order. An empty value has the hash 0, and a field with that hash counts as absent, so a program may gain a field.
 //!
 //! Peers compare these hashes, so a change of the function needs a new query.
 

@@ -60,7 +60,7 @@ fn first_unknown<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, trac
 /// The places of the fields that a command has when its type encodes it.
 struct OwnFields {
     written: HashSet<u64>,
-    /// These would be written if they had another value.
+    /// The fields that would be written if they had another value.
     skipped: HashSet<u64>,
 }
 

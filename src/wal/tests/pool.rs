@@ -52,7 +52,7 @@ fn the_kept_files_are_used_again_and_take_no_more_memory() {
     let mut rig = with_budget(&disk, 2, 100);
     rig.log.options = options;
     fill_and_compact(&mut rig);
-    // They were hot, together with the segment that is left.
+    // The newest free files were hot, together with the segment that is left.
     let mapped = |rig: &Rig<Memory>| {
         let newest_first = rig.log.pool.iter().rev();
         Vec::from_iter(newest_first.map(|free| free.map.is_some()))

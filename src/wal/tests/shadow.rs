@@ -89,7 +89,7 @@ impl Recorder {
         id
     }
 
-    /// These bytes, as they were before the sync, are durable now.
+    /// Notes that `bytes`, as they were before the sync, are durable now.
     fn synced(&self, name: &str, range: Range<usize>, bytes: &[u8]) {
         let mut shadow = self.shadow.lock().expect("lock");
         let id = Self::id(&mut shadow, name);
