@@ -129,6 +129,7 @@ impl DiskStateMachine for Map {
         transaction.delete_table(PAIRS)?;
         transaction.open_table(PAIRS)?;
         transaction.commit()?;
+
         let mut parts = BufReader::new(parts);
         // In pieces: a sync of the whole state would hold up the log on the same disk.
         while !parts.fill_buf()?.is_empty() {
@@ -140,6 +141,7 @@ impl DiskStateMachine for Map {
                 pairs.insert(&*key, &*value)?;
                 bytes += key.len() + value.len();
             }
+
             drop(pairs);
             transaction.commit()?;
             self.sync()?;
@@ -186,17 +188,21 @@ fn read_pair(from: &mut impl Read) -> Result<Put> {
 async fn main() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let certs = conveyor_raft::quic::certs::generate("disk", &[1], &[])?;
+
     for colour in ["red", "blue"] {
         let map = OnDisk::new(Map::open(&dir.path().join("map.redb"))?)?;
         let cluster = Cluster::single(dir.path().join("log"), certs.credentials(1)?);
         let builder = RaftNode::builder(RaftConfig::default());
         let node = builder.start(map, cluster).await?;
         node.wait_for_leader().await?;
+
         let new = node.propose(Put("colour".into(), colour.into())).await?;
         assert_eq!(new, colour == "red", "the second start finds the key");
+
         let state = node.read(ReadConsistency::Linearizable).await?;
         let value = state.view.get(b"colour".as_slice())?.ok_or("no colour")?;
         println!("{} at {}", value.value().escape_ascii(), state.id);
+
         // The database closes with the last view, which the node keeps until its last handle is dropped.
         node.shutdown().await;
     }

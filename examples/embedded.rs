@@ -41,12 +41,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let stopped = nodes.remove(leader as usize - 1);
     println!("node {} leads and is stopped", stopped.id());
     stopped.shutdown().await;
+
     let index = register(&nodes[0], "mask-1").await?;
     for node in &nodes {
         node.wait_applied(index, TIMEOUT).await?;
     }
     let digests = [nodes[0].digest().await, nodes[1].digest().await];
     println!("the others continue: {digests:?}");
+
     for node in &nodes {
         node.shutdown().await;
     }

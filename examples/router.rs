@@ -24,6 +24,7 @@ async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
     while node.read(ReadConsistency::Linearizable).await.is_err() {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
+
     let watch_all = || node.watch(["/pipelines/"], WatchFrom::State);
     let mut watch = watch_all()?;
     let mut running = Vec::new();
@@ -34,6 +35,7 @@ async fn run_pipelines(node: RaftNode) -> Result<(), WatchError> {
             Err(WatchEnded::Behind { .. }) => watch = watch_all()?,
             Err(WatchEnded::Stopped { .. }) => return Ok(()),
         }
+
         let state = node.state().await;
         let all = state.pipelines.values().filter_map(|pipeline| pipeline.description());
         let own = Vec::from_iter(all.filter(|config| config.enabled && config.is_run_by_host()));

@@ -47,6 +47,7 @@ impl SerdeStateMachine for Store {
         if if_version.is_some_and(|expected| expected != version) {
             return Outcome::Conflict { version };
         }
+
         let version = context.index;
         match command {
             Command::Set { key, value, .. } => {

@@ -94,6 +94,7 @@ impl Generator {
         // Each has one pipeline and a group of its own.
         let mut candidates: Vec<usize> = (10 * scale..18 * scale).collect();
         random.shuffle(&mut candidates);
+
         Self {
             options,
             scale,
@@ -134,6 +135,7 @@ impl Generator {
         for number in 0..12 * self.scale {
             self.create_pipeline(number);
         }
+
         for number in 0..40 * self.scale {
             let command = self.world.register_sidecar(number);
             self.push(command);
@@ -145,9 +147,11 @@ impl Generator {
             let command = self.world.register_lookup(number);
             self.push(command);
         }
+
         for number in 0..40 * self.scale {
             self.assign_all(number);
         }
+
         for number in 0..40 * self.scale {
             let command = self.world.join(number);
             self.push(command);
@@ -208,6 +212,7 @@ impl Generator {
             self.arrive(sidecar);
         }
         self.scheduled(tick);
+
         for number in 0..self.world.sidecars.len() {
             let sidecar = &self.world.sidecars[number];
             if sidecar.present && !sidecar.silent {
@@ -221,6 +226,7 @@ impl Generator {
         for number in 0..10 * self.scale {
             self.push(RouterCommand::RenewLease { service_id: lookup_id(number) });
         }
+
         if self.options.plural {
             self.plural_commits(tick);
         }
@@ -241,6 +247,7 @@ impl Generator {
         if tick == self.at(72) {
             self.push(RouterCommand::Noop);
         }
+
         if tick == self.at(80) {
             for sidecar in self.crashed {
                 self.world.sidecars[sidecar].silent = true;
@@ -279,6 +286,7 @@ impl Generator {
             self.deregister(sidecar);
             self.rebalance_of(sidecar);
         }
+
         for (member, group, generation) in zombies {
             for partition in 0..2 {
                 let offset = self.world.progress[group][partition].group.unwrap_or(0) + 1;
@@ -294,6 +302,7 @@ impl Generator {
                 self.world.rejections += 1;
             }
         }
+
         for partition in 0..4 {
             // Every offset is at least 1 by now, so half of it is lower.
             let offset = self.world.progress[0][partition].source.unwrap_or(0) / 2;
@@ -305,6 +314,7 @@ impl Generator {
             });
             self.world.rejections += 1;
         }
+
         for sidecar in crashed {
             self.arrive(sidecar);
         }
@@ -319,6 +329,7 @@ impl Generator {
                 let command = self.world.revoke(sidecar, pipeline);
                 self.push(command);
             }
+
             let stages = 3 + self.random.below(4);
             self.world.pipelines[pipeline] = Some(stages);
             self.push(RouterCommand::UpdatePipeline {
@@ -326,16 +337,19 @@ impl Generator {
                 config: config(pipeline, stages, 2),
                 expected_version: Some(1),
             });
+
             for &sidecar in &runs[..2] {
                 let command = self.world.assign(sidecar, pipeline);
                 self.push(command);
             }
             self.push(RouterCommand::EnablePipeline { pipeline_id: pipeline_id(pipeline) });
         }
+
         let runs = self.runs(0);
         self.push(RouterCommand::DeletePipeline { pipeline_id: pipeline_id(0) });
         self.world.pipelines[0] = None;
         self.world.assignments.retain(|(_, pipeline)| *pipeline != 0);
+
         let new = self.world.pipelines.len();
         self.world.pipelines.push(Some(3 + self.random.below(4)));
         self.create_pipeline(new);
@@ -363,6 +377,7 @@ impl Generator {
         if tick % 3 == 1 {
             events.push(Event::Health);
         }
+
         let from = self.at(12);
         let span = self.at(40).max(1);
         let each = (40 * self.scale).div_ceil(span);
@@ -371,6 +386,7 @@ impl Generator {
             let all = 40 * self.scale;
             events.extend(gone.filter(|sidecar| *sidecar < all).map(Event::Leave));
         }
+
         self.random.shuffle(&mut events);
         events
     }
@@ -451,6 +467,7 @@ impl Generator {
                 break (group, partition);
             }
         };
+
         let offset = self.raise_group(group, partition);
         let state = &self.world.groups[group];
         let command = RouterCommand::CommitGroupOffset {
@@ -474,6 +491,7 @@ impl Generator {
             let mark = |partition| (partition, self.raise_watermark(source, partition, tick));
             let watermarks = all.map(mark).collect();
             self.push(RouterCommand::ReportSource { source_id: word(source), offsets, watermarks });
+
             let state = &self.world.groups[source];
             let generation = state.generation;
             let members = state.members.clone();
@@ -514,6 +532,7 @@ impl Generator {
             let offset = self.world.progress[source][partition].source.unwrap_or(0);
             (partition as u32, offset)
         });
+
         let mut data = String::with_capacity(bytes + 32);
         for window in 0.. {
             if data.len() >= bytes {
@@ -523,6 +542,7 @@ impl Generator {
             data.push_str(&format!("window={window} sum={value};"));
         }
         data.truncate(bytes);
+
         let source_offsets = BTreeMap::from([(word(source), offsets.collect())]);
         self.push(RouterCommand::SaveServiceCheckpoint {
             service_id,
@@ -548,12 +568,14 @@ impl Generator {
                 self.push(command);
             }
         }
+
         for round in [30, 40] {
             for sidecar in [round * self.scale - 2, round * self.scale - 1] {
                 self.reassign(sidecar);
                 self.deregister(sidecar);
             }
         }
+
         for number in 0..4 {
             self.world.lookups.remove(&lookup_id(number));
             self.push(RouterCommand::deregister_service(lookup_id(number)));

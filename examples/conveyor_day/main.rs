@@ -22,11 +22,13 @@ fn options(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
             options.plural = true;
             continue;
         }
+
         let value = args.next();
         let number = value.as_deref().and_then(|value| value.parse::<u64>().ok());
         let Some(number) = number else {
             return Err(format!("{flag}: expected a number"));
         };
+
         match flag.as_str() {
             "--seed" => options.seed = number,
             "--sidecars" if number > 0 && number.is_multiple_of(40) => {

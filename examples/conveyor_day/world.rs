@@ -110,6 +110,7 @@ impl World {
             } else {
                 format!("{namespace}/{app}-{number}")
             };
+
             let mut pipelines = vec![number % primary];
             if number < 8 * scale {
                 pipelines.push(primary + number / 4);
@@ -120,6 +121,7 @@ impl World {
             }
             Sidecar { id, group: number % primary, pipelines, present: false, silent: false }
         };
+
         Self {
             sidecars: (0..48 * scale).map(sidecar).collect(),
             lookups: BTreeSet::new(),
@@ -145,6 +147,7 @@ impl World {
         let sidecar = &mut self.sidecars[number];
         sidecar.present = true;
         sidecar.silent = false;
+
         let service = |(nth, (name, kind)): (usize, (&str, &str))| LocalService {
             service_name: name.into(),
             service_type: kind.into(),
@@ -152,6 +155,7 @@ impl World {
         };
         let source = word(sidecar.group);
         let offered = [(source.as_str(), "source"), ("mask", "transform"), ("lake", "sink")];
+
         RouterCommand::RegisterSidecar {
             sidecar_id: sidecar.id.clone(),
             endpoint: format!("{}:50053", Self::address(number)),
@@ -231,6 +235,7 @@ impl World {
                 StageTarget::Local { endpoint: format!("127.0.0.1:{}", 8080 + nth % 3) }
             },
         };
+
         RouterCommand::assign_pipeline(
             pipeline_id(pipeline),
             self.sidecars[sidecar].id.as_str(),

@@ -33,6 +33,7 @@ pub(super) fn refusal(sql: &str) -> Option<String> {
     if has_pragma(&sql) {
         return Some(NO_PRAGMA.into());
     }
+
     let follows = |at: usize, words| matches!(tokens[..at], [.., Word(word)] if among(words, word));
     let reads_schema = sql.contains("sqlite_schema") || sql.contains("sqlite_master");
     (0..tokens.len()).find_map(|at| match &tokens[at..] {
@@ -95,6 +96,7 @@ fn reads_clock(function: &str, after_parenthesis: &[Token]) -> bool {
             }
         }
     }
+
     let times = match function {
         "strftime" => 1..2,
         "timediff" => 0..2,

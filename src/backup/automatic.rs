@@ -80,6 +80,7 @@ impl Automatic {
         let Some(newest) = newest else {
             return Ok(Due { newest: None, next: (index > 0).then_some(now) });
         };
+
         let written = store.written(&newest.id)?;
         // A file server's clock may be a little ahead of this one.
         let ahead = written.duration_since(now).unwrap_or_default();
@@ -236,12 +237,14 @@ mod tests {
         let due = |index, now| automatic.due(&store, index, now).expect("readable").next;
         let now = SystemTime::now();
         assert_eq!((due(0, now), due(5, now)), (None, Some(now)));
+
         make(&store, &Automatic::name(5, 5).expect("id"), 5);
         // The file system's clock is a little coarser.
         let now = SystemTime::now() + Duration::from_secs(1);
         assert_eq!(due(5, now), None);
         let next = due(6, now).expect("something new");
         assert!(next > now + Duration::from_secs(3000));
+
         // The backup stays due, since then, until it is made.
         assert_eq!(due(6, now + Duration::from_secs(4000)), Some(next));
         assert_eq!(due(6, now - Duration::from_secs(3000)), Some(next));
@@ -277,14 +280,17 @@ mod tests {
         make(&store, &generated(5), 5);
         make(&store, &unconfirmed(6), 6);
         make(&store, &unconfirmed(7), 7);
+
         let due = automatic.due_in(&store, cluster, 7, SystemTime::now());
         assert!(due.expect("readable").next.is_some());
         let is_due = |index| automatic.unconfirmed_is_due(&store, cluster, index).expect("readable");
         assert!(!is_due(7) && is_due(8));
+
         assert_eq!(automatic.prune(&store).expect("pruned"), []);
         assert_eq!(outdated(store.list().expect("list").whole, 1), [unconfirmed(6)]);
         let pruned = || Automatic::prune_unconfirmed(&store, cluster).expect("pruned");
         assert_eq!(pruned(), [unconfirmed(6)]);
+
         make(&store, &generated(7), 7);
         assert_eq!(pruned(), [unconfirmed(7)]);
     }

@@ -72,6 +72,7 @@ mod tests {
         for good in ["a", "0", "nightly-2026.01.02_3", &"x".repeat(128)] {
             assert!(good.parse::<BackupId>().is_ok(), "{good}");
         }
+
         for bad in [
             "",
             ".",

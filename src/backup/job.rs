@@ -135,6 +135,7 @@ impl Job {
         if let Some(space) = &self.space {
             space.note(bytes, 0);
         }
+
         let until = {
             let mut next = lock(&self.gate.next);
             let begins = (*next).max(Instant::now());
@@ -143,6 +144,7 @@ impl Job {
             *next = begins + Duration::from_nanos(nanos.min(u128::from(u64::MAX)) as u64);
             begins
         };
+
         loop {
             self.go_on()?;
             let left = until.saturating_duration_since(Instant::now());

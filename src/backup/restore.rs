@@ -178,9 +178,11 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
     if exists(&begun)? && !is_in_use(data_dir) {
         fs::remove_dir_all(&begun).map_err(io_error(&begun))?;
     }
+
     if !exists(&restored)? {
         return Ok(false);
     }
+
     let within = restored.starts_with(data_dir);
     let has_log = exists(&data_dir.join(META_FILE))? || (!within && exists(data_dir)?);
     // No restore waits in a member's directory. Within a link, the operator may have had that name all along.
@@ -198,10 +200,12 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
         let data_dir = data_dir.to_owned();
         return Err(RestoreError::NotBlank { restored, data_dir });
     }
+
     if within {
         replace_content(data_dir, &restored).map_err(io_error(data_dir))?;
         return Ok(true);
     }
+
     if exists(data_dir)? {
         let kept = beside(data_dir, "blank");
         if exists(&kept)? {
@@ -211,6 +215,7 @@ pub(crate) fn replace_blank(data_dir: &Path) -> Result<bool, RestoreError> {
         fs::rename(data_dir, &kept).map_err(io_error(data_dir))?;
     }
     fs::rename(&restored, data_dir).map_err(io_error(&restored))?;
+
     let parent = match data_dir.parent() {
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
@@ -228,6 +233,7 @@ fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
     if !new.try_exists()? {
         return fs::remove_dir_all(restored);
     }
+
     if old.try_exists()? {
         for entry in fs::read_dir(data_dir)? {
             let entry = entry?;
@@ -242,6 +248,7 @@ fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
         fs::remove_file(&old)?;
         sync_dir(data_dir)?;
     }
+
     for entry in fs::read_dir(restored)? {
         let name = entry?.file_name();
         if name != META_FILE {
@@ -249,6 +256,7 @@ fn replace_content(data_dir: &Path, restored: &Path) -> io::Result<()> {
         }
     }
     sync_dir(data_dir)?;
+
     fs::rename(&new, &old)?;
     sync_dir(data_dir)?;
     fs::remove_dir_all(restored)
@@ -373,13 +381,16 @@ mod tests {
             for name in new {
                 fs::write(restored.join(name), "new").expect("written");
             }
+
             for name in &old[..crash.min(old.len())] {
                 fs::remove_file(data.join(name)).expect("removed");
             }
             for name in &new[..crash.saturating_sub(old.len())] {
                 fs::rename(restored.join(name), data.join(name)).expect("moved");
             }
+
             replace_content(data, &restored).expect("replaced");
+
             let names = fs::read_dir(data).expect("names").map(|entry| entry.expect("entry").file_name());
             let mut names: Vec<_> = names.filter(|name| name != "lost+found").collect();
             names.sort();

@@ -93,6 +93,7 @@ impl BackupStore {
                 Err(error) => list.damaged.push(Damaged { id, why: error.to_string() }),
             }
         }
+
         list.whole.sort_by(|a, b| a.id.cmp(&b.id));
         list.damaged.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(list)
@@ -201,6 +202,7 @@ impl BackupStore {
         let path = self.path(id, SUFFIX);
         let fail = |error: io::Error| self.explain(id, &path, error);
         let damaged = |why: String| BackupError::Damaged { id: id.clone(), why };
+
         // A symbolic link here could lead to any file of the machine, and a pipe could block the call.
         let mut file = OpenOptions::new()
             .read(true)
@@ -211,6 +213,7 @@ impl BackupStore {
         if !metadata.is_file() {
             return Err(damaged("it is no file".to_owned()));
         }
+
         let mut head = [0; HEAD_LEN];
         file.read_exact(&mut head).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => damaged("it is cut short".to_owned()),
@@ -316,6 +319,7 @@ fn hash_file(file: &mut File) -> io::Result<(u32, [u8; 32])> {
     file.read_exact(&mut head)?;
     let mut whole = Context::new(&SHA256);
     whole.update(&head);
+
     let mut body = crc32fast::Hasher::new();
     let mut buffer = vec![0; BUFFER];
     loop {
@@ -330,6 +334,7 @@ fn hash_file(file: &mut File) -> io::Result<(u32, [u8; 32])> {
             Err(error) => return Err(error),
         }
     }
+
     let mut sha256 = [0; 32];
     sha256.copy_from_slice(whole.finish().as_ref());
     Ok((body.finalize(), sha256))

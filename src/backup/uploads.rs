@@ -98,11 +98,13 @@ impl Arrived {
             if self.len + got as u64 > self.expected.len {
                 return Err(invalid("it is longer than announced"));
             }
+
             out.write_all(piece)?;
             self.hash.0.update(piece);
             self.len += got as u64;
             job.step(got)?;
         }
+
         // A clone, since an interrupted upload continues the hash.
         let sha256 = self.hash.0.clone().finish();
         if self.len != self.expected.len || sha256.as_ref() != self.expected.sha256 {
@@ -172,6 +174,7 @@ impl Uploads {
                 }
             },
         };
+
         match known.kept.remove(id) {
             Some((arrived, _)) if why.is_empty() => Ok(arrived),
             other => {

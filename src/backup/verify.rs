@@ -74,6 +74,7 @@ pub(super) fn verify_for(
         let mut input = BufReader::with_capacity(BUFFER, job.watched(file));
         verify_into(&mut input, known_len(file, wrapping), machine, limits, Some(job))
     });
+
     // A cancelled job looks like a file that ends too early.
     job.go_on().and(verified.map_err(unmarked))
 }

@@ -90,12 +90,14 @@ impl BackupStore {
         if how == Compression::None {
             return self.seal_and_publish(id, plain, (info, body), job);
         }
+
         let packed = self.begin_file(id, PACKING)?;
         let smaller = pack(&plain.file, &packed.file, (&info, &body), how, job)
             .map_err(|error| self.explain_write(id, &packed.path, error))?;
         if check_readable(&smaller, limits).is_err() {
             return self.seal_and_publish(id, plain, (info, body), job);
         }
+
         let listed = self.seal_and_publish(id, packed, (info, smaller), job)?;
         if let Some(uncompressed) = LargeFile::open(&plain.path) {
             drop(plain);
@@ -140,9 +142,11 @@ impl BackupStore {
         let earlier = self.incomplete_now(id);
         let free_space = |error: &BackupError| free_space_after(error, &earlier);
         let (mut arrived, under_way) = self.open_upload(id, from, expected).inspect_err(free_space)?;
+
         let taken = arrived.take(input, job);
         let taken = taken.map_err(|error| self.explain_write(id, &arrived.partial.path, error));
         let taken = taken.and_then(|()| self.verify_and_publish(id, &arrived.partial, job, machine));
+
         match &taken {
             Ok((listed, _)) => under_way.finished(arrived, listed),
             Err(BackupError::Cancelled(_)) => under_way.broke_off(arrived, limits),
@@ -179,9 +183,11 @@ impl BackupStore {
             let partial = unpacked.insert(self.begin_file(id, PACKING)?);
             copy(plain, &partial.file, job).map_err(explain)?;
         }
+
         let Partial { file, path, .. } = unpacked.as_ref().unwrap_or(arrived);
         let verified = verify_for(file, how, job, machine, limits).map_err(explain)?;
         self.publish(id, path, job)?;
+
         let listed = Listed {
             id: id.clone(),
             size: verified.size,
@@ -195,6 +201,7 @@ impl BackupStore {
         if self.path(id, SUFFIX).symlink_metadata().is_ok() {
             return Err(BackupError::Exists(id.clone()));
         }
+
         if suffix == PARTIAL {
             // A new file of this name replaces an interrupted upload.
             self.uploads.forget(id);
@@ -208,6 +215,7 @@ impl BackupStore {
                 }
             }
         }
+
         let name = unique_name(id, suffix).map_err(|error| self.explain(id, self.dir(), error))?;
         let path = self.dir().join(name);
         match create_locked(&path) {
@@ -337,6 +345,7 @@ fn write_state(
     job.go_on()?;
     limits.allow(out.len, out.len)?;
     written?;
+
     let body = Body { compression: Compression::None, len: out.len, state_len: out.len, crc: out.crc.finalize() };
     let info = with_second_pass(|_| {
         // Freed memory must not count as used.
@@ -366,11 +375,13 @@ fn pack(
     compress(how, &mut state, &mut out)?;
     out.flush()?;
     let body = Body { compression: how, len: out.len, state_len: plain.state_len, crc: out.crc.finalize() };
+
     let unbounded = BackupLimits { max_bytes: u64::MAX, max_ratio: u64::MAX, ..BackupLimits::default() };
     let packed = BufReader::with_capacity(BUFFER, body_of(into)?);
     let reading = job.without_files();
     let mut again = Checked::new(io::sink(), &reading);
     io::copy(&mut decompress(how, packed, unbounded)?, &mut again)?;
+
     if (again.len, again.crc.finalize()) == (plain.state_len, plain.crc) {
         Ok(body)
     } else {

@@ -83,14 +83,17 @@ mod tests {
         let without_links = refusals.map(|refused| [refused, rename_exclusively]);
         let without_both = refusals.map(|refused| [refused; 2]);
         let all: [Atomic; 2] = [link_and_remove, rename_exclusively];
+
         for ways in [all].into_iter().chain(without_links).chain(without_both) {
             let dir = tempfile::tempdir().expect("a directory");
             let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
             let refused = || rename_by(&ways, &from, &to).expect_err("refused").kind();
             assert_eq!(refused(), ErrorKind::NotFound);
+
             fs::write(&from, "first").expect("written");
             rename_by(&ways, &from, &to).expect("renamed");
             assert!(!from.exists());
+
             fs::write(&from, "second").expect("written");
             assert_eq!(refused(), ErrorKind::AlreadyExists);
             assert_eq!(fs::read_to_string(&to).expect("there"), "first");

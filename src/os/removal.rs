@@ -60,6 +60,7 @@ impl LargeFile {
         if is_open_elsewhere(&file) != Some(false) {
             return Ok(());
         }
+
         let step = STEP.max(len / MAX_STEPS);
         let mut allowed = Duration::ZERO;
         let mut spent = Duration::ZERO;

@@ -95,11 +95,13 @@ impl SyncSteps {
         let Some((clock, began)) = self.clock.zip(began) else {
             return;
         };
+
         let now = clock();
         self.latest[self.syncs % WINDOW] = now - began;
         if !self.is_probe {
             self.last_step = (bytes, now - began);
         }
+
         let mut sorted = self.latest;
         sorted.sort_unstable();
         // Among three or more syncs, the second fastest depends on no single one, fast or slow.
@@ -109,8 +111,10 @@ impl SyncSteps {
             PROBES => sorted[1] - sorted[0] > sorted[0] / 4,
             syncs => (1..=PROBES).contains(&(syncs % WINDOW)),
         };
+
         let writing = latency * WRITING_FACTOR;
         self.next_sync_at = (!self.is_probe).then_some(now + writing);
+
         let (bytes, took) = self.last_step;
         let transfer = took.saturating_sub(latency).as_nanos().max(1);
         let most = u128::from(bytes) * writing.as_nanos() / transfer;

@@ -88,10 +88,12 @@ impl Export {
             whole.update(&bytes);
             pieces.push((at, part.unwrap_or(Piece::Held(bytes))));
         };
+
         add(head.encode().into(), None);
         add(in_chunks(sessions), None);
         let mut all = crc32fast::Hasher::new();
         all.update(sessions);
+
         let mut next = Some(Vec::new());
         while let Some(from) = next {
             let mut part = Vec::new();
@@ -102,6 +104,7 @@ impl Export {
             pace(part.len())?;
         }
         add(Bytes::copy_from_slice(&end_mark(all.finalize())), None);
+
         let hash = finished(whole);
         let view = IndexedView { parts, pieces, cached: Mutex::default() };
         Ok(Self::of(head, SnapshotSum { len, hash }, Source::View(view)))
@@ -220,11 +223,13 @@ mod tests {
             Ok((from.len() < 4).then(|| vec![0; from.len() + 1]))
         }));
         let (export, disk) = (export.expect("read"), Arc::new(MemoryDisk::new()));
+
         for nth in (0..export.snapshot.sum.len.div_ceil(999)).rev() {
             let bytes = export.read(nth * 999, 999).expect("read");
             disk.write("file", nth * 999, &bytes).expect("written");
         }
         assert_eq!(sum(&*disk, "file").ok(), Some(export.snapshot.sum));
+
         let mut file = SnapshotFile::open(&disk, "file").expect("valid");
         let mut state = Vec::new();
         file.read_to_end(&mut state).expect("valid");

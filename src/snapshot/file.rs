@@ -92,6 +92,7 @@ impl SnapshotHead {
         if has_sessions {
             put_section(&mut head, SESSIONS, &self.session_bytes.to_le_bytes());
         }
+
         let fixed = Fixed {
             magic: MAGIC,
             version: U32::new(REPLICA_FORMAT),
@@ -106,6 +107,7 @@ impl SnapshotHead {
             sections: U32::new(1 + u32::from(has_sessions)),
             crc: U32::ZERO,
         };
+
         head[..FIXED].copy_from_slice(fixed.as_bytes());
         let crc = crc_of(&head);
         head[CRC_AT..FIXED].copy_from_slice(&crc.to_le_bytes());
@@ -118,6 +120,7 @@ impl SnapshotHead {
         if fixed.crc.get() != crc_of(head) {
             return Err(FileError::HeadChecksum);
         }
+
         let mut configuration = None;
         let mut session_bytes = 0;
         for _ in 0..fixed.sections.get() {
@@ -127,6 +130,7 @@ impl SnapshotHead {
             let (body, rest) = rest.split_at_checked(len).ok_or(HeadCutOff)?;
             let pad = len.next_multiple_of(8) - len;
             sections = rest.get(pad..).ok_or(HeadCutOff)?;
+
             match u32::from_le_bytes(*kind) {
                 CONFIGURATION => configuration = Some(body.to_vec()),
                 SESSIONS => {
@@ -136,6 +140,7 @@ impl SnapshotHead {
                 other => return Err(FileError::Section(other)),
             }
         }
+
         let configuration = configuration.ok_or(FileError::NoConfiguration)?;
         Ok(Self {
             cluster: ClusterId(fixed.cluster),
@@ -238,6 +243,7 @@ pub(crate) fn write<F: Files>(
         all: crc32fast::Hasher::new(),
         failed: false,
     };
+
     out.write_bytes(&head.encode())?;
     state.write(&mut out)?;
     out.finish()
@@ -377,6 +383,7 @@ impl<F: Files> SnapshotFile<F> {
         if len < (FIXED + CHUNK_HEAD) as u64 {
             return Err(FileError::CutShort);
         }
+
         let mut fixed = [0; FIXED];
         files.read(name, 0, &mut fixed)?;
         let fixed: Fixed = zerocopy::transmute!(fixed);
@@ -386,12 +393,14 @@ impl<F: Files> SnapshotFile<F> {
         if fixed.version.get() != REPLICA_FORMAT {
             return Err(FileError::Version(fixed.version.get()));
         }
+
         let head_len = fixed.head_len.get() as usize;
         if !(FIXED..=MAX_HEAD).contains(&head_len) || head_len as u64 > len {
             return Err(FileError::HeadLength);
         }
         let mut head = vec![0; head_len];
         files.read(name, 0, &mut head)?;
+
         Ok(Self {
             files: Arc::clone(files),
             name: name.to_owned(),
@@ -447,6 +456,7 @@ impl<F: Files> SnapshotFile<F> {
         let [a, b, c, d, e, f, g, h] = head;
         let len = u32::from_le_bytes([a, b, c, d]) as usize;
         let crc = u32::from_le_bytes([e, f, g, h]);
+
         self.given = 0;
         self.body.clear();
         if len == 0 {
@@ -454,15 +464,18 @@ impl<F: Files> SnapshotFile<F> {
             let all = std::mem::take(&mut self.all).finalize();
             return if all == crc { Ok(()) } else { Err(damaged()) };
         }
+
         if len > CHUNK {
             return Err(damaged());
         }
+
         self.body.resize(len, 0);
         self.files.read(&self.name, self.at, &mut self.body)?;
         self.at += len as u64;
         if crc32fast::hash(&self.body) != crc {
             return Err(damaged());
         }
+
         self.all.update(&self.body);
         Ok(())
     }
@@ -482,10 +495,12 @@ impl<F: Files> Read for SnapshotFile<F> {
         if (self.cancelled)() {
             return Err(io::Error::other("the node stops"));
         }
+
         if self.given == self.body.len() && !self.ended {
             self.fill().inspect_err(|_| self.failed = true)?;
             self.progress.store(self.at, Ordering::Relaxed);
         }
+
         let rest = self.body.get(self.given..).unwrap_or_default();
         let now = rest.len().min(out.len());
         if let (Some(to), Some(from)) = (out.get_mut(..now), rest.get(..now)) {

@@ -219,6 +219,7 @@ impl<F: Files> SnapshotFolder<F> {
                 troubles.push(format!("{}: the log does not continue from it", name_of(last)));
                 continue;
             }
+
             let restored = self.open(last).map_err(Refusal::from).and_then(|file| {
                 let time_us = file.head.time_us;
                 restore(file).map(|()| time_us)
@@ -236,6 +237,7 @@ impl<F: Files> SnapshotFolder<F> {
                 }
             }
         }
+
         if start == LogId::default() {
             return Ok(None);
         }

@@ -80,6 +80,7 @@ impl<F: Files> Receiver<F> {
             std::mem::swap(&mut self.current, &mut self.other);
             return Ok(self.state());
         }
+
         let old = self.current.take();
         let found = self.found(offered)?;
         if let Some(old) = old {
@@ -87,6 +88,7 @@ impl<F: Files> Receiver<F> {
             let kept = if more { Some(old) } else { self.other };
             self.other = kept.filter(|kept| kept.len > 0);
         }
+
         self.current = Some(Partial { offered, len: found });
         self.forget_others()?;
         Ok(self.state())
@@ -125,6 +127,7 @@ impl<F: Files> Receiver<F> {
         let Some(mut current) = self.current.filter(|current| current.offered.sum.id() == id) else {
             return Ok(None);
         };
+
         let end = offset.saturating_add(bytes.len() as u64);
         let next = offset == current.len && end <= current.offered.sum.len && !bytes.is_empty();
         if next && crc32fast::hash(bytes) == crc {
@@ -134,6 +137,7 @@ impl<F: Files> Receiver<F> {
             if offset / SYNC_EVERY < end / SYNC_EVERY {
                 self.sync()?;
             }
+
             if self.other.is_some_and(|other| other.len <= current.len) {
                 self.other = None;
                 self.forget_others()?;
@@ -162,6 +166,7 @@ impl<F: Files> Receiver<F> {
         let Some(current) = self.current.filter(|part| part.offered.sum.id() == id) else {
             return Ok(None);
         };
+
         let taken = current.len + self.other.map_or(0, |other| other.len);
         let len = current.offered.sum.len;
         let must_stop =
@@ -175,11 +180,13 @@ impl<F: Files> Receiver<F> {
                 result => return result,
             },
         };
+
         if self.other.take().is_some() {
             // The part from an earlier leader gives way first.
             self.forget_others()?;
             return self.chunk_of_export(id, offset, crc, bytes, import_needs_room);
         }
+
         let removed = self.current.take().map_or(0, |part| part.len);
         let no_room = NoRoom {
             why: format!("it has {}, and {why}", Size(len)),
@@ -203,6 +210,7 @@ impl<F: Files> Receiver<F> {
         let Some(current) = self.current else {
             return Ok(None);
         };
+
         let name = partial_of(current.offered.sum.id());
         let sum = file::paced_sum(self.files(), &name, pace)?;
         let opened = SnapshotFile::open(self.folder.files(), &name);

@@ -64,12 +64,14 @@ fn verify_once(files: &Arc<DirReader>) -> Result<Option<LogId>, VerifyError> {
     if before.is_empty() {
         return Ok(None);
     }
+
     let log = OfflineLog::read(&**files, false)?;
     // A running node may have taken a snapshot of entries that came after the log was read.
     let fits = |last: &LogId| log.term(last.index) == Some(last.term) || !before.contains(last);
     let Some(last) = folder.list()?.into_iter().find(fits) else {
         return Ok(None);
     };
+
     let read = || -> Result<(), Refusal> {
         let mut file = folder.open(last)?;
         if (file.head.cluster, file.head.genesis) != (log.verified.cluster, log.genesis()) {

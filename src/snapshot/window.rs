@@ -64,9 +64,11 @@ impl ChunkWindow {
             }
             return;
         }
+
         self.needed = offset;
         self.next = self.next.max(offset);
         self.repeated = false;
+
         let round_trip = *self.round_trip.get_or_insert(now.saturating_sub(self.offered_at));
         let horizon = now.saturating_sub(ROUND_TRIPS * round_trip + SLACK);
         self.answers.retain(|at| *at >= horizon);

@@ -190,6 +190,7 @@ impl Changes {
         if !self.records(cause) {
             return;
         }
+
         let same = |known: &Arc<dyn RecordEncoder>| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(encoder));
         if !self.encoder.as_ref().is_some_and(same) {
             // Numbers of another encoder mean other records.
@@ -204,6 +205,7 @@ impl Changes {
         let Some(encoder) = self.encoder.take() else {
             return;
         };
+
         let mut change = Vec::new();
         for record in &mut self.recorded {
             if let Kind::Deferred(number) = record.kind {
@@ -228,6 +230,7 @@ impl Changes {
             let _ = write!(self.keys, "{key}");
         }
         write(&mut self.values);
+
         self.recorded.push(Recorded {
             at: self.at,
             key: key_start,
@@ -347,12 +350,14 @@ mod tests {
         changes.begin(7, 70);
         changes.put(Cause::Command, "/a", |out| out.push(1));
         changes.end();
+
         changes.begin(8, 80);
         changes.put(Cause::Command, "/b", |out| out.push(2));
         changes.put(Cause::Command, "/a", |out| out.push(3));
         changes.put(Cause::Cascade, "/b", |out| out.push(4));
         changes.delete(Cause::Cascade, "/c");
         changes.end();
+
         assert_eq!(
             keys(&changes),
             [
@@ -390,6 +395,7 @@ mod tests {
         changes.begin(8, 80);
         changes.put_deferred(Cause::Command, &second, 1, |out| out.push(8));
         changes.end();
+
         let expected = [
             (7, "/2".into(), Some(vec![2, 6])),
             (7, "/a/0".into(), Some(vec![6, 6])),
@@ -398,6 +404,7 @@ mod tests {
         ];
         assert_eq!(keys(&changes), expected);
         assert_eq!(changes.last_index(), Some(8));
+
         changes.encode_deferred();
         assert_eq!(keys(&changes), expected);
         let borrowed = |change: Change<'_>| {

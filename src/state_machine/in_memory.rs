@@ -246,6 +246,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
             }
             io::Error::new(kind, why)
         })?;
+
         let mut ignored = tracker.ignored_by(&state);
         if ignored.values().any(|had_values| *had_values) {
             // The restore of a backup has no status that could say so.
@@ -253,6 +254,7 @@ impl<T: SerdeStateMachine> StateMachine for InMemory<T> {
         } else if !ignored.is_empty() {
             tracing::info!(fields = ?ignored.keys(), "empty stored fields are ignored");
         }
+
         ignored.retain(|_, had_values| *had_values);
         self.state = Arc::new(state);
         self.ignored = ignored.into_keys().collect();
@@ -392,6 +394,7 @@ fn read_with<'de, V>(
         decode::Error::InvalidMarkerRead(error) | decode::Error::InvalidDataRead(error) => error,
         other => malformed(&other.to_string()),
     })?;
+
     // The decoder does not tell its position, so it has to find that no further value begins.
     match bool::deserialize(&mut deserializer) {
         Err(decode::Error::InvalidMarkerRead(end)) if end.kind() == io::ErrorKind::UnexpectedEof => Ok(value),

@@ -20,6 +20,7 @@ impl ScratchDir {
         // Keeps others from removing the new directory before it is locked.
         let turn = File::open(parent)?;
         turn.lock()?;
+
         for entry in fs::read_dir(parent)? {
             let entry = entry?;
             let is_scratch = entry.file_name().to_string_lossy().starts_with(PREFIX);
@@ -28,6 +29,7 @@ impl ScratchDir {
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
+
         let mut paths = (1u64..).map(|number| parent.join(format!("{PREFIX}{number}")));
         let path = paths.find(|path| !path.exists()).expect("a number is free");
         fs::create_dir(&path)?;

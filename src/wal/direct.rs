@@ -138,6 +138,7 @@ mod tests {
         ] {
             let bytes = Vec::from_iter((0..len).map(|nth| (nth % 251) as u8));
             let files = [most, Ok(usize::MAX)].map(|most| Noting { most, writes: RefCell::default() });
+
             let written = write(Some(&files[0]), &files[1], &bytes, 4096);
             assert_eq!(written.is_ok(), expected.is_some(), "{most:?}");
             let parts = expected.map_or([0..0, 0..0], |direct| [0..direct, direct..len]);

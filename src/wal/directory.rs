@@ -87,6 +87,7 @@ impl DirFiles {
             if self.stopping.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "closing"));
             }
+
             let piece = (len - at).min(ZEROS as u64);
             file.write_all_at(zeros.get(..piece as usize).unwrap_or(&zeros), at)?;
             at += piece;
@@ -348,9 +349,11 @@ impl MappedDir {
         let path = path.as_ref();
         let place = path.display().to_string();
         let io = |what: &str| OpenError::io(format!("{what} {place}"));
+
         legacy::refuse(path)?;
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io("making the directory"))?;
         let dir = File::open(path).map_err(io("opening the directory"))?;
+
         let file_system = FileSystem::of(&dir).map_err(io("statfs of"))?;
         file_system.check(&place, options)?;
         let ram = file_system.is_ram();
@@ -358,6 +361,7 @@ impl MappedDir {
             tracing::warn!(place, "the log is on a RAM file system: it is lost when the machine restarts");
         }
         let lock = take_lock(path, &place)?;
+
         let stopping = Arc::new(AtomicBool::new(false));
         let is_stopping = Arc::clone(&stopping);
         let unfreed = Arc::new(AtomicU64::new(0));
@@ -368,6 +372,7 @@ impl MappedDir {
             remaining.fetch_sub(len, Ordering::Relaxed);
         };
         let freeing = Worker::spawn("wal-free", false, free).map_err(io("starting a thread for"))?;
+
         let files = Arc::new(DirFiles {
             path: path.to_owned(),
             unit: unit_of(&dir),
@@ -381,6 +386,7 @@ impl MappedDir {
             direct: OnceLock::new(),
             _lock: lock,
         });
+
         let spawn = |name, finish| {
             let sink = Arc::clone(&sink);
             Worker::spawn(name, finish, move |task: Task| sink(task())).map_err(OpenError::io("starting a thread"))
@@ -492,6 +498,7 @@ mod tests {
         let has_steps = LargeFile::open(&files.path("large")).is_some();
         files.remove("large").expect("removed");
         assert!(!files.path("large").exists());
+
         // This one is freed at once, since more waits to be freed than the disk has left.
         files.unfreed.store(u64::MAX / 2, Ordering::Relaxed);
         files.write("large", LEN - 1, &[1]).expect("written");

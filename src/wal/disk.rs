@@ -28,6 +28,7 @@ impl<M: Medium> LogStorage<M> {
         if !M::Files::TELLS_ROOM || self.disk.looking || now < self.disk.next_look {
             return;
         }
+
         self.disk.looking = true;
         self.disk.next_look = now + EVERY;
         let files = self.files.clone();

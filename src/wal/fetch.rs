@@ -39,6 +39,7 @@ impl<M: Medium> LogStorage<M> {
         if found.bytes > 0 || first > last {
             return Ok(Some(found));
         }
+
         if !self.is_fetching(reader, first) {
             return Ok(None);
         }
@@ -46,11 +47,14 @@ impl<M: Medium> LogStorage<M> {
         let Some(result) = Arc::get_mut(&mut fetch.result).and_then(OnceLock::take) else {
             return Ok(None);
         };
+
         let mut rest = Bytes::new();
         let found = result.map(|frames| {
             rest = frames;
             split_runs(&mut rest, first, last, max_bytes)
         });
+
+        // Frames that this read has left over are kept for the reader's next one.
         match &found {
             Ok(found) if !rest.is_empty() => {
                 fetch.first = found.last + 1;
@@ -85,6 +89,7 @@ impl<M: Medium> LogStorage<M> {
         let Some((_, last)) = excerpt.index.range() else {
             return;
         };
+
         let fetch = Fetch {
             segment: excerpt.seq,
             first,
@@ -93,6 +98,7 @@ impl<M: Medium> LogStorage<M> {
             result: Arc::default(),
             unused_since: None,
         };
+
         let files = Arc::clone(&self.files);
         let wanted = Arc::downgrade(&fetch.result);
         self.fetches.insert(reader, fetch);
@@ -131,6 +137,7 @@ impl<M: Medium> LogStorage<M> {
                 }
             }
         }
+
         parts.into_iter().flat_map(|part| match part() {
             Ok(runs) => runs.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -146,11 +153,13 @@ impl<M: Medium> LogStorage<M> {
         if found.bytes > 0 {
             return Ok((Box::new(move || Ok(found.runs)), found.last));
         }
+
         let excerpt = self.segment_of(first).map(|segment| excerpt(segment, first, FETCH_BYTES));
         let end = excerpt.as_ref().and_then(|excerpt| excerpt.index.range());
         // Without the entry in any segment, the read says so.
         let last = end.map_or(last, |(_, end)| end.clamp(first, last));
         let segments = VecDeque::from_iter(excerpt);
+
         let part = move || {
             if let Some(excerpt) = segments.front() {
                 read_ahead(&*files, excerpt, first, last);

@@ -83,6 +83,7 @@ impl FileSystem {
             tracing::warn!(place, "this portable build is for development; use Linux in production");
             return Ok(());
         };
+
         // A write of a private mapping's bytes reports a full disk as an error, whereas a store into a shared one
         // cannot.
         let is_private = options.write_mode.is_through(self.is_ram(), options.sync);
@@ -100,6 +101,7 @@ impl FileSystem {
             (OVERLAY, None) => HIDDEN_OPTIONS.to_owned(),
             _ => name(kind),
         };
+
         if !options.allow_unsupported_fs {
             let directory = place.to_owned();
             return Err(Refused { directory, found });

@@ -39,6 +39,7 @@ impl<F: Files> SyncJob<F> {
         if let Some(meta) = &self.meta {
             meta::write_both(&*self.files, &meta[..], sync).map_err(|error| FlushError::Meta(error.into()))?;
         }
+
         if let Some((name, map, range)) = &self.range {
             let written = self.files.write_map(name, map, range.clone());
             written.map_err(|error| FlushError::Write(name.to_string(), error.into()))?;
@@ -52,6 +53,7 @@ impl<F: Files> SyncJob<F> {
                 direct.close();
             }
         }
+
         if let Some(hint) = &self.hint {
             // HINT is only a lower bound, so an error does no harm.
             let _ = self.files.write(HINT_FILE, 0, &hint[..]);
@@ -92,8 +94,10 @@ impl<M: Medium> LogStorage<M> {
         if self.poison.is_some() {
             return;
         }
+
         self.order_segment(Duration::ZERO);
         self.order_pages();
+
         if self.flight.is_none() && self.unsynced() {
             let (flight, job) = self.next_job(awaited);
             let outcome = Arc::clone(&flight.outcome);
@@ -124,6 +128,7 @@ impl<M: Medium> LogStorage<M> {
         if !only_meta {
             self.close_batch();
         }
+
         let meta = std::mem::take(&mut self.meta_dirty).then(|| Box::new(self.next_meta()));
         let (id, last) = match self.tails.front() {
             _ if only_meta => (self.durable_write, self.durable),
@@ -131,6 +136,7 @@ impl<M: Medium> LogStorage<M> {
             _ => (self.newest_write, self.last().index),
         };
         let mut flight = SyncInFlight { id, last, upto: None, bytes: 0, meta: meta.is_some(), outcome: Arc::default() };
+
         let mut range = None;
         let mut seals = false;
         if let Some(front) = self.tails.front_mut()
@@ -146,6 +152,7 @@ impl<M: Medium> LogStorage<M> {
             if let Some(end) = front.take_batches(self.job_bytes, awaited) {
                 upto = end.at;
                 flight.id = end.id;
+
                 flight.last = end.last;
             }
             let span = from as usize..upto as usize;
@@ -154,6 +161,7 @@ impl<M: Medium> LogStorage<M> {
             range = Some((front.name.clone(), Arc::clone(front.writer.map()), span));
             seals = front.sealed && upto == front.closed;
         }
+
         let job = SyncJob {
             files: Arc::clone(&self.files),
             policy: self.options.sync,
@@ -230,12 +238,14 @@ impl<M: Medium> LogStorage<M> {
                 self.since_hint = self.since_hint.saturating_add(flight.bytes);
             }
         }
+
         self.start_durable(flight.upto.map(Lsn::segment));
         let ended = |tail: &Tail| tail.sealed && tail.synced == tail.closed;
         if self.tails.len() > 1 && self.tails.front().is_some_and(ended) {
             self.tails.pop_front();
             self.since_hint = HINT_EVERY;
         }
+
         self.durable = flight.last;
         if flight.id <= self.durable_write {
             return None;
@@ -277,6 +287,8 @@ impl<M: Medium> LogStorage<M> {
         if let Some(why) = &self.poison {
             return Err(LogFailure(why.clone()));
         }
+
+        // The lanes have stopped, so the outcome of the job in flight is taken here and not from its event.
         if let Some(flight) = &self.flight {
             match flight.outcome.get() {
                 Some(Ok(())) => _ = self.sync_succeeded(),
@@ -287,9 +299,11 @@ impl<M: Medium> LogStorage<M> {
                 None => return Err(self.fail("a sync was dropped".to_owned())),
             }
         }
+
         while self.unsynced() {
             self.flush_blocking()?;
         }
+
         if mark {
             self.meta.clean_end = self.tail().end_of_log().0.into();
         }

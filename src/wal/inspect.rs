@@ -218,9 +218,11 @@ impl<F: Files> Dump<'_, '_, F> {
         let Some(slot) = found.newest else {
             return self.stop(META_FILE, 0, found.trouble, None, None);
         };
+
         self.meta = Some(slot);
         let trouble = Some(found.trouble).filter(|trouble| !trouble.is_empty());
         self.emit_item(Item::Meta(meta_item(&slot, trouble)))?;
+
         let Some(hint) = meta::read_hint(self.files, &slot.log_id) else {
             return Ok(());
         };
@@ -241,6 +243,7 @@ impl<F: Files> Dump<'_, '_, F> {
             state,
             header: header.as_ref().map(header_item),
         }))?;
+
         let Some(meta) = self.meta else {
             let what = "batches cannot be verified without a valid META";
             return self.stop(name, 0, what.to_owned(), None, None);
@@ -248,6 +251,7 @@ impl<F: Files> Dump<'_, '_, F> {
         if state == "foreign" {
             return Ok(());
         }
+
         let header = header.filter(|_| matches!(state, "live" | "cut"));
         let has_header = header.is_some();
         let live = LiveSegment {
@@ -281,6 +285,7 @@ impl<F: Files> Dump<'_, '_, F> {
         let mut at = live.data();
         let mut cursor = Cursor::at_start_of(&live.header);
         let mut behind_damage = !has_header;
+
         if !has_header {
             // A file without a header and batches is free, which needs no record.
             let Some(first) = scan::next_header(&mut reader, shape, 0, secret)? else {
@@ -289,6 +294,7 @@ impl<F: Files> Dump<'_, '_, F> {
             at = first.at;
             cursor = before(&first);
         }
+
         loop {
             let what = match scan::read_batch(&mut reader, live, at, secret, &mut cursor)? {
                 Ok(batch) => {
@@ -299,6 +305,7 @@ impl<F: Files> Dump<'_, '_, F> {
                 }
                 Err(what) => what.to_string(),
             };
+
             let mut next = scan::next_header(&mut reader, shape, at, secret)?;
             let here = next.filter(|next| next.at == at);
             if here.is_some() {
@@ -310,11 +317,13 @@ impl<F: Files> Dump<'_, '_, F> {
                 at = next.at;
                 continue;
             }
+
             let claims = here.map(|batch| (batch.header.first_index.get(), batch.header.entry_count.get()));
             self.stop(&live.name, at, what, claims, next.map(|next| next.at))?;
             let Some(next) = next else {
                 return Ok(());
             };
+
             behind_damage = true;
             at = next.at;
             cursor = before(&next);
@@ -330,6 +339,7 @@ impl<F: Files> Dump<'_, '_, F> {
         if !all && (last < *self.indexes.start() || first > *self.indexes.end() || count == 0) {
             return Ok(());
         }
+
         self.emit_item(Item::Batch(BatchItem {
             offset: batch.at,
             batch: header.batch_seq.get(),
@@ -347,6 +357,7 @@ impl<F: Files> Dump<'_, '_, F> {
             commit_hint: header.commit_hint.get(),
             behind_damage,
         }))?;
+
         let mut at = batch.body().start;
         for entry in entries_in(body).flatten() {
             if self.indexes.contains(&entry.id.index) {

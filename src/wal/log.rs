@@ -107,6 +107,7 @@ impl Tail {
             writer.set_head_final();
             writer.set_durable(at as usize);
         }
+
         Ok(Self {
             seq: segment.seq,
             name: segment_name(segment.seq),

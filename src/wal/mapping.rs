@@ -410,6 +410,7 @@ unsafe fn map_over(at: *mut c_void, len: usize, file: &File, offset: u64) -> io:
         let _ = unsafe { munmap(new, len) };
         // A sandbox may refuse the move. The file system has just agreed, so the call below is the next best.
     }
+
     // SAFETY: the caller vouches for the old pages.
     let mapped = unsafe { mmap(at, len, read, private | MapFlags::FIXED, file, offset) };
     mapped.inspect_err(|_| abort_if_unmapped(at, len))?;
@@ -562,6 +563,7 @@ impl Writer {
     pub(crate) fn close_header(&mut self, header: &[u8; BATCH_HEADER], end: usize) {
         assert!(end >= self.readable, "publishing backwards");
         let at = self.map.marks.opened().expect("a batch is open");
+
         let (first, rest) = header.split_at(8);
         let mut magic = [0; 8];
         magic.copy_from_slice(first);
@@ -573,6 +575,7 @@ impl Writer {
             let to = self.map.raw.as_mut_ptr().add(at);
             AtomicU64::from_ptr(to.cast()).store(u64::from_ne_bytes(magic), Ordering::Release);
         }
+
         assert!(end <= self.map.len(), "publishing outside");
         self.readable = end;
         self.map.marks.close(end);

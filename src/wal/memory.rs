@@ -201,6 +201,7 @@ impl Inode {
         if self.given_up.get(&page) == Some(&now) {
             return;
         }
+
         let sectors = match random.below(4) {
             0 => 0,
             1 | 2 => u64::MAX,
@@ -257,11 +258,13 @@ impl MemoryDisk {
             Crash::Subset(seed) => Random::new(seed),
             _ => Random::new(0),
         };
+
         let mut inodes: Vec<_> = disk.files.iter_mut().collect();
         inodes.sort_by_key(|(number, _)| **number);
         for (_, inode) in inodes {
             inode.after_crash(crash, &mut random);
         }
+
         if crash != Crash::Kill {
             disk.boot = disk.boot.wrapping_add(1);
             // A small directory is one block, so it is written back as a whole or not at all.
@@ -271,6 +274,7 @@ impl MemoryDisk {
             disk.names.clone_from(&disk.durable_names);
             disk.late = false;
         }
+
         disk.drop_unnamed();
         disk.fuse = None;
         disk.fault = None;
@@ -488,9 +492,11 @@ impl Disk {
         let fault = self.fault.filter(|fault| fault.0 == self.syncs);
         self.syncs += 1;
         let late = std::mem::take(&mut self.late);
+
         let inode = self.inode(name)?;
         let range = range.unwrap_or(0..inode.cache.len());
         inode.settle_range(range.clone());
+
         if let Some((_, fault)) = fault {
             inode.lose(range, fault);
             if fault == SyncFault::Late {
@@ -502,6 +508,7 @@ impl Disk {
         if late {
             return Err(error());
         }
+
         inode.write_back(range);
         Ok(())
     }
@@ -609,6 +616,7 @@ impl Files for MemoryDisk {
         let inode = disk.inode(name)?;
         inode.settle_all();
         inode.copied = through;
+
         let map = Mapping::anonymous_with(inode.cache.len(), |memory| {
             for (to, page) in memory.chunks_mut(PAGE).zip(inode.cache.chunks(PAGE)) {
                 // Compared at once, since byte by byte it dominates the time of unoptimised tests.
@@ -619,6 +627,7 @@ impl Files for MemoryDisk {
         })?;
         #[cfg(test)]
         let map = map.pretending_direct(is_direct);
+
         inode.map = Some(Arc::clone(&map));
         Ok(map)
     }

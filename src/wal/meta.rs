@@ -43,6 +43,7 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
             trouble.push(format!("slot {nth} is missing, the file has {size} bytes"));
             continue;
         }
+
         let mut bytes = [0; META_SLOT];
         files.read(META_FILE, offset, &mut bytes).map_err(fail)?;
         match MetaSlot::parse(&bytes) {
@@ -56,6 +57,7 @@ pub(crate) fn read<F: Files>(files: &F) -> Result<MetaSlots, OpenError> {
             }
         }
     }
+
     Ok(MetaSlots {
         newest: newest.map(|(slot, _)| slot),
         offset: newest.map_or(0, |(_, offset)| offset),
@@ -78,6 +80,7 @@ pub(crate) fn read_valid<F: Files>(files: &F) -> Result<(MetaSlot, MetaSlots), O
         }
         Err(error) => return Err(error),
     };
+
     let names = files.list().map_err(io_error(files, "reading names"))?;
     if names.iter().any(|name| is_segment(name)) {
         let file = format!("META in {}", files.place());

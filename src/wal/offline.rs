@@ -179,10 +179,12 @@ impl<'a, F: Files> OfflineLog<'a, F> {
         let mut recovered = replayer.replay(&listing)?;
         let end = end_of(&meta, &recovered);
         recovered.add_pending(files)?;
+
         let segments = recovered.take_segments();
         let contents = recovered.contents;
         let last = max_by_key(meta.start(), contents.last(), |id| id.index);
         meta.raise_term(last.term);
+
         let verified = Verified {
             node: meta.node.get(),
             cluster: ClusterId(meta.cluster),

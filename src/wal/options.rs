@@ -153,6 +153,7 @@ impl LogOptions {
         if self.segment_bytes < limits::TWO_LARGE_FRAMES as u64 {
             return Err(ConfigError::below_two_large_entries("segment_bytes"));
         }
+
         // Pages are prepared once half of the window is used, so each half must hold the largest entry. `validate`
         // names the setting that leaves no such window.
         let entry = self.max_entry_bytes.min(1 << 30);
@@ -163,6 +164,7 @@ impl LogOptions {
         };
         let window = window_for(MAX_UNIT).or_else(|| window_for(MIN_UNIT));
         self.ready_window_bytes = self.ready_window_bytes.max(window.unwrap_or(least));
+
         self.validate()?;
         Ok(self)
     }

@@ -39,6 +39,7 @@ impl<M: Medium> LogStorage<M> {
         if count == 0 {
             return;
         }
+
         let surplus = Vec::from_iter(self.pool.drain(..count));
         let files = Arc::clone(&self.files);
         let task = move || {

@@ -89,6 +89,7 @@ fn prepare_with<F: Files>(
         if let Some(pages) = pages.take() {
             drop(map.exchange_pages(pages));
         }
+
         let warm = request.window.min(map.len());
         if let Err(error) = make_writable(files, &map, 0..warm) {
             tracing::warn!(%error, file = free.name, place = files.place(), "unusable segment file removed");
@@ -96,9 +97,11 @@ fn prepare_with<F: Files>(
             request.reuse = None;
             continue;
         }
+
         name_segment(files, &free.name, request.seq)?;
         return Ok(PreparedSegment { seq: request.seq, map, warm: warm as u32, recycled: request.reuse.is_some() });
     }
+
     let why = format!("{FILES} files in a row have pages that cannot be written");
     Err(io::Error::other(why))
 }
@@ -141,6 +144,8 @@ impl<M: Medium> LogStorage<M> {
 
     pub(super) fn prepared(&mut self, result: io::Result<PreparedSegment>) -> Result<(), LogFailure> {
         let request = self.preparing.take();
+
+        // Unmapping finished segments may end a lack of memory, so this does not count as a shortage yet.
         if let (Err(error), Some(request)) = (&result, &request)
             && error.kind() == io::ErrorKind::OutOfMemory
             // An earlier tail is finished after its next syncs.
@@ -149,6 +154,7 @@ impl<M: Medium> LogStorage<M> {
             self.submit_request(request.clone(), RETRY_SOON);
             return Ok(());
         }
+
         match result {
             Ok(prepared) => {
                 self.shortage = false;
@@ -162,6 +168,7 @@ impl<M: Medium> LogStorage<M> {
                 if !self.shortage {
                     tracing::warn!(%error, place = self.files.place(), "no new segment yet; retrying");
                 }
+
                 self.shortage = true;
                 self.disk_full = is_full(&error);
                 self.counters.disk_full += u64::from(self.disk_full);
@@ -187,6 +194,7 @@ impl<M: Medium> LogStorage<M> {
         if tail.warming || tail.warm >= tail.end || ready >= enough {
             return;
         }
+
         tail.warming = true;
         let from = tail.warm.max(tail.at);
         let seq = tail.seq;
@@ -241,12 +249,14 @@ mod tests {
             window: 4096,
         };
         let (own, free) = (pool_name(7), pool_name(3));
+
         for reuse in [None, Some(free.as_str())] {
             let disk = MemoryDisk::new();
             for name in [Some(own.as_str()), reuse].into_iter().flatten() {
                 disk.allocate(name, 64 << 10).expect("allocated");
             }
             disk.set_quota(Some(0));
+
             prepare(&disk, &request(reuse)).expect("prepared");
             assert_eq!(disk.list().expect("names"), [segment_name(7)]);
         }

@@ -112,6 +112,7 @@ pub(super) fn read_from<F: Files>(
         if source == Source::Memory && batch.segment.map_at(batch.near.at).is_none() {
             break;
         }
+
         let left = max_bytes - found.bytes;
         let Some((run, upto)) = batch.run(index, last, left, found.bytes == 0)? else {
             break;
@@ -169,12 +170,14 @@ impl<'a, F: Files> BatchReader<'a, F> {
             let near = self.near_end(begin, last, cap);
             self.walk(near, |position, next| position.index <= last && next <= cap)?
         };
+
         if end.at == begin.at {
             if !must {
                 return Ok(None);
             }
             end = self.walk(begin, |position, _| position.at == begin.at)?;
         }
+
         let run = self.bytes_of(begin, end.at)?;
         Ok(Some((run, end.index - 1)))
     }
@@ -223,8 +226,10 @@ impl<'a, F: Files> BatchReader<'a, F> {
         if let Some(map) = self.segment.map_at(begin.at) {
             return map.run(span).ok_or_else(|| self.damaged(begin));
         }
+
         let mut bytes = vec![0; span.len()];
         self.read_cold(span.start, &mut bytes)?;
+
         // The disk may return other bytes than were written.
         let mut position = begin;
         while position.at < end {

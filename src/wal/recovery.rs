@@ -36,12 +36,14 @@ impl<M: Medium> LogStorage<M> {
         let closed_cleanly = meta.clean_end.get() != 0;
         // META is created with this count, and each open raises it.
         let is_new = meta.seq.get() == 1;
+
         let replayer = Replayer::new(&*files, meta, options.distrust_page_cache);
         let listing = scan::list(&*files, &meta.log_id)?;
         let mut recovered = replayer.replay(&listing)?;
         if let Some(torn) = &recovered.torn {
             tracing::warn!(place = files.place(), bytes = torn.bytes, what = torn.what, "torn tail dropped");
         }
+
         let mut recovery =
             Recovery { files: &*files, options: &options, pool: usable_pool(&listing, options.segment_bytes), meta };
         let next = &mut recovery.meta.next_segment;
@@ -50,6 +52,7 @@ impl<M: Medium> LogStorage<M> {
         let tail = recovery.settle_tail(&mut recovered)?;
         let told = recovery.finish_meta(&recovered)?;
         recovery.sweep(&listing, &recovered, &tail)?;
+
         let meta = recovery.meta;
         let pool = recovery.pool;
         let mut log = Self::assemble(medium, options, meta, recovered, tail)?;
@@ -57,6 +60,7 @@ impl<M: Medium> LogStorage<M> {
         log.told_timeout_ms = told;
         log.closed_cleanly = closed_cleanly;
         log.is_new = is_new;
+
         log.order_segment(Duration::ZERO);
         log.order_pages();
         Ok(log)
@@ -82,9 +86,11 @@ impl<M: Medium> LogStorage<M> {
                 newest.released = tail.end_of_log().offset();
             }
         }
+
         let mut contents = recovered.contents;
         contents.terms.compact(start);
         contents.configurations.retain(|entry| entry.id.index > start.index);
+
         let mut log = Self {
             files: Arc::clone(medium.files()),
             medium,
@@ -129,6 +135,7 @@ impl<M: Medium> LogStorage<M> {
             poison: None,
             counters: LogCounters::default(),
         };
+
         // Without it, a leader could give the next entry an earlier time.
         log.last_time_us = log.time_of(log.last().index).map_err(unreadable)?.unwrap_or(0);
         Ok(log)
@@ -151,12 +158,14 @@ fn open_meta<F: Files>(files: &F, identity: LogIdentity) -> Result<MetaSlot, Ope
         Err(OpenError::NoLog { .. }) => {}
         Err(error) => return Err(error),
     }
+
     let mut incarnation = Incarnation::NONE;
     files.random(&mut incarnation.0).map_err(io)?;
     let mut slot = MetaSlot::fresh(incarnation, identity.cluster, identity.node);
     files.random(&mut slot.secret).map_err(io)?;
     files.random(&mut slot.reset_key).map_err(io)?;
     slot.seq = 1.into();
+
     meta::write_both(files, &slot.to_bytes(), true).map_err(io)?;
     files.sync_dir().map_err(io)?;
     Ok(slot)
@@ -208,6 +217,7 @@ impl<F: Files> Recovery<'_, F> {
         for live in listing.live.iter().filter(|live| !keep(live.seq)) {
             self.files.remove(&live.name).map_err(io(&live.name))?;
         }
+
         let unused = listing.unused.iter().map(|(_, name)| name);
         let pooled = listing.pool.iter().map(|(name, _)| name);
         let mut free = Vec::new();
@@ -220,6 +230,7 @@ impl<F: Files> Recovery<'_, F> {
                 self.files.remove(name).map_err(io(name))?;
                 continue;
             }
+
             let pool = pool_name(seq);
             if *name != pool {
                 self.files.rename(name, &pool).map_err(io(name))?;
@@ -228,6 +239,7 @@ impl<F: Files> Recovery<'_, F> {
         }
         self.pool = free;
         self.files.sync_dir().map_err(io("old segments"))?;
+
         let commit = recovered.contents.commit.min(recovered.contents.last().index);
         let hint = HintRecord::new(self.meta.log_id, tail.end_of_log(), commit, false);
         // Clears the mark of an earlier failure: all that counts was written anew.

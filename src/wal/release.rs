@@ -90,16 +90,19 @@ impl<M: Medium> LogStorage<M> {
         if elapsed < INTERVAL {
             return;
         }
+
         let written = self.counters.entry_bytes + self.counters.padding_bytes;
         if (written - activity.written).saturating_mul(INTERVAL) / elapsed >= BUSY_BYTES {
             activity.busy_until = now + BUSY_FOR;
         }
         activity.measured_at = now;
         activity.written = written;
+
         if self.poison.is_some() {
             return;
         }
         self.shrink_pool();
+
         let abandoned = self.segments.iter().filter(|segment| segment.has_abandoned_pages());
         let abandoned = Vec::from_iter(abandoned.map(|segment| (segment.pinned.clone(), segment.released)));
         let mut surplus = Surplus::default();
@@ -108,6 +111,7 @@ impl<M: Medium> LogStorage<M> {
             let pooled = self.pool.iter_mut().filter_map(|free| free.map.take_if(|map| map.has_file()));
             surplus.maps.extend(pooled);
         }
+
         surplus.older.extend(abandoned);
         surplus.give_back(&mut self.medium, Lane::Warm);
     }
@@ -137,6 +141,7 @@ impl<M: Medium> LogStorage<M> {
             if in_file <= segment.released || !segment.pinned.upgrade().is_some_and(|map| map.has_file()) {
                 continue;
             }
+
             let kept = to_keep.min(u64::from(in_file - segment.released));
             to_keep -= kept;
             let end = (in_file - kept as u32) / STEP * STEP;
@@ -144,6 +149,7 @@ impl<M: Medium> LogStorage<M> {
                 surplus.add(segment, end);
             }
         }
+
         let fitting = (to_keep / self.options.segment_bytes).min(self.spare.freed.len() as u64);
         surplus.pages = self.spare.freed.split_off(fitting as usize);
         surplus

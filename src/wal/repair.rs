@@ -114,6 +114,7 @@ impl Damaged {
             Err(OpenError::Corrupt(damage)) => *damage,
             Err(error) => return Err(error.into()),
         };
+
         let kept = replayer.intact_prefix(&listing)?;
         let mut whole = kept.clone();
         whole.add_pending(files)?;
@@ -125,6 +126,7 @@ impl Damaged {
             // The intact part does not reach the log start, so nothing of it is kept.
             start
         };
+
         let losses = Losses::count(files, &meta, &listing, &kept)?;
         let hinted = replayer.hinted_commit();
         let named = [damage.last.unwrap_or(0), hinted, losses.last, last.index];
@@ -133,6 +135,7 @@ impl Damaged {
         if files.size(HINT_FILE).is_ok() {
             copied.push(HINT_FILE.to_owned());
         }
+
         let plan = RepairPlan {
             damage,
             kept: last,
@@ -143,6 +146,7 @@ impl Damaged {
             set_aside: losses.files,
             copied,
         };
+
         // Above the segment in HINT, which would otherwise be evidence against the new one.
         let used = listing.highest.max(replayer.reached().segment());
         meta.next_segment = meta.next_segment.get().max(used + 1).into();
@@ -219,6 +223,7 @@ impl Losses {
         for (name, _) in &listing.invalid {
             losses.files.push(name.clone());
         }
+
         for unused in &listing.unused {
             let mut found = Self::default();
             found.read(files, meta, &unused.1, unused.0, 0)?;
@@ -226,6 +231,7 @@ impl Losses {
                 lost.push(unused.clone());
             }
         }
+
         if let Some(last) = kept.chain.last() {
             losses.read(files, meta, &last.name, last.seq, kept.end)?;
         }
@@ -249,6 +255,7 @@ impl Losses {
         let size = files.size(name).map_err(io_error(files, name))?.min(MAX_SEGMENT) as u32;
         // The file may have been written in any unit.
         let unit = MIN_UNIT;
+
         let mut reader = Reader::new(files, name, size);
         while let Some(batch) = scan::next_header(&mut reader, (seq, unit), at, &meta.secret)? {
             if let Some(body) = reader.bytes(batch.body())? {

@@ -77,6 +77,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         }
         let chain = scan::chain(listing, self.meta.start()).map_err(|missing| self.missing_link(&missing))?;
         self.check_unused(listing, &chain)?;
+
         let mut recovered = self.begin(&chain);
         for (nth, live) in chain.iter().enumerate() {
             recovered.contents.next_segment();
@@ -86,6 +87,7 @@ impl<'a, F: Files> Replayer<'a, F> {
             }
         }
         recovered.chain = chain;
+
         self.check_commit(&recovered)?;
         let commit = &mut recovered.contents.commit;
         *commit = (*commit).max(self.hinted_commit());
@@ -97,6 +99,7 @@ impl<'a, F: Files> Replayer<'a, F> {
     pub(super) fn intact_prefix(&self, listing: &Listing) -> Result<Recovered, OpenError> {
         let mut chain = self.unbroken(listing);
         let mut recovered = self.begin(&chain);
+
         let mut whole = 0;
         while let (Some(live), Some(next)) = (chain.get(whole), chain.get(whole + 1)) {
             let mut longer = recovered.clone();
@@ -108,6 +111,8 @@ impl<'a, F: Files> Replayer<'a, F> {
             }
             whole += 1;
         }
+
+        // The first segment that is not known to be whole is kept as far as its batches are valid.
         if let Some(live) = chain.get(whole) {
             let next = chain.get(whole + 1);
             let until = next.map_or(live.size, |next| Lsn(next.header.prev_end_lsn.get()).offset());
@@ -115,6 +120,7 @@ impl<'a, F: Files> Replayer<'a, F> {
             recovered.enter_last(live);
             self.read_batches(live, until, &mut recovered)?;
         }
+
         chain.truncate(whole + 1);
         recovered.chain = chain;
         Ok(recovered)
@@ -193,6 +199,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         let mut reader = Reader::new(self.files, &live.name, live.size);
         let mut at = live.data();
         let evidence = || format!("segment {:x} follows it", next.seq);
+
         while at < until.offset() {
             let found = scan::read_batch(&mut reader, live, at, &self.meta.secret, &mut cursor)?;
             let batch = match found {
@@ -210,11 +217,14 @@ impl<'a, F: Files> Replayer<'a, F> {
                     }
                 },
             };
+
             if let Some(body) = reader.bytes(batch.body())? {
                 recovered.contents.add(&batch, body);
             }
             at = scan::next_at(live, &batch);
         }
+
+        // Valid batches do not suffice: the segment must end exactly as its successor's header says.
         let same = at == until.offset()
             && cursor.next_seq == next.header.first_batch_seq.get()
             && recovered.contents.last() == next.header.prev_last()
@@ -253,6 +263,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         let mut at = recovered.end;
         let mut cursor = recovered.cursor;
         let mut what = "the segment ends".to_owned();
+
         while at < until {
             match scan::read_batch(&mut reader, live, at, &self.meta.secret, &mut cursor)? {
                 Ok(batch) => {
@@ -268,6 +279,7 @@ impl<'a, F: Files> Replayer<'a, F> {
                 },
             }
         }
+
         recovered.end = at;
         recovered.cursor = cursor;
         Ok(what)
@@ -286,12 +298,14 @@ impl<'a, F: Files> Replayer<'a, F> {
         if cursor.last.index >= start {
             return Ok(None);
         }
+
         let shape = (live.seq, live.size, live.header.unit.get());
         let ahead = scan::look_ahead(self.files, &live.name, shape, at, &self.meta.secret)?;
         let first = |batch: &Batch| batch.header.first_index.get();
         let Some(later) = ahead.valid.filter(|batch| first(batch) <= start + 1) else {
             return Ok(None);
         };
+
         tracing::warn!(file = live.name, offset = at, "skipped damage that the snapshot covers");
         cursor.next_seq = later.header.batch_seq.get();
         let before = first(&later).saturating_sub(1);
@@ -315,6 +329,7 @@ impl<'a, F: Files> Replayer<'a, F> {
         let shape = (live.seq, live.size, live.header.unit.get());
         let secret = &self.meta.secret;
         let ahead = scan::look_ahead(self.files, &live.name, shape, at, secret)?;
+
         // A start after a crash syncs the batches that it copies before it writes this header.
         let copied = Lsn(live.header.synced_upto.get());
         let by_header =
@@ -323,6 +338,7 @@ impl<'a, F: Files> Replayer<'a, F> {
             let torn = ahead.valid.is_some() || ahead.closed_here;
             return Ok(Ok(torn.then(|| TornTail { bytes: ahead.until.saturating_sub(at), what })));
         };
+
         let first = recovered.cursor.last.index + 1;
         Ok(Err(self.damage(live, at, first, ahead.last, what, evidence)))
     }
@@ -336,14 +352,17 @@ impl<'a, F: Files> Replayer<'a, F> {
             let upto = ahead.synced_upto;
             return Some(format!("a later batch records that everything up to {upto} was durable"));
         }
+
         let hint = self.hint.map(|hint| Lsn(hint.durable.get()));
         if let Some(upto) = hint.filter(|&upto| upto > lsn) {
             return Some(format!("HINT records that everything up to {upto} was durable"));
         }
+
         let clean = Lsn(self.meta.clean_end.get());
         if clean > lsn {
             return Some(format!("the log was closed cleanly at {clean}"));
         }
+
         let same_boot = self.boot_id.is_some_and(|boot| boot == self.meta.boot_id);
         let trusted = same_boot && !self.poisoned() && !self.distrust_page_cache;
         (trusted && (ahead.closed_here || ahead.valid.is_some())).then(|| {
@@ -374,6 +393,8 @@ impl<'a, F: Files> Replayer<'a, F> {
                 })));
             }
         }
+
+        // META or HINT may also name a segment of which no file is left.
         let named = self.reached();
         if named.segment() > listing.highest && named.offset() > 0 {
             return Err(OpenError::Corrupt(Box::new(Damage {

@@ -33,6 +33,8 @@ impl<F: Files> Recovery<'_, F> {
         if recovered.chain.is_empty() && self.meta.start() == LogId::default() {
             return self.first_segment();
         }
+
+        // A log that still ends where it was closed cleanly is durable, so it may continue in the same segment.
         if let Some(live) = recovered.chain.last()
             && Lsn::new(live.seq, recovered.end).0 == self.meta.clean_end.get()
             && live.header.unit.get() == self.files.unit()
@@ -43,6 +45,7 @@ impl<F: Files> Recovery<'_, F> {
                 return Ok(tail);
             }
         }
+
         self.rewrite_tail(recovered)?;
         let unusable = || io::Error::other("the pages of a new segment cannot be written");
         let tail = match recovered.chain.last() {
@@ -139,10 +142,12 @@ impl<F: Files> Recovery<'_, F> {
             let clean_end = Lsn(self.meta.clean_end.get());
             recovered.cursor.synced_upto.max(clean_end)
         };
+
         let is_proven = |batch: &&Batch| Lsn::new(old.seq, batch.body().end as u32) <= proven;
         let kept = batches.iter().take_while(is_proven).count();
         let (kept, moved) = batches.split_at(kept);
         recovered.contents.add_all(self.files, old, kept)?;
+
         // Copies that a larger unit would pad beyond a segment keep their own.
         let unit = if !moved.is_empty() && size_for(moved, own_unit) > self.options.segment_bytes {
             own_unit.min(old_unit)
@@ -169,10 +174,12 @@ impl<F: Files> Recovery<'_, F> {
         let request = self.next_request(self.options.segment_bytes.max(size_for(moved, unit)));
         let header = SegmentHeader { unit: unit.into(), ..self.links(&request, old, (kept, moved), recovered) };
         let (new, copies, end) = self.copy(&request, header, old, moved)?;
+
         if kept.is_empty() {
             recovered.chain.pop();
             recovered.contents.indexes.pop();
         }
+
         recovered.contents.next_segment();
         recovered.contents.add_all(self.files, &new, &copies)?;
         recovered.chain.push(new.clone());
@@ -199,6 +206,7 @@ impl<F: Files> Recovery<'_, F> {
                 ..new.behind(recovered.contents.last())
             };
         }
+
         if recovered.skipped {
             // What came before was damaged and is covered by the snapshot: there is nothing to link to.
             let first = moved.first().map(|first| first.header.batch_seq);
@@ -207,6 +215,7 @@ impl<F: Files> Recovery<'_, F> {
                 ..new.behind(recovered.contents.last())
             };
         }
+
         SegmentHeader { segment_seq: new.segment_seq, segment_size: new.segment_size, ..old.header }
     }
 
@@ -222,6 +231,7 @@ impl<F: Files> Recovery<'_, F> {
         let files = self.files;
         let name = make_file(files, request).map_err(io_error(files, "making a segment"))?;
         let writing = || io_error(files, "writing a segment");
+
         let mut reader = Reader::new(files, &old.name, old.size);
         let mut at = header.data_start();
         let mut copies = Vec::with_capacity(moved.len());
@@ -236,6 +246,7 @@ impl<F: Files> Recovery<'_, F> {
             copies.push(Batch { at, header: copy });
             at = (at + bytes.len() as u32).next_multiple_of(header.unit.get());
         }
+
         files.sync(&name).map_err(writing())?;
         let new = self.write_header(name, header, at)?;
         Ok((new, copies, at))

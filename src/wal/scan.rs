@@ -83,6 +83,7 @@ pub(crate) fn list<F: Files>(files: &F, log_id: &[u8; 16]) -> Result<Listing, Op
             listing.pool.push((name, size));
         }
     }
+
     listing.live.sort_by_key(|live| live.seq);
     Ok(listing)
 }
@@ -107,6 +108,7 @@ impl Listing {
         let Some(header) = header else {
             return self.unused.push((seq, name));
         };
+
         let what = if header.log_id != *log_id {
             "it belongs to another log and was copied here"
         } else if header.segment_seq.get() != seq {
@@ -117,6 +119,7 @@ impl Listing {
         } else {
             return self.live.push(LiveSegment { seq, name, size: size as u32, header });
         };
+
         let damage = Damage {
             file: format!("{name} in {}", files.place()),
             offset: 0,
@@ -242,6 +245,7 @@ pub(crate) fn read_batch<F: Files>(
     let Some(header) = BatchHeader::parse(bytes, Lsn::new(live.seq, at), secret) else {
         return Ok(Err(BatchError::NoHeader));
     };
+
     let batch = Batch { at, header };
     let Some(body) = reader.bytes(batch.body())? else {
         return Ok(Err(BatchError::BeyondSegment));
@@ -257,6 +261,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
     let Some(kind) = header.kind() else {
         return Err(BatchError::Kind(header.kind));
     };
+
     let first = header.first_index.get();
     let mut last = cursor.last;
     if header.truncates() && kind == BatchKind::Entries && first <= last.index && first > 0 {
@@ -265,6 +270,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
     if first != last.index + 1 {
         return Err(BatchError::FirstIndex { found: first, expected: last.index + 1 });
     }
+
     let mut crcs = crc32fast::Hasher::new();
     let mut rest = body;
     for _ in 0..header.entry_count.get() {
@@ -277,6 +283,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
         last = id;
         rest = rest.get(entry.frame_len()..).unwrap_or_default();
     }
+
     if !rest.is_empty() {
         return Err(BatchError::LeftOver);
     }
@@ -284,6 +291,7 @@ fn check_batch(header: &BatchHeader, body: &[u8], cursor: &mut Cursor) -> Result
     if crcs.finalize() != header.body_crc.get() {
         return Err(BatchError::Checksum);
     }
+
     *cursor = Cursor { next_seq: cursor.next_seq + 1, last, crc: header.crc.get(), synced_upto: header.synced_upto() };
     Ok(())
 }
@@ -323,6 +331,7 @@ pub(crate) fn look_ahead<F: Files>(
         ahead.closed_here = looks_closed(bytes, seq);
         ahead.until = at + unit;
     }
+
     let mut from = at + unit;
     while let Some(batch) = next_header(&mut reader, (seq, unit), from, secret)? {
         let header = &batch.header;
@@ -397,6 +406,7 @@ impl LogContents {
         if header.truncates() && first <= self.last().index {
             self.truncate(first);
         }
+
         let Some(index) = self.indexes.last_mut().filter(|_| !body.is_empty()) else {
             return;
         };
@@ -463,6 +473,7 @@ pub(crate) fn chain(listing: &Listing, start: LogId) -> Result<Vec<LiveSegment>,
     let Some(newest) = listing.live.last() else {
         return Ok(Vec::new());
     };
+
     let mut chain = vec![newest.clone()];
     let mut header = newest.header;
     while !header.reset() && header.prev_segment_seq.get() != 0 {
@@ -470,6 +481,7 @@ pub(crate) fn chain(listing: &Listing, start: LogId) -> Result<Vec<LiveSegment>,
         if header.prev_last_index.get() <= start.index {
             break;
         }
+
         let wanted = header.prev_segment_seq.get();
         let older = |live: &&LiveSegment| live.seq == wanted && wanted < header.segment_seq.get();
         let Some(found) = listing.live.iter().find(older) else {
@@ -478,6 +490,7 @@ pub(crate) fn chain(listing: &Listing, start: LogId) -> Result<Vec<LiveSegment>,
         chain.push(found.clone());
         header = found.header;
     }
+
     chain.reverse();
     Ok(chain)
 }
@@ -505,6 +518,7 @@ mod tests {
         std::fs::write(&path, header.sealed().as_bytes()).expect("written");
         let file = std::fs::File::options().write(true).open(&path);
         file.and_then(|file| file.set_len(size)).expect("sized");
+
         let files = DirReader::open(dir.path()).expect("opens");
         let listing = list(&files, &[1; 16]).expect("listed");
         assert_eq!((listing.live.len(), listing.invalid.len()), (1, 0));

@@ -94,6 +94,7 @@ impl<M: Medium> LogStorage<M> {
         let at = tail.at;
         fill(&mut tail.writer, at as usize);
         tail.at = at + len;
+
         if let Some(open) = &mut tail.open {
             open.count += 1;
             open.crcs.extend_from_slice(&header.crc().to_le_bytes());
@@ -101,6 +102,7 @@ impl<M: Medium> LogStorage<M> {
         if let Some(segment) = self.segments.back_mut() {
             segment.index.push(id.index, at, len);
         }
+
         self.terms.append(id.term, 1);
         self.last_time_us = header.time_us();
         self.counters.entries += 1;
@@ -124,6 +126,7 @@ impl<M: Medium> LogStorage<M> {
         {
             segment.index.drop_empty_batch();
         }
+
         let header = BatchHeader {
             first_index: open.first.into(),
             body_len: (self.tail().at - open.body_start()).into(),
@@ -157,6 +160,7 @@ impl<M: Medium> LogStorage<M> {
             commit_hint: self.commit.into(),
             ..header
         };
+
         let secret = self.meta.secret;
         let last = self.last().index;
         // A write that is being applied is noted only at its end, since it may go on in the next batch.
@@ -166,10 +170,12 @@ impl<M: Medium> LogStorage<M> {
         let end = tail.at.next_multiple_of(tail.unit);
         let padding = u64::from(end - tail.at);
         tail.writer.close_header(&zerocopy::transmute!(header), end as usize);
+
         tail.at = end;
         tail.closed = end;
         tail.last = last;
         tail.batch_ends.push_back(BatchEnd { at: end, id, last });
+
         self.counters.batches += 1;
         self.counters.padding_bytes += padding;
         header.crc
@@ -237,9 +243,11 @@ impl<M: Medium> LogStorage<M> {
             first_batch_seq: (self.batch_seq + 1).into(),
             ..links
         };
+
         let mut segment = Segment::new(next.seq, 0, last);
         segment.set_map(&next.map);
         self.segments.push_back(segment);
+
         let head = header.behind(last).sealed();
         let tail = Tail::new(next, unit, head.data_start(), Some(head));
         self.tails.push_back(tail.expect("a prepared segment has no writer"));
@@ -257,6 +265,7 @@ impl<M: Medium> LogStorage<M> {
             }
             hot += u64::from(segment.size);
         }
+
         if !cold.is_empty() {
             let task = move || {
                 drop(cold);

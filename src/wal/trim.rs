@@ -29,6 +29,7 @@ fn discard<F: Files>(files: &F, reuse: Vec<FreeSegment>, mut remove: Vec<FreeSeg
         let map = free.map.and_then(|map| files.renew(&name, map));
         pooled.push(FreeSegment { name, map });
     }
+
     for free in remove {
         // Unmapped on this thread, since it takes a while, and first, since a mapped file cannot be freed in steps.
         drop(free.map);
@@ -61,10 +62,12 @@ impl<M: Medium> LogStorage<M> {
                 wanted: format!("an entry of this log, which ends at {}", self.last()),
             });
         }
+
         self.meta.set_start(start);
         self.meta_dirty = true;
         self.trim.in_meta = false;
         self.terms.compact(start);
+
         // Up to the next segment's base, not this one's last entry: a later truncation may have reached
         // back into this segment.
         while self.segments.get(1).is_some_and(|next| next.base.index <= start.index)
@@ -102,6 +105,7 @@ impl<M: Medium> LogStorage<M> {
         let Some(next) = self.next.take() else {
             return Err(WriteError::NoRoom { needed: 0, ready: 0 });
         };
+
         // META is written with the seal, the new segment's header by the next job: so the new log never
         // exists without its start in META.
         let sealed = self.seal();
@@ -110,6 +114,8 @@ impl<M: Medium> LogStorage<M> {
         self.trim.in_meta = false;
         self.trim.waiting.extend(self.segments.drain(..));
         self.terms = TermRuns::new(start, start.index, Vec::new());
+
+        // Syncs that are still to finish must not report entries of the old log as durable.
         self.durable = start.index;
         if let Some(flight) = &mut self.flight {
             flight.last = start.index;
@@ -120,6 +126,7 @@ impl<M: Medium> LogStorage<M> {
                 end.last = start.index;
             }
         }
+
         self.note_term();
         self.trim.reset = Some(next.seq);
         let links = SegmentHeader {
@@ -148,6 +155,7 @@ impl<M: Medium> LogStorage<M> {
         if self.trim.waiting.is_empty() || needed {
             return;
         }
+
         let mut reuse = Vec::new();
         let mut remove = Vec::new();
         let limit = self.pool_limit();
@@ -163,6 +171,7 @@ impl<M: Medium> LogStorage<M> {
                 remove.push(FreeSegment { name, map });
             }
         }
+
         let files = Arc::clone(&self.files);
         let task = move || MediumEvent(Event::Trimmed(discard(&*files, reuse, remove)));
         self.medium.submit(Lane::Prepare, Duration::ZERO, Box::new(task));

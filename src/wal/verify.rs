@@ -25,6 +25,8 @@ pub fn verify<F: Files>(files: &F, distrust_page_cache: bool) -> Result<Verified
             Err(OpenError::Io { source, what }) if source.kind() == io::ErrorKind::NotFound => what.clone(),
             _ => return result,
         };
+
+        // Trouble that a running node's writes cause differs between passes, whereas damage stays the same.
         if pass == PASSES || seen.as_ref() == Some(&trouble) {
             return result;
         }

@@ -98,6 +98,7 @@ impl<M: Medium> LogStorage<M> {
     /// [`WriteError`]; the log is unchanged then.
     pub fn write(&mut self, write: Write<'_>) -> Result<(), WriteError> {
         let cut = self.check(&write)?;
+
         if let Some(state) = write.hard_state {
             self.meta.set_hard_state(state);
             self.meta_dirty = true;
@@ -107,6 +108,7 @@ impl<M: Medium> LogStorage<M> {
             self.meta_dirty = true;
             self.new_genesis = true;
         }
+
         if let Some(from) = cut {
             self.reserve_truncation();
             self.cut_suffix(from);
@@ -117,6 +119,7 @@ impl<M: Medium> LogStorage<M> {
             Append::Entries { term, entries, .. } => self.append_entries(term, entries),
             Append::Frames(batch) => self.append_frames(batch),
         }
+
         self.note_term();
         self.publish();
         self.note_write(write.id, write.now);
@@ -154,6 +157,7 @@ impl<M: Medium> LogStorage<M> {
         let Some(tail) = self.tails.back() else {
             return 0;
         };
+
         let end = tail.warm.min(tail.limit());
         let here = self.options.usable(end.saturating_sub(tail.at) as usize, tail.unit);
         match &self.next {
@@ -250,6 +254,7 @@ impl<M: Medium> LogStorage<M> {
             segment.index.truncate(from);
         }
         self.terms.truncate(from);
+
         let index = from - 1;
         // Log time must never decrease. If that of the new end cannot be read, or only from the disk, the later one
         // of the old end is kept.
@@ -258,6 +263,8 @@ impl<M: Medium> LogStorage<M> {
         {
             self.last_time_us = time_us;
         }
+
+        // Syncs that are still to finish must not report the dropped entries as durable.
         self.durable = self.durable.min(index);
         if let Some(flight) = &mut self.flight {
             flight.last = flight.last.min(index);

@@ -29,6 +29,7 @@ pub(super) fn write_back(
         if end > range.end {
             return Err(not_closed());
         }
+
         let rest = at + MIN_UNIT as usize;
         if rest < end {
             put(rest, closed(map, rest..end)?)?;
@@ -36,6 +37,7 @@ pub(super) fn write_back(
         put(at, closed(map, at..rest.min(end))?)?;
         at = end;
     }
+
     if range.start < data {
         put(0, closed(map, 0..data)?)?;
     }

@@ -46,6 +46,7 @@ fn what_is_written_is_read_back() {
             Ok(info(9))
         })
         .expect("create");
+
     let size = listed.size;
     assert_eq!(size, (HEAD_LEN + body.len()) as u64);
     let mut reader = store.read(&id("a")).expect("read");
@@ -143,14 +144,17 @@ fn every_flipped_bit_and_every_cut_is_found() {
         fs::write(&path, bytes).expect("write");
         matches!(store.read(&id("a")), Err(BackupError::Damaged { .. }))
     };
+
     for bit in 0..good.len() * 8 {
         let mut bad = good.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         assert!(damaged(&bad), "bit {bit}");
     }
+
     for len in 0..good.len() {
         assert!(damaged(&good[..len]), "cut to {len}");
     }
+
     let longer = [good.as_slice(), b"x"].concat();
     assert!(damaged(&longer));
     assert!(!damaged(&good));
@@ -197,6 +201,7 @@ fn a_removed_backup_stays_whole_where_it_is_mounted() {
         let file = fs::File::create(&path);
         file.and_then(|file| file.set_len(LEN)).expect("created");
         let mounted = open(&path, OFlags::PATH, Mode::empty()).expect("found");
+
         match suffix {
             SUFFIX => store.delete(&id("a")).expect("deleted"),
             _ => remove_unlocked(&path).expect("removed"),

@@ -70,10 +70,12 @@ fn an_upload_that_breaks_off_anywhere_goes_on_to_the_same_state() {
             assert_eq!((known.received, known.sum), (at as u64, sum(&whole)));
             assert!(!known.under_way && known.finished.is_none());
         }
+
         assert_eq!(sent(&store, "a", (at, &whole[at..]), &whole).expect("whole"), digest, "{cuts:?}");
         assert_eq!(names(dir.path()), ["a.snapshot"]);
         let finished = store.upload(&id("a")).expect("remembered").finished;
         assert_eq!(finished.expect("it ended").size, end as u64);
+
         store.delete(&id("a")).expect("deleted");
         assert_eq!(store.upload(&id("a")), None);
     }
@@ -84,6 +86,7 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
     let (whole, digest) = backup(1);
     let (dir, store) = store(LIMITS);
     let job = job();
+
     /// The caller goes away with the last byte.
     struct Leaving<'a>(&'a [u8], Option<super::super::CancelOnDrop>);
     impl Read for Leaving<'_> {
@@ -95,10 +98,12 @@ fn an_upload_that_is_given_up_while_it_is_checked_goes_on_with_nothing_more() {
             Ok(got)
         }
     }
+
     let mut leaving = Leaving(&whole, Some(job.cancel_on_drop()));
     let machine = RouterStateMachine::new();
     let ended = store.receive(&id("a"), (0, &mut leaving), sum(&whole), &job, machine);
     assert!(matches!(ended, Err(BackupError::Cancelled(_))));
+
     let known = store.upload(&id("a")).expect("kept");
     assert_eq!(known.received, whole.len() as u64);
     assert_eq!(sent(&store, "a", (whole.len(), &[]), &whole).expect("whole"), digest);
@@ -114,12 +119,14 @@ fn two_files_are_never_mixed() {
         let refused = sent(&store, name, (from, &file[from..]), file);
         matches!(refused, Err(BackupError::NotGoneOn { .. }))
     };
+
     assert!(refused("a", half, &whole), "nothing is kept");
     breaks_off(&store, "a", half, &whole);
     assert!(refused("b", half, &whole), "of another name");
     assert!(refused("a", half, &other), "another file");
     assert!(refused("a", half - 1, &whole), "some of it is there");
     assert!(refused("a", half + 1, &whole), "something is missing");
+
     // What was refused took nothing away.
     assert_eq!(sent(&store, "a", (half, &whole[half..]), &whole).expect("whole"), digest);
     store.delete(&id("a")).expect("deleted");
@@ -154,8 +161,10 @@ fn what_is_kept_is_bounded_in_number_bytes_and_time() {
     }
     let kept = ["b.partial", "c.partial", "d.partial", "e.partial"];
     assert_eq!(names(dir.path()), kept, "the first gave way");
+
     few.delete(&id("c")).expect("it is given up");
     assert_eq!(names(dir.path()).len(), 3);
+
     // A backup made here takes the place of what is kept under its name.
     let taken = sent(&few, "b", (0, &whole), &whole);
     assert!(taken.is_ok(), "{taken:?}");
@@ -201,6 +210,7 @@ fn what_a_crash_left_of_an_upload_is_gone_at_the_next_start() {
 fn one_at_a_time_under_one_name() {
     let (whole, _) = backup(1);
     let (dir, store) = store(LIMITS);
+
     /// Looks at the store while it gives its bytes.
     struct Looking<'a>(&'a BackupStore, &'a [u8], &'a [u8]);
     impl Read for Looking<'_> {
@@ -214,11 +224,13 @@ fn one_at_a_time_under_one_name() {
             self.1.read(out)
         }
     }
+
     let mut input = Looking(&store, &whole, &whole);
     let (job, machine) = (job(), RouterStateMachine::new());
     let taken = store.receive(&id("a"), (0, &mut input), sum(&whole), &job, machine);
     assert!(taken.is_ok(), "{taken:?}");
     assert_eq!(names(dir.path()), ["a.snapshot"]);
+
     for number in 0..=FINISHED {
         let name = format!("n-{number}");
         sent(&store, &name, (0, &whole), &whole).expect("taken");

@@ -97,6 +97,7 @@ fn what_is_damaged_or_too_large_leaves_nothing() {
         let refused = sent(&store, "a", bytes);
         matches!(refused, Err(BackupError::Damaged { .. }))
     };
+
     for at in (0..whole.len()).filter(|at| *at < HEAD_LEN || at % 13 == 0) {
         let mut flipped = whole.clone();
         flipped[at] ^= 0x10;
@@ -106,10 +107,12 @@ fn what_is_damaged_or_too_large_leaves_nothing() {
         assert!(damaged(&whole[..len]), "cut to {len}");
     }
     assert!(damaged(&[whole.as_slice(), b"x"].concat()));
+
     let mut bomb = Vec::new();
     compression::compress(Compression::Zstd, &mut &*vec![0; 32 << 20], &mut bomb).expect("packed");
     let refused = sent(&store, "a", &bomb);
     assert!(matches!(refused, Err(BackupError::TooLarge { .. })), "{refused:?}");
+
     assert_eq!(files(&store).len(), 0);
     assert!(sent(&store, "a", &whole).is_ok());
 }
@@ -277,6 +280,7 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
             let (other, _locked) = std::sync::mpsc::channel();
             let dir = store.dir().to_owned();
             let mut fails = Fails { kind, other, dir };
+
             let failed = if is_upload {
                 let machine = RouterStateMachine::new();
                 let taken = store.receive(&id("a"), (0, &mut fails), sum(b"a"), &job(), machine);
@@ -285,6 +289,7 @@ fn a_backup_that_lacked_space_removes_the_unlocked_files_of_its_name() {
                 let check = |_: &mut dyn Read| Err("never asked".into());
                 store.create(&id("a"), Box::new(fails), Compression::None, &job(), check)
             };
+
             failed.expect_err("it fails");
             assert_eq!(files(&store), left, "{kind}, upload: {is_upload}");
         }

@@ -61,6 +61,7 @@ fn an_error_that_the_state_ignores_fails_the_snapshot() {
             io::BufWriter::with_capacity(2 * CHUNK, out).write_all(&vec![7; CHUNK + 1])
         }
     }
+
     // Only one write fails: of the head, the full chunk, the rest or the end.
     for (failing, whole) in (1..=5).map(|nth| (nth, nth == 5)) {
         let mut writes = 0;
@@ -113,17 +114,20 @@ fn every_damaged_byte_is_noticed_before_anything_behind_it_is_given_out() {
     written(&disk, &state);
     let image = disk.image();
     let len = image["a"].len();
+
     for at in 0..len {
         let mut damaged = image.clone();
         damaged.get_mut("a").expect("there")[at] ^= 0x10;
         let damaged = Arc::new(MemoryDisk::from_image(&damaged));
         assert!(read(&damaged).is_err(), "byte {at}");
     }
+
     for cut in 0..len {
         let mut short = image.clone();
         short.get_mut("a").expect("there").truncate(cut);
         assert!(read(&Arc::new(MemoryDisk::from_image(&short))).is_err(), "cut {cut}");
     }
+
     let mut long = image.clone();
     long.get_mut("a").expect("there").push(0);
     assert!(read(&Arc::new(MemoryDisk::from_image(&long))).is_err());

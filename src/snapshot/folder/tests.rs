@@ -145,6 +145,7 @@ fn large_snapshots_and_exports_are_synced_in_steps_and_dropped_if_one_fails() {
             if let Some(nth) = failing {
                 disk.fail_sync(nth, SyncFault::Keep);
             }
+
             let is_written = if is_export {
                 let file = (&Arc::new(disk.clone()), 1);
                 let head = SnapshotHead::default();
@@ -152,6 +153,7 @@ fn large_snapshots_and_exports_are_synced_in_steps_and_dropped_if_one_fails() {
             } else {
                 write_large(&disk).is_ok()
             };
+
             assert_eq!(is_written, failing.is_none());
             assert_eq!(disk.syncs(), failing.map_or(2, |nth| nth + 1));
             assert!(is_written || disk.list().expect("names").is_empty());

@@ -79,6 +79,7 @@ fn any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_missin
         let disk = MemoryDisk::new();
         let mut to = receiver(&disk);
         let mut state = to.offer(from.0).expect("the disk works");
+
         for step in steps {
             let next = match state {
                 Taken::Next(next) => next as usize / CHUNK,
@@ -97,6 +98,7 @@ fn any_order_of_chunk_events_ends_with_the_same_bytes_or_asks_for_what_is_missin
                     to.chunk(id, offset, 5, &[1; CHUNK]).expect("the disk works").expect("of this snapshot")
                 }
             };
+
             let now = match state {
                 Taken::Next(now) => now as usize / CHUNK,
                 Taken::Whole => 6,
@@ -115,6 +117,7 @@ fn a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
     let disk = MemoryDisk::new();
     let mut to = receiver(&disk);
     assert_eq!(to.offer(from.0).expect("offered"), Taken::Next(0));
+
     for nth in 0..6 {
         if nth == 3 {
             disk.crash(Crash::Kill);
@@ -123,6 +126,7 @@ fn a_transfer_goes_on_where_it_broke_off_and_ends_with_the_senders_bytes() {
             let state = to.offer(from.0).expect("offered");
             assert_eq!(state, Taken::Next(3 * CHUNK as u64));
         }
+
         let state = give(&mut to, &from, nth).expect("of this snapshot");
         let whole = nth == 5;
         assert_eq!(state == Taken::Whole, whole);
@@ -162,6 +166,7 @@ fn a_snapshot_with_another_hash_is_thrown_away_and_begun_anew() {
         },
         ..from.0.sum
     };
+
     to.offer(offered).expect("offered");
     give_all(&mut to, &from, 0..6);
     assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
@@ -176,14 +181,17 @@ fn what_a_power_cut_tore_is_noticed_and_begun_anew() {
     let mut to = receiver(&disk);
     to.offer(from.0).expect("offered");
     give_all(&mut to, &from, 0..6);
+
     let name = disk.list().expect("names").remove(0);
     // The file's name and length got to the disk, a page of it did not.
     let mut image = disk.image();
     image.get_mut(&name).expect("there")[700] ^= 0xff;
     let disk = MemoryDisk::from_image(&image);
     let mut to = receiver(&disk);
+
     assert_eq!(to.offer(from.0).expect("offered"), Taken::Whole);
     assert!(to.check(&mut |_| Ok(())).expect("the disk works").is_none());
+
     assert_eq!(to.offer(from.0).expect("offered"), Taken::Next(0));
     give_all(&mut to, &from, 0..6);
     take_whole(&mut to, &from, &disk);

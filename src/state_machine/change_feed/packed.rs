@@ -35,10 +35,12 @@ impl PackedChanges {
             ] {
                 encode_varint(number, &mut bytes);
             }
+
             bytes.extend_from_slice(changes.keys[record.key()].as_bytes());
             bytes.extend_from_slice(&changes.values[record.value()]);
             before = record.at;
         }
+
         // A copy, since shrinking the buffer would leave a gap behind each.
         Self { bytes: bytes[..].into(), encoder: changes.encoder.clone() }
     }
@@ -54,9 +56,11 @@ impl PackedChanges {
                 1 => Kind::Delete,
                 _ => Kind::Deferred((kind - 2) as u32),
             };
+
             let (key, value);
             (key, rest) = rest.split_at(key_len as usize);
             (value, rest) = rest.split_at(value_len as usize);
+
             changes.at = (changes.at.0.wrapping_add(index), changes.at.1.wrapping_add(time));
             let key = String::from_utf8_lossy(key);
             changes.push(CAUSES[cause as usize], kind, key, |out| out.extend_from_slice(value));
@@ -92,9 +96,11 @@ mod tests {
             }
             changes.end();
         }
+
         let packed = PackedChanges::new(&changes);
         assert!(packed.bytes.len() < changes.clone().size() / 3);
         assert!(packed.unpack().iter().eq(changes.iter()));
+
         changes.encode_deferred();
         assert!(PackedChanges::new(&changes).unpack().iter().eq(changes.iter()));
     }

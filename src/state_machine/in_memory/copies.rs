@@ -38,12 +38,14 @@ impl Copies {
         if Arc::strong_count(state) == 1 {
             return Arc::make_mut(state);
         }
+
         let begun = Instant::now();
         let copy = T::clone(state);
         let took = begun.elapsed();
         // This may free the old state, if its reader has left meanwhile. That is no part of the clone's time.
         *state = Arc::new(copy);
         CLONE_TIME.set(Some(took));
+
         if let Some(each) = self.add(begun, took) {
             tracing::warn!(
                 state = std::any::type_name::<T>(),

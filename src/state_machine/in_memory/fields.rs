@@ -280,6 +280,7 @@ impl<'de, X: Deserializer<'de>> Deserializer<'de> for Tracked<'_, X> {
         tracker.awaits_variant = tracker.mode != Mode::Plain;
         let value = inner.deserialize_enum(name, variants, tracker.follow(visitor));
         tracker.request = Request::Typed;
+
         if take(&mut tracker.awaits_variant) && value.is_err() {
             // The decoder would speak of the length of an array.
             return Err(Error::custom(format_args!(

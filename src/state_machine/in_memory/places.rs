@@ -42,16 +42,19 @@ fn visit_fields<'a>(
     };
     let length = length.iter().fold(0, |sum, byte| sum << 8 | u32::from(*byte));
     let is_array = matches!(marker, 0x90..=0x9f | 0xdc | 0xdd);
+
     *rest = items;
     for position in 0..length {
         if is_array {
             visit_fields(rest, at_position(place, position), path, visit)?;
             continue;
         }
+
         let from_key = *rest;
         skip_value(rest)?;
         let key = &from_key[..from_key.len() - rest.len()];
         let place = xxh3_64_with_seed(key, place);
+
         let outer = path.len();
         if let Ok(name) = rmp_serde::from_slice(key) {
             path.push(name);

@@ -62,6 +62,7 @@ pub(super) fn read_state<T: DeserializeOwned>(from: &mut dyn Read, pass: Pass) -
             return Err((kind, why));
         }
     }
+
     from.read_to_end(&mut bytes).map_err(unread)?;
     decode(Deserializer::from_read_ref(&bytes))
 }

@@ -112,6 +112,7 @@ fn different_values_have_different_fingerprints() {
         hash(Plain::Named { age: 0 }),
         hash(Plain::Named { age: 1 }),
     ];
+
     assert_eq!(BTreeSet::from(all).len(), all.len(), "{all:?}");
     // Peers of other releases compare it.
     assert_eq!(hash(all), 14_695_480_515_272_558_289);
@@ -139,6 +140,7 @@ fn a_restore_names_ignored_fields_that_held_values() {
             assert_eq!(found.expect("restored"), if lost { path } else { "" }, "{user}");
         }
     }
+
     assert_eq!(restore("sum", 0_u128).expect("restored"), "");
     assert_eq!(restore("sum", 1_u128).expect("restored"), "sum");
     assert_eq!(restore("old", json!({"a": 1, "b": 0})).expect("restored"), "old");

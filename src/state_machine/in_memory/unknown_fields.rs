@@ -42,6 +42,7 @@ fn first_unknown<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, trac
     if tracker.ignored_paths().next().is_none() && !tracker.is_incomplete {
         return None;
     }
+
     // A command that cannot be encoded is refused later, for that reason.
     let encoded = to_bytes(command).ok().filter(|encoded| encoded != sent)?;
     let own = OwnFields::of(command, &encoded)?;
@@ -49,6 +50,7 @@ fn first_unknown<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C, trac
     if tracker.ignored_paths().next().is_some() {
         follow::<C>(&encoded, &mut unread).ok()?;
     }
+
     let is_own = |path: &&str| unread.ignored_paths().any(|unread| unread == *path) || own.are_skipped(sent, path);
     match tracker.ignored_paths().find(|path| !is_own(path)) {
         Some(path) => Some(path.to_owned()),
@@ -104,6 +106,7 @@ fn dropped_from_buffer<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C
         let changed = read::<C>(&[before, OTHER_VALUE, after].concat(), COMMAND_DEPTH);
         changed.is_ok_and(|changed| hash(&changed) == Some(original))
     };
+
     // For each name of the current path: the field's value, if the field is one of the type's own.
     let mut around: Vec<Option<&[u8]>> = Vec::new();
     let mut tested = HashSet::new();
@@ -112,11 +115,13 @@ fn dropped_from_buffer<C: Serialize + DeserializeOwned>(sent: &[u8], command: &C
         let is_own = own.contains(field.place);
         around.truncate(field.path.len() - 1);
         around.push(is_own.then_some(field.from_value));
+
         // The items of a long list have the same suspects, which would use up the tests.
         let kind = (field.path.len(), field.path.last().copied());
         if is_own || unknown.is_some() || tested.len() == SUSPECTS || !tested.insert(kind) {
             return;
         }
+
         // If the type writes a field that it never reads, anything may be in it.
         let parent = around.iter().rev().find_map(|value| *value);
         if is_ignored(field.from_value) && !parent.is_some_and(is_ignored) {

@@ -24,6 +24,7 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
             return Err("META is not what was parsed".to_owned());
         }
     }
+
     HintRecord::parse(bytes, &[1; 16]);
     if let Record::Valid(header) = SegmentHeader::parse(bytes)
         && bytes.get(..128) != Some(header.as_bytes())
@@ -31,6 +32,7 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
         return Err("a segment header is not what was parsed".to_owned());
     }
     BatchHeader::parse(bytes, Lsn::new(1, 2 * UNIT), &SECRET);
+
     if let Ok(header) = entry::verify_frame(bytes, limit) {
         let len = header.payload_len();
         let whole = header.frame_len();
@@ -41,6 +43,7 @@ pub(super) fn parse(bytes: &[u8], limit: usize) -> Result<(), String> {
             return Err("a frame is not what was verified".to_owned());
         }
     }
+
     let run = Bytes::copy_from_slice(bytes);
     let count = entry::entries(run.clone()).take_while(Result::is_ok).count();
     let chunks = vec![run.slice(..run.len() / 3), run.slice(run.len() / 3..)];
@@ -62,6 +65,7 @@ fn batch(bytes: &[u8]) -> Result<(), String> {
         ..BatchHeader::new_zeroed()
     };
     let wrong = if draw.one_in(4) { u64::from(u32::MAX) } else { draw.below(20) };
+
     let body = draw.rest();
     let mut crcs = Vec::new();
     let mut rest = body;
@@ -74,6 +78,7 @@ fn batch(bytes: &[u8]) -> Result<(), String> {
         body_crc: crc32fast::hash(&crcs).into(),
         ..header
     };
+
     let at = 2 * UNIT;
     let header = header.sealed(Lsn::new(1, at), &SECRET);
     let mut file = vec![0; at as usize];
@@ -90,10 +95,12 @@ fn scan_file(file: Vec<u8>, at: u32) -> Result<(), OpenError> {
     let header = header.behind(LogId::new(1, 2));
     let disk = MemoryDisk::from_image(&BTreeMap::from([(name.clone(), file)]));
     let live = LiveSegment { seq: 1, name, size, header };
+
     let mut reader = Reader::new(&disk, &live.name, size);
     let mut cursor = Cursor::at_start_of(&header);
     let mut contents = LogContents::begin(header.prev_last());
     contents.next_segment();
+
     if let Ok(batch) = scan::read_batch(&mut reader, &live, at, &SECRET, &mut cursor)?
         && let Some(body) = reader.bytes(batch.body())?
     {
@@ -137,6 +144,7 @@ fn directory() -> Result<BTreeMap<String, Vec<u8>>, String> {
             rig.log.write(write).map_err(|error| error.to_string())?;
             next += 1;
         }
+
         let commit = rig.log.last().index - 2;
         rig.log.note_commit(commit);
         rig.settle()?;
@@ -152,6 +160,7 @@ fn directory() -> Result<BTreeMap<String, Vec<u8>>, String> {
 pub(super) fn recover(bytes: &[u8]) -> Result<(), String> {
     let mut image = directory()?;
     let names: Vec<String> = image.keys().cloned().collect();
+
     let mut draw = Draw::new(bytes);
     while !draw.is_done() {
         let name = names[draw.below(names.len() as u64) as usize].clone();
@@ -164,6 +173,7 @@ pub(super) fn recover(bytes: &[u8]) -> Result<(), String> {
             2 => 4096 * draw.below(16) + draw.below(200),
             _ => draw.word(),
         };
+
         match draw.below(8) {
             0..=4 => {
                 let len = draw.below(12) + 1;
@@ -178,6 +188,7 @@ pub(super) fn recover(bytes: &[u8]) -> Result<(), String> {
             }
         }
     }
+
     let disk = MemoryDisk::from_image(&image);
     for _ in 0..2 {
         let Ok(rig) = open(&disk, &options()) else {

@@ -116,10 +116,12 @@ impl Model<'_> {
             if self.draw.is_done() {
                 break;
             }
+
             self.act(&mut rig)?;
             if self.draw.below(2) == 0 {
                 rig.log.pump();
             }
+
             let lanes = self.draw.byte();
             for (nth, lane) in LANES.into_iter().enumerate() {
                 if lanes >> (2 * nth) & 3 > 0 {
@@ -128,6 +130,7 @@ impl Model<'_> {
             }
             self.deliver(&mut rig)?;
         }
+
         self.check_pinned()?;
         if self.draw.below(4) == 0 && rig.log.poisoned().is_none() && rig.log.close().is_ok() {
             self.states.acknowledge_all();
@@ -214,17 +217,20 @@ impl Model<'_> {
             state.entries.truncate(room);
         }
         state.kept = room;
+
         let count = if first_write { 1 } else { self.draw.below(10) };
         let (new, term, framed) = self.draw_entries(state.last(), count);
         if cut.is_none() && new.is_empty() {
             return Ok(());
         }
+
         let vote = self.draw.one_in(5).then(|| self.next_vote(&state, term));
         let hard_state = if first_write { Some(HardState { term, ..HardState::default() }) } else { vote };
         let genesis = first_write.then_some(FOUNDER);
         state.entries.extend(&new);
         state.hold_terms(hard_state);
         state.genesis = genesis.unwrap_or(state.genesis);
+
         let list = own(&new);
         let batch = if framed { frames(&new, &mut self.draw)? } else { EntryBatch::default() };
         let append = match (framed, new.first()) {
@@ -232,6 +238,7 @@ impl Model<'_> {
             (false, Some(first)) => Append::Entries { first: first.0.index, term, entries: &list },
             (false, None) => Append::None,
         };
+
         let id = self.next + 1;
         let write = Write { id, now: id, hard_state, genesis, truncate_from: cut, append };
         if self.write(rig, write)? {
@@ -253,6 +260,7 @@ impl Model<'_> {
             last = LogId::new(term, last.index + 1);
             new.push((last, size as usize));
         }
+
         let framed = self.draw.one_in(2) && !new.is_empty();
         if framed && self.draw.one_in(3) {
             // The leader's own history: several terms in one append.
@@ -310,6 +318,7 @@ impl Model<'_> {
         if start.term == 0 {
             return Ok(());
         }
+
         let id = self.next + 1;
         match rig.log.install_snapshot(id, id, start) {
             Ok(()) => self.next = id,
@@ -317,6 +326,7 @@ impl Model<'_> {
             Err(WriteError::Poisoned(_)) if rig.log.poisoned().is_some() => return Ok(()),
             Err(error) => return Err(format!("installing {start}: {error}")),
         }
+
         state = state.from(start);
         state.kept = state.entries.len();
         state.hold_terms(None);
@@ -330,6 +340,7 @@ impl Model<'_> {
         if state.entries.is_empty() {
             return Ok(());
         }
+
         let nth = self.draw.below(state.entries.len() as u64) as usize;
         let first = state.entries[nth].0.index;
         let runs = match rig.log.read(first, state.last().index, self.draw.word() as usize) {
@@ -337,6 +348,7 @@ impl Model<'_> {
             Err(ReadError::Io { .. }) => return Ok(()),
             Err(error) => return Err(format!("reading {first}: {error}")),
         };
+
         let mut expected = state.entries[nth..].iter();
         for run in runs {
             for found in entry::entries(run.clone()) {
@@ -380,6 +392,7 @@ impl Model<'_> {
     /// had lied, so nothing more can be said of this disk.
     fn recover(&mut self) -> Result<Option<Rig>, String> {
         let mut sound = self.crash();
+
         let troubles = self.draw.below(4).saturating_sub(1);
         for _ in 0..troubles {
             match self.draw.below(5) {
@@ -388,6 +401,7 @@ impl Model<'_> {
                 2 => self.disk.set_quota(Some(self.draw.below(900) << 10)),
                 _ => self.disk.fail_after(self.draw.below(40)),
             }
+
             match open(&self.disk, &self.options) {
                 Ok(rig) if sound => self.settle_on(&rig)?,
                 Ok(_) | Err(OpenError::Io { .. }) => {}
@@ -397,6 +411,7 @@ impl Model<'_> {
             self.disk.set_quota(None);
             sound &= self.crash();
         }
+
         self.disk.set_quota(None);
         for _ in 0..TRIES {
             match open(&self.disk, &self.options) {

@@ -78,6 +78,7 @@ impl Found {
                 next += 1;
             }
         }
+
         let known = log.configurations();
         if !known.iter().map(|entry| &entry.id).eq(&configurations) {
             return Err(format!("the configurations are {configurations:?}, not as told"));
@@ -85,6 +86,7 @@ impl Found {
         if log.durable() != last {
             return Err("an opened log is not durable".to_owned());
         }
+
         Ok(Self(State {
             id: 0,
             start: log.snapshot(),
@@ -179,6 +181,7 @@ impl States {
             let known = &self.starts;
             return Err(format!("log start {start} is none of {known:?}"));
         }
+
         let seen = |state: &State| state.from(found.start);
         // A later log start than the one found: META went ahead of that state.
         let reached = |state: &&State| state.start.index <= found.start.index;
@@ -187,6 +190,7 @@ impl States {
             let state = seen(state);
             state.entries.starts_with(&found.entries) && found.entries.len() >= state.kept
         };
+
         let mut reachable = self.list.iter().filter(reached);
         let first = reachable.next();
         let known = first.is_some_and(exact) || reachable.any(|state| exact(state) || on_the_way(state));
@@ -208,6 +212,7 @@ impl States {
                 known.collect::<Vec<_>>()
             ));
         }
+
         self.check_meta(&found)?;
         self.list = vec![found];
         let start = self.list[0].start;

@@ -167,11 +167,14 @@ fn with_direct_writes_only_the_pages_of_readers_stay() {
         let bytes = map.final_bytes(0..map.len()).expect("final");
         [0, 1, 2, 3, 4].map(|nth| bytes[nth * step + step / 2])
     };
+
     let across = map.run(2 * step - 8..2 * step + 8).expect("published");
     assert_eq!(stay(), [0, 1, 1, 0, 1]);
+
     let within = map.run(2 * step..3 * step).expect("published");
     drop(across);
     assert_eq!(stay(), [0, 0, 1, 0, 1]);
+
     drop(within);
     assert_eq!(stay(), [0, 0, 0, 0, 1]);
     assert!(map.into_pages().is_err(), "some are read-only");

@@ -44,12 +44,15 @@ fn a_closed_log_opens_as_it_was() {
         }
     }
     rig.settle();
+
     let before = rig.read_all();
     let (runs, extent) = (rig.log.term_runs(), rig.log.extent());
     assert!(extent.0 > 1, "several segments");
+
     rig.vote(9, 2);
     rig.log.close().expect("closes");
     disk.crash(Crash::PowerCut);
+
     let rig = open(&disk);
     assert_eq!(rig.read_all(), before);
     assert_eq!(rig.log.term_runs(), runs);
@@ -83,6 +86,7 @@ fn reads_keep_to_their_budget_and_give_at_least_one() {
         rig.append(1, &[50; 90]);
         rig.settle();
     }
+
     let frame = 32 + 56;
     for first in [1, 2, 33, 64, 90, 91, 500] {
         for budget in [0, 1, frame, frame + 1, 10 * frame, 100 * frame, usize::MAX] {
@@ -95,6 +99,7 @@ fn reads_keep_to_their_budget_and_give_at_least_one() {
         let read = rig.log.read(first, first + 3, usize::MAX).expect("readable");
         assert_eq!(read.last, first + 3);
     }
+
     let none = rig.log.read(5, 4, 100).expect("nothing is asked for");
     assert_eq!((none.last, none.bytes, none.runs.len()), (4, 0, 0));
     assert!(matches!(rig.log.read(0, 1, 1), Err(ReadError::Compacted { .. })));
@@ -109,6 +114,7 @@ fn frames_are_stored_as_they_came_wherever_they_are_cut() {
     leader.append(2, &[0, 1, 7, 8, 9, 2000, 3]);
     leader.append(5, &[100, 8000]);
     let whole = leader.log.read(1, 9, usize::MAX).expect("readable").runs.concat();
+
     for _ in 0..20 {
         let mut rest = bytes::Bytes::from(whole.clone());
         let mut chunks = Vec::new();
@@ -117,6 +123,7 @@ fn frames_are_stored_as_they_came_wherever_they_are_cut() {
             chunks.push(rest.split_to(len));
         }
         let batch = EntryBatch::verify(chunks, LogId::default(), 9, 8 << 10).expect("valid");
+
         let disk = MemoryDisk::new();
         let mut follower = open(&disk);
         follower.try_write(None, None, Append::Frames(&batch)).expect("written");
@@ -124,6 +131,7 @@ fn frames_are_stored_as_they_came_wherever_they_are_cut() {
         let stored = follower.log.read(1, 9, usize::MAX).expect("readable").runs.concat();
         assert_eq!(stored, whole);
         assert_eq!(follower.log.term_runs(), [LogId::new(2, 1), LogId::new(5, 8)]);
+
         drop(follower);
         disk.crash(Crash::PowerCut);
         let stored = open(&disk).log.read(1, 9, usize::MAX).expect("readable").runs.concat();
@@ -137,6 +145,7 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
     let mut rig = open(&disk);
     rig.append_durably(3, &[1, 2, 3]);
     let before = rig.read_all();
+
     let list = entries(4, &[5]);
     let entries_at = |first, term| own(first, term, &list);
     let order = |result| matches!(result, Err(WriteError::OutOfOrder { .. }));
@@ -146,10 +155,12 @@ fn what_does_not_continue_the_log_is_refused_and_changes_nothing() {
     assert!(order(rig.try_write(vote, None, entries_at(4, 2))), "an older term");
     assert!(order(rig.try_write(vote, Some(2), entries_at(4, 3))), "a gap after truncation");
     assert!(order(rig.try_write(vote, Some(0), entries_at(1, 3))), "below the start");
+
     let large = entries(4, &[8193]);
     let append = own(4, 3, &large);
     let refused = rig.try_write(vote, None, append);
     assert!(matches!(refused, Err(WriteError::TooLarge { len: 8193, .. })));
+
     assert_eq!(rig.read_all(), before);
     assert_ne!(rig.log.hard_state().term, 7);
 }
@@ -164,6 +175,7 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
             stepper.run_all();
             rig.settle();
         }
+
         for _ in 0..25 {
             // The reserve is larger than these segments: look behind it.
             let ready = rig.log.room();
@@ -180,6 +192,7 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
             if !lens.is_empty() {
                 rig.append(1, &lens);
             }
+
             let before = (rig.log.last(), rig.log.counters());
             let (first, more) = (before.0.index + 1, vec![8 << 10; 24]);
             let list = entries(first, &more);
@@ -187,6 +200,7 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
             let refused = rig.try_write(Some(state(9, 9)), None, append);
             assert!(matches!(refused, Err(WriteError::NoRoom { .. })));
             assert_eq!((rig.log.last(), rig.log.counters()), before);
+
             rig.settle();
             for lane in [Lane::Sync, Lane::Prepare, Lane::Warm] {
                 if random.below(2) == 0 {
@@ -195,6 +209,7 @@ fn whatever_is_ready_can_be_written_and_more_is_refused_whole() {
             }
             rig.settle();
         }
+
         assert_eq!(rig.log.hard_state().voted_for.node, 0);
         rig.drain(&stepper);
         let before = rig.read_all();
@@ -228,20 +243,24 @@ fn truncation_drops_the_suffix_from_index_terms_and_reads() {
     for _ in 0..15 {
         rig.append_durably(2, &[3000; 4]);
     }
+
     let segments = rig.log.extent().0;
     assert!(segments > 1);
     let pinned = rig.log.read(40, 60, usize::MAX).expect("readable").runs;
     let copies: Vec<_> = pinned.iter().map(|run| run.to_vec()).collect();
     let kept = rig.read_all()[..44].to_vec();
+
     // Back into the first segment, without a new entry.
     let id = rig.try_write(None, Some(45), Append::None).expect("written");
     assert_eq!((rig.log.last(), rig.log.durable()), (LogId::new(1, 44), 44));
     assert_eq!(rig.log.last_time_us(), 440);
     assert_eq!(rig.settle(), id);
     assert_eq!(rig.read_all(), kept);
+
     rig.append_durably(3, &[5, 6]);
     assert_eq!(rig.log.term_runs(), [LogId::new(1, 1), LogId::new(3, 45)]);
     let found = rig.read_all();
+
     drop(rig);
     for crash in [Crash::Kill, Crash::PowerCut] {
         disk.crash(crash);
@@ -249,6 +268,7 @@ fn truncation_drops_the_suffix_from_index_terms_and_reads() {
         assert_eq!(rig.read_all(), found);
         assert_eq!(rig.log.term_runs(), [LogId::new(1, 1), LogId::new(3, 45)]);
     }
+
     assert_eq!(pinned, copies, "published bytes never change");
 }
 
@@ -264,10 +284,12 @@ fn configurations_come_back_without_those_truncated() {
         let append = own(index, 1, &list);
         rig.try_write(None, None, append).expect("written");
     }
+
     rig.try_write(None, Some(20), Append::None).expect("written");
     rig.settle();
     rig.compact(1, 4);
     rig.settle();
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     let rig = open(&disk);
@@ -284,15 +306,18 @@ fn a_mark_narrows_what_is_in_doubt() {
     for _ in 0..16 {
         rig.append_durably(1, &[200]);
     }
+
     let batches = rig.log.counters().batches;
     rig.log.tick(500_000);
     rig.settle();
     assert_eq!(rig.log.counters().batches, batches, "not idle yet");
+
     for _ in 0..3 {
         rig.log.tick(2_000_000);
         rig.settle();
     }
     assert_eq!(rig.log.counters().batches, batches + 1, "once");
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     // The entries are proven now: nothing but the mark is copied, the segment stays.

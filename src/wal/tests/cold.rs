@@ -24,6 +24,7 @@ fn cold(disk: &MemoryDisk) -> (Rig<Memory>, Stepper) {
 fn fetched_entries_are_those_of_the_log_within_the_readers_limits() {
     let (mut rig, stepper) = cold(&MemoryDisk::new());
     let (mut random, mut next, mut fetches) = (Random::new(1), 1, 0);
+
     while next <= LAST {
         let (last, most) = (LAST.min(next + random.below(9)), random.index(2000));
         let Some(found) = rig.log.try_read(7, next, last, most).expect("readable") else {
@@ -33,11 +34,13 @@ fn fetched_entries_are_those_of_the_log_within_the_readers_limits() {
             fetches += 1;
             continue;
         };
+
         assert!(found.last == next || (found.last <= last && found.bytes <= most));
         let expected = rig.log.read(next, found.last, usize::MAX);
         assert_eq!(found.runs.concat(), expected.expect("there").runs.concat());
         next = found.last + 1;
     }
+
     assert!((2..rig.log.segments()).contains(&fetches), "{fetches}");
     assert!(rig.log.fetches.is_empty());
 }
@@ -83,18 +86,21 @@ fn pages_that_are_not_durable_are_not_released() {
         allow_unsupported_fs: true,
         ..LogOptions::default()
     };
+
     let dir = tempfile::tempdir().expect("directory");
     let (sender, events) = std::sync::mpsc::channel();
     let sink = Arc::new(move |event| _ = sender.send(event));
     let medium = MappedDir::open(dir.path(), sink, &options).expect("opens").with_direct_writes(is_direct());
     let log = LogStorage::open_checked(medium, IDENTITY, options).expect("opens");
     let mut rig = Rig::over(log, Events::default());
+
     rig.append(1, &[1]);
     while rig.log.durable() < 1 || !rig.log.can_install() {
         rig.log.pump();
         let event = events.recv().expect("an event");
         rig.log.handle(event).expect("no failure");
     }
+
     // Without a pump, none of these reaches its file.
     for index in 2..12 {
         rig.append(1, &[LEN]);

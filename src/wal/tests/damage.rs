@@ -65,6 +65,7 @@ fn used(bytes: &[u8]) -> Vec<usize> {
 fn every_damaged_byte_is_exact_shorter_or_refused() {
     let (image, all) = image(false);
     let segment = only_segment(&image);
+
     let (mut exact, mut shorter, mut refused) = (0, 0, 0);
     for (name, bytes) in &image {
         for at in used(bytes) {
@@ -88,6 +89,7 @@ fn every_damaged_byte_is_exact_shorter_or_refused() {
             }
         }
     }
+
     assert!(exact > 0 && shorter > 0, "{exact} {shorter}");
     assert!(refused > 200, "the evidence rule fires: {refused}");
 }
@@ -118,17 +120,20 @@ fn in_the_same_boot_the_last_batch_is_not_taken_for_torn() {
     let (image, all) = image(false);
     let segment = only_segment(&image);
     let at = last_batch(&image[&segment]);
+
     let mut damaged = image.clone();
     damaged.get_mut(&segment).expect("there")[at + 64 + 40] ^= 4;
     let Outcome::Refused(OpenError::Corrupt(damage)) = outcome(&damaged, &all, false) else {
         panic!("must be refused");
     };
     assert!(damage.evidence.contains("restart the machine"), "{damage}");
+
     // The override takes it for torn.
     let disk = MemoryDisk::from_image(&damaged);
     let options = LogOptions { distrust_page_cache: true, ..tiny() };
     let rig = try_open(&disk, options).expect("opens");
     assert_eq!(rig.read_all(), all[..5]);
+
     // Killed before the header was closed: its first 8 bytes are zero.
     let mut open_batch = image.clone();
     open_batch.get_mut(&segment).expect("there")[at..at + 8].fill(0);
@@ -180,6 +185,7 @@ fn a_missing_or_foreign_segment_is_refused() {
     assert!(rig.log.extent().0 >= 3);
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     let image = disk.image();
     let live = segments(&image);
     for name in &live[..2] {
@@ -188,11 +194,13 @@ fn a_missing_or_foreign_segment_is_refused() {
         let refused = refused(&gone);
         assert!(refused.to_string().contains(name.as_str()), "{refused}");
     }
+
     let other = MemoryDisk::new();
     let mut rig = try_open(&other, tiny()).expect("opens");
     rig.append_durably(1, &[1]);
     drop(rig);
     other.crash(Crash::PowerCut);
+
     let foreign = other.image().remove(&live[0]);
     let mut swapped = image.clone();
     swapped.insert(live[1].clone(), foreign.expect("the first segment"));
@@ -216,10 +224,12 @@ fn arbitrary_bytes_never_panic() {
                 *byte = random.next() as u8;
             }
         }
+
         if round % 7 == 0 {
             let keep = random.below(bytes.len() as u64) as usize;
             bytes.truncate(keep);
         }
+
         let _ = try_open(&MemoryDisk::from_image(&damaged), tiny());
     }
 }
@@ -236,6 +246,7 @@ fn a_tail_that_vanished_below_hint_is_refused() {
     rig.settle();
     drop(rig);
     disk.crash(Crash::Kill);
+
     let image = disk.image();
     let segment = only_segment(&image);
     let mut vanished = image.clone();
@@ -245,13 +256,16 @@ fn a_tail_that_vanished_below_hint_is_refused() {
         disk.crash(Crash::PowerCut);
         try_open(&disk, tiny()).map(|rig| rig.log.last().index)
     };
+
     let refused = open(&vanished).expect_err("refused").to_string();
     assert!(refused.contains("HINT") && refused.contains("index 3"), "{refused}");
+
     // The whole segment gone, header and all.
     vanished.get_mut(&segment).expect("there").fill(0);
     assert!(open(&vanished).is_err());
     vanished.remove(&segment);
     assert!(open(&vanished).is_err());
+
     // Without a hint it would have been a torn tail.
     let mut hintless = image;
     hintless.remove("HINT");

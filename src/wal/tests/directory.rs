@@ -86,12 +86,14 @@ fn only_a_whole_database_of_the_former_node_is_refused() {
         (&["CURRENT"], false),
         (&["MANIFEST-5"], false),
     ];
+
     for (files, refused) in cases {
         let dir = tempfile::tempdir().expect("directory");
         for file in files.iter().map(|name| dir.path().join(name)) {
             fs::create_dir_all(file.parent().expect("a parent")).expect("made");
             fs::write(file, "").expect("written");
         }
+
         let former = matches!(open(dir.path()), Err(OpenError::FormerNode { .. }));
         assert_eq!(former, refused, "{files:?}");
     }

@@ -17,6 +17,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
     rig.vote(2, 1);
     rig.settle();
     let durable = rig.read_all();
+
     disk.fail_sync(nth, fault);
     let mut failed = None;
     for _ in 0..4 {
@@ -29,6 +30,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
     }
     let failure = failed.expect("the sync fails");
     assert!(failure.to_string().contains("restart the node"), "{failure}");
+
     // Final: nothing is taken or tried any more, and every later event says so.
     assert!(rig.log.poisoned().is_some());
     let syncs = disk.syncs();
@@ -36,6 +38,7 @@ fn after_failed_sync(fault: SyncFault, nth: u64) -> (MemoryDisk, Vec<Entry>, Vec
     assert!(matches!(refused, Err(WriteError::Poisoned(_))));
     rig.log.pump();
     assert_eq!(disk.syncs(), syncs, "a failed sync is never tried again");
+
     let all = rig.read_all();
     drop(rig);
     (disk, durable, all)
@@ -52,6 +55,7 @@ fn a_failed_sync_poisons_and_what_it_covered_is_written_anew() {
             assert!(found.starts_with(&durable), "{fault:?} {nth}");
             assert!(written.starts_with(&found), "{fault:?} {nth}");
             drop(rig);
+
             // What the restarted log reported now counts: it must survive a power cut.
             disk.crash(Crash::PowerCut);
             let rig = open(&disk);
@@ -87,6 +91,7 @@ fn what_a_late_error_lost_is_written_anew_after_the_restart() {
         let mut rig = open(&disk);
         rig.append_durably(1, &[10, 20, 30]);
         rig.append_durably(1, &[40]);
+
         disk.fail_sync(nth, SyncFault::Late);
         let (mut acknowledged, mut vote) = (rig.read_all(), rig.log.hard_state());
         for term in 2.. {
@@ -100,6 +105,7 @@ fn what_a_late_error_lost_is_written_anew_after_the_restart() {
                 Err(_) => break,
             }
         }
+
         drop(rig);
         disk.crash(Crash::Kill);
         assert!(disk.deceives(), "sync {nth}");
@@ -109,6 +115,7 @@ fn what_a_late_error_lost_is_written_anew_after_the_restart() {
         assert!(hard.term >= vote.term);
         drop(rig);
         assert!(!disk.deceives(), "sync {nth}: all of it was written anew");
+
         disk.crash(Crash::PowerCut);
         let rig = open(&disk);
         assert_eq!((rig.read_all(), rig.log.hard_state()), (found, hard));
@@ -139,12 +146,14 @@ fn recovery_cut_off_at_every_step_comes_to_the_same() {
     for first_crash in [Crash::Kill, Crash::Subset(5)] {
         let (ground, all) = unclean_ground();
         ground.crash(first_crash);
+
         let whole = ground.fork();
         let before = whole.operations();
         let expected = open(&whole).read_all();
         assert!(all.starts_with(&expected) && expected.len() >= 56);
         let steps = whole.operations() - before;
         assert!(steps > 10, "recovery does something");
+
         for step in 0..steps {
             for crash in [Crash::Kill, Crash::PowerCut, Crash::Subset(step), Crash::Subset(step + 99)] {
                 let disk = ground.fork();
@@ -243,9 +252,11 @@ fn pages_that_cannot_be_written_are_not_stored_to() {
             ended_early += u32::from(tails.iter().any(|tail| tail.end < 128 << 10));
             rig.settle();
         }
+
         assert!(ended_early > 0);
         let all = rig.read_all();
         assert_eq!(all.len(), 140);
+
         drop(rig);
         disk.set_shortage(None, 0);
         disk.crash(Crash::PowerCut);
@@ -276,10 +287,12 @@ fn a_full_disk_is_an_error_and_goes_away_with_room() {
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     fill(&mut rig, &stepper);
     assert!(rig.log.disk_full() && rig.log.poisoned().is_none());
+
     // Votes go on: META has its room.
     rig.vote(5, 2);
     assert_eq!(drain_syncs(&mut rig, &stepper), rig.next);
     let before = rig.read_all();
+
     disk.set_quota(None);
     rig.drain(&stepper);
     assert!(!rig.log.disk_full());
@@ -287,6 +300,7 @@ fn a_full_disk_is_an_error_and_goes_away_with_room() {
     rig.drain(&stepper);
     assert_eq!(rig.read_all().len(), before.len() + 3);
     assert!(rig.log.counters().disk_full > 0);
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     assert_eq!(open(&disk).read_all().len(), before.len() + 3);
@@ -308,16 +322,19 @@ fn a_disk_too_full_to_open_is_refused_and_nothing_is_damaged() {
     let before = rig.read_all();
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     // With the segment that was prepared it opens all the same; without it there is no room.
     let full = disk.fork();
     full.set_quota(Some(1));
     assert_eq!(open(&full).read_all(), before);
+
     let mut image = disk.image();
     image.remove("seg-0000000000000002.wal").expect("prepared");
     let disk = MemoryDisk::from_image(&image);
     disk.set_quota(Some(1));
     let refused = try_open(&disk, small()).err().expect("refused");
     assert!(matches!(refused, OpenError::Io { .. }), "{refused}");
+
     disk.set_quota(None);
     assert_eq!(open(&disk).read_all(), before);
 }
@@ -334,10 +351,12 @@ fn a_log_that_crashes_again_and_again_does_not_fill_its_disk() {
             rig.append_durably(term, &[100]);
         }
         written = rig.read_all();
+
         let filled = written.len() as u64 * 4096;
         let most = 2 * filled / small().segment_bytes + 3;
         let count = segments(&disk.image()).len() as u64;
         assert!(count <= most, "{count} segments after {term} starts");
+
         drop(rig);
         disk.crash([Crash::Kill, Crash::PowerCut][term as usize % 2]);
     }
@@ -367,12 +386,14 @@ fn a_term_that_an_entry_held_stays_when_the_entry_is_truncated() {
             rig.append(4, &[1]);
             rig.append(6, &[2]);
             rig.drain(&stepper);
+
             rig.replace(2, 4, &[3]);
             rig.settle();
             for _ in 0..steps {
                 stepper.run(Lane::Sync);
                 rig.settle();
             }
+
             drop(rig);
             disk.crash(crash);
             let rig = open(&disk);
@@ -388,14 +409,17 @@ fn a_vote_is_durable_in_both_slots_before_it_is_reported() {
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     stepper.run_all();
     rig.settle();
+
     rig.vote(4, 2);
     rig.log.pump();
     assert_eq!(rig.settle(), 0);
     stepper.run(Lane::Sync);
     assert_eq!(rig.settle(), 1);
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     let image = disk.image();
+
     for slot in [0, 64 << 10] {
         let mut damaged = image.clone();
         let meta = damaged.get_mut("META").expect("there");
@@ -415,6 +439,7 @@ fn the_first_entry_is_never_there_without_its_founder() {
             let disk = MemoryDisk::new();
             let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
             rig.drain(&stepper);
+
             let entries = entries(1, &[100]);
             rig.log
                 .write(Write {
@@ -427,11 +452,13 @@ fn the_first_entry_is_never_there_without_its_founder() {
                 })
                 .expect("written");
             rig.settle();
+
             for _ in 0..steps {
                 stepper.run(Lane::Sync);
                 rig.settle();
             }
             let durable = rig.durable == 1;
+
             drop(rig);
             disk.crash(crash);
             let rig = open(&disk);
@@ -455,6 +482,7 @@ fn a_truncation_whose_place_cannot_be_read_still_truncates() {
         for _ in 0..60 {
             rig.append_durably(1, &[4000]);
         }
+
         disk.fail_read(0);
         rig.replace(from, 2, &[50; 3]);
         rig.settle();
@@ -462,6 +490,7 @@ fn a_truncation_whose_place_cannot_be_read_still_truncates() {
         let expected = (1..from).map(|_| 1).chain([2, 2, 2]);
         assert!(terms.eq(expected), "after {from}: {:?}", rig.ids());
         assert!(rig.log.extent().1 < 1 << 20, "bytes of what is there");
+
         drop(rig);
         disk.crash(Crash::Kill);
         let rig = try_open(&disk, cold.clone()).expect("opens");

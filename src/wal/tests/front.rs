@@ -23,14 +23,17 @@ fn compaction_frees_whole_segments_and_they_are_used_again() {
     let mut rig = filled(&disk, small());
     let all = rig.read_all();
     let segments = rig.log.extent().0;
+
     rig.compact(1, 70);
     assert_eq!((rig.log.first_index(), rig.log.snapshot()), (71, LogId::new(1, 70)));
     assert!(matches!(rig.log.read(70, 70, 1), Err(ReadError::Compacted { first: 71, .. })));
     assert_eq!(rig.read_all(), all[70..]);
     assert_eq!(rig.log.term(70), Some(1));
     assert_eq!(rig.log.term(69), None);
+
     rig.settle();
     assert!(rig.log.extent().0 < segments);
+
     let files = disk.syncs();
     for _ in 0..60 {
         rig.append_durably(2, &[4000, 4000]);
@@ -38,6 +41,7 @@ fn compaction_frees_whole_segments_and_they_are_used_again() {
     assert!(disk.syncs() > files);
     assert!(rig.log.counters().segments_recycled > 0);
     let found = rig.read_all();
+
     drop(rig);
     for crash in [Crash::PowerCut, Crash::Kill] {
         disk.crash(crash);
@@ -45,6 +49,7 @@ fn compaction_frees_whole_segments_and_they_are_used_again() {
         assert_eq!(rig.read_all(), found);
         assert_eq!(rig.log.snapshot(), LogId::new(1, 70));
     }
+
     assert!(rig_refuses_unknown(&disk));
 }
 
@@ -76,6 +81,7 @@ fn a_recycled_segment_shows_nothing_of_its_old_life() {
     let mut rig = filled(&disk, small());
     rig.compact(1, 110);
     rig.settle();
+
     let mut torn = 0;
     for round in 0..40 {
         // The same shape as in the old life, torn at every sector.
@@ -84,6 +90,7 @@ fn a_recycled_segment_shows_nothing_of_its_old_life() {
         if round % 2 == 0 {
             assert_eq!(rig.settle(), id);
         }
+
         drop(rig);
         disk.crash(Crash::Subset(round));
         rig = open(&disk);
@@ -109,6 +116,7 @@ fn a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
         assert!(!rig.log.pool.is_empty());
         assert!(rig.log.pool.iter().all(|free| free.map.is_some()));
         let recycled = rig.log.counters().segments_recycled;
+
         // The same shape as in the old life; the last write is not synced, and torn at any sector.
         for _ in 0..45 + seed {
             rig.append_durably(2, &[4000, 4000]);
@@ -117,6 +125,7 @@ fn a_segment_in_a_kept_mapping_shows_nothing_of_its_old_life() {
         rig.append(2, &[4000, 4000]);
         let before = rig.read_all();
         assert!(rig.log.counters().segments_recycled >= recycled + 2);
+
         drop(rig);
         disk.crash(Crash::Subset(seed));
         let found = try_open(&disk, options()).expect("opens").read_all();
@@ -133,6 +142,7 @@ fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_hol
     writer.put_bytes(0, &[7; 8192]);
     writer.publish(8192);
     let held = map.run(0..4096).expect("published");
+
     assert!(Arc::clone(&map).renew().is_err(), "a writer is left");
     drop(writer);
     assert!(Arc::clone(&map).renew().is_err(), "it has two holders");
@@ -145,6 +155,7 @@ fn a_kept_mapping_shows_nothing_of_its_old_life_and_is_kept_only_by_its_sole_hol
     writer.put_bytes(0, &[7; 8192]);
     writer.publish(8192);
     drop(writer);
+
     let map = map.renew().expect("it has no other holder");
     assert!(map.bytes(0..1).is_none(), "shown before it has a writer");
     let mut writer = map.writer(4096, 4096).expect("one of its own");
@@ -165,20 +176,24 @@ fn a_snapshot_ahead_of_the_log_begins_it_anew() {
     let disk = MemoryDisk::new();
     let mut rig = filled(&disk, small());
     let old_end = rig.log.durable_upto;
+
     install(&mut rig, LogId::new(7, 1000));
     assert_eq!((rig.log.first_index(), rig.log.last()), (1001, LogId::new(7, 1000)));
     assert!(rig.log.term_runs().is_empty());
     assert_eq!(rig.settle(), rig.next);
     assert_eq!(rig.log.extent().0, 1, "the old log is gone");
+
     let listing = scan::list(&disk, &rig.log.meta.log_id).expect("listed");
     let header = listing.live[0].header;
     assert!(header.reset());
     let seal = u64::from(disk.unit());
     assert_eq!(header.synced_upto.get(), old_end.0 + seal);
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     let mut rig = open(&disk);
     assert_eq!((rig.log.snapshot(), rig.log.last()), (LogId::new(7, 1000), LogId::new(7, 1000)));
+
     rig.append_durably(8, &[1, 2, 3]);
     let found = rig.read_all();
     assert_eq!(found[0].id, LogId::new(8, 1001));
@@ -231,6 +246,7 @@ fn an_install_crashed_at_every_step_is_there_or_not() {
         rig.append(1, &[5]);
         drop(rig);
         ground.crash(Crash::PowerCut);
+
         let steps = {
             let disk = ground.fork();
             let mut rig = open(&disk);
@@ -240,6 +256,7 @@ fn an_install_crashed_at_every_step_is_there_or_not() {
             rig.settle();
             disk.operations() - before
         };
+
         for step in 0..=steps {
             for crash in [Crash::PowerCut, Crash::Subset(step), Crash::Kill] {
                 let disk = ground.fork();
@@ -265,6 +282,7 @@ fn a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
         while rig.log.extent().0 < 2 {
             rig.append_durably(1, &[4000]);
         }
+
         let before = rig.log.last().index - 1;
         rig.replace(before, 2, &[5; 3]);
         rig.settle();
@@ -272,6 +290,7 @@ fn a_log_start_that_replaced_what_the_first_segment_follows_keeps_the_log() {
         rig.append_durably(2, &[6]);
         let rest = rig.read_all();
         assert_eq!(rest.len(), 3);
+
         drop(rig);
         disk.crash(crash);
         assert_eq!(open(&disk).read_all(), rest);
@@ -289,6 +308,7 @@ fn an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins
         rig.append(1, &[2000; 10]);
         rig.drain(&stepper);
         let durable = rig.read_all();
+
         for _ in 0..40 {
             rig.append(2, &[8000]);
             rig.settle();
@@ -297,6 +317,7 @@ fn an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins
             }
         }
         assert!(rig.log.extent().0 >= 3);
+
         install(&mut rig, start);
         for _ in 0..steps {
             rig.settle();
@@ -306,6 +327,7 @@ fn an_install_over_several_unsynced_segments_keeps_them_until_the_new_log_begins
         rig.settle();
         let done = rig.durable == rig.next;
         assert!(done || steps < 8, "in the end it is there");
+
         drop(rig);
         disk.crash(Crash::Kill);
         let rig = try_open(&disk, small()).unwrap_or_else(|error| panic!("{steps}: {error}"));
@@ -344,10 +366,12 @@ fn damage_below_the_snapshot_is_stepped_over() {
     rig.try_write(None, None, Append::None).expect("written");
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     let mut image = disk.image();
     let bytes = image.get_mut("seg-0000000000000001.wal").expect("there");
     bytes[8192 + 500] ^= 1;
     bytes[8192 + 12288 + 500] ^= 1;
+
     for _ in 0..2 {
         let disk = MemoryDisk::from_image(&image);
         let rig = try_open(&disk, options.clone()).expect("opens");
@@ -360,6 +384,7 @@ fn damage_below_the_snapshot_is_stepped_over() {
         let bytes = image.get_mut("seg-0000000000000001.wal").expect("there");
         bytes[8192 + 3 * 12288 + 500] ^= 0;
     }
+
     let bytes = image.get_mut("seg-0000000000000001.wal").expect("there");
     bytes[8192 + 5 * 12288 + 500] ^= 1;
     assert!(try_open(&MemoryDisk::from_image(&image), options).is_err());
@@ -378,6 +403,7 @@ fn damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_
     rig.settle();
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     // What is not proven goes to a second segment; here that is the last batch.
     let mut rig = try_open(&disk, small()).expect("opens");
     assert_eq!(rig.log.extent().0, 2);
@@ -385,9 +411,11 @@ fn damage_below_the_snapshot_in_an_older_segment_breaks_no_link_to_what_follows_
     let rest = rig.read_all();
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     let mut image = disk.image();
     let bytes = image.get_mut("seg-0000000000000001.wal").expect("there");
     bytes[8192 + 500] ^= 1;
+
     let disk = MemoryDisk::from_image(&image);
     for life in 0..4 {
         let rig = try_open(&disk, small()).expect("opens");

@@ -27,6 +27,7 @@ fn meta_slot() {
     slot.genesis = [12; 16];
     slot.election_timeout_ms = 13.into();
     slot.reset_key = [14; 32];
+
     let bytes = slot.to_bytes();
     assert_eq!(at::<8>(&bytes, 0), *b"cnvrMETA");
     assert_eq!(at::<4>(&bytes, 12), [1, 0, 0, 0]);
@@ -42,6 +43,7 @@ fn meta_slot() {
     assert_eq!(at::<4>(&bytes, 8), crc32fast::hash(&bytes[12..256]).to_le_bytes());
     assert!(bytes[256..].iter().all(|&byte| byte == 0));
     assert!(matches!(MetaSlot::parse(&bytes), Record::Valid(_)));
+
     let mut newer = bytes;
     newer[12] = 2;
     let crc = crc32fast::hash(&newer[12..256]).to_le_bytes();
@@ -65,6 +67,7 @@ fn segment_header() {
         ..SegmentHeader::new_zeroed()
     };
     let header = header.behind(LogId::new(7, 8)).sealed();
+
     let expected = concat!(
         "636e76725345474d",
         "XXXXXXXX",
@@ -106,6 +109,7 @@ fn batch_header() {
     };
     let (place, secret) = (Lsn::new(9, 8192), [10; 16]);
     let header = header.sealed(place, &secret);
+
     let expected = concat!(
         "636e7642",
         "XXXXXXXX",
@@ -126,6 +130,7 @@ fn batch_header() {
     sealed.extend_from_slice(&header.as_bytes()[8..]);
     let crc = crc32fast::hash(&sealed).to_le_bytes();
     assert_eq!(hex(header.as_bytes()), expected.replace("XXXXXXXX", &hex(&crc)));
+
     // Of this log and for this place only.
     assert!(BatchHeader::parse(header.as_bytes(), place, &secret).is_some());
     assert!(BatchHeader::parse(header.as_bytes(), Lsn::new(9, 4096), &secret).is_none());

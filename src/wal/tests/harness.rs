@@ -232,6 +232,7 @@ impl<M: Medium> Rig<M> {
             }
             next = runs.last + 1;
         }
+
         let indexes = found.iter().map(|entry| entry.id.index);
         assert!(indexes.eq(first..=last), "contiguous");
         found

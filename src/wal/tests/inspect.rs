@@ -48,6 +48,7 @@ fn dump(image: &Image) -> Result<Seen, OpenError> {
         }
         ControlFlow::Continue(())
     });
+
     assert_eq!(&disk.image(), image, "nothing is changed");
     result.map(|()| seen)
 }
@@ -88,6 +89,7 @@ fn a_segment_taken_away_meanwhile_is_no_damage() {
     let mut names = segments(&image);
     let second = names[1].clone();
     let disk = MemoryDisk::from_image(&image);
+
     let mut shown = Vec::new();
     let result = inspect(&disk, 0..=u64::MAX, &mut |item| {
         match item {
@@ -103,6 +105,7 @@ fn a_segment_taken_away_meanwhile_is_no_damage() {
         ControlFlow::Continue(())
     });
     result.expect("readable");
+
     names.retain(|name| *name != second);
     assert_eq!(shown, names);
 }
@@ -119,6 +122,7 @@ fn a_range_and_an_early_end_are_kept_to() {
     })
     .expect("readable");
     assert_eq!(seen, [10, 11, 12]);
+
     let mut calls = 0;
     inspect(&disk, 0..=u64::MAX, &mut |_| {
         calls += 1;
@@ -126,6 +130,7 @@ fn a_range_and_an_early_end_are_kept_to() {
     })
     .expect("readable");
     assert_eq!(calls, 1);
+
     let nothing = inspect(&MemoryDisk::new(), 0..=9, &mut |_| ControlFlow::Continue(()));
     assert!(matches!(nothing, Err(OpenError::NoLog { .. })));
 }

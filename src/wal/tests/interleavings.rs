@@ -105,6 +105,7 @@ fn a_lane_sees_what_was_stored_before_it_was_asked() {
             sink.lock().expect("lock").push(upto);
         };
         let mut lane = Worker::spawn("lane", true, run).expect("a thread");
+
         for at in HEADER..CELLS {
             memory.store(at, at + 100);
             lane.submit(Duration::ZERO, at + 1);

@@ -86,6 +86,7 @@ fn held_entries_do_not_change_while_their_pages_are_released_and_files_are_reuse
     // Entries of the first two segments are held, and the others take turns with their files and pages.
     let held = Vec::from_iter((1..=20).map(|index| (index, log.append())));
     let unchanged = || held.iter().all(|(index, frame)| is_entry(frame, *index));
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for index in 21..=140 {
@@ -103,8 +104,10 @@ fn held_entries_do_not_change_while_their_pages_are_released_and_files_are_reuse
             std::thread::yield_now();
         }
     });
+
     assert!(unchanged());
     assert!(log.rig.log.counters().segments_recycled >= 2);
+
     drop(log);
     let log = OnFiles::open(dir.path(), 16 * MIB);
     assert!(unchanged() && (136..=140).all(|index| is_entry(&log.read(index), index)));
@@ -115,6 +118,7 @@ fn a_busy_log_stays_within_hot_bytes_and_reuses_its_pages() {
     for (hot, compacts) in [(16, false), (16, true), (6, true)] {
         let dir = tempfile::tempdir().expect("directory");
         let mut log = OnFiles::open(dir.path(), hot * MIB);
+
         let mut taken_over = HashSet::new();
         for index in 1..=70 {
             log.append();
@@ -128,6 +132,7 @@ fn a_busy_log_stays_within_hot_bytes_and_reuses_its_pages() {
             }
         }
         assert_eq!(taken_over.len(), if hot == 16 { 3 } else { 0 });
+
         log.rig.log.close().expect("closes");
         let mut log = OnFiles::open(dir.path(), hot * MIB);
         log.append();
@@ -156,12 +161,14 @@ fn finished_segments_are_unmapped_when_the_next_one_cannot_be_mapped() {
     let disk = MemoryDisk::new();
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     rig.drain(&stepper);
+
     disk.set_shortage(Some(Errno::NOMEM.raw_os_error()), 0);
     while rig.log.segments() < 2 {
         rig.drain(&stepper);
         rig.append(1, &[4000]);
     }
     let written = rig.read_all();
+
     for (lane, is_mapped) in [(Lane::Prepare, true), (Lane::Sync, true), (Lane::Prepare, false)] {
         rig.settle();
         stepper.run(lane);
@@ -169,6 +176,7 @@ fn finished_segments_are_unmapped_when_the_next_one_cannot_be_mapped() {
         assert_eq!(rig.log.segments[0].map.is_some(), is_mapped, "{lane:?}");
         assert!(!rig.log.has_shortage());
     }
+
     disk.set_shortage(None, 0);
     rig.drain(&stepper);
     assert!(rig.log.can_install());

@@ -52,6 +52,7 @@ fn the_kept_files_are_used_again_and_take_no_more_memory() {
     let mut rig = with_budget(&disk, 2, 100);
     rig.log.options = options;
     fill_and_compact(&mut rig);
+
     // The newest free files were hot, together with the segment that is left.
     let mapped = |rig: &Rig<Memory>| {
         let newest_first = rig.log.pool.iter().rev();
@@ -106,6 +107,7 @@ fn a_crash_while_files_are_kept_or_given_back_loses_no_entry_and_no_space() {
             rig.append_durably(1, &[100]);
         }
         let last = rig.read_all().pop();
+
         disk.fail_after(operations);
         rig.compact(1, ENTRIES - 1);
         if rig.try_settle().is_ok() {

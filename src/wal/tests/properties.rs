@@ -9,6 +9,7 @@ fn one_sync_is_in_flight_and_the_next_takes_all_that_gathered() {
     let disk = MemoryDisk::new();
     let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
     rig.drain(&stepper);
+
     let first = rig.append(1, &[10]);
     rig.log.pump();
     let before = rig.log.counters().syncs;
@@ -18,6 +19,7 @@ fn one_sync_is_in_flight_and_the_next_takes_all_that_gathered() {
         rig.log.pump();
         assert_eq!(stepper.pending(Lane::Sync), 1, "one sync is in flight");
     }
+
     assert!(stepper.run(Lane::Sync));
     assert_eq!(rig.settle(), first, "only what was there when it began");
     assert!(stepper.run(Lane::Sync));
@@ -48,12 +50,14 @@ fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
     rig.append(1, &[100]);
     rig.drain(&stepper);
     let durable = rig.read_all();
+
     // Each is closed early by its size.
     rig.append(1, &[4000; 9]);
     rig.log.pump();
     let all = rig.read_all();
     assert!(rig.log.counters().batches >= 4);
     drop(rig);
+
     let cached = disk.image();
     disk.crash(Crash::PowerCut);
     let synced = disk.image();
@@ -63,6 +67,7 @@ fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
     let begins = |at: &usize| now[*at..*at + 4] == magic && synced[name][*at..*at + 4] != magic;
     let starts: Vec<usize> = (8192..now.len()).step_by(4096).filter(begins).collect();
     assert!(starts.len() >= 3, "{starts:?}");
+
     for survivors in 0..1_u32 << starts.len() {
         let mut image = synced.clone();
         let mut whole = 0;
@@ -73,6 +78,7 @@ fn of_unsynced_batches_only_a_later_one_survived_is_torn() {
                 whole += usize::from(whole == nth);
             }
         }
+
         let disk = MemoryDisk::from_image(&image);
         disk.crash(Crash::PowerCut);
         let found = try_open(&disk, options.clone()).expect("torn is not corrupt").read_all();
@@ -88,12 +94,14 @@ fn commit_ahead_of_the_own_disk_is_no_evidence_against_it() {
         let (mut rig, stepper) = open_stepped(&disk, small()).expect("opens");
         rig.append(1, &[10, 20]);
         rig.drain(&stepper);
+
         // The others have more than this disk; HINT is refreshed with the mark.
         rig.log.note_commit(4);
         rig.log.tick(5_000_000);
         rig.drain(&stepper);
         rig.append(1, &[30, 40]);
         rig.log.pump();
+
         drop(rig);
         disk.crash(Crash::Subset(seed));
         let rig = try_open(&disk, small()).expect("no evidence");
@@ -109,15 +117,18 @@ fn the_log_survives_a_kill_inside_a_body_and_another_during_recovery() {
     rig.append(1, &[100]);
     rig.drain(&stepper);
     let durable = rig.read_all();
+
     rig.append(1, &[3000; 3]);
     drop(rig);
     disk.crash(Crash::Kill);
+
     let steps = {
         let whole = disk.fork();
         let before = whole.operations();
         assert_eq!(open(&whole).read_all(), durable);
         whole.operations() - before
     };
+
     for step in 0..steps {
         let again = disk.fork();
         again.fail_after(step);
@@ -139,6 +150,7 @@ fn before_a_long_job() -> (MemoryDisk, Rig<Memory>, Stepper) {
         rig.drain(&stepper);
     }
     assert!(rig.log.counters().segments_recycled > 2);
+
     for _ in 0..5 {
         rig.append(1, &[7000, 5000, 5000]);
         rig.log.pump();
@@ -161,10 +173,12 @@ fn the_log_survives_a_kill_while_batches_are_written_through() {
         while stepper.run(Lane::Sync) && rig.try_settle().is_ok() {
             rig.log.pump();
         }
+
         whole = rig.log.poisoned().is_none();
         let (promised, all) = (rig.log.durable(), rig.log.last().index);
         drop(rig);
         disk.crash(Crash::Kill);
+
         let rig = try_open(&disk, small()).unwrap_or_else(|error| panic!("cut after {cut}: {error}"));
         let last = rig.log.last().index;
         assert!((promised..=all).contains(&last), "cut after {cut}");

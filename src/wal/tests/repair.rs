@@ -44,6 +44,7 @@ fn damages(image: &Image) -> Vec<(&'static str, Image)> {
         damaged.remove(name);
         damaged
     };
+
     vec![
         ("a body in a sealed segment", with(second, &|bytes| bytes[8192 + 4096 + 100] ^= 1)),
         ("a sealed segment's first batch", with(second, &|bytes| bytes[8192..9000].fill(7))),
@@ -71,6 +72,7 @@ fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
         let disk = rebooted(&damaged);
         let refused = try_open(&disk, tiny()).err().expect("refused");
         assert!(matches!(refused, OpenError::Corrupt(_)), "{what}: {refused}");
+
         let before = disk.image();
         let plan = plan_repair(&disk).expect(what);
         assert_eq!(disk.image(), before, "{what}: planning changes nothing");
@@ -91,6 +93,7 @@ fn a_repair_keeps_the_whole_prefix_and_a_copy_of_the_rest() {
         }
         let verified = verify(&disk, false).expect(what);
         assert_eq!((verified.last, verified.repairing), (plan.kept, Some(LogId::default())));
+
         disk.crash(Crash::PowerCut);
         let rig = try_open(&disk, tiny()).expect(what);
         assert_eq!(rig.log.repairing(), Some(LogId::default()), "{what}");
@@ -119,6 +122,7 @@ fn no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
                 _ => Crash::Kill,
             };
             disk.crash(crash);
+
             let at = || format!("{what}, step {step}, {crash:?}");
             match try_open(&disk.fork(), tiny()) {
                 Ok(rig) => {
@@ -135,6 +139,7 @@ fn no_crash_during_a_repair_makes_a_healthy_log_with_fewer_entries() {
                     assert!(rig.log.repairing().is_some(), "{}", at());
                 }
             }
+
             if done {
                 break;
             }
@@ -149,11 +154,13 @@ fn only_a_damaged_log_with_its_meta_is_repaired() {
     let (good, _) = image();
     let whole = plan_repair(&rebooted(&good)).expect_err("whole");
     assert!(matches!(whole, RepairError::NotNeeded(_)), "{whole}");
+
     let (_, damaged) = damages(&good).swap_remove(0);
     let mut headless = damaged.clone();
     headless.remove("META");
     let refused = plan_repair(&rebooted(&headless)).expect_err("no term, no vote");
     assert!(refused.to_string().contains("replace"), "{refused}");
+
     // Planned for another state of the log.
     let disk = rebooted(&damaged);
     let mut plan = plan_repair(&disk).expect("a plan");
@@ -162,6 +169,7 @@ fn only_a_damaged_log_with_its_meta_is_repaired() {
     let refused = repair(&disk, &plan, "now").expect_err("not as planned");
     assert!(matches!(refused, RepairError::Changed(_)), "{refused}");
     assert_eq!(disk.image(), before);
+
     // What cannot be read is not damage.
     disk.fail_reads();
     let refused = plan_repair(&disk).expect_err("unreadable");
@@ -177,6 +185,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     let plan = plan_repair(&disk).expect("a plan");
     repair(&disk, &plan, "now").expect("repaired");
     let mut rig = try_open(&disk, tiny()).expect("opens");
+
     // What was committed with this replica's help lies at or below the floor: 110, says HINT.
     let floor = LogId::new(4, 112);
     rig.next += 1;
@@ -196,6 +205,7 @@ fn a_repair_ends_only_when_everything_up_to_its_floor_is_durable() {
     rig.log.end_repair(rig.next, 1).expect("ends");
     assert_eq!(rig.settle(), rig.next);
     assert_eq!(rig.log.repairing(), None);
+
     drop(rig);
     disk.crash(Crash::PowerCut);
     let mut rig = try_open(&disk, tiny()).expect("opens");

@@ -239,12 +239,14 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
     let mut random = Random::new(9);
     // (write, last index, term)
     let mut written = vec![(0, 0, 0)];
+
     for id in 1..=400_u64 {
         let first = log.last().index + 1;
         let lens: Vec<usize> = (0..random.below(6)).map(|nth| len_of(first + nth)).collect();
         let list = entries(first, &lens);
         let vote = random.below(9) == 0;
         let term = log.hard_state().term.max(1) + u64::from(vote);
+
         loop {
             let append = if list.is_empty() { Append::None } else { own(first, term, &list) };
             let write = Write { id, now: id, hard_state: Some(state(term, 2)), append, ..Write::default() };
@@ -254,6 +256,7 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
                 Err(error) => panic!("{error}"),
             };
             log.pump();
+
             // On a busy machine all writes would share a few syncs.
             let patient = full || id % 4 == 0 && log.syncing();
             let wait = Duration::from_millis(if patient { 2000 } else { random.below(2) });
@@ -272,6 +275,7 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
                 break;
             }
         }
+
         written.push((id, log.last().index, term));
         let durable = log.durable();
         if id % 100 == 0 && durable > 50 {
@@ -280,6 +284,7 @@ fn work(dir: &Path, options: LogOptions) -> Vec<Moment> {
             log.compact(crate::types::LogId::new(term, start)).expect("there");
         }
     }
+
     drop(log);
     let mut shadow = files.shadow.lock().expect("lock");
     std::mem::take(&mut shadow.taken)
@@ -313,11 +318,13 @@ impl Moment {
         let options = options(SyncPolicy::Sync, WriteMode::Auto);
         let medium = MappedDir::open(dir, Arc::new(|_| ()), &options).expect("opens");
         let log = LogStorage::open_checked(medium, IDENTITY, options).map_err(|error| format!("refused: {error}"))?;
+
         let (index, term) = self.acknowledged;
         let (last, hard) = (log.last(), log.hard_state());
         if last.index < index || hard.term < term {
             return Err(format!("{last} in term {}, told {index} and {term}", hard.term));
         }
+
         let mut next = log.first_index();
         while next <= last.index {
             let read = log.read(next, last.index, 1 << 20);

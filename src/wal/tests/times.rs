@@ -14,6 +14,7 @@ fn log_time_never_falls_because_a_read_failed() {
     rig.settle();
     drop(rig);
     disk.crash(Crash::PowerCut);
+
     let (mut failed, mut nth) = (0, 0);
     loop {
         let copy = disk.fork();
@@ -27,5 +28,6 @@ fn log_time_never_falls_because_a_read_failed() {
             break;
         }
     }
+
     assert!(failed > 5, "reads were made to fail: {failed}");
 }

@@ -74,6 +74,7 @@ fn moved(end: End) -> (MemoryDisk, Vec<Entry>) {
         rig.append(1, &[10]);
         rig.try_settle().expect_err("the sync fails");
     }
+
     let all = rig.read_all();
     match end {
         End::Closed => rig.log.close().expect("closes"),
@@ -84,6 +85,7 @@ fn moved(end: End) -> (MemoryDisk, Vec<Entry>) {
         reopen(&disk).log.close().expect("closes");
         disk.crash(Crash::Kill);
     }
+
     disk.set_unit(MAX_UNIT);
     (disk, all)
 }
@@ -95,12 +97,14 @@ fn a_log_that_moves_to_a_larger_unit_keeps_its_size() {
         let (disk, all) = moved(end);
         let first = || verify(&disk, false).expect("whole").segments.remove(0);
         let before = first().file;
+
         for _ in 0..2 {
             let mut rig = reopen(&disk);
             rig.append_durably(2, &[10]);
             assert!(rig.read_all().starts_with(&all), "{end:?}");
             drop(rig);
             disk.crash(Crash::PowerCut);
+
             let names = disk.list().expect("names");
             let bytes: u64 = names.iter().map(|name| disk.size(name).expect("there")).sum();
             assert!(bytes < 5 * options().segment_bytes, "{end:?}: {names:?}");
@@ -145,11 +149,13 @@ fn batches_of_any_unit_are_found_in_a_segment_without_a_header() {
         image.get_mut(&name).expect("there")[..2 * written as usize].fill(0);
         let disk = MemoryDisk::from_image(&image);
         disk.set_unit(read);
+
         let refused = try_open(&disk, options()).err().expect("refused");
         assert!(matches!(refused, OpenError::Corrupt(_)), "{refused}");
         let plan = plan_repair(&disk).expect("a plan");
         assert_eq!((plan.lost(), plan.readable.0), (Some((1, 7)), 7));
         assert_eq!(plan.set_aside, [name]);
+
         let mut shown = Vec::new();
         let inspected = inspect(&disk, 0..=u64::MAX, &mut |item| {
             match item {

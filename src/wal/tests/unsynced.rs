@@ -20,6 +20,7 @@ fn fill_free_and_reuse(disk: &MemoryDisk) -> Known {
     let Ok(mut rig) = try_open(disk, small()) else {
         return known;
     };
+
     for round in 1..=40_u64 {
         let first = rig.log.last().index + 1;
         let list = entries(first, &[8000; 2]);
@@ -60,6 +61,7 @@ fn a_crash_between_a_change_of_names_and_its_sync_loses_nothing() {
     let known = fill_free_and_reuse(&whole);
     assert_eq!(known.durable, 80, "the work ends");
     assert!(whole.image().keys().any(|name| name.starts_with("pool-")));
+
     for step in 0..whole.operations() {
         let disk = MemoryDisk::new();
         disk.fail_after(step);
@@ -100,6 +102,7 @@ fn cut_after(operations: u64, at_once: bool) -> Cut {
     rig.append(1, &[100, 2000]);
     rig.drain(&stepper);
     let (mut durable, mut votes) = (rig.read_all(), vec![rig.log.hard_state()]);
+
     disk.fail_after(operations);
     for (lens, term) in batches.iter().zip(2..) {
         votes.push(state(term, term));
@@ -107,12 +110,14 @@ fn cut_after(operations: u64, at_once: bool) -> Cut {
         if vote.is_err() {
             break;
         }
+
         rig.append(term, lens);
         rig.log.pump();
         let written = rig.read_all();
         if !at_once || term == 4 {
             while stepper.run(Lane::Sync) {}
         }
+
         match rig.try_settle() {
             Ok(done) if done == rig.next => {
                 durable = written;
@@ -122,6 +127,7 @@ fn cut_after(operations: u64, at_once: bool) -> Cut {
             Err(_) => break,
         }
     }
+
     let written = rig.read_all();
     drop(rig);
     let cached = disk.image();
@@ -156,14 +162,17 @@ impl Cut {
                 }
             }
         }
+
         let disk = MemoryDisk::from_image(&image);
         disk.crash(Crash::PowerCut); // another boot: the page cache proves nothing
         let masks: Vec<u8> = (0..self.dirty.len()).map(sectors).collect();
         let rig = try_open(&disk, tiny()).unwrap_or_else(|error| panic!("{masks:x?}: refused: {error}"));
+
         let found = rig.read_all();
         let within = self.written.starts_with(&found) && found.starts_with(&self.durable);
         let ids = rig.ids();
         assert!(within, "{masks:x?} of {:?}: found {ids:?}", self.dirty);
+
         let hard = rig.log.hard_state();
         // An entry of a later term holds that term, without a vote.
         let by_entry = found.last().is_some_and(|entry| entry.id.term == hard.term);
@@ -185,6 +194,7 @@ fn any_subset_of_unsynced_pages_and_sectors_recovers() {
         }
     }
     assert_eq!(most, 8);
+
     // META and three pages, each torn in every way while the others are all there or all not.
     let cut = cut_after(6, false);
     assert_eq!(cut.dirty.len(), 4, "{:?}", cut.dirty);

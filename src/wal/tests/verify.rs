@@ -71,11 +71,13 @@ fn a_torn_tail_is_measured() {
     disk.crash(Crash::PowerCut);
     let mut image = disk.image();
     let name = segments(&image).remove(0);
+
     // The last of four batches of one unit each: its body, while its header stays.
     let at = 8192 + 3 * 4096;
     image.get_mut(&name).expect("there")[at + 64..at + 512].fill(0);
     let disk = MemoryDisk::from_image(&image);
     disk.crash(Crash::PowerCut);
+
     let verified = verify(&disk, false).expect("opens");
     assert_eq!(verified.last.index, 6);
     let LogEnd::Unclean { torn_bytes, torn } = verified.end else {
@@ -121,6 +123,7 @@ fn a_log_in_use_is_never_called_damaged() {
 fn a_segment_that_says_it_follows_itself_is_refused() {
     use crate::wal::layout::{SegmentHeader, parse_name};
     use zerocopy::{FromZeros, IntoBytes};
+
     let mut image = image(4, false);
     let name = segments(&image).remove(0);
     let seq = parse_name(&name, "seg-").expect("number");
@@ -136,6 +139,7 @@ fn a_segment_that_says_it_follows_itself_is_refused() {
     };
     let header = header.behind(crate::types::LogId::new(3, 5)).sealed();
     bytes[..128].copy_from_slice(header.as_bytes());
+
     assert!(!same_as_opening(&image, "a circle"));
 }
 
@@ -252,6 +256,7 @@ fn a_stopped_log_tells_the_terms_and_configurations_behind_its_start() {
     rig.compact(12, 2);
     rig.settle();
     rig.log.close().expect("closes");
+
     let log = OfflineLog::read(&disk, false).expect("whole");
     let terms = [1, 2, 3, 4, 5].map(|index| log.term(index));
     assert_eq!(terms, [None, Some(12), Some(13), Some(14), None]);

@@ -112,6 +112,7 @@ fn fill(pages: u64) -> Filled {
     let mut rig = open_on(&volume).expect("opens");
     rig.vote(1, 2);
     (0..11).for_each(|_| rig.append_durably(1, &[7000]));
+
     volume.free_pages.store(pages, Ordering::Relaxed);
     let mut term = 1;
     loop {
@@ -138,14 +139,17 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
             assert!(filled.failure.contains(words), "{}", filled.failure);
         }
         failures += &filled.failure;
+
         for crash in [Crash::Kill, Crash::PowerCut, Crash::Subset(pages)] {
             let disk = filled.disk.fork();
             disk.crash(crash);
             let volume = volume(&disk, None);
+
             // The first start comes before there is room enough.
             volume.free_pages.store(pages % 6, Ordering::Relaxed);
             let said = open_on(&volume).err().expect("no room").to_string();
             assert!(said.contains("make room on it and start again"), "{said}");
+
             volume.free_pages.store(u64::MAX, Ordering::Relaxed);
             let rig = open_on(&volume).unwrap_or_else(|why| panic!("{pages}, {crash:?}: {why}"));
             let (found, vote) = (rig.read_all(), rig.log.hard_state());
@@ -153,6 +157,7 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
             assert!(filled.written.starts_with(&found), "{pages}, {crash:?}");
             let votes = [state(filled.term, 2), state(filled.term + 1, 2)];
             assert!(votes.contains(&vote), "{pages}, {crash:?}");
+
             // What the restarted log has reported counts from now on.
             drop(rig);
             disk.crash(Crash::PowerCut);
@@ -160,6 +165,7 @@ fn a_write_that_a_full_disk_stops_at_any_page_loses_nothing() {
             assert_eq!((rig.read_all(), rig.log.hard_state()), (found, vote));
         }
     }
+
     for place in ["META: ", "writing seg-0000000000000001", "writing seg-0000000000000002"] {
         assert!(failures.contains(place), "none failed at {place}");
     }
