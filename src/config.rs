@@ -205,7 +205,6 @@ impl Cluster {
         listen: SocketAddr,
         members: impl IntoIterator<Item = (NodeId, String)>,
     ) -> Self {
-        let members = members.into_iter().map(|(node, address)| Member { node, address });
         Self {
             data_dir: data_dir.into(),
             credentials,
@@ -213,7 +212,7 @@ impl Cluster {
             advertise: None,
             advertises_listed: false,
             client_endpoint: String::new(),
-            members: members.collect(),
+            members: members.into_iter().map(|(node, address)| Member { node, address }).collect(),
             single: false,
             joins: false,
             strict_expiry: false,

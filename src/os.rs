@@ -217,8 +217,7 @@ mod linux {
         let device = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
         let size = |queue| fs::read_to_string(device.join(queue).join("physical_block_size")).ok();
         // A partition has no queue of its own; that of its disk is in the directory above.
-        let found = ["queue", "../queue"].into_iter().find_map(size);
-        found?.trim().parse().ok()
+        ["queue", "../queue"].into_iter().find_map(size)?.trim().parse().ok()
     }
 
     #[cfg(feature = "backup")]

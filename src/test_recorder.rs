@@ -48,8 +48,7 @@ impl Figures {
     /// Each series with a counter's value, the bits of a gauge's value, or the number of a histogram's records.
     pub(crate) fn all(&self) -> Vec<(Series, u64)> {
         let cells = self.0.lock().expect("no test has panicked");
-        let values = cells.iter().map(|(series, cell)| (series.clone(), cell.value.load(Ordering::Acquire)));
-        values.collect()
+        cells.iter().map(|(series, cell)| (series.clone(), cell.value.load(Ordering::Acquire))).collect()
     }
 
     /// The name and the labels' values of each series, such as `snapshot_transfers_total/1/sent`.
@@ -60,8 +59,7 @@ impl Figures {
     /// The value of one series. `labels` are its labels' values, such as `1/sent`.
     pub(crate) fn of(&self, name: &str, labels: impl ToString) -> u64 {
         let path = format!("{name}/{}", labels.to_string());
-        let mut all = self.all().into_iter();
-        let (_, value) = all.find(|(series, _)| series.path() == path).expect(&path);
+        let (_, value) = self.all().into_iter().find(|(series, _)| series.path() == path).expect(&path);
         value
     }
 

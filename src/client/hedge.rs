@@ -142,8 +142,7 @@ impl Leader {
     }
 
     fn probe(&self, connection: &Connection) -> Option<ProbeResult> {
-        let prober = &connection.prober;
-        let result = prober.result(&self.probed, &connection.endpoint, &connection.link);
+        let result = connection.prober.result(&self.probed, &connection.endpoint, &connection.link);
         // A node that has lowered its limit speaks for itself on that link, and is only too busy for the probe.
         result.filter(|result| *result != ProbeResult::Unreachable || !connection.link.is_throttled())
     }

@@ -135,8 +135,7 @@ impl Command for EncodedCommand {
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<MachineProposeResponse, ClientError> {
-        let room = client.room(until).await;
-        let _room = room.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room(until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let attempts = CommandAttempts {
             client,
             command: self,
@@ -279,8 +278,7 @@ impl CommandAttempts<'_> {
         if !is_overdue {
             return attempt.await;
         }
-        let leader = &self.client.inner.leader;
-        leader.await_overdue(&connection, &self.open, written, Box::pin(attempt)).await
+        self.client.inner.leader.await_overdue(&connection, &self.open, written, Box::pin(attempt)).await
     }
 
     async fn unary_attempt(&self, connection: Arc<Connection>) -> Attempted<MachineProposeResponse> {
@@ -427,8 +425,7 @@ async fn call<M: prost::Message + 'static>(
     let unsent = Arc::clone(request.get_ref());
     let request = request.map(|message| std::iter::from_fn(move || lock(&message).take()));
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
-    let ready = grpc.ready().await;
-    ready.map_err(|error| not_sent(error.to_string()))?;
+    grpc.ready().await.map_err(|error| not_sent(error.to_string()))?;
     let path = PathAndQuery::from_static(path);
     let called = grpc.client_streaming(request.map(tokio_stream::iter), path, ProstCodec::default());
     match called.await {

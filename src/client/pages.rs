@@ -150,8 +150,7 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
             let link = nodes.link(endpoint).await.map_err(Status::unavailable)?;
             let mut router = RouterClient::new(link.channel());
             let call = Q::call(&mut router, request(self.request.clone(), time_left(until)));
-            let answer = link.unless_silent(Instant::now(), call).await;
-            answer.unwrap_or_else(|| {
+            link.unless_silent(Instant::now(), call).await.unwrap_or_else(|| {
                 nodes.note_silent(endpoint);
                 Err(Status::unavailable(NO_ANSWER))
             })

@@ -32,8 +32,7 @@ impl Command for RouterCommand {
         until: Instant,
         unknown: &mut Option<String>,
     ) -> Result<ProposeResponse, ClientError> {
-        let room = client.room(until).await;
-        let _room = room.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
+        let _room = client.room(until).await.map_err(|error| error_after_attempts(unknown.as_deref(), error))?;
         let open_attempts = OpenAttempts::default();
         let attempt = || client.stream_attempt(self, position, &open_attempts, until);
         let result = retry(until, position.is_some(), unknown, attempt).await;
@@ -49,8 +48,7 @@ impl Client {
     /// See [`ClientError`]; its [`certainty`](ClientError::certainty) says whether the command may have taken effect.
     /// Use [`propose_once`](Self::propose_once) to avoid unknown outcomes.
     pub async fn propose(&self, command: RouterCommand) -> Result<ProposeResponse, ClientError> {
-        let mut unknown = None;
-        command.replicate(self, None, self.until(), &mut unknown).await
+        command.replicate(self, None, self.until(), &mut None).await
     }
 
     /// Waits until fewer than [`under_way`](super::ClientOptions::under_way) commands are in flight.
@@ -143,8 +141,7 @@ impl Client {
             return self.clone().evaluate(outcome, founding, to, until).await;
         }
         let attempt = Box::pin(self.clone().evaluate(outcome, founding, Arc::clone(&to), until));
-        let leader = &self.inner.leader;
-        leader.await_overdue(&to, open_attempts, written, attempt).await
+        self.inner.leader.await_overdue(&to, open_attempts, written, attempt).await
     }
 
     /// Evaluates the outcome of an attempt, and first waits for it if it is overdue.

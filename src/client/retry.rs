@@ -174,8 +174,7 @@ pub(super) fn error_after_attempts(unknown: Option<&str>, error: ClientError) ->
 
 /// Awaits a call whose node was told to answer by `until`.
 pub(super) async fn answer_by<T>(until: Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let answer = timeout_at(until + GRACE, call).await;
-    answer.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
+    timeout_at(until + GRACE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(NO_ANSWER)))
 }
 
 pub(super) fn time_left(until: Instant) -> Duration {

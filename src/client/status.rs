@@ -128,8 +128,7 @@ impl Client {
                 Err(format!("node {} answers there", status.node_id))
             }
         };
-        let asked = tokio::time::timeout(timeout, ask).await;
-        let status = asked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
+        let status = tokio::time::timeout(timeout, ask).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         if status.is_err() {
             nodes.forget(&endpoint);
         }

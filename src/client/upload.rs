@@ -189,8 +189,7 @@ impl Uploading {
         let (send, chunks) = mpsc::channel(AHEAD);
         let source = Arc::clone(&self.source);
         let reading = tokio::task::spawn_blocking(move || source.read(from, &send));
-        let taken = self.backup.upload_snapshot(ReceiverStream::new(chunks));
-        let taken = taken.await.map(tonic::Response::into_inner);
+        let taken = self.backup.upload_snapshot(ReceiverStream::new(chunks)).await.map(tonic::Response::into_inner);
         // A read error also ends the upload early, and is then the reason.
         let is_complete = unreadable(&self.source.file, reading.await)?;
         let is_lost = |status| certainty(status) == Certainty::Unknown;

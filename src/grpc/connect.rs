@@ -106,8 +106,7 @@ pub(crate) async fn connect_with(
         .initial_connection_window_size(call_window.map(|_| i32::MAX as u32))
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
-    let connected = settings.connect_with_connector(Connector { transport, wrap }).await;
-    connected.map_err(|error| {
+    settings.connect_with_connector(Connector { transport, wrap }).await.map_err(|error| {
         let endpoint = endpoint.to_owned();
         match not_accepted(&error) {
             Some(why) => ConnectError::Certificate { endpoint, why },
@@ -271,8 +270,7 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
         Transport::Tls(tls) => Some(tls),
     };
     let incomplete = || io::Error::other("the endpoint has no host or port");
-    let host = uri.host().ok_or_else(incomplete)?;
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = uri.host().ok_or_else(incomplete)?.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().ok_or_else(incomplete)?;
     let addresses = crate::quic::resolve(&format!("{host}:{port}")).await?;
     let open = || async {
@@ -300,13 +298,11 @@ async fn handshake(
     config: Arc<ClientConfig>,
     cluster: Option<ClusterId>,
 ) -> io::Result<Box<dyn Stream>> {
-    let connected = TlsConnector::from(config).connect(name, stream).await;
-    let stream = connected.map_err(classify_tls_error)?;
+    let stream = TlsConnector::from(config).connect(name, stream).await.map_err(classify_tls_error)?;
     if let Some(cluster) = cluster {
         check_server(&stream, cluster)?;
     }
-    let greeted = greeting::wait(stream).await;
-    Ok(Box::new(greeted.map_err(classify_tls_error)?))
+    Ok(Box::new(greeting::wait(stream).await.map_err(classify_tls_error)?))
 }
 
 fn check_server(stream: &TlsStream<TcpStream>, cluster: ClusterId) -> io::Result<()> {

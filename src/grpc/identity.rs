@@ -60,8 +60,7 @@ impl FromStr for Role {
     type Err = ParseRoleError;
 
     fn from_str(text: &str) -> Result<Self, ParseRoleError> {
-        let role = text.parse::<ClientRole>();
-        role.map(Self::from).map_err(|_| ParseRoleError(text.to_owned()))
+        text.parse::<ClientRole>().map(Self::from).map_err(|_| ParseRoleError(text.to_owned()))
     }
 }
 

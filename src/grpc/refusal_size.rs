@@ -37,15 +37,13 @@ pub(super) fn bound_status(headers: &mut HeaderMap) {
     let details = Some(shorten_details(status.details())).filter(|details| details.len() <= MAX_DETAILS);
     let bounded = Status::with_details(status.code(), message, details.unwrap_or_default().into());
     headers.remove(&DETAILS);
-    let added = bounded.add_header(headers);
-    added.expect("a status without metadata is encoded as ASCII");
+    bounded.add_header(headers).expect("a status without metadata is encoded as ASCII");
 }
 
 /// Cuts a text to [`MAX_TEXT`] bytes, and marks that.
 pub(super) fn shorten_text(text: &mut String) {
     if text.len() > MAX_TEXT {
-        let mut ends = (0..=MAX_TEXT - ELLIPSIS.len()).rev();
-        let end = ends.find(|end| text.is_char_boundary(*end));
+        let end = (0..=MAX_TEXT - ELLIPSIS.len()).rev().find(|end| text.is_char_boundary(*end));
         text.replace_range(end.unwrap_or(0).., ELLIPSIS);
     }
 }

@@ -559,11 +559,10 @@ impl EdgeBuilder {
     }
 
     fn health_names(&self) -> health::Names {
-        let further = self.further_services.iter().cloned();
         health::Names {
             backup: self.options.backup.is_some(),
             itself_is_liveness: self.operator_pods,
-            further: further.chain(self.hosted.names()).collect(),
+            further: self.further_services.iter().cloned().chain(self.hosted.names()).collect(),
         }
     }
 
@@ -668,8 +667,7 @@ fn background(
     let trust = trust.map(|trust| async move { trust.watch_expiry().await });
     let trust = trust.map(|watch| tokio::spawn(watch.instrument(span.clone())));
     let backup = backup.map(|backup| tokio::spawn(backup.run().instrument(span)));
-    let running = trust.into_iter().chain(backup);
-    running.map(|task| task.abort_handle()).collect()
+    trust.into_iter().chain(backup).map(|task| task.abort_handle()).collect()
 }
 
 /// TCP without TLS.

@@ -77,10 +77,7 @@ pub(crate) fn failure(error: ProposeError, leader: impl FnOnce() -> LeaderHint) 
 /// Describes a command without a response, using the leader and the failure that `node` knows.
 pub(crate) fn failure_at<S>(node: &RaftNode<S>, error: ProposeError) -> Outcome {
     let error = match error {
-        ProposeError::ShuttingDown => {
-            let failure = node.status().failure;
-            failure.map_or(ProposeError::ShuttingDown, ProposeError::Failed)
-        }
+        ProposeError::ShuttingDown => node.status().failure.map_or(ProposeError::ShuttingDown, ProposeError::Failed),
         error => error,
     };
     failure(error, || node.leader())

@@ -304,8 +304,7 @@ impl EdgeIdentity {
 
     /// The cluster that a client's certificate from the cluster's own CA names.
     fn own_cluster(&self) -> Result<ClusterId, EdgeTlsError> {
-        let leaf = self.chain.first();
-        let leaf = leaf.ok_or_else(|| mismatch("there is no client certificate"))?;
+        let leaf = self.chain.first().ok_or_else(|| mismatch("there is no client certificate"))?;
         match Identity::of_certificate(leaf).map_err(mismatch)? {
             Identity { cluster, role: Role::Client(..) } => Ok(cluster),
             other => Err(mismatch(format!("{other} is not a client certificate"))),
@@ -315,8 +314,7 @@ impl EdgeIdentity {
     /// A client that verifies the server and shows this certificate.
     pub(super) fn client(&self) -> Result<ClientTls, EdgeTlsError> {
         if let Some(certificate) = &self.company.certificate {
-            let checked = certificate.check_usage(Usage::Client);
-            checked.map_err(|why| mismatch(CompanyError::Refused(why.to_owned())))?;
+            certificate.check_usage(Usage::Client).map_err(|why| mismatch(CompanyError::Refused(why.to_owned())))?;
         }
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -27,8 +27,7 @@ impl Renewal {
         if !paths.iter().all(|path| path.is_file()) {
             return lock(&self.latest).clone();
         }
-        let loaded = EdgeIdentity::load(files).ok();
-        let usable = loaded.filter(|identity| check(endpoint, Some(identity)).is_ok());
+        let usable = EdgeIdentity::load(files).ok().filter(|identity| check(endpoint, Some(identity)).is_ok());
         let mut latest = lock(&self.latest);
         if usable.is_some() {
             *latest = usable;

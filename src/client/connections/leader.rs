@@ -115,8 +115,7 @@ impl Leader {
             return Ok(connection);
         }
         // Boxed, since every command in flight keeps this future and few have to search.
-        let found = Box::pin(tokio::time::timeout_at(until, self.find())).await;
-        found.unwrap_or_else(|_| Err(self.deadline_error()))
+        Box::pin(tokio::time::timeout_at(until, self.find())).await.unwrap_or_else(|_| Err(self.deadline_error()))
     }
 
     /// The link of the current connection, for a client that makes no more calls.
@@ -167,8 +166,7 @@ impl Leader {
     /// The open connection, without a timer: this is the path of nearly every command.
     fn current_connection(&self) -> Option<Arc<Connection>> {
         let state = self.state.try_lock().ok()?;
-        let current = state.current.as_ref();
-        current.filter(|connection| connection.begin_call(&self.nodes)).cloned()
+        state.current.as_ref().filter(|connection| connection.begin_call(&self.nodes)).cloned()
     }
 
     fn current_stream(&self) -> Option<(Arc<Connection>, ProposeStream)> {
@@ -341,8 +339,7 @@ mod tests {
         let nodes = Arc::new(Nodes::new(Vec::new(), None));
         let leader = Leader::new(nodes, true, InUse::default());
         leader.state.lock().await.current = Some(Arc::new(unused("http://127.0.0.1:1")));
-        let open = leader.connection(Instant::now() + Duration::from_secs(5));
-        open.await.expect("it is open");
+        leader.connection(Instant::now() + Duration::from_secs(5)).await.expect("it is open");
         let late = leader.connection(Instant::now()).await.map(drop);
         assert!(matches!(late, Err(ClientError::Deadline { .. })), "{late:?}");
     }
@@ -385,8 +382,7 @@ mod tests {
     #[test]
     fn only_refusals_of_the_caller_or_the_request_are_final() {
         use tonic::Code::{self, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
-        let codes = (0..=16).map(Code::from_i32);
-        let found: Vec<_> = codes.filter(|code| is_final(&Status::new(*code, ""))).collect();
+        let found: Vec<_> = (0..=16).map(Code::from_i32).filter(|code| is_final(&Status::new(*code, ""))).collect();
         assert_eq!(found, [InvalidArgument, PermissionDenied, Unimplemented, Unauthenticated]);
     }
 }

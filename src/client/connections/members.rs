@@ -71,8 +71,7 @@ impl Roster {
             .flatten()
             .cloned()
             .collect();
-        let removed = in_force.removed.iter();
-        let removed = removed.filter_map(|replica| Some(replica.split_once('@')?.1.to_owned()));
+        let removed = in_force.removed.iter().filter_map(|replica| Some(replica.split_once('@')?.1.to_owned()));
         let present = members.iter().map(|member| member.incarnation.clone());
         let reporter = members.iter().find(|member| member.node_id == answer.node_id);
         Some(Self {
@@ -130,12 +129,8 @@ impl Learned {
             .map(|(_, roster)| roster)
             .filter(|roster| !self.is_own(roster))
             .collect();
-        let votes = |roster: &Roster| {
-            let same = candidates.iter().filter(|other| other.is_same_cluster(roster));
-            same.count()
-        };
-        let chosen = candidates.iter().copied().min_by_key(|roster| Reverse(votes(roster)));
-        chosen.cloned()
+        let votes = |roster: &Roster| candidates.iter().filter(|other| other.is_same_cluster(roster)).count();
+        candidates.iter().copied().min_by_key(|roster| Reverse(votes(roster))).cloned()
     }
 
     /// The `given` endpoints, followed by the members' other ones, each once.

@@ -104,8 +104,7 @@ impl Nodes {
 
     /// The endpoint at `nth` modulo their number. Silent ones count only if there is no other.
     pub(in crate::client) fn nth(self: &Arc<Self>, nth: usize) -> String {
-        let endpoint = self.nth_best(nth, |endpoint| Some(self.avoids(endpoint)));
-        endpoint.unwrap_or_default()
+        self.nth_best(nth, |endpoint| Some(self.avoids(endpoint))).unwrap_or_default()
     }
 
     /// The endpoint for the next attempt of a read, which is still open at the endpoints in `busy`.
@@ -131,8 +130,7 @@ impl Nodes {
     /// Chooses round-robin among the endpoints with the lowest rank. Those without a rank are left out.
     fn nth_best<R: Ord + Copy>(&self, nth: usize, rank: impl Fn(&str) -> Option<R>) -> Option<String> {
         let endpoints = self.endpoints();
-        let ranked = endpoints.iter().filter_map(|endpoint| Some((rank(endpoint)?, endpoint)));
-        let mut ranked: Vec<_> = ranked.collect();
+        let mut ranked: Vec<_> = endpoints.iter().filter_map(|endpoint| Some((rank(endpoint)?, endpoint))).collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min()?;
         ranked.retain(|(rank, _)| *rank == best);
         Some(ranked[nth % ranked.len()].1.clone())

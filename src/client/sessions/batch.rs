@@ -183,8 +183,7 @@ impl Session {
             let position = self.position(first + open as u64);
             let unknown = &mut batch.unknown[open];
             let until = self.client.until();
-            let sent = batch.commands[open].replicate(&self.client, Some(&position), until, unknown);
-            let result = sent.await;
+            let result = batch.commands[open].replicate(&self.client, Some(&position), until, unknown).await;
             let is_settled = match &result {
                 Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
                 Err(ClientError::Refused(status)) => {
@@ -243,10 +242,8 @@ impl Batched for EncodedCommand {
         request: Request<Sending<Self>>,
     ) -> Result<Vec<CommandReply<MachineProposeResponse>>, Status> {
         let mut replies: Vec<_> = request.get_ref().commands.iter().map(|_| None).collect();
-        let first = request.get_ref().commands.first();
-        let is_from_json = first.is_some_and(|command| command.is_from_json);
-        let request = marked(request, is_from_json);
-        let request = request.map(|sending| tokio_stream::iter(sending.into_messages()));
+        let is_from_json = request.get_ref().commands.first().is_some_and(|command| command.is_from_json);
+        let request = marked(request, is_from_json).map(|sending| tokio_stream::iter(sending.into_messages()));
         let mut service = MachineStreamsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
         let mut incoming = service.submit(request).await?.into_inner();
         let mut reader = MachineOutcomes::default();
@@ -400,8 +397,7 @@ mod tests {
         let refusal = batch.settle(1, vec![response(6), response(9), lost()]);
         assert!(matches!(refusal, Some(Outcome::NotLeader(_))));
         assert_eq!(batch.first_open(), Some(3));
-        let applied = batch.results[..3].iter().flatten().flatten();
-        let indexes: Vec<_> = applied.map(|response| response.index).collect();
+        let indexes: Vec<_> = batch.results[..3].iter().flatten().flatten().map(|response| response.index).collect();
         assert_eq!(indexes, [5, 6, 7]);
         assert!(batch.unknown[1].is_some() && batch.unknown[3].is_none());
     }

@@ -117,8 +117,7 @@ impl Client {
                 Err(status) => leader.after_failure(&to, status).await,
             }
         };
-        let leader = &self.inner.leader;
-        leader.attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt)).await
+        self.inner.leader.attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt)).await
     }
 }
 
@@ -159,7 +158,6 @@ async fn unary<Q: Message + 'static, A: Message + Default + 'static>(
     let path = format!("/conveyor.raft.v1.{service}/{method}");
     let path = path.try_into().expect("names of methods are valid in a path");
     let mut grpc = tonic::client::Grpc::new(channel);
-    let ready = grpc.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     grpc.unary(request, path, ProstCodec::default()).await
 }

@@ -369,8 +369,7 @@ impl<T> Shared<T> {
         let outcomes: Vec<_> = outcomes.collect();
         let mut state = self.state();
         state.answered_count += outcomes.len() as u64;
-        let waiters = outcomes.iter().map(|(id, _)| state.waiting.remove(id));
-        let waiters: Vec<_> = waiters.collect();
+        let waiters: Vec<_> = outcomes.iter().map(|(id, _)| state.waiting.remove(id)).collect();
         let is_complete = state.is_complete();
         // A woken caller may submit again at once, from another thread.
         drop(state);
@@ -404,8 +403,7 @@ impl<T> Shared<T> {
     /// Ends the wait of calls whose deadline has passed, and reports those that are overdue.
     fn sweep(self: &Arc<Self>, now: Instant) {
         let mut state = self.state();
-        let late = state.waiting.extract_if(|_, waiter| waiter.until <= now);
-        let late: Vec<_> = late.collect();
+        let late: Vec<_> = state.waiting.extract_if(|_, waiter| waiter.until <= now).collect();
         let has_late = !late.is_empty();
         for (id, waiter) in late {
             state.cancel(id);

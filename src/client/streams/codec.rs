@@ -70,8 +70,7 @@ pub(in crate::client) async fn open<M: Message + Default + 'static>(
     items: impl Stream<Item = Items> + Send + 'static,
 ) -> Result<Response<Streaming<M>>, Status> {
     let mut connection = tonic::client::Grpc::new(channel);
-    let ready = connection.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    connection.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(path);
     let codec = ItemsCodec(PhantomData);
     connection.streaming(Request::new(items), path, codec).await

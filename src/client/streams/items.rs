@@ -95,8 +95,7 @@ impl OutcomeReader for RouterOutcomes {
         message: ProposeStreamResponse,
         _: Option<Incarnation>,
     ) -> impl Iterator<Item = (u64, Option<Outcome>)> {
-        let outcomes = message.outcomes.into_iter();
-        outcomes.map(|item| (item.id, item.outcome.and_then(|outcome| outcome.outcome)))
+        message.outcomes.into_iter().map(|item| (item.id, item.outcome.and_then(|outcome| outcome.outcome)))
     }
 }
 

@@ -179,8 +179,7 @@ mod tests {
 
     /// It never runs, so nothing is dialled.
     fn idle_runtime() -> Runtime {
-        let built = Builder::new_current_thread().enable_all().build();
-        built.expect("a runtime")
+        Builder::new_current_thread().enable_all().build().expect("a runtime")
     }
 
     fn route_a_call(link: &Link, lane: &Arc<Lane>, in_use: &InUse) -> Route {

@@ -351,8 +351,7 @@ impl MachineWatcher {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
-            let linked = link_with_room(&nodes, &endpoint).await;
-            let (link, room) = linked.map_err(Status::unavailable)?;
+            let (link, room) = link_with_room(&nodes, &endpoint).await.map_err(Status::unavailable)?;
             let call = call_watch(link.channel(), method, request);
             let began = Instant::now();
             let response = await_node(&nodes, &endpoint, &link, began, call).await?;
@@ -507,8 +506,7 @@ async fn call_watch(
     request: Request<WatchRequest>,
 ) -> Result<Response<Streaming<MachineWatchResponse>>, Status> {
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE);
-    let ready = grpc.ready().await;
-    ready.map_err(|error| Status::unavailable(error.to_string()))?;
+    grpc.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = PathAndQuery::from_static(method);
     grpc.server_streaming(request, path, ProstCodec::default()).await
 }

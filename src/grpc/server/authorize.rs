@@ -82,8 +82,7 @@ impl Roles {
 }
 
 fn connection<T>(request: &Request<T>, needed: Role) -> Result<&ConnectInfo, Status> {
-    let info = request.extensions().get();
-    info.ok_or_else(|| unauthenticated(needed, "the connection is unknown"))
+    request.extensions().get().ok_or_else(|| unauthenticated(needed, "the connection is unknown"))
 }
 
 #[cfg(test)]

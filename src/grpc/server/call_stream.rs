@@ -325,8 +325,7 @@ impl Starter {
             self.rest_of_turn = turn - begun;
             self.flow.charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
         }
-        let items = message.items.drain(..count);
-        let items: Vec<_> = items.map(|item| &message.bytes[item]).collect();
+        let items: Vec<_> = message.items.drain(..count).map(|item| &message.bytes[item]).collect();
         calls.start(&items, outbox).await?;
         if let Some(window) = &mut self.window {
             window.hold(calls.in_window());
@@ -394,8 +393,7 @@ mod tests {
         let mut calls = Started::default();
         let mut start = async |turn| {
             let mut outbox = Outbox::default();
-            let started = starter.start(&mut calls, turn, &mut outbox).await;
-            started.expect("valid");
+            starter.start(&mut calls, turn, &mut outbox).await.expect("valid");
             calls.0.len()
         };
         assert_eq!(start(Some(8)).await, 8);
@@ -422,8 +420,7 @@ mod tests {
         let mut calls = Started::default();
         for expected in [32, 64, 96, 100] {
             let mut outbox = Outbox::default();
-            let started = starter.start(&mut calls, None, &mut outbox).await;
-            started.expect("valid");
+            starter.start(&mut calls, None, &mut outbox).await.expect("valid");
             assert_eq!(calls.0.len(), expected);
         }
         assert_eq!(window.join().note(0), 32, "it takes no part");
@@ -449,8 +446,7 @@ mod tests {
         while let Some(items) = turn {
             starter.message = PendingItems::new(message.clone().into()).ok();
             let mut outbox = Outbox::default();
-            let started = starter.start(&mut calls, items, &mut outbox).await;
-            started.expect("valid");
+            starter.start(&mut calls, items, &mut outbox).await.expect("valid");
             turn = poll_fn(|context| starter.poll_turn(context)).now_or_never();
         }
         assert_eq!(calls.0.len(), 128);

@@ -145,8 +145,7 @@ impl DirectCalls {
     /// The method of a request, if its headers allow the fast path.
     pub(super) fn find(&self, request: &http::Request<RecvStream>) -> Option<&Method> {
         let encoding = request.headers().get(&GRPC_ENCODING);
-        let method = self.0.get(request.uri().path());
-        method.filter(|_| encoding.is_none_or(|encoding| encoding == "identity"))
+        self.0.get(request.uri().path()).filter(|_| encoding.is_none_or(|encoding| encoding == "identity"))
     }
 }
 

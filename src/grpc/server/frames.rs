@@ -142,8 +142,7 @@ mod tests {
         let all = [frame(0, 0, &[GOAWAY; 30]), frame(4, ACK, &[]), calm].concat();
         for split in 1..all.len() {
             let mut farewell = Farewell::default();
-            let reasons = all.chunks(split).filter_map(|bytes| farewell.sent(bytes));
-            let reasons: Vec<_> = reasons.collect();
+            let reasons: Vec<_> = all.chunks(split).filter_map(|bytes| farewell.sent(bytes)).collect();
             assert_eq!(reasons, ["HTTP/2 ENHANCE_YOUR_CALM too_many_resets"]);
         }
     }

@@ -118,8 +118,7 @@ impl Hosted {
     }
 
     pub(crate) fn describe(&self, reflection: Reflection<'static>) -> Reflection<'static> {
-        let sets = self.descriptors.iter().copied();
-        sets.fold(reflection, Reflection::register_encoded_file_descriptor_set)
+        self.descriptors.iter().copied().fold(reflection, Reflection::register_encoded_file_descriptor_set)
     }
 
     /// Starts a reflection that lists services by name. Clients fail on a listed service that has no descriptor.

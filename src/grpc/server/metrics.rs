@@ -46,8 +46,7 @@ fn paths(sets: &[&[u8]]) -> Vec<String> {
         for file in FileDescriptorSet::decode(set).unwrap_or_default().file {
             for service in &file.service {
                 let prefix = format!("/{}.{}", file.package(), service.name());
-                let methods = service.method.iter();
-                paths.extend(methods.map(|method| format!("{prefix}/{}", method.name())));
+                paths.extend(service.method.iter().map(|method| format!("{prefix}/{}", method.name())));
             }
         }
     }
@@ -229,8 +228,7 @@ mod tests {
             include_str!("../../../proto/conveyor/raft/v1/backup.proto"),
         ];
         let paths = paths(&SERVICES);
-        let lines = protos.iter().flat_map(|proto| proto.lines());
-        let methods = lines.filter_map(|line| line.trim().strip_prefix("rpc "));
+        let methods = protos.iter().flat_map(|proto| proto.lines()).filter_map(|line| line.trim().strip_prefix("rpc "));
         let mut count = 0;
         for method in methods.filter_map(|line| line.split('(').next()) {
             let end = format!("/{method}");

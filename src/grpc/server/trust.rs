@@ -145,8 +145,7 @@ impl Trust {
         chain: Vec<CertificateDer<'static>>,
         from: SocketAddr,
     ) -> Result<(Authentication, Registration), String> {
-        let trust = Chain::of(&chain).map(|chain| used.clients.kind_of(chain));
-        let trust = trust.transpose().map_err(explain)?;
+        let trust = Chain::of(&chain).map(|chain| used.clients.kind_of(chain)).transpose().map_err(explain)?;
         let caller = match chain.first().zip(trust) {
             Some((leaf, TrustKind::Own)) => Authentication::of_certificate(leaf, self.cluster),
             Some((leaf, TrustKind::Company)) => {
@@ -171,8 +170,7 @@ impl Trust {
     /// When this node's edge certificate expires, in Unix time.
     pub(crate) fn own_end(&self) -> Option<u64> {
         let state = self.state();
-        let own = state.ends.iter().find(|end| end.name == OWN);
-        own.map(|end| end.at.as_secs())
+        state.ends.iter().find(|end| end.name == OWN).map(|end| end.at.as_secs())
     }
 
     /// Warns before certificates expire. Never returns.

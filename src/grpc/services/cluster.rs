@@ -83,8 +83,7 @@ impl Cluster for ClusterService {
         let mut audit = origin.audit("ChangeMembers", &membership::in_words(&changes));
         let before = self.node.committed_membership().map(|(_, members)| members);
         let options = ChangeOptions { expected: asked.expected_index, deadline: Some(deadline.left()) };
-        let changed = self.node.change_members(changes, options).await;
-        let changed = changed.map_err(|error| match error {
+        let changed = self.node.change_members(changes, options).await.map_err(|error| match error {
             ChangeError::Stopped => gone(&self.node),
             error => membership::change_failed(error, self.node.leader(), deadline.is_missed()),
         });
@@ -133,8 +132,7 @@ impl Cluster for ClusterService {
         let timeout =
             deadline::asked(&request).map_or(deadline::DEFAULT, |end| end.saturating_duration_since(Instant::now()));
         tracing::info!("an operator requests a snapshot");
-        let taken = self.node.take_snapshot(timeout).await;
-        let last = taken.map_err(|error| match error {
+        let last = self.node.take_snapshot(timeout).await.map_err(|error| match error {
             WaitError::Deadline { .. } => deadline_passed(
                 "the snapshot was not written in time; it may still be: see the node's status",
                 Certainty::Unknown,

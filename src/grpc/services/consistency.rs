@@ -40,16 +40,14 @@ impl Wanted {
 
     /// The state, once it has what the read has to reflect.
     pub(crate) async fn read<S: StateMachine>(&self, node: &RaftNode<S>) -> Result<Arc<Applied<S::View>>, Status> {
-        let read = node.read_with(self.check(node).await?).await;
-        read.map_err(|error| unread(&error, node))
+        node.read_with(self.check(node).await?).await.map_err(|error| unread(&error, node))
     }
 
     /// Waits until the node has applied what the read has to reflect. It opens no view.
     /// `reads` is the number of reads that share this wait, for the metrics.
     pub(crate) async fn reach_for<S>(&self, node: &RaftNode<S>, reads: usize) -> Result<(), Status> {
         let options = self.check(node).await?;
-        let reached = node.reach(options).await;
-        reached.map_err(|error| unread(&error, node))?;
+        node.reach(options).await.map_err(|error| unread(&error, node))?;
         // The node has counted the first. After a failure, the others wait again and are counted then.
         node.count_reads(options.consistency, reads - 1);
         Ok(())

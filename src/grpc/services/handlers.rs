@@ -107,8 +107,7 @@ impl Handlers {
             && sent.origin.program_version <= self.newest_version
         {
             // After a panic of the type's own code, the decoding below refuses the command.
-            let checked = guarded("decode", || check(sent.bytes)).unwrap_or(Ok(()));
-            checked.map_err(Refusal::Invalid)?;
+            guarded("decode", || check(sent.bytes)).unwrap_or(Ok(())).map_err(Refusal::Invalid)?;
         }
         (self.accept)(self, node, sent)
     }

@@ -133,8 +133,7 @@ impl Health for HealthService {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
         let verdict = *self.health.borrow();
-        let status = serving(&service, &self.names, verdict);
-        let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
+        let status = serving(&service, &self.names, verdict).ok_or_else(|| Status::not_found("unknown service"))?;
         let mut response = Response::new(response(status));
         if status == ServingStatus::NotServing {
             let why = verdict.why_not.unwrap_or(CATCHING_UP);
@@ -151,8 +150,7 @@ impl Health for HealthService {
         let names = self.names.clone();
         let mut last = None;
         let changes = WatchStream::new(self.health.clone()).filter_map(move |health| {
-            let status = serving(&service, &names, health);
-            let status = status.unwrap_or(ServingStatus::ServiceUnknown);
+            let status = serving(&service, &names, health).unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(response(status)))
         });
         Ok(Response::new(Box::pin(changes)))
@@ -286,8 +284,7 @@ impl Probe {
 
 /// The first reason that holds.
 fn first(reasons: &[(bool, &'static str)]) -> Option<&'static str> {
-    let holds = reasons.iter().find(|(holds, _)| *holds);
-    holds.map(|(_, reason)| *reason)
+    reasons.iter().find(|(holds, _)| *holds).map(|(_, reason)| *reason)
 }
 
 /// How long the disk has been stalling.
@@ -531,8 +528,7 @@ mod tests {
     fn every_served_service_has_a_status_and_others_are_unknown() {
         let mut pool = prost_reflect::DescriptorPool::new();
         for descriptors in [crate::proto::FILE_DESCRIPTOR_SET, crate::proto::MACHINE_DESCRIPTOR_SET] {
-            let added = pool.decode_file_descriptor_set(descriptors);
-            added.expect("descriptors");
+            pool.decode_file_descriptor_set(descriptors).expect("descriptors");
         }
         let services: Vec<_> = pool.services().collect();
         let names: Vec<_> = services.iter().map(|service| service.full_name()).collect();

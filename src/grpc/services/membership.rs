@@ -34,19 +34,18 @@ pub(crate) fn membership(node: &AnyNode) -> MembershipResponse {
 fn describe(index: LogIndex, configuration: &Configuration) -> proto::Configuration {
     let voter = |info| member(info, Standing::Voter, 0);
     let learner = |info: &MemberInfo| {
-        let mut promotions = configuration.promotions.iter();
-        match promotions.find(|promotion| promotion.learner == info.replica) {
+        let promotion = configuration.promotions.iter().find(|promotion| promotion.learner == info.replica);
+        match promotion {
             Some(promotion) => member(info, Standing::Joining, promotion.replaces.node),
             None => member(info, Standing::Learner, 0),
         }
     };
     let voters = configuration.incoming.iter().map(voter);
-    let removed = configuration.tombstones.iter().map(ReplicaId::to_string);
     proto::Configuration {
         index,
         members: voters.chain(configuration.learners.iter().map(learner)).collect(),
         old_voters: configuration.outgoing.iter().map(voter).collect(),
-        removed: removed.collect(),
+        removed: configuration.tombstones.iter().map(ReplicaId::to_string).collect(),
         skipped: configuration.skipped.clone(),
     }
 }
@@ -88,8 +87,7 @@ fn change(requested: MemberChange) -> Result<Change, Status> {
 }
 
 fn info(member: Member) -> Result<MemberInfo, Status> {
-    let incarnation = member.incarnation.parse();
-    let incarnation = incarnation.map_err(|_| {
+    let incarnation = member.incarnation.parse().map_err(|_| {
         let why = "must be the 32 hexadecimal digits that the node's status shows";
         invalid("incarnation", why)
     })?;
@@ -256,8 +254,7 @@ mod tests {
     #[test]
     fn missing_fields_are_named() {
         let refusal = |requested: Option<Requested>| {
-            let refused = changes(vec![MemberChange { change: requested }]);
-            let status = refused.expect_err("refused");
+            let status = changes(vec![MemberChange { change: requested }]).expect_err("refused");
             assert_eq!(status.code(), Code::InvalidArgument);
             status.message().to_owned()
         };
@@ -289,8 +286,7 @@ mod tests {
 
     #[test]
     fn every_member_is_shown_once_with_its_standing() {
-        let all = (1..=5).map(|node| info(named(node)).expect("whole"));
-        let all: Vec<_> = all.collect();
+        let all: Vec<_> = (1..=5).map(|node| info(named(node)).expect("whole")).collect();
         let configuration = Configuration {
             incoming: all[..2].to_vec(),
             outgoing: all[1..3].to_vec(),

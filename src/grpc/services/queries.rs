@@ -184,8 +184,7 @@ impl Queries {
                 opened.and_then(|state| self.call_host(kept.insert(state), &query))
             } else {
                 self.begin_query(&mut is_starting);
-                let opened = self.open_view(query.deadline);
-                opened.and_then(|state| self.call_host(&state, &query))
+                self.open_view(query.deadline).and_then(|state| self.call_host(&state, &query))
             };
             reply_to.send(answered);
             if std::time::Instant::now() >= slice_end {

@@ -33,8 +33,7 @@ pub(crate) async fn keep_alive<S>(
     let deadline = Deadline::of(&request);
     check_founding(node, request.metadata())?;
     let KeepAliveRequest { session, forward } = request.into_inner();
-    let kept = node.keep_session(session, options(deadline, forward)).await;
-    kept.map_err(|error| failed(node, error, deadline))?;
+    node.keep_session(session, options(deadline, forward)).await.map_err(|error| failed(node, error, deadline))?;
     let idle_ms = limits::SESSION_IDLE_US / 1000;
     Ok(Response::new(KeepAliveResponse { idle_ms }))
 }
@@ -46,8 +45,7 @@ pub(crate) async fn close<S>(
     let deadline = Deadline::of(&request);
     check_founding(node, request.metadata())?;
     let CloseSessionRequest { session, forward } = request.into_inner();
-    let closed = node.close_session(session, options(deadline, forward)).await;
-    closed.map_err(|error| failed(node, error, deadline))?;
+    node.close_session(session, options(deadline, forward)).await.map_err(|error| failed(node, error, deadline))?;
     Ok(Response::new(CloseSessionResponse {}))
 }
 

@@ -208,8 +208,7 @@ async fn reach_named_index<S: StateMachine>(node: &RaftNode<S>, metadata: &Metad
 
 /// The options of an encoded request.
 fn options(message: Bytes) -> Result<WatchOptions, Status> {
-    let request = WatchRequest::decode(message);
-    let request = request.map_err(|error| invalid("message", error.to_string()))?;
+    let request = WatchRequest::decode(message).map_err(|error| invalid("message", error.to_string()))?;
     Ok(WatchOptions {
         prefixes: request.prefixes,
         from: request.from.map_or(WatchFrom::State, WatchFrom::After),

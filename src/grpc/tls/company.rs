@@ -168,10 +168,8 @@ pub(in crate::grpc) enum ClientTrust {
 
 impl ClientTrust {
     pub(in crate::grpc) fn verify(&self, chain: Chain<'_>, at: UnixTime) -> Result<TrustKind, Error> {
-        let by_own = |own: &Arc<dyn ClientCertVerifier>| {
-            let verified = own.verify_client_cert(chain.leaf, chain.intermediates, at);
-            verified.map(drop)
-        };
+        let by_own =
+            |own: &Arc<dyn ClientCertVerifier>| own.verify_client_cert(chain.leaf, chain.intermediates, at).map(drop);
         match self {
             Self::Own(own) => by_own(own).map(|()| TrustKind::Own),
             Self::Company(cas, own) => {

@@ -63,8 +63,7 @@ impl EdgeIdentity {
 
     /// When the certificate and its issuer's have both begun.
     fn begins(&self) -> Option<UnixTime> {
-        let dates = self.presented_chain().iter().take(2).filter_map(validity);
-        dates.map(|(from, _)| from).max()
+        self.presented_chain().iter().take(2).filter_map(validity).map(|(from, _)| from).max()
     }
 
     /// The issuer may be a root, whose end does not count.

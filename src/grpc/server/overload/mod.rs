@@ -488,10 +488,8 @@ mod tests {
         let _runnable: Vec<_> = (0..100).map(|_| overload.meter.measure(async {})).collect();
         let mut flows: Vec<_> = (0..50).map(|_| Flow::new(&overload, Class::Urgent)).collect();
         let mut context = Context::from_waker(Waker::noop());
-        let mut count_turns = || {
-            let polled = flows.iter_mut().map(|flow| flow.poll_turn(&mut context, 1));
-            polled.filter(Poll::is_ready).count()
-        };
+        let mut count_turns =
+            || flows.iter_mut().map(|flow| flow.poll_turn(&mut context, 1)).filter(Poll::is_ready).count();
         assert_eq!(count_turns(), 0);
         assert!(overload.give_turns(LEAST_BATCH));
         assert_eq!(count_turns(), 16);

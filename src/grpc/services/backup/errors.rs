@@ -56,10 +56,7 @@ pub(super) fn explain(error: &BackupError) -> Status {
     let text = error.to_string();
     match error {
         BackupError::NotFound(id) => ErrorBuilder::new(Code::NotFound, "NotFound").of(id).status(text),
-        BackupError::Exists(id) => {
-            let failed = ErrorBuilder::new(Code::AlreadyExists, "Exists").of(id);
-            failed.status(text)
-        }
+        BackupError::Exists(id) => ErrorBuilder::new(Code::AlreadyExists, "Exists").of(id).status(text),
         BackupError::Damaged { id, .. } => damaged(id, text),
         BackupError::TooLarge { id, .. } => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, "TooLarge").of(id);
@@ -67,10 +64,7 @@ pub(super) fn explain(error: &BackupError) -> Status {
         }
         BackupError::Full { .. } => full(text),
         BackupError::NotGoneOn { why, .. } => invalid("offset", why.as_str()),
-        BackupError::Cancelled(id) => {
-            let failed = ErrorBuilder::new(Code::Cancelled, "Cancelled").of(id);
-            failed.for_now().status(text)
-        }
+        BackupError::Cancelled(id) => ErrorBuilder::new(Code::Cancelled, "Cancelled").of(id).for_now().status(text),
         BackupError::Io { source, .. } if source.kind() == io::ErrorKind::OutOfMemory => {
             let failed = ErrorBuilder::new(Code::ResourceExhausted, "NoMemory").for_now();
             failed.status(format!("{source}; give the node more memory, or use another node"))
@@ -90,8 +84,7 @@ pub(super) fn damaged(id: &BackupId, text: impl Into<String>) -> Status {
 /// The state machine gave no state to back up, although that of another node may.
 pub(super) fn state_failed(code: Code, why: &str) -> Status {
     tracing::error!(error = why, "backup failed");
-    let failed = ErrorBuilder::new(code, "Internal").for_now();
-    failed.status(format!(
+    ErrorBuilder::new(code, "Internal").for_now().status(format!(
         "the state of this node cannot be exported ({why}); correct that, or make the backup at another node"
     ))
 }
@@ -103,8 +96,7 @@ pub(super) fn no_state() -> Status {
 
 /// The node cannot tell whether it has every acknowledged command.
 pub(super) fn unconfirmed(why: &str) -> Status {
-    let failed = ErrorBuilder::new(Code::Unavailable, "Unconfirmed").for_now();
-    failed.status(format!(
+    ErrorBuilder::new(Code::Unavailable, "Unconfirmed").for_now().status(format!(
         "this node cannot confirm that it has every acknowledged command ({why}); make the backup at another node, \
          or save what this one has with `conveyor-raft backup create {}NAME`",
         BackupId::UNCONFIRMED
@@ -113,14 +105,12 @@ pub(super) fn unconfirmed(why: &str) -> Status {
 
 /// The disk is full.
 pub(super) fn full(text: String) -> Status {
-    let failed = ErrorBuilder::new(Code::ResourceExhausted, "DiskFull");
-    failed.for_now().status(text)
+    ErrorBuilder::new(Code::ResourceExhausted, "DiskFull").for_now().status(text)
 }
 
 /// The backup directory cannot be used.
 pub(super) fn directory(source: &io::Error) -> Status {
-    let failed = ErrorBuilder::new(Code::Internal, "Directory");
-    failed.for_now().status(format!(
+    ErrorBuilder::new(Code::Internal, "Directory").for_now().status(format!(
         "nothing was done: the node cannot use its directory of backups ({source}); see that `dir` under \
          [backup] is there, is a directory and can be written, then try again"
     ))

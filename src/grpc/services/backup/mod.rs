@@ -172,8 +172,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     async fn scratch(&self) -> Result<AnyReplica, Status> {
         self.preparation.finished().await?;
         let empty = Arc::clone(&self.empty);
-        let made = blocking(move || Ok(empty())).await?;
-        made.map_err(|error| errors::internal(&error))
+        blocking(move || Ok(empty())).await?.map_err(|error| errors::internal(&error))
     }
 
     /// The replica that this node becomes after a restore.
@@ -239,8 +238,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let why = self.node.status().advice.unwrap_or_default();
             return Err(errors::state_failed(Code::Unavailable, &why));
         }
-        let cut = self.node.freeze().await;
-        let cut = cut.map_err(|error| match self.node.status().failure {
+        let cut = self.node.freeze().await.map_err(|error| match self.node.status().failure {
             Some(why) => errors::state_failed(Code::Unavailable, &why),
             None => wait(&error),
         })?;
@@ -296,8 +294,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let check = move |written: &mut dyn io::Read| check(&mut scratch, written);
             let store = &disk.store;
             let state = attempt.observe(cut.frozen);
-            let made = store.create_rereading(&id, state, compression, &job, check);
-            let made = made.map_err(|error| {
+            let made = store.create_rereading(&id, state, compression, &job, check).map_err(|error| {
                 if let Some(why) = attempt.state_error() {
                     return errors::state_failed(Code::Internal, why);
                 }
@@ -383,8 +380,7 @@ fn remove_replaced(store: &BackupStore, made: &Listed) {
             && old.info.cluster == made.info.cluster
             && old.info.applied.index <= made.info.applied.index
     };
-    let all = store.list().unwrap_or_default().whole;
-    if let Some(Listed { id, .. }) = all.into_iter().find(is_replaced) {
+    if let Some(Listed { id, .. }) = store.list().unwrap_or_default().whole.into_iter().find(is_replaced) {
         match store.delete(&id) {
             Ok(()) => tracing::info!(snapshot = %id, "a confirmed backup has replaced this one"),
             Err(error) => tracing::warn!(%error, "a replaced backup was not removed"),
@@ -398,8 +394,7 @@ fn audit(origin: &Origin, action: &str, name: &str) -> Audit {
 }
 
 fn acquire(slots: &Arc<Semaphore>, budget: &str) -> Result<OwnedSemaphorePermit, Status> {
-    let slot = Arc::clone(slots).try_acquire_owned();
-    slot.map_err(|_| overloaded(budget, RETRY_MS))
+    Arc::clone(slots).try_acquire_owned().map_err(|_| overloaded(budget, RETRY_MS))
 }
 
 #[tonic::async_trait]
@@ -411,8 +406,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         self.roles.require_operator(&request, "GetStateMetadata")?;
         // One view has all fields, so that they belong to the same index.
         let left = Deadline::of(&request).left();
-        let now = self.node.open_view(left).await;
-        let now = now.map_err(|error| match error {
+        let now = self.node.open_view(left).await.map_err(|error| match error {
             ReadError::Failed(why) => errors::state_failed(Code::Unavailable, &why),
             error => unread(&error, &self.node),
         })?;
@@ -472,8 +466,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         let origin = self.roles.require_operator(&request, "StreamSnapshot")?;
         let request = request.into_inner();
         let mut audit = audit(&origin, "StreamSnapshot", &request.snapshot_id);
-        let sending = self.begin_download(&request).await;
-        let sending = sending.inspect_err(|status| audit.failed(status))?;
+        let sending = self.begin_download(&request).await.inspect_err(|status| audit.failed(status))?;
         audit.changed(format!("begun at offset {}", request.offset));
         Ok(Response::new(sending))
     }
@@ -508,8 +501,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
         self.roles.require_operator(&request, "GetUpload")?;
         let id = parse_id(&request.into_inner().snapshot_id)?;
         let store = self.store.clone();
-        let known = blocking(move || Ok(store.upload(&id))).await?;
-        let known = known.map(|upload| GetUploadResponse {
+        let known = blocking(move || Ok(store.upload(&id))).await?.map(|upload| GetUploadResponse {
             received: upload.received,
             total_size: upload.sum.len,
             sha256: upload.sum.sha256.to_vec(),

@@ -37,8 +37,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 Some(_) => job.clone(),
                 None => disk.sparing_the_reserve(job, 0),
             };
-            let verified = disk.store.verify_into(&id, &check, &mut state.machine);
-            let verified = verified.map_err(|error| explain(&error))?;
+            let verified = disk.store.verify_into(&id, &check, &mut state.machine).map_err(|error| explain(&error))?;
             let mut answer = response_with_counts(&id, &verified, &state.machine);
             if let Some(target) = target {
                 let me = target.found(&id, &verified.info, state, job)?;
@@ -68,8 +67,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             .waiting
             .clone()
             .ok_or_else(|| refused("this program restores offline only; use `conveyor-raft backup restore`"))?;
-        let only = self.founding.clone().try_acquire_owned();
-        let only = only.ok().filter(|_| self.restored.borrow().is_none());
+        let only = self.founding.clone().try_acquire_owned().ok().filter(|_| self.restored.borrow().is_none());
         Ok(Target {
             only: only.ok_or_else(|| {
                 restoring(
@@ -132,8 +130,7 @@ impl Target {
             ));
         }
         let into = restored_directory(&self.waiting.data_dir);
-        let made = backup.found(state, &into, &self.cluster, job);
-        let me = made.map_err(|error| match job.go_on() {
+        let me = backup.found(state, &into, &self.cluster, job).map_err(|error| match job.go_on() {
             Ok(()) => founding_failure(&error),
             Err(_) => explain(&crate::backup::BackupError::Cancelled(id.clone())),
         })?;
@@ -149,8 +146,7 @@ fn refused(text: impl Into<String>) -> Status {
 }
 
 fn restoring(text: &str) -> Status {
-    let failed = ErrorBuilder::new(Code::Aborted, "Restoring");
-    failed.for_now().status(text)
+    ErrorBuilder::new(Code::Aborted, "Restoring").for_now().status(text)
 }
 
 fn founding_failure(error: &RestoreError) -> Status {
@@ -164,8 +160,7 @@ fn founding_failure(error: &RestoreError) -> Status {
         }
         _ => {
             tracing::error!(%error, "restore failed");
-            let failed = ErrorBuilder::new(Code::Internal, "Directory");
-            failed.for_now().status(
+            ErrorBuilder::new(Code::Internal, "Directory").for_now().status(
                 "nothing was done: the restored directory cannot be created in or beside the data directory; see \
                  the log of the node",
             )

@@ -76,8 +76,7 @@ impl Disk {
         let disk = self.clone();
         let is_needed = self.holds(&self.log.dir) || self.holds(&self.log.dir.join(STORE));
         // Only the free space shows what a temporary store takes.
-        let before = self.usable_room().filter(|_| self.log.on_disk);
-        let before = before.map_or(0, |room| room.free);
+        let before = self.usable_room().filter(|_| self.log.on_disk).map_or(0, |room| room.free);
         move |written| {
             !is_needed
                 || disk.usable_room().is_none_or(|room| {
@@ -189,9 +188,10 @@ impl Disk {
     }
 
     fn newest(&self) -> Option<Listed> {
-        let all = self.backups().into_iter();
-        let own = all.filter(|backup| backup.info.cluster == self.cluster);
-        own.max_by_key(|backup| backup.info.applied.index)
+        self.backups()
+            .into_iter()
+            .filter(|backup| backup.info.cluster == self.cluster)
+            .max_by_key(|backup| backup.info.applied.index)
     }
 
     /// A directory that cannot be read seems empty here. Writing a backup reports it.

@@ -137,8 +137,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     ) -> Result<Listed, Status> {
         let permit = acquire(&self.jobs, "the number of backups at a time")?;
         let idle_timeout = self.idle_timeout;
-        let first = next_chunk(&mut stream, idle_timeout).await?;
-        let first = first.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
+        let first = next_chunk(&mut stream, idle_timeout).await?.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
         let id = parse_id(&first.snapshot_id)?;
         audit.set_object(id.as_str());
         let sha256 = <[u8; 32]>::try_from(first.sha256.as_slice());
