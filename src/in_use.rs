@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn budgets_with_the_same_name_are_added_up_while_their_owners_exist() {
         let in_use = InUse::default();
-        let count = |it: &AtomicUsize| it.load(Ordering::Relaxed);
+        let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
         let (one, other) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(3)));
         in_use.declare_budget("places", &one, count);
         in_use.declare_budget("places", &other, count);

@@ -69,7 +69,7 @@ mod tests {
         for split in 1..100 {
             let limit = PingLimit::default();
             let mut reader = limit.reader();
-            let mut read = |bytes: Vec<u8>| bytes.chunks(split).for_each(|it| reader.read(it));
+            let mut read = |bytes: Vec<u8>| bytes.chunks(split).for_each(|chunk| reader.read(chunk));
             read(others.concat());
             assert!(!limit.is_known());
             read(frame(GOAWAY, 11, "too_many_pings"));

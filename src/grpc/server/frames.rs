@@ -171,7 +171,7 @@ mod tests {
             let sent = call(length, &path);
             for split in 1..sent.len() {
                 let (mut bytes, mut authority) = (sent.clone(), SocketAuthority::new());
-                bytes.chunks_mut(split).for_each(|it| authority.mend(it));
+                bytes.chunks_mut(split).for_each(|chunk| authority.mend(chunk));
                 assert_eq!(bytes, call(length, &path.replace('%', "_")));
             }
         }

@@ -267,7 +267,7 @@ mod tests {
         assert!(refusal(None).contains("says nothing"));
         let incomplete = ReplaceMember { old: 3, new: None };
         assert!(refusal(Some(Requested::Replace(incomplete))).contains("says nothing"));
-        assert!(refusal(wrong(|it| it.incarnation.clear())).contains("incarnation"));
+        assert!(refusal(wrong(|member| member.incarnation.clear())).contains("incarnation"));
         for address in ["", "host", "host:port"] {
             let mut member = named(4);
             member.address = address.to_owned();
