@@ -31,11 +31,11 @@ pub enum StartError {
 /// [`proto::Certainty`](crate::proto::Certainty).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certainty {
-    /// It has not taken effect and never will.
+    /// The proposal has not taken effect and never will.
     NotApplied,
-    /// It may have taken effect, or still may.
+    /// The proposal may have taken effect, or still may.
     Unknown,
-    /// It took effect exactly once; only its response is not available.
+    /// The proposal took effect exactly once; only its response is not available.
     Applied,
 }
 

@@ -127,7 +127,7 @@ mod os;
 pub mod proto;
 pub mod quic;
 mod released;
-// Its files lie with the rest of Conveyor's control plane, and the released path leads to them.
+// The router's files lie with the rest of Conveyor's control plane, and the released path leads to them.
 #[path = "conveyor/router/mod.rs"]
 pub mod router;
 #[cfg(feature = "server")]

@@ -51,7 +51,7 @@ pub(super) struct EncodedCommand {
     pub(super) version: u16,
     /// The newest version of the program whose types have encoded it, or 0 if the caller has given bytes.
     program_version: u16,
-    /// It was converted from JSON. A shared stream has no room for this mark.
+    /// The command was converted from JSON. A shared stream has no room for this mark.
     pub(super) is_from_json: bool,
 }
 

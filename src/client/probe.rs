@@ -22,11 +22,11 @@ const CALLS_BESIDE_COMMANDS: usize = 3;
 /// Why a node may be the wrong one to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbeResult {
-    /// It only forwards commands, and may lag behind the leader.
+    /// The node only forwards commands, and may lag behind the leader.
     Follower,
     /// Another node knows of a leader that this one does not.
     Outdated,
-    /// It has not answered, although a proxy may answer pings in its place.
+    /// The node has not answered, although a proxy may answer pings in its place.
     Unreachable,
 }
 

@@ -122,7 +122,7 @@ impl Client {
         let why = "the node is not a member of the session's cluster";
         self.inner.leader.leave(connection, "", why).await;
         if founding.is_none() {
-            // It may have joined that cluster since it opened the stream.
+            // The node may have joined that cluster since it opened the stream.
             return Ok(Attempt::elsewhere(why));
         }
         Err(ClientError::SessionOver { why: SessionRefusal::Expired.to_string(), certainty: Certainty::NotApplied })

@@ -29,14 +29,14 @@ pub(super) type PendingAttempt<T> = Pin<Box<dyn Future<Output = Attempted<T>> + 
 
 pub(super) enum Attempt<T> {
     Answered(T),
-    /// It had no effect.
+    /// The attempt had no effect.
     Again {
         why: String,
         pause: Duration,
     },
-    /// It may have had an effect.
+    /// The attempt may have had an effect.
     Unknown(String),
-    /// It has taken at least [`NODE_TIMEOUT`] and goes on, but a hedged request is due.
+    /// The attempt has taken at least [`NODE_TIMEOUT`] and goes on, but a hedged request is due.
     Overdue(PendingAttempt<T>),
 }
 

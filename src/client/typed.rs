@@ -45,8 +45,8 @@ use crate::types::LogIndex;
 /// # Ok(()) }
 /// ```
 ///
-/// It is a thin layer over a [`Client`], from which it can also be made with `from`. The [module](super) describes
-/// retries and concurrent calls.
+/// This type is a thin layer over a [`Client`], from which it can also be made with `from`. The [module](super)
+/// describes retries and concurrent calls.
 pub struct TypedClient<S, Q: ?Sized = (), A = ()> {
     client: Client,
     machine: PhantomData<fn() -> S>,

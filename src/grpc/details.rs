@@ -1,6 +1,6 @@
 //! Typed details of a gRPC status.
 //!
-//! They are encoded as `google.rpc.Status` in `grpc-status-details-bin`, which grpcurl and the client libraries
+//! The details are encoded as `google.rpc.Status` in `grpc-status-details-bin`, which grpcurl and the client libraries
 //! decode.
 
 use std::error::Error as _;

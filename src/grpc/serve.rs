@@ -79,7 +79,7 @@ pub struct Edge {
     trust: Option<Arc<Trust>>,
     /// Has a receiver for each connection that is being served.
     serving: watch::Sender<()>,
-    /// They own the listeners.
+    /// The tasks that own the listeners.
     accepting: Vec<JoinHandle<()>>,
     connections: Arc<Connections>,
     go_away: Arc<GoAway>,

@@ -68,7 +68,7 @@ fn link_state_as_word<S: serde::Serializer>(state: &i32, serializer: S) -> Resul
 }
 
 impl Role {
-    /// Its name in the output of the program.
+    /// The role's name in the output of the program.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Follower => "follower",
@@ -81,7 +81,7 @@ impl Role {
 }
 
 impl LinkState {
-    /// Its name in the output of the program.
+    /// The state's name in the output of the program.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Down => "down",
@@ -94,7 +94,7 @@ impl LinkState {
 }
 
 impl Standing {
-    /// Its name in the output of the program.
+    /// The standing's name in the output of the program.
     pub fn word(self) -> &'static str {
         match self {
             Self::Voter => "voter",

@@ -25,7 +25,7 @@ const BACKLOG_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(in crate::client) struct CallLimit {
-    /// Its permits and the slots in use are `slots + excess` in all.
+    /// The free permits and the slots in use are `slots + excess` in all.
     free: Semaphore,
     state: Mutex<State>,
 }

@@ -147,7 +147,7 @@ impl Link {
         if !self.was_heard_lately() {
             // Tokio polls its sockets before it resumes a task that has yielded.
             tokio::task::yield_now().await;
-            // It resumes such tasks in reverse, so this restores the order of concurrent commands.
+            // Tokio resumes such tasks in reverse, so this restores the order of concurrent commands.
             tokio::task::yield_now().await;
         }
     }
@@ -296,7 +296,7 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> io::Result<Box<
 struct ObservedStream {
     stream: Box<dyn Stream>,
     activity: Arc<Activity>,
-    /// It is the link's open connection while this equals [`Times::connections`].
+    /// The stream is the link's open connection while this equals [`Times::connections`].
     number: u64,
     go_aways: GoAwayReader,
     settings: SettingsReader,

@@ -180,7 +180,7 @@ impl Members {
             endpoints.retain(|endpoint| self.is_given(endpoint));
         }
         if endpoints.is_empty() {
-            // These are all excluded, so the call gets an error that says so.
+            // The given endpoints are all excluded, so the call gets an error that says so.
             return Cow::Borrowed(&self.given);
         }
         Cow::Owned(endpoints)

@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(Arc::new(Nodes::new(Vec::new(), None)).next(), "");
     }
 
-    /// Its callers had short deadlines, so none of them has waited long enough to see that it is stuck.
+    /// The dial's callers had short deadlines, so none of them has waited long enough to see that it is stuck.
     #[tokio::test(start_paused = true)]
     async fn a_dial_that_is_stuck_on_an_idle_runtime_is_replaced() {
         let endpoint = "unix:/nonexistent";

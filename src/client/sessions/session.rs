@@ -30,8 +30,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(1);
 /// commands are in flight, and further ones wait. Their responses share 16 KiB in the cluster, so prefer
 /// [`Client::propose_once`] if they are large.
 ///
-/// It is kept alive until it is dropped, also without commands
-/// ([`ClientOptions::keep_sessions`](crate::client::ClientOptions::keep_sessions)). A session expires after ten minutes
+/// A session is kept alive until it is dropped, also without commands
+/// ([`ClientOptions::keep_sessions`](crate::client::ClientOptions::keep_sessions)). It expires after ten minutes
 /// without a command or keep-alive, not counting time without a leader. It also ends with its cluster: one that is
 /// restored or founded anew at the same endpoints refuses it as expired.
 #[derive(Debug)]

@@ -61,7 +61,7 @@ pub(in crate::client) enum StreamOutcome<T> {
 #[derive(Debug)]
 pub(in crate::client) struct SentCall<T> {
     outcome: oneshot::Receiver<StreamOutcome<T>>,
-    /// Its stream and its id there, while that stream may have a waiter for it.
+    /// The call's stream and its id there, while that stream may have a waiter for it.
     waits_at: Option<(Arc<Shared<T>>, u64)>,
 }
 

@@ -177,7 +177,7 @@ mod tests {
     use super::*;
     use crate::client::connections::link::Link;
 
-    /// It never runs, so nothing is dialled.
+    /// A runtime that never runs, so nothing is dialled.
     fn idle_runtime() -> Runtime {
         Builder::new_current_thread().enable_all().build().expect("a runtime")
     }

@@ -32,7 +32,7 @@ pub(super) async fn link_with_room(nodes: &Arc<Nodes>, endpoint: &str) -> Result
         if let Some(room) = link.watch_room(WATCHES_PER_LINK) {
             return Ok((link, room));
         }
-        // Its watches keep the full link open, and the last one closes it.
+        // The watches on the full link keep it open, and the last one closes it.
         nodes.retire(endpoint, &link);
     }
 }

@@ -44,9 +44,9 @@ struct WatchStream {
     ahead: ReadAhead,
     link: Link,
     _room: Arc<()>,
-    /// Its place among the wide watchers, if it has one.
+    /// The stream's place among the wide watchers, if it has one.
     _permit: Option<OwnedSemaphorePermit>,
-    /// It is narrow, and no wide stream was tried in its place. Each attempt holds up its messages.
+    /// The stream is narrow, and no wide stream was tried in its place. Each attempt holds up its messages.
     may_widen: bool,
     /// The latest message was a part of a state that goes on.
     is_within_state: bool,

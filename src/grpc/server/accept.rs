@@ -108,7 +108,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         let serve = serve.clone();
         let connections = connections.clone();
         let meter = &overload.meter;
-        // It counts until the timeout of the preface is dropped.
+        // The connection counts as a handshake until the timeout of the preface is dropped.
         let open = overload.handshakes.part(1);
         let overload = Arc::clone(&overload);
         let connection = async move {

@@ -22,7 +22,7 @@ pub(super) enum Stage {
     Expired,
 }
 
-/// Its times are since the Unix epoch.
+/// The lifetime of one connection, with times since the Unix epoch.
 pub(super) struct Lifetime {
     ending: Duration,
     expired: Duration,

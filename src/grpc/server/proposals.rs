@@ -28,7 +28,7 @@ struct Waiting<T> {
     call: T,
     /// The length of its item.
     bytes: usize,
-    /// It has a [long deadline](deadline_class).
+    /// The command has a [long deadline](deadline_class).
     is_patient: bool,
 }
 

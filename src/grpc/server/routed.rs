@@ -48,7 +48,7 @@ pub(super) struct OfConnection {
     pub(super) info: ConnectInfo,
     /// The task of a call holds a clone of this until its response begins.
     unanswered: Arc<()>,
-    /// It holds a clone of this from then on, as a watch does for its whole life.
+    /// The task of a call holds a clone of this once its response has begun, as a watch does for its whole life.
     responding: Arc<()>,
 }
 

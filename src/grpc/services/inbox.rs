@@ -56,11 +56,11 @@ struct State {
     end: Option<Result<(), Status>>,
     /// When the current message was passed on.
     arrival: Instant,
-    /// Its room in the edge's budget, if it is large.
+    /// The current message's room in the edge's budget, if it is large.
     room: Weak<Room>,
     /// The ids that the current message cancels.
     cancelled_by_current: Vec<u64>,
-    /// The ids that it or a waiting message cancels.
+    /// The ids that the current message or a waiting one cancels.
     cancelled: FxHashSet<u64>,
 }
 

@@ -186,7 +186,7 @@ impl Calls for CommandStream {
         for encoded in items {
             let shared = &self.shared;
             let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox) else {
-                // It may have been an ordered one.
+                // The refused item may have been an ordered command.
                 self.proposals.note_refusal(false);
                 continue;
             };

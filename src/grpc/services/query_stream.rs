@@ -54,12 +54,12 @@ struct OpenQuery {
     call: OpenCall,
     /// The length of its item.
     bytes: usize,
-    /// The workers take it.
+    /// The encoded query, which the workers take.
     query: Vec<u8>,
     wanted: Wanted,
     /// When the caller gives up. The node's waits end a little earlier, at the deadline in `wanted`.
     expiry: Option<Instant>,
-    /// Its wait for an index lasts while any query holds this. A cancelled long poll must not keep its
+    /// The wait for an index lasts while any query holds this. A cancelled long poll must not keep its
     /// place in the node.
     needs_wait: Option<Arc<oneshot::Receiver<()>>>,
 }

@@ -22,7 +22,7 @@ pub(crate) enum RequestKind {
     Unary,
     /// A stream of messages, which has limits of its own.
     Stream,
-    /// It goes to a host's service, and does not count: its handler may act before it has read the message.
+    /// A request for a host's service, which does not count: its handler may act before it has read the message.
     Hosted,
 }
 
@@ -220,7 +220,7 @@ impl BodyCounter {
         Ok(())
     }
 
-    /// It is 0 for a message that tonic is going to refuse, since that refusal must not turn into an overload.
+    /// The length is 0 for a message that tonic is going to refuse, since that refusal must not turn into an overload.
     fn expanded_len(&mut self, compression: Compression) -> usize {
         let message = std::mem::take(&mut self.compressed);
         let max_message = self.account.budget.max_message;

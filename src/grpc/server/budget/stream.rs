@@ -31,7 +31,7 @@ use crate::node::STALL;
 /// One stream's use of the budget.
 pub(crate) struct StreamAccount {
     budget: Arc<RequestBudget>,
-    /// Its messages that have room, or wait for it.
+    /// The stream's messages that have room, or wait for it.
     messages: Count,
 }
 

@@ -73,7 +73,7 @@ pub(crate) struct Overload {
     pub(super) handshakes: Tally,
     /// The work that was begun in turns since the budget was last set.
     begun: AtomicU64,
-    /// It changes only under the lock of `waiters`, and is `usual_limit` outside an overload.
+    /// The share changes only under the lock of `waiters`, and is `usual_limit` outside an overload.
     share: AtomicUsize,
     usual_limit: usize,
     waiters: Mutex<Waiters>,

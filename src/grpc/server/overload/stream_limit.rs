@@ -57,9 +57,9 @@ impl Announced {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenCalls {
     pub(crate) waiting: usize,
-    /// Those that have begun, and have no response yet.
+    /// The calls that have begun, and have no response yet.
     pub(crate) in_progress: usize,
-    /// Those whose response is being sent, such as watches and heartbeat streams.
+    /// The calls whose response is being sent, such as watches and heartbeat streams.
     pub(crate) responding: usize,
 }
 
@@ -77,7 +77,7 @@ struct Lowered {
     long_lived: usize,
     /// The fewest calls that were in progress since `timer` was set.
     fewest: usize,
-    /// It also wakes an idle connection, which thus learns of a higher share and of the end of the overload.
+    /// The timer also wakes an idle connection, which thus learns of a higher share and of the end of the overload.
     timer: Pin<Box<Sleep>>,
 }
 
@@ -90,7 +90,7 @@ impl Lowered {
                 self.fewest = calls.in_progress;
                 self.timer.as_mut().reset(Instant::now() + LONG_POLL_AGE);
             }
-            // Its next turn wakes a connection whose calls wait.
+            // A connection whose calls wait is woken by its next turn.
             if calls.waiting > 0 || self.timer.as_mut().poll(context).is_pending() {
                 return self.long_lived;
             }

@@ -35,11 +35,11 @@ pub(crate) enum Class {
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) since: Reading,
-    /// The work that it is expected to begin in its turn.
+    /// The work that the flow is expected to begin in its turn.
     pub(super) work: u64,
-    /// Its waiting calls, up to its share.
+    /// The flow's waiting calls, up to its share.
     pub(super) backlog: usize,
-    /// It wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing
+    /// The flow wants to begin more than [`QUIET_CREDIT`], and so is not quiet. When an overload begins, nothing
     /// else shows that.
     pub(super) is_busy: bool,
     pub(super) turn: oneshot::Sender<()>,

@@ -95,7 +95,8 @@ impl BackupOptions {
 /// The service `conveyor.raft.v1.Backup`, which most applications do not need, since the client edge
 /// serves it for them.
 ///
-/// It keeps backups of a node's state, one file each in a directory of the node. Every call needs the role operator.
+/// The service keeps backups of a node's state, one file each in a directory of the node. Every call needs the role
+/// operator.
 pub struct BackupServiceImpl<S = DefaultStateMachine> {
     node: RaftNode<S>,
     empty: Arc<MakeReplica>,

@@ -27,7 +27,7 @@ const NAMED: usize = 3;
 #[derive(Clone, Copy)]
 pub(super) enum Trigger {
     Call,
-    /// It is automatic, so it has to leave the log its space.
+    /// The backup is automatic, so it has to leave the log its space.
     Schedule,
 }
 
