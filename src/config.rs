@@ -66,6 +66,7 @@ impl RaftConfig {
         if self.node_id == 0 {
             return err("node_id", "must be at least 1".into());
         }
+
         if self.heartbeat_interval_ms == 0 {
             return err("heartbeat_interval_ms", "must be at least 1 ms".into());
         }
@@ -73,6 +74,7 @@ impl RaftConfig {
         if self.election_timeout_min_ms < least {
             return err("election_timeout_min_ms", format!("must be at least three heartbeats, {least} ms"));
         }
+
         if self.election_timeout_max_ms <= self.election_timeout_min_ms {
             return err(
                 "election_timeout_max_ms",
@@ -320,6 +322,7 @@ impl Cluster {
             let why = format!("the certificate is for node {certified}, not {node}: use that node's certificate");
             return err("node_id", &why);
         }
+
         let others = self.members.iter().any(|member| member.node != node);
         if self.single && others {
             return err("peers", "a cluster of one has no other members: drop them or single");
@@ -331,12 +334,14 @@ impl Cluster {
                  [peers]; to join a cluster use Cluster::joining, or join = true",
             );
         }
+
         let mut nodes: Vec<_> = self.members.iter().map(|member| member.node).collect();
         nodes.sort_unstable();
         nodes.dedup();
         if nodes.len() != self.members.len() || nodes.first() == Some(&0) {
             return err("peers", "a node id is 0 or named twice");
         }
+
         if self.data_dir.as_os_str().is_empty() {
             return err("data_dir", "must name a directory");
         }

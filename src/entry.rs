@@ -267,6 +267,7 @@ impl EntryBatch {
         let after = prev.index.checked_add(u64::from(count) + 1);
         let mut batch =
             Self { bytes, first: after.ok_or(FrameError::Order)? - u64::from(count), count, ..Self::default() };
+
         let mut source = Chunks::new(&chunks);
         let mut last = prev;
         let mut left = bytes;
@@ -280,6 +281,7 @@ impl EntryBatch {
             batch.note(&header, payload)?;
             last = id;
         }
+
         if left != 0 {
             return Err(FrameError::Length);
         }
@@ -307,6 +309,7 @@ impl EntryBatch {
         if skip == 0 {
             return self;
         }
+
         let mut source = Chunks::new(&self.chunks);
         let mut cut = 0;
         for _ in 0..skip {
@@ -314,11 +317,13 @@ impl EntryBatch {
             source.take(header.frame_len() - FRAME_HEADER, |_| ());
             cut += header.frame_len();
         }
+
         self.bytes -= cut;
         drop_front(&mut self.chunks, cut);
         let first = self.first + u64::from(skip);
         self.first = first;
         self.count -= skip;
+
         let running = self.terms.iter().rposition(|run| run.index <= first);
         if let Some(running) = running {
             self.terms.drain(..running);
@@ -435,6 +440,7 @@ impl<'a> Chunks<'a> {
         let header = self.header();
         header.checked(limit)?;
         *left = left.checked_sub(header.frame_len()).ok_or(FrameError::Length)?;
+
         let len = header.payload_len();
         let keep = header.kind == EntryKind::Configuration as u8;
         let mut payload = BytesMut::new();
@@ -449,6 +455,7 @@ impl<'a> Chunks<'a> {
         if crc.finalize() != header.crc() {
             return Err(FrameError::Checksum { index: header.index.get() });
         }
+
         let mut clean = header.flags == 0;
         self.take(len.next_multiple_of(8) - len, |piece| {
             clean &= piece.iter().all(|&byte| byte == 0);
@@ -456,6 +463,7 @@ impl<'a> Chunks<'a> {
         if !clean {
             return Err(FrameError::Reserved);
         }
+
         header.kind()?;
         Ok((header, keep.then(|| payload.freeze())))
     }
@@ -506,6 +514,7 @@ mod tests {
         let whole = verify(vec![all.clone()]).expect("valid");
         assert_eq!(whole.terms(), [LogId::new(2, 5), LogId::new(3, 7)]);
         assert_eq!(whole.configurations()[0].payload, "configuration");
+
         for cut in 1..all.len() {
             let parts = verify(vec![all.slice(..cut), all.slice(cut..)]).expect("valid");
             assert_eq!(parts.terms(), whole.terms());
@@ -543,9 +552,11 @@ mod tests {
         assert_eq!(later_prev.unwrap_err(), FrameError::Order);
         let short = EntryBatch::verify(vec![all.clone()], LogId::new(1, 4), 3, LIMIT);
         assert_eq!(short.unwrap_err(), FrameError::Length);
+
         for cut in 0..all.len() {
             verify(vec![all.slice(..cut)]).expect_err("cut off");
         }
+
         let beyond = EntryBatch::verify(Vec::new(), LogId::new(1, u64::MAX), 0, LIMIT);
         assert_eq!(beyond.unwrap_err(), FrameError::Order);
         let wrapped = [u64::MAX, 0].map(|index| {
@@ -554,6 +565,7 @@ mod tests {
         });
         let wrapped = EntryBatch::verify(wrapped.into(), LogId::new(1, u64::MAX - 1), 2, LIMIT);
         assert_eq!(wrapped.unwrap_err(), FrameError::Order);
+
         let limited = EntryBatch::verify(vec![all], LogId::new(1, 4), 4, 8);
         assert_eq!(limited.unwrap_err(), FrameError::TooLarge { len: 13, limit: 8 });
     }

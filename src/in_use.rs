@@ -111,16 +111,20 @@ mod tests {
         let in_use = InUse::default();
         let count = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
         let (one, other) = (Arc::new(AtomicUsize::new(2)), Arc::new(AtomicUsize::new(3)));
+
         in_use.declare_budget("places", &one, count);
         in_use.declare_budget("places", &other, count);
         let permits = in_use.semaphore("permits", 4);
         assert_eq!(in_use.all(), [("permits", 0), ("places", 5)]);
+
         drop(other);
         let held = permits.clone().try_acquire_many_owned(3).expect("free");
         assert_eq!(in_use.all(), [("permits", 3), ("places", 2)]);
+
         drop(held);
         permits.add_permits(1);
         assert_eq!(in_use.all()[0], ("permits", 1), "one too many was given back");
+
         drop(one);
         in_use.declare_budget("places", &permits, |_| 0);
         assert_eq!(in_use.budgets().len(), 2, "what is gone is forgotten");

@@ -188,6 +188,7 @@ mod linux {
         if id(&direct)? != id(file)? {
             return Err(io::Error::other("another file has taken its name"));
         }
+
         // Linux tells this from 6.1 on. Before, ext4 and XFS ask for no more than the size of their blocks.
         if let Ok(found) = statx(&direct, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)
             && found.stx_mask & StatxFlags::DIOALIGN.bits() != 0

@@ -73,6 +73,7 @@ pub(crate) fn decode(bytes: Bytes) -> io::Result<Bytes> {
     if let Some(why) = other_format(&start) {
         return Err(unreadable(why));
     }
+
     let (mark, unit): (usize, Option<Unit>) = match start[..] {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, ..] => (2, Some(u16::from_le_bytes)),
@@ -85,6 +86,7 @@ pub(crate) fn decode(bytes: Bytes) -> io::Result<Bytes> {
     if let Some(unit) = unit {
         bytes = Box::new(Utf16 { bytes: BufReader::new(bytes), unit, decoded: Cursor::default() });
     }
+
     let after_cr = false;
     Ok(Box::new(LineEnds { bytes, after_cr }))
 }
@@ -173,6 +175,7 @@ impl Read for LineEnds {
             if read == 0 || !(self.after_cr || out[..read].contains(&b'\r')) {
                 return Ok(read);
             }
+
             let mut kept = 0;
             for at in 0..read {
                 let byte = out[at];

@@ -36,6 +36,7 @@ impl Client {
         let leader = &self.inner.leader;
         let until = self.until();
         let mut is_uncertain = false;
+
         loop {
             let connection = match leader.connection(until).await {
                 Err(error) if is_uncertain => {
@@ -44,6 +45,7 @@ impl Client {
                 }
                 found => found?,
             };
+
             let link = &connection.link;
             let sent_before = link.requests_sent();
             let called = call(connection.channel());
@@ -59,12 +61,14 @@ impl Client {
                 }
                 Err(status) => status,
             };
+
             let has_sent_others = link.requests_sent() - sent_before > requests_refused(&status);
             // An open connection may still send what `call` has queued.
             is_uncertain |= has_sent_others || is_unprocessed(&status) && link.is_connected();
             if leader.follow_redirect(&connection, &status).await {
                 continue;
             }
+
             if status.details().is_empty() {
                 // A status without a detail means that the connection broke.
                 leader.lost(&connection, status.message()).await;

@@ -61,11 +61,13 @@ impl Leader {
         if let Some(refusal) = detail::<SessionRefused>(&status) {
             return Err(refusal_of_session(refusal));
         }
+
         let why = status.message();
         if status.details().is_empty() {
             // A status without a detail means that the connection broke.
             self.lost(connection, why).await;
         }
+
         match certainty(&status) {
             Certainty::NotApplied => {
                 let overloaded = detail::<Overloaded>(&status).unwrap_or_default();
@@ -164,12 +166,15 @@ mod tests {
                 ..SessionRefused::default()
             })
         };
+
         let expired = || refused("Expired", Certainty::Unknown);
         assert_eq!(certainty(expired(), false), Certainty::NotApplied);
         assert_eq!(certainty(expired(), true), Certainty::Unknown);
+
         let invalid = || Outcome::Invalid(Invalid::default());
         assert_eq!(certainty(invalid(), false), Certainty::NotApplied);
         assert_eq!(certainty(invalid(), true), Certainty::Unknown);
+
         for unknown in [false, true] {
             let kept = refused("AnswerNotKept", Certainty::Applied);
             assert_eq!(certainty(kept, unknown), Certainty::Applied);

@@ -37,6 +37,7 @@ impl Foundings {
             known.unnamed = known.unnamed.max(index);
             return;
         };
+
         match &mut known.current {
             Some(current) if current.founding == founding => {
                 current.index = current.index.max(index);

@@ -112,6 +112,7 @@ impl Leader {
         let link = &connection.link;
         let overdue =
             OverdueAttempt { connection: Arc::clone(connection), written_before, overdue_since: Instant::now() };
+
         let is_silent = loop {
             // Pings queue behind the command, so silence means nothing before it has arrived.
             if overdue.has_arrived() && link.is_silent() {
@@ -121,16 +122,19 @@ impl Leader {
             if overdue.can_be_rerouted() {
                 break false;
             }
+
             match self.probe(connection) {
                 Some(ProbeResult::Unreachable) => break !link.was_heard_lately(),
                 Some(ProbeResult::Outdated) => break false,
                 Some(ProbeResult::Follower) if overdue.has_arrived() => break false,
                 _ => {}
             }
+
             if let Ok(ended) = timeout(Duration::from_millis(RECHECK_MS), &mut attempt).await {
                 return ended;
             }
         };
+
         if is_silent {
             // The link is dropped, so the hedged request may go to the same endpoint on a new connection.
             self.nodes.note_silent(&connection.endpoint);

@@ -112,6 +112,7 @@ impl Client {
                 }
             }
         });
+
         let (replied, _) = answered.await?;
         let reply = replied.map_err(|status| ClientError::Refused(Box::new(status)))?;
         self.inner.foundings.note(reply.founding, reply.at.index);
@@ -139,6 +140,7 @@ impl Client {
             let timeout_ms = timeout_ms(Instant::now(), until);
             link.queries.route(call, |item| write_query(item, query, options, timeout_ms, founding))
         });
+
         let link = link.clone();
         let query = Arc::clone(query);
         async move {
@@ -153,6 +155,7 @@ impl Client {
                 Some(Route::Unary(in_progress)) => Some(in_progress),
                 None => None,
             };
+
             let message = MachineReadRequest { query: query.to_vec(), read: Some(options) };
             // Boxed, since the queries on a stream would otherwise each keep room for it.
             Box::pin(unary_query(link.channel(), marked(request_with_founding(message, founding, until), is_from_json)))

@@ -174,11 +174,13 @@ impl CommandAttempts<'_> {
         if !self.may_stream.swap(false, Ordering::Relaxed) {
             return Box::pin(self.unary_attempt(connection)).await;
         }
+
         let written = connection.link.bytes_written();
         let sent = match self.route(&connection) {
             Route::Stream(sent) => sent,
             Route::Unary(_in_progress) => return Box::pin(self.unary_attempt(connection)).await,
         };
+
         let evaluating = match sent.outcome_by(self.until).await {
             StreamOutcome::Answered(Ok(reply)) => return Ok(self.client.applied(reply)),
             outcome => Box::pin(self.after_stream(outcome, connection, written)),
@@ -192,6 +194,7 @@ impl CommandAttempts<'_> {
         if let Some(_slot) = limit.try_slot() {
             return self.unary_attempt(Arc::clone(&connection)).await;
         }
+
         let patience = client.inner.deadline / 2;
         // One round opens a stream and the next uses it, so a short deadline needs short rounds.
         let round = RECHECK_INTERVAL.min(patience / 8);
@@ -205,12 +208,14 @@ impl CommandAttempts<'_> {
                 let why = why_unanswered(why, until);
                 return Err(ClientError::Deadline { why });
             }
+
             if !Arc::ptr_eq(&client.inner.leader.connection(until).await?, &connection) {
                 return Ok(Attempt::elsewhere("the client has left the node"));
             }
             if let Ok(_slot) = slot {
                 return self.unary_attempt(Arc::clone(&connection)).await;
             }
+
             // An overloaded node has lowered its limit in order to get fewer commands.
             let may_stream = self.may_stream.load(Ordering::Relaxed) && !limit.is_lowered();
             let left = time_left(until);
@@ -223,6 +228,7 @@ impl CommandAttempts<'_> {
             }
         };
         drop(waiting);
+
         // If the node refuses such fields, only a unary call can name the program.
         let is_newer = self.command.may_have_newer_fields();
         self.may_stream.store(!is_newer, Ordering::Relaxed);
@@ -240,6 +246,7 @@ impl CommandAttempts<'_> {
             overdue: self.position.map(|_| now + NODE_TIMEOUT),
             until: self.until,
         };
+
         let fields = CommandFields {
             session: self.position.map(Position::fields),
             timeout_ms: timeout_ms(now, self.until),
@@ -247,6 +254,7 @@ impl CommandAttempts<'_> {
         };
         let founding = self.position.and_then(|position| position.session.founding);
         let EncodedCommand { bytes, version, .. } = self.command;
+
         let lane = &connection.link.commands;
         lane.route(call, |item| fields.write_machine(item, bytes, *version, founding))
     }
@@ -268,6 +276,7 @@ impl CommandAttempts<'_> {
                 _ => {}
             }
         }
+
         let is_overdue = matches!(outcome, StreamOutcome::Overdue(_));
         let attempt = self.client.clone().evaluate_streamed(
             outcome,
@@ -275,6 +284,7 @@ impl CommandAttempts<'_> {
             self.command.may_have_newer_fields(),
             self.until,
         );
+
         if !is_overdue {
             return attempt.await;
         }
@@ -292,12 +302,14 @@ impl CommandAttempts<'_> {
         let program_version = self.command.may_have_newer_fields().then_some(self.command.program_version);
         let is_from_json = self.command.is_from_json;
         let until = self.until;
+
         let message = MachineSubmitRequest {
             command: self.command.bytes.clone(),
             forward: client.inner.forward || connection.is_detour,
             session,
             version: version.into(),
         };
+
         let attempt = Box::pin(async move {
             let leader = &client.inner.leader;
             let mut request = request_with_founding(message, founding, until);
@@ -305,6 +317,7 @@ impl CommandAttempts<'_> {
                 request.metadata_mut().insert(PROGRAM_VERSION, version.into());
             }
             let request = marked(request, is_from_json);
+
             match answer_by(until, send(to.channel(), request, plain)).await {
                 Ok(reply) => Ok(client.applied(reply)),
                 Err(status) if plain || status.code() != Code::Unimplemented => leader.after_failure(&to, status).await,
@@ -323,6 +336,7 @@ impl CommandAttempts<'_> {
                 }
             }
         });
+
         let leader = &self.client.inner.leader;
         match session {
             Some(_) => leader.attempt_repeatable(&connection, &self.open, attempt).await,
@@ -379,18 +393,21 @@ impl Client {
                 return Ok(());
             }
         };
+
         // Releases before 0.1.3 report no version, and know only the first.
         let version = status.upgrade.map_or(1, |upgrade| upgrade.machine_version);
         at.reported_version.store(version, Ordering::Relaxed);
         if version >= u32::from(needed) {
             return Ok(());
         }
+
         let why = format!("needs version {needed}, and the cluster is at {version}");
         let forwards = self.inner.forward && status.leader_id != 0;
         if version > 0 && (forwards || status.leader_id == status.node_id) {
             let field = "command".to_owned();
             return Err(ClientError::Invalid { field, why });
         }
+
         let why = "the cluster's version is not known without a leader";
         leader.leave(at, &status.leader_endpoint, why).await;
         Ok(())
@@ -424,6 +441,7 @@ async fn call<M: prost::Message + 'static>(
     let request = request.map(|message| Arc::new(Mutex::new(Some(message))));
     let unsent = Arc::clone(request.get_ref());
     let request = request.map(|message| std::iter::from_fn(move || lock(&message).take()));
+
     let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER);
     grpc.ready().await.map_err(|error| not_sent(error.to_string()))?;
     let path = PathAndQuery::from_static(path);

@@ -208,6 +208,7 @@ impl Client {
         for endpoint in &options.endpoints {
             check(endpoint, identity)?;
         }
+
         let nodes = Arc::new(Nodes::new(options.endpoints, options.identity));
         let under_way = options.under_way.clamp(1, Semaphore::MAX_PERMITS);
         let in_use = InUse::default();

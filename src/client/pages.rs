@@ -155,6 +155,7 @@ impl<Q: ReadCall + ListRequest> Pages<Q> {
                 Err(Status::unavailable(NO_ANSWER))
             })
         };
+
         match answer_by(until, tried).await {
             Ok(answer) => Ok(answer.into_inner()),
             Err(status) if is_final(&status) => Err(ClientError::Refused(Box::new(status))),

@@ -66,10 +66,12 @@ impl Prober {
         if own.leader_id != own.node_id {
             self.record(ProbeResult::Follower);
         }
+
         for other in nodes.endpoints().into_owned() {
             if other == endpoint || nodes.avoids(&other) {
                 continue;
             }
+
             let prober = Arc::clone(&self);
             let nodes = Arc::clone(&nodes);
             // A node that knows of no leader may only be cut off, which says nothing against this one.

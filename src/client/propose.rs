@@ -81,6 +81,7 @@ impl Client {
                 return Ok(Box::pin(leader.skip_attempt(&connection)).await);
             }
         }
+
         let written = connection.link.bytes_written();
         let sent = {
             let now = Instant::now();
@@ -95,6 +96,7 @@ impl Client {
             let overdue = position.map(|_| now + NODE_TIMEOUT);
             stream.send(|item| fields.write_router(item, command), overdue, until + GRACE)
         };
+
         let evaluating = match sent.outcome().await {
             StreamOutcome::Answered(Some(Outcome::Response(response))) => {
                 leader.served();
@@ -162,12 +164,14 @@ impl Client {
             }
             Err(attempt) => return Ok(attempt),
         };
+
         if let Some(again) = leader.after_refusal(&to, &outcome).await {
             return Ok(again);
         }
         if let Outcome::Unknown(entry) = outcome {
             return Ok(Attempt::Unknown(unknown_text(entry.index, entry.term)));
         }
+
         leader.served();
         let response = final_result(outcome)?;
         self.inner.foundings.note(founding, response.index);

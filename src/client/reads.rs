@@ -82,6 +82,7 @@ impl Client {
                 Ok((metadata, state))
             }
         });
+
         let ((metadata, state), _) = answered.await?;
         self.note_index(&metadata, state.index);
         Ok(state)
@@ -154,6 +155,7 @@ impl ReadAttempts {
         let Some(endpoint) = self.next_endpoint(is_first) else {
             return Ok(Attempt::again("no node has answered yet", RECHECK_MS));
         };
+
         let dialled = match self.nodes.usable_link(&endpoint) {
             Some(link) => Ok(Ok(link)),
             // Boxed, since every read in flight keeps this future and few have to dial.
@@ -167,6 +169,7 @@ impl ReadAttempts {
             }
             Err(_) => return Ok(Attempt::again(no_answer(&endpoint), 0)),
         };
+
         let mut called =
             Box::pin(call(ReadAttempt { link: &link, is_first, founding: self.founding, until: self.until }));
         // One timer serves both limits until the attempt is overdue.
@@ -193,10 +196,12 @@ impl ReadAttempts {
             Ok(answer) => return Ok(Attempt::Answered((answer, endpoint))),
             Err(status) => status,
         };
+
         let is_of_earlier_founding = self.waits_for_index && detail::<Compacted>(&status).is_some();
         if is_final(&status) || is_of_earlier_founding {
             return Err(ClientError::Refused(Box::new(status)));
         }
+
         // Tonic reports its own timeout as a cancellation.
         let is_timeout = matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled);
         if is_timeout && self.waits_for_index && !link.ignores_calls() {
@@ -206,6 +211,7 @@ impl ReadAttempts {
             let pause = if left <= GRACE { GRACE } else { Duration::ZERO };
             return Ok(Attempt::again(status.message(), pause.as_millis() as u64));
         }
+
         self.nodes.forget(&endpoint);
         Ok(Attempt::again(status.message(), 0))
     }

@@ -93,6 +93,7 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
                 (unknown.insert(why).clone(), Duration::ZERO)
             }
         };
+
         let next = async {
             if !pause.is_zero() {
                 tokio::time::sleep(pause.min(time_left(until))).await;
@@ -108,6 +109,7 @@ async fn repeat<T, F: Future<Output = Attempted<T>>>(
             ended = first_result(&mut overdue) => ended,
             ended = next => ended,
         };
+
         last = match ended {
             // The attempt that was applied has the response, and may still deliver it.
             Err(ClientError::AnswerNotKept) if !overdue.is_empty() => {
@@ -204,9 +206,11 @@ mod tests {
                     sleep_until(until + late).await;
                     Ok(Attempt::<()>::Unknown(NO_ANSWER.to_owned()))
                 };
+
                 let mut unknown = None;
                 let ended = retry(until, repeatable, &mut unknown, attempt).await;
                 let error = error_after_attempts(unknown.as_deref(), ended.expect_err("late"));
+
                 assert_eq!(error.certainty(), Certainty::Unknown);
                 let text = error.to_string();
                 assert_eq!(text.contains("the client itself"), is_blamed, "{text}");

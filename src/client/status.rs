@@ -65,6 +65,7 @@ impl Client {
             async move { Ok(cluster.membership(request).await?.into_inner()) }
         });
         let (membership, first) = asked.await?;
+
         let timeout = time_left(until).min(self.inner.deadline / 2);
         let mut asked = JoinSet::new();
         for member in membership.in_force.iter().flat_map(|configuration| &configuration.members) {
@@ -74,6 +75,7 @@ impl Client {
             }
             asked.spawn(self.clone().status_of(member, timeout));
         }
+
         let mut nodes = asked.join_all().await;
         self.relay(&first, &mut nodes, until).await;
         nodes.sort_by_key(|member| member.node_id);
@@ -88,12 +90,14 @@ impl Client {
         if !members.iter().any(is_missing) {
             return None;
         }
+
         let ask = async {
             let mut cluster = ClusterClient::new(nodes.link(endpoint).await.ok()?.channel());
             let request = request(StatusOfAllRequest {}, time_left(until));
             cluster.status_of_all(request).await.ok()
         };
         let relayed = tokio::time::timeout_at(until, ask).await.ok()??.into_inner();
+
         for member in members.iter_mut().filter(|member| is_missing(member)) {
             if member.take_relayed(&relayed) {
                 member.endpoint.clear();
@@ -117,6 +121,7 @@ impl Client {
             if !nodes.may_follow(&endpoint) {
                 return Err("its listener has no TLS, and this client has a certificate".into());
             }
+
             let mut cluster = ClusterClient::new(nodes.link(&endpoint).await?.channel());
             let asked = cluster.status(request(StatusRequest {}, timeout)).await;
             let why = |status: Status| format!("{:?}: {}", status.code(), status.message());
@@ -128,6 +133,7 @@ impl Client {
                 Err(format!("node {} answers there", status.node_id))
             }
         };
+
         let status = tokio::time::timeout(timeout, ask).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         if status.is_err() {
             nodes.forget(&endpoint);

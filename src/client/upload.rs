@@ -75,6 +75,7 @@ pub async fn upload_backup(
     let path = file.clone();
     let summed = tokio::task::spawn_blocking(move || sum(&path)).await;
     let (size, sha256) = unreadable(&file, summed)?;
+
     let mut upload = Uploading {
         backup: BackupClient::new(node),
         source: Arc::new(Source { file, id: id.to_owned(), size, sha256, progress: options.progress }),
@@ -85,6 +86,7 @@ pub async fn upload_backup(
         since: Instant::now(),
         pauses: 0,
     };
+
     loop {
         match upload.step().await {
             Ok(Some(taken)) => return Ok(taken),
@@ -144,6 +146,7 @@ impl Uploading {
             Ok(known) => known,
             Err(status) => return self.broke_off(&status, false).await,
         };
+
         let source = Arc::clone(&self.source);
         let same = known.total_size == source.size && known.sha256 == source.sha256;
         let ended = known.finished.is_some();
@@ -154,6 +157,7 @@ impl Uploading {
             let busy = Status::unavailable("another upload with this name is in progress");
             return self.broke_off(&busy, false).await;
         }
+
         // A finished upload of an earlier call keeps its name: the node then refuses a new one.
         let from = if same && !ended && known.received <= source.size { known.received } else { 0 };
         // The node has kept only a part, so no attempt has finished.
@@ -163,6 +167,7 @@ impl Uploading {
             self.since = Instant::now();
             self.pauses = 0;
         }
+
         match self.send(from).await? {
             Ok(taken) => Ok(Some(taken)),
             Err(status) => {
@@ -215,6 +220,7 @@ impl Uploading {
         if self.since.elapsed() >= self.idle_timeout {
             return Err(ClientError::Deadline { why: format!("{:?}: {}", status.code(), status.message()) });
         }
+
         let asked = overloaded.map_or(0, |overloaded| overloaded.retry_after_ms);
         let pause = BACKOFF.duration(self.pauses);
         tokio::time::sleep(pause.max(Duration::from_millis(asked))).await;
@@ -236,6 +242,7 @@ impl Source {
     fn read(&self, from: u64, send: &mpsc::Sender<SnapshotChunk>) -> io::Result<bool> {
         let mut file = File::open(&self.file)?;
         file.seek(SeekFrom::Start(from))?;
+
         let mut at = from;
         loop {
             let mut data = Vec::with_capacity(CHUNK);
@@ -244,6 +251,7 @@ impl Source {
             if data.is_empty() && next < self.size {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
+
             let first = at == from;
             let chunk = SnapshotChunk {
                 snapshot_id: self.id.clone(),
@@ -259,6 +267,7 @@ impl Source {
             if send.blocking_send(chunk).is_err() {
                 return Ok(false);
             }
+
             at = next;
             if let Some(progress) = &self.progress {
                 progress(at, self.size);

@@ -15,6 +15,7 @@ pub(crate) fn of_status(status: &Status) -> CallFailure {
     super::refusal_size::bound_status(&mut headers);
     let status = Status::from_header_map(&headers).filter(|status| status.code() != Code::Ok);
     let status = status.unwrap_or_else(|| Status::internal("the call failed without an error"));
+
     let trailers: &HeaderMap = status.metadata().as_ref();
     let trailers = trailers.iter().map(|(name, value)| crate::proto::CallTrailer {
         name: name.as_str().to_owned(),

@@ -106,6 +106,7 @@ pub(crate) async fn connect_with(
         .initial_connection_window_size(call_window.map(|_| i32::MAX as u32))
         .http2_keep_alive_interval(ping_interval)
         .keep_alive_timeout(MAX_SILENCE - ping_interval);
+
     settings.connect_with_connector(Connector { transport, wrap }).await.map_err(|error| {
         let endpoint = endpoint.to_owned();
         match not_accepted(&error) {
@@ -269,6 +270,7 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
         Transport::Plain => None,
         Transport::Tls(tls) => Some(tls),
     };
+
     let incomplete = || io::Error::other("the endpoint has no host or port");
     let host = uri.host().ok_or_else(incomplete)?.trim_start_matches('[').trim_end_matches(']');
     let port = uri.port_u16().ok_or_else(incomplete)?;
@@ -277,10 +279,12 @@ async fn dial(uri: &Uri, transport: Transport) -> io::Result<Box<dyn Stream>> {
         let stream = TcpStream::connect(&*addresses).await?;
         stream.set_nodelay(true).map(|()| stream)
     };
+
     let stream = open().await?;
     let Some(tls) = tls else {
         return Ok(Box::new(stream));
     };
+
     let tls = tls.renewed();
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let secured = handshake(stream, name.clone(), tls.config, tls.cluster).await;

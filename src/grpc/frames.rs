@@ -55,6 +55,7 @@ impl Frames {
             *at = bytes.len().min(start + most);
             start..*at
         };
+
         self.preface -= take(self.preface).len();
         if self.rest > 0 {
             let at = Some(take(self.rest)).filter(|at| !at.is_empty())?;
@@ -63,12 +64,14 @@ impl Frames {
             let ends = self.rest == 0;
             return Some(Piece::Payload { kind, at, ends });
         }
+
         let part = &bytes[take(HEAD - self.have)];
         self.head[self.have..self.have + part.len()].copy_from_slice(part);
         self.have += part.len();
         if self.have < HEAD {
             return None;
         }
+
         let [_, _, _, kind, flags, ..] = self.head;
         self.rest = self.payload_len();
         self.have = 0;

@@ -153,8 +153,10 @@ mod tests {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes());
             Authentication::of_certificate(&certificate.expect("PEM"), cluster)
         };
+
         let operator = Authentication::Client { name: "operator".to_owned(), role: Role::Operator };
         assert_eq!(caller(&certs.operator.cert, cluster), operator);
+
         for (pem, cluster) in [
             (&certs.operator.cert, ClusterId([1; 16])),
             (&node.edge.cert, cluster),

@@ -69,6 +69,7 @@ fn shorten_detail(detail: &mut Any) {
             }
         )*};
     }
+
     shorten! {
         BackupFailed: snapshot_id;
         DeadlinePassed: why;
@@ -110,10 +111,12 @@ mod tests {
                 item: Some(3),
                 certainty: Certainty::NotApplied as i32,
             };
+
             let (status, size) = bounded(&with_detail(Code::Aborted, text.clone(), &invalid));
             assert!(size <= 7300, "{size} bytes of {unit}");
             assert_eq!(status.code(), Code::Aborted);
             assert_eq!(certainty(&status), Certainty::NotApplied);
+
             let invalid: Invalid = detail(&status).expect("the detail");
             assert_eq!(invalid.item, Some(3));
             for cut in [status.message(), &invalid.field, &invalid.why] {

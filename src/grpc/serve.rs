@@ -168,6 +168,7 @@ impl Prepared {
         if let Err(error) = port.listener.lengthen_queue() {
             tracing::warn!(%error, "the listen queue stays short, so a burst of new clients has to wait");
         }
+
         let metrics = CallMetrics::new(self.labels);
         let server = Arc::new(Server {
             limits: self.limits,
@@ -179,11 +180,13 @@ impl Prepared {
             direct: DirectCalls::new(direct, &metrics, self.limits.max_message_bytes),
             routed: RoutedCalls::new(routes, metrics, &self.overload, Arc::clone(&self.budget), self.kinds.clone()),
         });
+
         let serving = self.edge.serving.clone();
         let serve = move |io| async move {
             let _serving = serving.subscribe();
             server.serve(io).await;
         };
+
         let connections = Arc::clone(&self.edge.connections);
         let accepting =
             accept::accept(port.listener, port.security, port.limit, connections, Arc::clone(&self.overload), serve);
@@ -444,6 +447,7 @@ impl EdgeBuilder {
         if !self.serves_watches {
             handlers.open_watch = Watches::not_served;
         }
+
         // By name, since the descriptors have `Router` too.
         let reflection = self
             .hosted
@@ -456,21 +460,26 @@ impl EdgeBuilder {
             .with_service_name(upgrade_server::SERVICE_NAME)
             .with_service_name(backup_server::SERVICE_NAME)
             .with_service_name(tonic_health::pb::health_server::SERVICE_NAME);
+
         let intake = Intake::new(node.clone());
         let mut prepared = self.prepare(&node, &intake.callers, listener, reflection, empty)?;
         let roles = prepared.roles.clone();
         let machine = Arc::new(MachineService::new(intake, roles, handlers));
+
         let direct = &mut prepared.direct;
         direct.add(Role::Writer, PROPOSE.to_owned(), &machine, |service, request| service.propose(request));
         direct.add(Role::Writer, SUBMIT.to_owned(), &machine, |service, request| service.submit(request));
         direct.add(Role::Reader, READ.to_owned(), &machine, |service, request| service.read(request));
+
         let closing = prepared.edge.closing.subscribe();
         let streams = MachineStreams::new(Arc::clone(&machine), prepared.limits, closing, &prepared.overload);
         prepared.routes = prepared.routes.add_service(streams);
+
         let commands = MachineCommandsServer::from_arc(Arc::clone(&machine));
         let commands = accepting!(commands, prepared.limits.max_message_bytes);
         let machine = accepting!(MachineServer::from_arc(machine), prepared.limits.max_message_bytes);
         prepared.routes = prepared.routes.add_service(machine).add_service(commands);
+
         Ok(prepared.start())
     }
 
@@ -487,11 +496,13 @@ impl EdgeBuilder {
         let connections = Arc::<Connections>::default();
         let security = self.secure(node, &address, &connections)?;
         let trust = security.trust();
+
         let mut limits = self.options.limits;
         let has_large_commands = node.max_command_bytes() > MAX_COMMAND;
         if has_large_commands && limits.max_message_bytes == EdgeLimits::default().max_message_bytes {
             limits.max_message_bytes = MAX_LARGE_MESSAGE;
         }
+
         let roles = Roles::new(self.options.roles.clone()).with_names_of(&self.company_roles);
         let routes = reflect(self.hosted.describe(reflection), &roles, limits)?;
         let mut routes = self.hosted.add_to(routes, &roles)?;
@@ -503,6 +514,7 @@ impl EdgeBuilder {
         } else {
             routes = tonic_errors::refuse_backups(routes);
         }
+
         let cluster = Arc::new(ClusterService {
             node: node.clone(),
             roles: roles.clone(),
@@ -511,15 +523,18 @@ impl EdgeBuilder {
         let upgrade = UpgradeServer::from_arc(Arc::clone(&cluster));
         routes = routes.add_service(accepting!(upgrade, limits.max_message_bytes));
         let cluster = accepting!(ClusterServer::from_arc(cluster), limits.max_message_bytes);
+
         let names = self.health_names();
         let closing = watch::Sender::new(false);
         let go_away = GoAway::new(node.labels(), self.max_connection_age);
         let (health, reporting) = health::start(node, trust.clone(), names, go_away.clone(), &closing);
         let mut helpers = background(trust.clone(), backup.clone(), node.labels().span());
         helpers.push(reporting);
+
         let overload = Overload::new(node.labels(), limits.max_streams);
         let regulating = Arc::clone(&overload).run().instrument(node.labels().span());
         helpers.push(tokio::spawn(regulating).abort_handle());
+
         let mut ports = vec![Port {
             listener,
             security,
@@ -527,6 +542,7 @@ impl EdgeBuilder {
             is_for_operators: false,
         }];
         ports.extend(self.operator_socket.take().map(Port::for_operators));
+
         Ok(Prepared {
             ports,
             limits,
@@ -603,6 +619,7 @@ pub(crate) fn require(roles: &Roles, role: Role) -> impl Interceptor + Clone + S
 fn connection_limit(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connections>) -> ConnectionLimit {
     let in_use = node.budgets_in_use();
     in_use.declare_budget(CONNECTIONS, connections, Connections::len);
+
     let open_files = getrlimit(Resource::Nofile).current;
     let allowed = affordable(limits.max_connections, open_files);
     if allowed < limits.max_connections {
@@ -615,6 +632,7 @@ fn connection_limit(node: &AnyNode, limits: EdgeLimits, connections: &Arc<Connec
              (ulimit -n, or LimitNOFILE of systemd)"
         );
     }
+
     ConnectionLimit {
         permits: in_use.semaphore(CONNECTIONS, allowed.min(Semaphore::MAX_PERMITS)),
         refusal: too_many_connections(limits.max_connections, open_files),

@@ -174,6 +174,7 @@ fn not_leader_status(detail: &NotLeader) -> Status {
     };
     let text = format!("not the leader: {}; {todo}", detail.why);
     let mut status = with_detail(Code::Unavailable, text, detail);
+
     // Also as trailers, for clients that do not decode details.
     let trailers = [
         ("conveyor-raft-leader-id", detail.leader_id.to_string()),

@@ -316,6 +316,7 @@ impl EdgeIdentity {
         if let Some(certificate) = &self.company.certificate {
             certificate.check_usage(Usage::Client).map_err(|why| mismatch(CompanyError::Refused(why.to_owned())))?;
         }
+
         let builder = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(mismatch)?;
@@ -323,10 +324,12 @@ impl EdgeIdentity {
             Some(cas) => self.verify_company_servers(cas, builder)?,
             None => builder.with_webpki_verifier(self.own_server_verifier()?),
         };
+
         let (chain, key) = self.presented();
         let mut config = builder.with_client_auth_cert(chain, key).map_err(mismatch)?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         config.resumption = rustls::client::Resumption::disabled();
+
         let cluster = self.company.cas.is_none().then(|| self.own_cluster());
         Ok(ClientTls {
             config: Arc::new(config),

@@ -168,6 +168,7 @@ pub(crate) fn find_entries(
     limit: usize,
 ) -> Result<Vec<std::ops::Range<usize>>, prost::DecodeError> {
     use prost::encoding::{DecodeContext, WireType, check_wire_type, decode_key, skip_field};
+
     let length = message.len();
     let mut entries = Vec::new();
     while !message.is_empty() && entries.len() <= limit {

@@ -55,6 +55,7 @@ async fn poll(members: Arc<Members>, nodes: Arc<Nodes>) {
         let until = Instant::now() + POLL_INTERVAL;
         let endpoints = members.for_polls();
         nodes.keep_links_to(&endpoints);
+
         let mut calls = JoinSet::new();
         for endpoint in endpoints {
             if !members.needs_check(&endpoint) || nodes.may_follow(&endpoint) {
@@ -65,10 +66,12 @@ async fn poll(members: Arc<Members>, nodes: Arc<Nodes>) {
                 });
             }
         }
+
         let mut answers = Vec::new();
         while let Some(ended) = calls.join_next().await {
             answers.extend(ended.ok().flatten());
         }
+
         members.update(&answers);
         for (endpoint, _) in &answers {
             // The endpoint may be a balancer, which leads a new connection to a member.
@@ -76,6 +79,7 @@ async fn poll(members: Arc<Members>, nodes: Arc<Nodes>) {
                 nodes.forget(endpoint);
             }
         }
+
         sleep_until(until).await;
     }
 }

@@ -144,6 +144,7 @@ impl Leader {
                 true => until,
                 false => until.min(Instant::now() + NODE_TIMEOUT),
             };
+
             match tokio::time::timeout_at(end, open).await {
                 Ok(Ok(stream)) => {
                     let stream = stream.clone();
@@ -187,11 +188,13 @@ impl Leader {
                 self.note_failure("the connection to the leader broke or fell silent");
                 state.current = None;
             }
+
             let failures = self.failures.load(Ordering::Relaxed);
             tokio::time::sleep(pause(failures, state.hint.is_some())).await;
             // Followers name a dead leader until they have elected another.
             let hint = state.hint.take().filter(|hint| !self.nodes.avoids(hint));
             let endpoint = hint.unwrap_or_else(|| self.nodes.next());
+
             match self.nodes.link(&endpoint).await {
                 Ok(link) => {
                     state.current = Some(Arc::new(Connection {
@@ -223,6 +226,7 @@ impl Leader {
         if !is_current {
             return;
         }
+
         state.current = None;
         state.hint = Some(hint.to_owned()).filter(|hint| self.follow_hints && self.nodes.may_follow(hint));
         if state.hint.is_none() {
@@ -249,6 +253,7 @@ impl Leader {
         );
         self.needs_detour.store(true, Ordering::Relaxed);
         self.leave(connection, "", &why).await;
+
         let mut met = lock(met);
         met.insert(endpoint.clone());
         if !self.nodes.are_among(&met) {
@@ -365,12 +370,14 @@ mod tests {
         let endpoint = format!("http://{}", port.local_addr().expect("bound"));
         let nodes = Arc::new(Nodes::new(vec![endpoint.clone()], None));
         let leader = Arc::new(Leader::new(nodes, true, InUse::default()));
+
         let searching = Arc::clone(&leader);
         let until = Instant::now() + Duration::from_secs(5);
         let search = tokio::spawn(async move { searching.connection(until).await.map(drop) });
         while leader.state.try_lock().is_ok() {
             tokio::task::yield_now().await;
         }
+
         let gone = Arc::new(unused(&endpoint));
         let begun = Instant::now();
         leader.lost(&gone, "it is silent").await;

@@ -98,10 +98,12 @@ impl Link {
             true => KEEPALIVE_INTERVAL,
             false => PING_INTERVAL,
         };
+
         let shared = Arc::clone(&activity);
         let observe = Arc::new(move |stream| observe(stream, &shared));
         let channel = connect_with(endpoint, identity, interval, call_window, observe).await?;
         activity.greeted.notified().await;
+
         Ok(Self {
             channel: Arc::new(channel),
             commands: Lane::new(SUBMIT_STREAM, &activity.call_limit),
@@ -278,10 +280,12 @@ fn observe(stream: Box<dyn Stream>, activity: &Arc<Activity>) -> io::Result<Box<
         // A failure to connect shows that the call was not sent.
         return Err(io::Error::other("the connection has ended"));
     }
+
     times.opened = Some(Instant::now());
     times.connections += 1;
     times.is_going_away = false;
     activity.last_node.store(0, Ordering::Relaxed);
+
     Ok(Box::new(ObservedStream {
         stream,
         activity: Arc::clone(activity),
@@ -345,6 +349,7 @@ impl AsyncRead for ObservedStream {
             let this = &mut *self;
             let received = &buffer.filled()[before..];
             this.go_aways.read(received);
+
             let mut times = lock(&this.activity.times);
             times.called = None;
             if times.connections == this.number {
@@ -356,6 +361,7 @@ impl AsyncRead for ObservedStream {
                 this.activity.greeted.notify_one();
             }
         }
+
         polled
     }
 }

@@ -74,6 +74,7 @@ impl Roster {
         let removed = in_force.removed.iter().filter_map(|replica| Some(replica.split_once('@')?.1.to_owned()));
         let present = members.iter().map(|member| member.incarnation.clone());
         let reporter = members.iter().find(|member| member.node_id == answer.node_id);
+
         Some(Self {
             indexes: (committed.map_or(0, |known| known.index), in_force.index),
             incarnations: present.chain(removed).collect(),
@@ -167,6 +168,7 @@ impl Members {
         let Some(learned) = self.learned() else {
             return Cow::Borrowed(&self.given);
         };
+
         let mut endpoints = learned.all_endpoints(&self.given);
         // A learned endpoint counts once a member has answered there, since the client may have no route to it.
         endpoints.retain(|endpoint| {
@@ -175,10 +177,12 @@ impl Members {
         if !learned.answering.is_empty() {
             endpoints.retain(|endpoint| learned.answering.contains(endpoint));
         }
+
         let has_failed = learned.last_failure.is_some_and(|time| time.elapsed() < FALLBACK_FOR);
         if !has_failed && endpoints.iter().any(|endpoint| self.is_given(endpoint)) {
             endpoints.retain(|endpoint| self.is_given(endpoint));
         }
+
         if endpoints.is_empty() {
             // The given endpoints are all excluded, so the call gets an error that says so.
             return Cow::Borrowed(&self.given);

@@ -218,9 +218,11 @@ impl Nodes {
         {
             return dial.clone();
         }
+
         let (done, dial) = watch::channel(None);
         dials.insert(endpoint.to_owned(), (dial.clone(), Instant::now()));
         drop(dials);
+
         let nodes = Arc::clone(self);
         let endpoint = endpoint.to_owned();
         // In a task, so that silence is also noticed if the callers give up sooner.
@@ -255,6 +257,7 @@ impl Nodes {
         if !self.members.needs_check(endpoint) {
             return Ok(link);
         }
+
         // The channel would reconnect by itself, perhaps to another cluster that has taken over the address.
         link.pin_connection();
         let why = match link.membership().await {

@@ -82,6 +82,7 @@ impl Session {
         let until = self.client.until();
         let mut batch = Batch::new(commands.into_iter().map(EncodedCommand::from_json))?;
         let reserved = self.reserve(batch.commands.len() as u64, until).await?;
+
         match self.send_batch(&mut batch, reserved.first, until).await {
             // Nodes before 0.1.7 have no call that keeps the order.
             Err(ClientError::Refused(status)) if status.code() == Code::Unimplemented => {
@@ -115,16 +116,19 @@ impl Session {
                 batch.unknown[open..].fill(unknown);
             }
             let (connection, replies) = answered?;
+
             let refusal = batch.settle(open, replies);
             let applied = batch.results[open..].iter().flatten().flatten();
             if let Some(index) = applied.map(C::index).max() {
                 let founding = self.position(first).session.founding;
                 self.client.inner.foundings.note(founding, index);
             }
+
             if batch.first_open().is_none() {
                 leader.served();
                 break;
             }
+
             if let Some(refusal) = refusal {
                 leader.after_refusal::<()>(&connection, &refusal).await;
             }
@@ -148,6 +152,7 @@ impl Session {
     ) -> Attempted<(Arc<Connection>, Vec<CommandReply<C::Response>>)> {
         let leader = &self.client.inner.leader;
         let connection = leader.connection(until).await?;
+
         let position = self.position(first);
         let sending = Sending {
             commands: commands.to_vec(),
@@ -156,6 +161,7 @@ impl Session {
             until,
         };
         let request = request_with_founding(sending, position.session.founding, until);
+
         let client = self.client.clone();
         let to = Arc::clone(&connection);
         let attempt = async move {
@@ -167,6 +173,7 @@ impl Session {
                 }
                 Err(status) => return leader.after_failure(&to, status).await,
             };
+
             if let Some(refusal) = refusal_of_all(&replies)
                 && let Some(again) = leader.after_refusal(&to, refusal).await
             {
@@ -174,6 +181,7 @@ impl Session {
             }
             Ok(Attempt::Answered((to, replies)))
         };
+
         leader.attempt_repeatable(&connection, open_attempts, Box::pin(attempt)).await
     }
 
@@ -184,6 +192,7 @@ impl Session {
             let unknown = &mut batch.unknown[open];
             let until = self.client.until();
             let result = batch.commands[open].replicate(&self.client, Some(&position), until, unknown).await;
+
             let is_settled = match &result {
                 Ok(_) | Err(ClientError::Invalid { .. } | ClientError::AnswerNotKept) => true,
                 Err(ClientError::Refused(status)) => {
@@ -191,6 +200,7 @@ impl Session {
                 }
                 Err(_) => false,
             };
+
             batch.results[open] = Some(result);
             // A later command could overtake this one, or leave a gap in its place.
             if !is_settled {
@@ -246,6 +256,7 @@ impl Batched for EncodedCommand {
         let request = marked(request, is_from_json).map(|sending| tokio_stream::iter(sending.into_messages()));
         let mut service = MachineStreamsClient::new(channel).max_decoding_message_size(MAX_ANSWER);
         let mut incoming = service.submit(request).await?.into_inner();
+
         let mut reader = MachineOutcomes::default();
         let why = loop {
             let message = match incoming.message().await {
@@ -261,6 +272,7 @@ impl Batched for EncodedCommand {
                 }
                 Err(status) => return Err(status),
             };
+
             for (id, outcome) in reader.read(message, None) {
                 let at = usize::try_from(id).ok();
                 let Some(reply) = at.and_then(|at| replies.get_mut(at)) else {
@@ -275,6 +287,7 @@ impl Batched for EncodedCommand {
                 });
             }
         };
+
         let or_unknown = |reply: Option<_>| reply.unwrap_or_else(|| CommandReply::Unknown(why.clone()));
         Ok(replies.into_iter().map(or_unknown).collect())
     }
@@ -293,6 +306,7 @@ impl Sending<EncodedCommand> {
             version: command.version.into(),
             ..SubmitItem::default()
         });
+
         let mut messages: Vec<SubmitItems> = Vec::new();
         let mut bytes = 0;
         for item in items {

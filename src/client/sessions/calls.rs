@@ -99,6 +99,7 @@ impl Client {
         let until = call.until;
         let connection = self.inner.leader.connection(until).await?;
         let message = call.messages[usize::from(self.inner.forward || connection.is_detour)];
+
         let client = self.clone();
         let to = Arc::clone(&connection);
         let older = call.older.clone();
@@ -117,6 +118,7 @@ impl Client {
                 Err(status) => leader.after_failure(&to, status).await,
             }
         };
+
         self.inner.leader.attempt_repeatable(&connection, &call.open_attempts, Box::pin(attempt)).await
     }
 }

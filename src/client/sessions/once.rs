@@ -65,6 +65,7 @@ impl Client {
                 // Only a call that has to wait needs a timer.
                 None => Box::pin(self.pooled_session(until)).await?,
             };
+
             let position = Position { session: session.id(), seq: session.at().seq, numbers: None };
             let result = command.replicate(self, Some(&position), until, &mut None).await;
             match &result {
@@ -96,6 +97,7 @@ impl Client {
             overload = Some(status.message().to_owned());
             Some(Duration::from_millis(overloaded.retry_after_ms))
         };
+
         let taken = timeout_at(until, self.inner.sessions.take(open, pause_after)).await;
         match (taken, overload) {
             (Err(_) | Ok(Err(ClientError::Deadline { .. })), Some(why)) => Err(ClientError::Deadline { why }),
@@ -119,6 +121,7 @@ impl Drop for Inner {
         let Some(opened) = link.pin_connection() else {
             return;
         };
+
         // Without a founding, only the connection shows that this is the session's cluster, and the ID not another's.
         idle.retain(|(id, used)| id.founding.is_some() || *used >= opened);
         let until = Instant::now() + self.deadline;

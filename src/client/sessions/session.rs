@@ -80,6 +80,7 @@ impl Client {
             if next != before {
                 continue;
             }
+
             let keep = |forward| KeepAliveRequest { session, forward };
             let kept = self
                 .session_call::<_, KeepAliveResponse>("KeepAlive", keep, id.founding, self.until(), OnOverload::Wait)
@@ -155,13 +156,16 @@ mod tests {
             assert_eq!((one.first, numbers.floor()), (number, 1));
             reserved.push(one);
         }
+
         // Releasing others does not raise the floor.
         reserved.truncate(1);
         assert!(take(1).await.is_err());
+
         drop(reserved);
         let next = take(BATCH as u64).await.expect("room");
         assert_eq!((next.first, numbers.floor()), (101, 101));
         assert!(take(1).await.is_err());
+
         drop(next);
         assert_eq!(numbers.floor(), 201);
     }

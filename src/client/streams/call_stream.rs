@@ -176,6 +176,7 @@ impl<T: Send + 'static> CallStream<T> {
         let (refuse, refusal) = oneshot::channel();
         let stream = Self(Arc::new(Handle(Arc::clone(&shared))));
         let ends_waits = BreakOnDrop(Arc::clone(&shared));
+
         tokio::spawn(async move {
             let _ends_waits = ends_waits;
             let mut reading = pin!(read_outcomes(&shared, channel, path, reader, refuse));
@@ -317,11 +318,13 @@ impl<T> Shared<T> {
             let _ = waiter.reply.send(StreamOutcome::NotStarted(why.clone()));
             return None;
         }
+
         let id = state.write(write);
         state.waiting.insert(id, waiter);
         let connection = state.connection.take();
         let sweeper = std::mem::take(&mut state.sweeper_sleeps);
         drop(state);
+
         if let Some(connection) = connection {
             connection.wake();
         }
@@ -351,6 +354,7 @@ impl<T> Shared<T> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         if let Some(items) = state.outgoing.pop_front() {
             state.sent_count = items.next();
             state.last_message_len = items.len();
@@ -359,6 +363,7 @@ impl<T> Shared<T> {
         if state.is_complete() {
             return Poll::Ready(None);
         }
+
         state.connection = Some(context.waker().clone());
         state.slept = true;
         Poll::Pending
@@ -373,6 +378,7 @@ impl<T> Shared<T> {
         let is_complete = state.is_complete();
         // A woken caller may submit again at once, from another thread.
         drop(state);
+
         if is_complete {
             self.wake_connection();
         }
@@ -409,6 +415,7 @@ impl<T> Shared<T> {
             state.cancel(id);
             let _ = waiter.reply.send(StreamOutcome::Lost(NO_ANSWER.to_owned()));
         }
+
         let mut overdue = Vec::new();
         for (id, waiter) in &mut state.waiting {
             if waiter.overdue.take_if(|overdue| *overdue <= now).is_some() {
@@ -417,6 +424,7 @@ impl<T> Shared<T> {
                 overdue.push((std::mem::replace(&mut waiter.reply, reply), later));
             }
         }
+
         // A call whose caller has just left is dropped here, which takes the lock.
         drop(state);
         for (first, later) in overdue {
@@ -481,11 +489,13 @@ async fn read_outcomes<R: OutcomeReader>(
             return;
         }
     };
+
     let founding = founding::read(response.metadata());
     if let Some(founding) = founding {
         shared.founding.get_or_init(|| founding);
     }
     drop(refuse);
+
     let mut messages = response.into_inner();
     let status = loop {
         match messages.message().await {
@@ -494,6 +504,7 @@ async fn read_outcomes<R: OutcomeReader>(
             Err(status) => break status,
         }
     };
+
     // A node that stops first answers every call that it has started.
     let sent = match detail::<ReplicaFailed>(&status) {
         Some(stopping) => stopping.certainty(),
@@ -624,9 +635,11 @@ mod tests {
         let stream = CallStream(Arc::new(Handle(Arc::clone(&shared))));
         let later = Instant::now() + SWEEP_INTERVAL;
         let call = || stream.send(|_| {}, None, later);
+
         let sent = call();
         let _expires = call();
         assert_eq!(take(&shared).await, Some(vec![0, 1]));
+
         let answered: Vec<_> = (0..ITEMS).map(|_| call()).collect();
         let unsent = call();
         drop((unsent, sent));

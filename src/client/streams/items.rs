@@ -143,12 +143,14 @@ impl OutcomeReader for MachineOutcomes {
             if let Some(failure) = outcome.failure {
                 return Some((id, Err(failure.into())));
             }
+
             let has_data = outcome.data.is_some();
             let data = self.join(id, outcome.data.unwrap_or_default());
             if outcome.more {
                 self.partial.insert(id, data);
                 return None;
             }
+
             // The code is that with which tonic refuses the response of a unary call.
             let too_large = || Status::out_of_range("the answer is larger than the limit of 256 MiB");
             let reply = data.ok_or_else(too_large).map(|data| MachineAnswer {
@@ -176,6 +178,7 @@ mod tests {
             RouterCommand::register_sidecar("a", "a:1", ["orders"]),
             RouterCommand::RenewLease { service_id: "long".repeat(50) },
         ];
+
         let mut items = Items::new(127, 0);
         let mut expected = Vec::new();
         for command in &commands {
@@ -191,6 +194,7 @@ mod tests {
                 });
             }
         }
+
         assert_eq!(items.decode::<ProposeStreamRequest>().items, expected);
         assert_eq!(items.next(), 133);
     }

@@ -129,6 +129,7 @@ impl Lane {
         if call.payload > MAX_PAYLOAD {
             return None;
         }
+
         let bytes = call.payload + ITEM_OVERHEAD;
         // The timer does not run while its runtime rests, and the node may have given up the stream since.
         state.retire_if_old();
@@ -143,11 +144,13 @@ impl Lane {
             }
             None => self.open_stream(state, call),
         }
+
         let current = state.current.as_mut()?;
         // Under a lowered limit, each stream would wait behind the unary calls for longer than it lives.
         if !state.is_supported && !current.stream.is_accepted() && !self.call_limit.is_lowered() {
             return None;
         }
+
         current.calls += 1;
         current.bytes += bytes;
         Some(&current.stream)

@@ -240,18 +240,21 @@ impl MachineWatcher {
             if let Some(news) = self.pop_news() {
                 return Ok(news);
             }
+
             let Some(stream) = &mut self.stream else {
                 if let Some(news) = self.open().await? {
                     return Ok(news);
                 }
                 continue;
             };
+
             // A narrow stream rests until a wide one has opened, and goes on if that fails.
             if let Some(Ok(Ok(wide))) = self.attempt.join_next().await {
                 *stream = wide;
                 self.nodes = self.links(true);
                 continue;
             }
+
             if let Some(message) = stream.ahead.pop() {
                 let founding = stream.founding;
                 let seen_before = self.seen.unwrap_or(0);
@@ -262,11 +265,13 @@ impl MachineWatcher {
                 }
                 continue;
             }
+
             let since = *self.waits_since.get_or_insert_with(Instant::now);
             let nodes = &self.nodes;
             let message = stream.messages.message();
             let message = await_node(nodes, &self.endpoint, &stream.link, since, message).await;
             self.waits_since = None;
+
             match message {
                 Ok(Some(message)) => {
                     if stream.receive(message) {
@@ -311,6 +316,7 @@ impl MachineWatcher {
             from: self.seen,
             renewals: self.options.renewals,
         });
+
         // The call names one index, and the founding that this index is from.
         let founding = if self.seen.is_some() {
             self.founding
@@ -347,15 +353,18 @@ impl MachineWatcher {
         let endpoint = self.endpoint.clone();
         let method = self.method;
         let ahead = if self.was_too_slow { ReadAhead::of_state() } else { ReadAhead::default() };
+
         self.attempt.spawn(async move {
             if let Some(pause) = pause {
                 tokio::time::sleep(pause).await;
             }
+
             let (link, room) = link_with_room(&nodes, &endpoint).await.map_err(Status::unavailable)?;
             let call = call_watch(link.channel(), method, request);
             let began = Instant::now();
             let response = await_node(&nodes, &endpoint, &link, began, call).await?;
             link.note_round_trip(began.elapsed());
+
             Ok(WatchStream {
                 founding: founding::read(response.metadata()),
                 messages: response.into_inner(),
@@ -392,6 +401,7 @@ impl MachineWatcher {
         self.failures += 1;
         let why = status.message().to_owned();
         self.errors.insert(self.endpoint.clone(), why);
+
         if let Some(Compacted { oldest, .. }) = compacted(status) {
             let (count, lowest) = self.compacted.unwrap_or((0, u64::MAX));
             let count = count + 1;
@@ -407,6 +417,7 @@ impl MachineWatcher {
             }
             return Ok(());
         }
+
         if status.code() == Code::Unimplemented {
             // During an upgrade, only some nodes serve watches.
             self.unsupported += 1;
@@ -418,6 +429,7 @@ impl MachineWatcher {
             // This may be the one node that serves them, and it may only be restarting.
             self.unsupported = 0;
         }
+
         // Without the detail `Compacted`, this code means a message above the limit, which every node would send.
         if is_final(status) || status.code() == Code::OutOfRange {
             let refused = ClientError::Refused(Box::new(status.clone()));
@@ -426,6 +438,7 @@ impl MachineWatcher {
         if let Some(error) = self.nodes.not_accepted() {
             return Err(WatchFailure::Refused(error));
         }
+
         self.nodes.forget(&self.endpoint);
         self.check_not_stranded()
     }
@@ -466,6 +479,7 @@ impl MachineWatcher {
         self.unsupported = 0;
         self.was_served = true;
         self.stranded_since = None;
+
         match message.event? {
             Event::State(part) => {
                 self.needs_reset = !part.complete;

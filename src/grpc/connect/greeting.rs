@@ -34,11 +34,13 @@ pub(super) async fn wait<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Re
     if let Ok(read) = tokio::time::timeout(PREFACE_DELAY, first_bytes(&mut stream)).await {
         return read.map(|()| Greeted { stream, sent_ahead: 0 });
     }
+
     let written = async {
         stream.write_all(PREFACE).await?;
         stream.flush().await
     };
     let written = written.await;
+
     // The write fails if the server has closed, and then its alert says why.
     first_bytes(&mut stream).await?;
     // A server of HTTP/1 answers with an error page. A call sent to it would end with an unknown outcome.

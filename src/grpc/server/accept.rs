@@ -89,6 +89,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
     static SERIAL: AtomicU64 = AtomicU64::new(0);
     let security = Arc::new(security);
     let refusals = Arc::new(RefusalLog::default());
+
     loop {
         let accepted = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -98,11 +99,13 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                 continue;
             }
         };
+
         let from = accepted.from();
         let Ok(permit) = limit.permits.clone().try_acquire_owned() else {
             refusals.log(from, &limit.refusal);
             continue;
         };
+
         let security = security.clone();
         let refusals = refusals.clone();
         let serve = serve.clone();
@@ -111,6 +114,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
         // The connection counts as a handshake until the timeout of the preface is dropped.
         let open = overload.handshakes.part(1);
         let overload = Arc::clone(&overload);
+
         let connection = async move {
             // Boxed, so that the task does not keep the memory of a TLS handshake.
             let shaking = Box::pin(handshake(accepted, &security, &connections, &overload));
@@ -142,6 +146,7 @@ pub(crate) async fn accept<F: Future<Output = ()> + Send>(
                 Err(None) => tracing::debug!(?from, "connection closed before its TLS handshake"),
             }
         };
+
         tokio::spawn(meter.measure(connection.in_current_span()));
     }
 }
@@ -190,6 +195,7 @@ impl AsyncRead for EdgeIo {
         if Pin::new(&mut self.registration.end).poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buf);
         let read = buf.filled_mut().get_mut(before..).unwrap_or_default();
@@ -197,6 +203,7 @@ impl AsyncRead for EdgeIo {
             self.farewell.heard_client();
             *lock(&self.last_read) = tokio::time::Instant::now();
         }
+
         if let Some(authority) = &mut self.authority {
             authority.mend(read);
         }
@@ -205,6 +212,7 @@ impl AsyncRead for EdgeIo {
             self.refusals.log(self.info.from, why);
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         if self.frames.has_begun() {
             self.preface_timeout = None;
         } else if polled.is_pending()

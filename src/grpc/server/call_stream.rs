@@ -184,6 +184,7 @@ impl CallStreams {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return Err(overloaded("the count of proposal streams", 1000));
         };
+
         let (send, receive) = mpsc::channel(AHEAD);
         let starter = Starter::new(&self.overload, C::ARE_COMMANDS.then(|| self.window.join()));
         let serving = serve(calls, starter, incoming, send, self.node.clone(), self.closing.clone());
@@ -191,6 +192,7 @@ impl CallStreams {
             serving.await;
             drop(permit);
         };
+
         let messages = ReceiverStream::new(receive);
         let messages = if C::ACTS_AS_UNARY {
             // The task of the response looks for a cancellation before each poll.
@@ -200,6 +202,7 @@ impl CallStreams {
             self.overload.spawn(serving);
             messages.boxed()
         };
+
         // A stream may carry sessions that are opened later, so its client can compare their founding with this one.
         let mut response = Response::new(messages);
         founding::write(response.metadata_mut(), self.node.founding());
@@ -220,6 +223,7 @@ async fn serve<C: Calls>(
     // Set once the stream accepts no more items. It is sent after the last outcome, which tells the caller that the
     // items without one were never started.
     let mut end: Option<Result<(), Status>> = None;
+
     loop {
         let in_flight = calls.in_flight();
         let is_idle = in_flight.count == 0;
@@ -227,11 +231,13 @@ async fn serve<C: Calls>(
         if end.is_some() && is_idle && outbox.is_empty() {
             break;
         }
+
         let is_held = starter.is_held(&calls);
         let may_go_on = end.is_none() && in_flight.has_room() && outbox.has_room();
         let may_read = may_go_on && starter.message.is_none();
         let may_start = may_go_on && starter.message.is_some() && !is_held;
         let may_close = end.is_none() && (is_idle || !C::ACTS_AS_UNARY);
+
         tokio::select! {
             // Outcomes come first, since they make room.
             biased;
@@ -256,6 +262,7 @@ async fn serve<C: Calls>(
             },
         }
     }
+
     if let Some(Err(status)) = end {
         // An error means that the caller is gone.
         let _ = send.send(Err(status)).await;
@@ -325,11 +332,13 @@ impl Starter {
             self.rest_of_turn = turn - begun;
             self.flow.charge(CALL_WORK * begun as u64 / ITEMS_PER_CALL as u64);
         }
+
         let items: Vec<_> = message.items.drain(..count).map(|item| &message.bytes[item]).collect();
         calls.start(&items, outbox).await?;
         if let Some(window) = &mut self.window {
             window.hold(calls.in_window());
         }
+
         self.message = (!message.items.is_empty()).then_some(message);
         Ok(())
     }
@@ -387,6 +396,7 @@ mod tests {
         for item in &items {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(item));
         }
+
         let window = CommandWindow::new(Arc::default());
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
         starter.message = PendingItems::new(message.into()).ok();
@@ -396,10 +406,13 @@ mod tests {
             starter.start(&mut calls, turn, &mut outbox).await.expect("valid");
             calls.0.len()
         };
+
         assert_eq!(start(Some(8)).await, 8);
+
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
         assert_eq!(start(None).await, 32, "a 64th of the window");
+
         drop(others);
         start(None).await;
         assert_eq!(calls.0, items);
@@ -412,17 +425,20 @@ mod tests {
         for _ in 0..100 {
             FieldWriter(&mut message).message(ENTRIES, |fields| fields.0.extend(PATIENT));
         }
+
         let window = CommandWindow::new(Arc::default());
         let mut others: Vec<_> = (0..63).map(|_| window.join()).collect();
         others.iter_mut().for_each(|other| _ = other.note(100));
         let mut starter = Starter::new(&Overload::for_tests(), Some(window.join()));
         starter.message = PendingItems::new(message.into()).ok();
         let mut calls = Started::default();
+
         for expected in [32, 64, 96, 100] {
             let mut outbox = Outbox::default();
             starter.start(&mut calls, None, &mut outbox).await.expect("valid");
             assert_eq!(calls.0.len(), expected);
         }
+
         assert_eq!(window.join().note(0), 32, "it takes no part");
         calls.0.extend(vec![Vec::new(); 32]);
         assert!(starter.is_held(&calls));
@@ -498,8 +514,10 @@ mod tests {
                 parts_left > 0
             });
         }
+
         assert_eq!(take_ids(&mut outbox), [1]);
         assert!(outbox.has_room());
+
         outbox.push(|fields| _ = fields.number(1, 3));
         assert_eq!(take_ids(&mut outbox), [3, 2]);
         assert_eq!(take_ids(&mut outbox), [1]);

@@ -69,6 +69,7 @@ impl Server {
         let is_operator = self.roles.check(&shared.info.caller, Role::Operator).is_ok();
         let mut stay = self.go_away.add(is_operator, Instant::now().into_std());
         let mut lifetime = io.registration.expired.map(Lifetime::until);
+
         let handshake = tokio::select! {
             biased;
             handshake = self.settings().handshake::<_, Bytes>(io) => handshake,
@@ -78,6 +79,7 @@ impl Server {
             Ok(connection) => connection,
             Err(error) => return tracing::debug!(%error, "a client did not begin HTTP/2"),
         };
+
         let mut keep_alive = KeepAlive::new(connection.ping_pong(), last_read);
         let role = self.roles.check(&shared.info.caller, Role::Reader).ok();
         let mut counted = Counted::default();
@@ -85,6 +87,7 @@ impl Server {
         let mut direct = InProgress { single: pin!(None), others: FuturesUnordered::new() };
         let waker = poll_fn(|context| Poll::Ready(ConnectionWaker::new(context.waker()))).await;
         let mut is_closing = false;
+
         let ended = poll_fn(|context| {
             let stage = lifetime.as_mut().map(|lifetime| lifetime.poll(context));
             let is_ending = stage == Some(Stage::Ending);
@@ -93,12 +96,14 @@ impl Server {
                 self.go_away.sent_expiring.increment(is_ending.into());
                 connection.graceful_shutdown();
             }
+
             if stage == Some(Stage::Expired) || keep_alive.has_failed(context) {
                 connection.abrupt_shutdown(Reason::NO_ERROR);
                 // One attempt to send that, since the client may never read again.
                 let _ = connection.poll_closed(context);
                 return Poll::Ready(Ok(()));
             }
+
             let mut admitted = None;
             let mut is_reading = false;
             loop {
@@ -114,6 +119,7 @@ impl Server {
                     }
                     direct.poll(context);
                 });
+
                 match connection.poll_accept(&mut own) {
                     Poll::Ready(Some(accepted)) => {
                         let (request, mut respond) = accepted?;
@@ -139,6 +145,7 @@ impl Server {
                 }
             }
         });
+
         if let Err(error) = ended.await {
             tracing::debug!(%error, "a client's connection failed");
         }
@@ -158,6 +165,7 @@ impl Server {
             self.routed.spawn(request, Bytes::new(), respond, shared);
             return None;
         };
+
         // Commands wait for those of other callers, and a caller that only reads sends none.
         if method.role == Role::Writer {
             self.callers.count(counted);
@@ -231,6 +239,7 @@ impl KeepAlive {
             if self.pinged.take().is_some_and(|pinged| last_read < pinged) {
                 return true;
             }
+
             let mut next = last_read + KEEPALIVE_INTERVAL;
             if next <= now {
                 if let Some(pings) = &mut self.pings {

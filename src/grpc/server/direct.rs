@@ -169,6 +169,7 @@ impl Method {
         let Some(answer) = answer else {
             return routed.spawn(request, read, respond, connection);
         };
+
         // The message shares the connection's read buffer, which is reused only if nothing else refers to it.
         drop((request, read));
         let mut call = self.metrics.begin();
@@ -179,6 +180,7 @@ impl Method {
             answer = answer => answer,
             status = expiry => Err(status),
         };
+
         call.began_to_answer();
         call.end(answer.as_ref().err().map_or(Code::Ok, Status::code));
         // An error means that the client is gone.
@@ -198,6 +200,7 @@ async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bo
         } else if !data.is_empty() {
             *read = [&read[..], &data].concat().into();
         }
+
         if let Some(&[compressed, ref len @ ..]) = read.first_chunk::<PREFIX>() {
             let len = u32::from_be_bytes(*len) as usize;
             expected = PREFIX.saturating_add(len);
@@ -208,6 +211,7 @@ async fn read_message(body: &mut RecvStream, read: &mut Bytes, max: usize) -> bo
             }
         }
     }
+
     read.len() == expected
 }
 
@@ -220,11 +224,13 @@ fn send(respond: &mut SendResponse<Bytes>, answer: Result<Response<Bytes>, Statu
             return respond.send_response(refusal, true).map(drop);
         }
     };
+
     let mut response = http::Response::new(());
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     let mut stream = respond.send_response(response, false)?;
     stream.send_data(message, false)?;
+
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
     stream.send_trailers(trailers)

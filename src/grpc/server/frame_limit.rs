@@ -136,12 +136,14 @@ mod tests {
         for nth in 0..100_000 {
             assert!(frames.received(&ping, || start + INTERVAL * nth), "{nth}");
         }
+
         // A PING per response.
         let mut frames = begun(start);
         for nth in 0..100_000 {
             assert!(frames.received(&ping, || start), "{nth}");
             frames.sent(PONG + 100);
         }
+
         // Acknowledgements alone allow nothing.
         let mut frames = begun(start);
         let mut taken = 0;

@@ -109,6 +109,7 @@ impl GoAway {
             };
             table.staying.insert(number, entry);
         }
+
         self.open.increment(1);
         let all = Arc::clone(self);
         Stay { number, all, over }
@@ -148,6 +149,7 @@ impl Table {
             Outage { first: now, latest: now }
         });
         outage.latest = now;
+
         let first = outage.first;
         let mut newcomers = 0..NEWCOMERS_PER_SWEEP;
         let due = self.staying.extract_if(.., |_, entry| {

@@ -71,6 +71,7 @@ pub(super) async fn handshake(
             return Ok((Box::new(stream), caller, connections.add(None)));
         }
     };
+
     stream.set_nodelay(true).map_err(|error| error.to_string())?;
     let trust = match security {
         Security::Plain { role } => {
@@ -79,6 +80,7 @@ pub(super) async fn handshake(
         }
         Security::Tls(trust) => trust,
     };
+
     let in_force = trust.in_force();
     let accepted = tokio::select! {
         biased;
@@ -89,6 +91,7 @@ pub(super) async fn handshake(
         let gone = [io::ErrorKind::UnexpectedEof, io::ErrorKind::ConnectionReset];
         (!gone.contains(&error.kind())).then(|| format!("TLS: {}", explain(error)))
     })?;
+
     let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
     let chain: Vec<_> = chain.iter().map(|der| der.clone().into_owned()).collect();
     let (caller, registration) = trust.admit(&in_force, chain, from)?;
@@ -150,6 +153,7 @@ mod tests {
             .expect("TLS 1.3")
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+
         let (stream, _) = listener.accept().await.expect("accepted");
         let accepted = accept_tls(stream, &Arc::new(config).into(), overload).await;
         accepted.expect_err("no certificate").kind()

@@ -92,6 +92,7 @@ impl Hosted {
     /// Adds each service behind the check of its role, and tells it its callers.
     pub(crate) fn add_to(&self, routes: Routes, roles: &Roles) -> Result<Routes, EdgeError> {
         self.check(|name| RESERVED.iter().any(|prefix| name.starts_with(prefix)))?;
+
         let mut router = routes.into_axum_router();
         for (name, role, service) in self.services.iter().cloned() {
             let roles = roles.clone();
@@ -102,6 +103,7 @@ impl Hosted {
                 call.extensions_mut().insert(caller);
                 Ok(call)
             };
+
             let service =
                 InterceptedService::new(service, check).map_request(|request: Request<_>| request.map(Body::new));
             router = router.route_service(&route_of(&name), service);

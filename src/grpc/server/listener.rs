@@ -148,6 +148,7 @@ fn give_way(path: &Path) -> io::Result<()> {
         let why = format!("{path} {what}: choose another path, or remove it");
         Err(io::Error::new(kind, why))
     };
+
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
@@ -156,6 +157,7 @@ fn give_way(path: &Path) -> io::Result<()> {
         }
         Ok(_) => {}
     }
+
     match Probe::connect(path) {
         Ok(_) => refused(io::ErrorKind::AddrInUse, "is a socket in use"),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path),

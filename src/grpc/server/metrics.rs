@@ -228,6 +228,7 @@ mod tests {
             include_str!("../../../proto/conveyor/raft/v1/backup.proto"),
         ];
         let paths = paths(&SERVICES);
+
         let methods = protos.iter().flat_map(|proto| proto.lines()).filter_map(|line| line.trim().strip_prefix("rpc "));
         let mut count = 0;
         for method in methods.filter_map(|line| line.split('(').next()) {
@@ -236,6 +237,7 @@ mod tests {
             count += 1;
         }
         assert_eq!(paths.len(), count + 3, "{paths:?}");
+
         for path in [
             "/conveyor.raft.v1.Router/ProposeStream",
             "/grpc.health.v1.Health/Watch",

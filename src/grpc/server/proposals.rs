@@ -112,6 +112,7 @@ mod tests {
         let cluster = TestCluster::start(1, |_| RouterStateMachine::new()).await;
         let node = cluster.leader().await;
         let mut proposals = Proposals::new(node.untyped(), Proposer::Call);
+
         for (times, patient) in [(1, 0), (2, 1), (1, 1)] {
             let proposal = Proposal {
                 encoded: (0, node.encode(None, &RouterCommand::Noop)),
@@ -124,6 +125,7 @@ mod tests {
             proposals.submit((), proposal).await;
             assert_eq!(proposals.patient, patient);
         }
+
         while proposals.in_flight().count > 0 {
             proposals.finish(|(), _| {}).await;
         }

@@ -126,6 +126,7 @@ impl RoutedCalls {
         let call = self.metrics.of(request.uri().path()).begin();
         let expiry = deadline::expiry(request.headers());
         request.extensions_mut().insert(connection.info.clone());
+
         let path = request.uri().path();
         let kind = self.kinds.of(path);
         let proposes_once = PROPOSE_ONCE.contains(&path);
@@ -136,11 +137,13 @@ impl RoutedCalls {
         if let Some(account) = &account {
             request.extensions_mut().insert(Arc::clone(account));
         }
+
         let (claim, counter) = Claim::new(&self.budget, kind, request.headers());
         let request = request.map(|stream| Body::new(RequestBody { read, stream, counter }));
         let answer = self.routes.clone().oneshot(request);
         let unanswered = Arc::clone(&connection.unanswered);
         let responding = Arc::downgrade(&connection.responding);
+
         let answering = async move {
             let response = {
                 let mut answer = pin!(answer);
@@ -160,6 +163,7 @@ impl RoutedCalls {
                     status = expiry => status.into_http(),
                 }
             };
+
             let response = match claim.release() {
                 Ok(()) => response,
                 Err(_) => budget::refusal().into_http(),
@@ -170,6 +174,7 @@ impl RoutedCalls {
                 tracing::debug!(%error, "a response was cut off");
             }
         };
+
         let answering = self.meter.measure(answering.in_current_span());
         self.runtime.spawn(answering);
     }
@@ -229,6 +234,7 @@ async fn send(
     if is_empty {
         return Ok(());
     }
+
     let mut body = pin!(body);
     loop {
         let next = poll_fn(|context| match stream.poll_reset(context)? {
@@ -243,6 +249,7 @@ async fn send(
             }
             None => return stream.send_data(Bytes::new(), true),
         };
+
         match frame.into_data() {
             Ok(data) => {
                 let window = wait_for_window(&mut stream);

@@ -32,6 +32,7 @@ pub(crate) fn with_details(status: Status) -> Status {
     if !status.details().is_empty() {
         return status;
     }
+
     let text = status.message();
     let mut typed = match status.code() {
         // Errors of the services have details, so this is a message over the size limit.
@@ -42,6 +43,7 @@ pub(crate) fn with_details(status: Status) -> Status {
         Code::Unimplemented => unsupported(text),
         _ => return status,
     };
+
     // Such as the supported compressions.
     *typed.metadata_mut() = status.metadata().clone();
     typed

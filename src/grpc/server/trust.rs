@@ -114,6 +114,7 @@ impl Trust {
     pub(crate) fn reload(&self, identity: &EdgeIdentity) -> Result<EdgeReload, EdgeTlsError> {
         identity.check_own(self.cluster, self.node)?;
         let new = InForce::new(identity)?;
+
         let mut state = self.state();
         *state = new;
         let (kept, closed) = self.connections.retain(|client| {
@@ -155,11 +156,13 @@ impl Trust {
             // Health probes have no certificate, and are frequent.
             None => Authentication::Anonymous,
         };
+
         let name = match &caller {
             Authentication::Client { name, .. } => name.clone(),
             _ => "without a certificate".to_owned(),
         };
         let client = Client { chain, name, from, trust };
+
         let state = self.state();
         if !Arc::ptr_eq(&state, used) {
             state.reverify(&client)?;

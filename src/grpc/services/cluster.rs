@@ -80,6 +80,7 @@ impl Cluster for ClusterService {
         let deadline = Deadline::of(&request);
         let asked = request.into_inner();
         let changes = membership::changes(asked.changes)?;
+
         let mut audit = origin.audit("ChangeMembers", &membership::in_words(&changes));
         let before = self.node.committed_membership().map(|(_, members)| members);
         let options = ChangeOptions { expected: asked.expected_index, deadline: Some(deadline.left()) };
@@ -88,6 +89,7 @@ impl Cluster for ClusterService {
             error => membership::change_failed(error, self.node.leader(), deadline.is_missed()),
         });
         let index = changed.inspect_err(|status| audit.failed(status))?;
+
         match self.node.committed_membership() {
             Some((at, after)) if at == index && before.as_ref() == Some(&after) => audit.unchanged(),
             _ => audit.changed(format!("done at index {index}")),
@@ -106,6 +108,7 @@ impl Cluster for ClusterService {
         if let Some(leader_id) = to.filter(|to| leads && *to == self.node.id()) {
             return Ok(Response::new(TransferLeadershipResponse { leader_id }));
         }
+
         let target = to.map_or("any voter".to_owned(), |to| format!("node {to}"));
         let audit = origin.audit("TransferLeadership", &target);
         // The rest of the time is for the transfer.
@@ -131,6 +134,7 @@ impl Cluster for ClusterService {
         // A large state may take longer than the limit of other calls.
         let timeout =
             deadline::asked(&request).map_or(deadline::DEFAULT, |end| end.saturating_duration_since(Instant::now()));
+
         tracing::info!("an operator requests a snapshot");
         let last = self.node.take_snapshot(timeout).await.map_err(|error| match error {
             WaitError::Deadline { .. } => deadline_passed(
@@ -148,11 +152,13 @@ impl Upgrade for ClusterService {
     async fn finalize(&self, request: Request<FinalizeRequest>) -> Result<Response<UpgradeStatus>, Status> {
         let origin = self.roles.require_operator(&request, "FinalizeUpgrade")?;
         let deadline = Deadline::of(&request);
+
         let versions = |status: &UpgradeStatus| {
             format!("feature level {}, version {}", status.feature_level, status.machine_version)
         };
         let before = versions(&self.node.upgrade_status());
         let mut audit = origin.audit("FinalizeUpgrade", &before);
+
         let result = match self.node.finalize_upgrade(deadline.left()).await {
             Ok(status) => Ok(Response::new(status)),
             Err(error @ UpgradeError::Unknown) => Err(deadline_passed(error.to_string(), Certainty::Unknown)),
@@ -165,6 +171,7 @@ impl Upgrade for ClusterService {
                 Err(with_detail(Code::FailedPrecondition, error.to_string(), &detail))
             }
         };
+
         match result.as_ref().map(|status| versions(status.get_ref())) {
             Ok(after) if after == before => audit.unchanged(),
             Ok(after) => audit.changed(format!("done: {after}")),

@@ -174,12 +174,14 @@ async fn report(
         let now = Verdict { catches_up, ..probe.verdict(&node) };
         health.send_if_modified(|last| std::mem::replace(last, now) != now);
         go_away.sweep(probe.why_clients_leave, Instant::now());
+
         let waited = tokio::time::timeout(INTERVAL, closing.changed()).await;
         if matches!(waited, Ok(Err(_))) {
             // The edge was dropped.
             break;
         }
     }
+
     health.send_modify(|last| last.why_not = last.why_not.or(Some(SHUTTING_DOWN)));
 }
 
@@ -259,10 +261,12 @@ impl Probe {
             (status.failure.is_some() && !stopped, "the replica has failed: see its log"),
             (hangs, "the driver has not answered for 10 s"),
         ]);
+
         let peer = status.certificates.iter().find(|(name, _)| name == "peer");
         let mut own = peer.map(|(_, end)| *end).into_iter().chain(edge);
         // A node that cannot campaign, such as a learner, keeps the name of its last leader.
         let leaderless = status.leader.node.is_none() || self.stale == Some(Stale::NoLeader);
+
         let unready = [
             (status.stopping || status.leaving, SHUTTING_DOWN),
             (self.is_removed, REMOVED),
@@ -276,6 +280,7 @@ impl Probe {
             (self.starts, CATCHING_UP),
             (self.stale == Some(Stale::Behind), "the node is behind: committed commands wait to be applied"),
         ];
+
         self.why_not = dead.or(first(&unready));
         self.why_clients_leave = dead.or(self.reason_to_leave(&unready));
         (dead.is_none(), self.why_not.is_none())
@@ -350,6 +355,7 @@ mod tests {
         assert_eq!(look(Some(2000), 1000), (true, true));
         assert_eq!(look(None, 1001), (true, false));
         assert_eq!(look(Some(900), 1000), (true, false));
+
         // Renewed and expired again, seen by one probe.
         let mut probe = Probe::default();
         for (end, today) in [(1000, 1001), (2000, 2001)] {
@@ -487,6 +493,7 @@ mod tests {
             assert_eq!(probe.judge(&healthy(turns), None, now, 0).1, live);
             live
         };
+
         assert!((0..100).all(|tenths| look(tenths / 10, tenths)));
         // The last iteration ended after 9 s.
         assert!((100..190).all(|tenths| look(9, tenths)));
@@ -554,13 +561,16 @@ mod tests {
         };
         let status =
             |next: Option<Result<HealthCheckResponse, Status>>| next.map(|next| next.expect("a status").status());
+
         let (mut unknown, mut ready) = (watch("nothing").await, watch("").await);
         assert_eq!(status(unknown.next().await), Some(ServingStatus::ServiceUnknown));
         assert_eq!(status(ready.next().await), Some(ServingStatus::NotServing));
+
         sender.send_replace(live(None));
         assert_eq!(status(ready.next().await), Some(ServingStatus::Serving));
         let next = tokio::time::timeout(Duration::from_millis(20), unknown.next());
         assert!(next.await.is_err(), "it stays open");
+
         drop(sender);
         assert_eq!(status(unknown.next().await), None);
     }

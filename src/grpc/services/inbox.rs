@@ -75,6 +75,7 @@ impl State {
                     break;
                 }
             };
+
             // A malformed message is refused when its turn comes.
             let cancellations = Cancellations::decode(&*message.bytes).unwrap_or_default();
             self.cancelled.extend(&cancellations.cancelled);
@@ -140,6 +141,7 @@ impl Stream for Inbox {
         for id in std::mem::take(&mut state.cancelled_by_current) {
             state.cancelled.remove(&id);
         }
+
         state.read_ahead(context);
         if let Some(received) = state.waiting.pop_front() {
             state.bytes -= received.size();
@@ -148,6 +150,7 @@ impl Stream for Inbox {
             state.room = received.message.room;
             return Poll::Ready(Some(Ok(received.message.bytes)));
         }
+
         match &mut state.end {
             Some(end) => Poll::Ready(std::mem::replace(end, Ok(())).err().map(Err)),
             None => Poll::Pending,

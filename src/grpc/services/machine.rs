@@ -73,6 +73,7 @@ impl MachineService {
             self.node.check_reached(version).map_err(failed)?;
             self.reached.fetch_max(request.version, Ordering::Relaxed);
         }
+
         let sent = ClientCommand { caller, session, bytes: &request.command, origin };
         match self.handlers.accept(&self.node, sent) {
             Ok(encoded) => Ok((session, encoded)),
@@ -104,12 +105,14 @@ impl MachineService {
         if request.get_ref().session.is_some() {
             sessions::check_founding(&self.node, request.metadata())?;
         }
+
         let origin = Origin::of(request.metadata());
         let request = request.into_inner();
         let (_, encoded) = self.accept(&caller, &request, origin, deadline)?;
         let options = sessions::options(deadline, request.forward);
         // A command that waits would otherwise be in memory twice.
         drop(request);
+
         let handling = Handling { may_refuse: true, awaits_local_apply: true, proposer: deadline.proposer() };
         let proposed = self.intake.propose(encoded, options, handling);
         let response = self.respond(proposed.await, deadline)?;

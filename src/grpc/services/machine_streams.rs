@@ -116,6 +116,7 @@ impl Service<http::Request<Body>> for MachineStreams {
             }
             _ => return Box::pin(ready(Ok(Status::unimplemented("").into_http()))),
         };
+
         let account = request.extensions_mut().remove::<Arc<StreamAccount>>();
         let mut counted = account.map(|account| Inbox::new(account.read(&mut request, limit)));
         let method = service_fn(move |request: Request<Streaming<Bytes>>| {
@@ -156,6 +157,7 @@ impl CommandStream {
             let named = founding::from_bytes(&item.founding);
             sessions::compare_foundings(&machine.node, own_founding, named)?;
         }
+
         let request = MachineSubmitRequest {
             command: item.command,
             forward: item.forward,
@@ -183,6 +185,7 @@ impl Calls for CommandStream {
         // The items of a message have arrived together, although forwarding may have to wait between them.
         let arrival = self.inbox.arrival();
         let room = self.inbox.room();
+
         for encoded in items {
             let shared = &self.shared;
             let Some(item) = shared.admit::<SubmitItem>(encoded, &shared.submit_metrics, outbox) else {
@@ -190,6 +193,7 @@ impl Calls for CommandStream {
                 self.proposals.note_refusal(false);
                 continue;
             };
+
             let method = match item.session.is_none() && item.version <= 1 {
                 true => &shared.propose_metrics,
                 false => &shared.submit_metrics,

@@ -40,6 +40,7 @@ fn describe(index: LogIndex, configuration: &Configuration) -> proto::Configurat
             None => member(info, Standing::Learner, 0),
         }
     };
+
     let voters = configuration.incoming.iter().map(voter);
     proto::Configuration {
         index,
@@ -95,6 +96,7 @@ fn info(member: Member) -> Result<MemberInfo, Status> {
     if port.is_none_or(|port| port.parse::<u16>().is_err()) {
         return Err(invalid("address", "must be HOST:PORT of its peer listener"));
     }
+
     Ok(MemberInfo {
         replica: ReplicaId::new(member.node_id, incarnation),
         peer_address: member.address,
@@ -174,6 +176,7 @@ pub(super) fn transfer_failed(error: TransferError, leader: LeaderHint, late: bo
         TransferError::Refused => ("Refused", Code::Aborted, AGAIN),
         TransferError::TimedOut => ("TimedOut", Code::Aborted, AGAIN),
     };
+
     let certainty = match error {
         // The target may have received the request, and may still campaign.
         TransferError::TimedOut => Certainty::Unknown,
@@ -223,6 +226,7 @@ mod tests {
             let unknown = detail::<OutcomeUnknown>(&status).is_some();
             assert_eq!(unknown, error == ChangeError::Unknown);
         }
+
         let changed = change_failed(ChangeError::Changed { now: index }, leader(), false);
         let changed: ChangeRefused = detail(&changed).expect("detail");
         assert_eq!((changed.reason.as_str(), changed.configuration_index), ("Changed", 9));
@@ -246,6 +250,7 @@ mod tests {
             let hint = detail::<NotLeader>(&status).is_some();
             assert_eq!(hint, error == TransferError::NotLeader);
         }
+
         let late = transfer_failed(TransferError::TimedOut, leader(), true);
         assert_eq!(late.code(), Code::DeadlineExceeded);
         assert_eq!(certainty(&late), Certainty::Unknown);
@@ -263,6 +268,7 @@ mod tests {
             change(&mut member);
             Some(Requested::AddVoter(member))
         };
+
         assert!(changes(Vec::new()).is_err());
         assert!(refusal(None).contains("says nothing"));
         let incomplete = ReplaceMember { old: 3, new: None };
@@ -273,12 +279,14 @@ mod tests {
             member.address = address.to_owned();
             assert!(refusal(Some(Requested::Update(member))).contains("HOST:PORT"));
         }
+
         let requested = Some(Requested::AddVoter(named(4)));
         let taken = changes(vec![MemberChange { change: requested }]).expect("whole");
         let [Change::AddVoter(info)] = &taken[..] else {
             panic!("{taken:?}");
         };
         assert_eq!((info.replica.node, info.features), (4, FEATURES));
+
         let requested = Some(Requested::Skip(7));
         let taken = changes(vec![MemberChange { change: requested }]).expect("whole");
         assert_eq!(taken, [Change::Skip(7)]);
@@ -296,6 +304,7 @@ mod tests {
             skipped: vec![5, 9],
             ..Configuration::default()
         };
+
         let shown = describe(7, &configuration);
         let standing = |member: &Member| (member.node_id, member.standing(), member.replaces);
         let members: Vec<_> = shown.members.iter().map(standing).collect();

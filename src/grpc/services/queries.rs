@@ -104,6 +104,7 @@ impl Queue {
             let Some(backlog) = stream.upgrade() else {
                 continue;
             };
+
             let taken = backlog.take_query(now);
             due.extend(taken.stream);
             if taken.has_more {
@@ -172,6 +173,7 @@ impl Queries {
         let slice_end = std::time::Instant::now() + TIME_SLICE;
         let mut is_starting = true;
         let mut kept: Option<Arc<Applied<AnyView>>> = None;
+
         while let Some((query, reply_to)) = self.next_query(is_starting) {
             // The applier may be waiting for the view, so it has to be given back before the wait for the next one.
             kept.take_if(|state| !self.node.is_current(&state.view));
@@ -186,11 +188,13 @@ impl Queries {
                 self.begin_query(&mut is_starting);
                 self.open_view(query.deadline).and_then(|state| self.call_host(&state, &query))
             };
+
             reply_to.send(answered);
             if std::time::Instant::now() >= slice_end {
                 break;
             }
         }
+
         // The view counts against the limit for as long as it is open.
         drop(kept);
         let mut queue = lock(&self.queue);
@@ -251,12 +255,14 @@ mod tests {
             queue.waiting.push_back(waiting);
             backlog
         };
+
         let _long = stream(10..14);
         drop(stream(20..24));
         let _short = stream(30..32);
         let query = Query { bytes: Vec::new(), deadline: Deadline::default(), is_from_json: false };
         let (reply, _answered) = oneshot::channel();
         queue.waiting.push_back(Waiting::Call(query, reply));
+
         let next = || match queue.next_query(Instant::now(), &mut Vec::new())?.1 {
             ReplyTo::Call(_) => Some(0),
             ReplyTo::Stream(_, ticket) => Some(ticket),

@@ -95,6 +95,7 @@ impl QueryStream {
                 query.needs_wait = Some(Arc::clone(&need));
             }
         }
+
         // The task's budget would end in the middle of many waits, and the rest would be polled in vain.
         self.index_waits.push(Box::pin(unconstrained(async move {
             let reached = tokio::select! {
@@ -189,6 +190,7 @@ impl QueryStream {
             }
         }
         self.gather(context, has_new_queries);
+
         while !outbox.is_crowded()
             && let Poll::Ready((ticket, answered)) = self.backlog.poll_answer(context)
         {
@@ -199,6 +201,7 @@ impl QueryStream {
         {
             self.expire(outbox);
         }
+
         self.shared.machine.queries.serve(&self.backlog);
         match self.open.len() < before {
             true => Poll::Ready(()),
@@ -219,6 +222,7 @@ impl Calls for QueryStream {
             let is_cancelled = |query: &OpenQuery| inbox.is_cancelled(query.call.id);
             self.withdraw(is_cancelled, cancelled, outbox);
         }
+
         let arrival = self.inbox.arrival();
         let room = self.inbox.room();
         let waited = arrival.elapsed();
@@ -226,6 +230,7 @@ impl Calls for QueryStream {
         let method = &self.shared.read_metrics;
         let mut groups = FxHashMap::<_, (Wanted, Vec<Ticket>)>::default();
         let mut first_expiry = None;
+
         for encoded in items {
             let Some(item) = self.shared.admit::<ReadItem>(encoded, method, outbox) else {
                 continue;
@@ -235,12 +240,14 @@ impl Calls for QueryStream {
                 call.answer(Err(cancelled()), outbox);
                 continue;
             }
+
             let timeout = deadline::of_item(item.timeout_ms);
             let wanted = Wanted {
                 options: item.read.unwrap_or_default(),
                 founding: founding::from_bytes(&item.founding),
                 deadline: Deadline::after(arrival, timeout),
             };
+
             self.last_ticket += 1;
             let group = groups.entry((wanted.options, wanted.founding));
             let (earliest, tickets) = group.or_insert_with(|| (wanted, Vec::new()));
@@ -250,12 +257,14 @@ impl Calls for QueryStream {
                 let last = tickets.len() - 1;
                 tickets.swap(0, last);
             }
+
             let expiry = timeout.map(|timeout| now + timeout.saturating_sub(waited));
             first_expiry = first_expiry.into_iter().chain(expiry).min();
             let query = OpenQuery { call, bytes: encoded.len(), query: item.query, wanted, expiry, needs_wait: None };
             self.bytes += query.bytes;
             self.open.insert(self.last_ticket, query);
         }
+
         for (wanted, tickets) in groups.into_values() {
             self.wait_for_index(wanted, tickets);
         }

@@ -50,6 +50,7 @@ impl OpenCall {
     pub(super) fn answer(mut self, reply: Result<ItemAnswer, Status>, outbox: &mut Outbox) {
         self.metrics.began_to_answer();
         self.metrics.end(reply.as_ref().err().map_or(Code::Ok, Status::code));
+
         let mut outcome = CallOutcome { id: self.id, ..Default::default() };
         match reply {
             Ok(ItemAnswer { data, at }) => {
@@ -58,9 +59,11 @@ impl OpenCall {
             }
             Err(status) => outcome.failure = Some(call_failure::of_status(&status)),
         }
+
         let Some(data) = outcome.data.take_if(|data| data.len() > MESSAGE_BYTES) else {
             return outbox.push(|fields| outcome.encode_raw(fields.0));
         };
+
         let mut rest = Bytes::from(data);
         outbox.push_large(move |fields| {
             let part = rest.split_to(rest.len().min(MESSAGE_BYTES));
@@ -105,6 +108,7 @@ impl Shared {
                 Err(error) => invalid("message", error.to_string()),
             }
         };
+
         let call =
             OpenCall { id: FieldReader(encoded).number(1).unwrap_or_default(), metrics: method.begin(), _room: None };
         call.answer(Err(refusal), outbox);

@@ -138,6 +138,7 @@ impl Watches {
         if node.applied_within(deadline.left()).await.is_none() {
             return Err(unread(&ReadError::Deadline, node));
         }
+
         let (metadata, _, message) = request.into_parts();
         let mut options = options(message)?;
         let own_founding = node.founding();
@@ -145,6 +146,7 @@ impl Watches {
         if is_reset {
             options.from = WatchFrom::State;
         }
+
         match node.stale() {
             // A replica that has failed still shows its last state. The watch ends after it.
             Some(Stale::Failed) if options.from == WatchFrom::State => {}
@@ -155,6 +157,7 @@ impl Watches {
         if options.from == WatchFrom::State || node.began_empty() {
             check_confirmed(node, deadline).await?;
         }
+
         let watch = node.watch_with(options).map_err(|error| refused(&error))?;
         let (send, receive) = mpsc::channel(AHEAD);
         if is_reset {
@@ -162,10 +165,12 @@ impl Watches {
             let reset = encode(Told::Reset(WatchReset { index: 0 }));
             send.try_send(Ok(reset)).expect("the queue is empty");
         }
+
         let closing = self.closing.clone();
         let stale = node.until_stale();
         let cheap = self.views_are_cheap;
         tokio::spawn(send_events(watch, send, closing, stale, permits, cheap));
+
         let mut response = Response::new(ReceiverStream::new(receive));
         // The cluster may have been founded while this call waited.
         founding::write(response.metadata_mut(), node.founding());
@@ -273,6 +278,7 @@ async fn send_events<S: StateMachine>(
     // The messages of a part of the state that are not sent yet.
     let mut unsent = VecDeque::new();
     let mut stale = None;
+
     loop {
         let reads_state = watch.resume_from().is_none();
         if !reads_state {
@@ -288,10 +294,12 @@ async fn send_events<S: StateMachine>(
             let _ = send.send(Ok(behind)).await;
             return;
         };
+
         if let Some(message) = unsent.pop_front() {
             slot.send(Ok(message));
             continue;
         }
+
         if S::ON_DISK && reads_state && next.is_none() && !*closing.borrow() {
             tokio::select! {
                 () = watch.wait_for_view() => {}
@@ -305,6 +313,7 @@ async fn send_events<S: StateMachine>(
             watch = returned;
             next = event.transpose();
         }
+
         let told = match next.take() {
             Some(told) => told,
             None => tokio::select! {
@@ -323,6 +332,7 @@ async fn send_events<S: StateMachine>(
                 }
             },
         };
+
         let ended = told.is_err();
         let message = match told {
             Ok(WatchEvent::Changes(entry)) => changes(entry, &mut watch, &mut next),
@@ -338,11 +348,13 @@ async fn send_events<S: StateMachine>(
             Ok(WatchEvent::Reset { index }) => encode(Told::Reset(WatchReset { index })),
             Err(ended) => encode(Told::End(end(ended))),
         };
+
         slot.send(Ok(message));
         if ended {
             break;
         }
     }
+
     drop((watch, permits));
     if let Some(stale) = stale {
         // An error means that the caller is gone.

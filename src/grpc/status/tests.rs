@@ -52,6 +52,7 @@ fn commands_that_never_entered_the_log_are_reported_so() {
 
     let full = status(ProposeError::Failed("wal: No space left on device".into()), false);
     assert_eq!(full.code(), Code::ResourceExhausted);
+
     let stopping = status(ProposeError::ShuttingDown, false);
     assert_eq!(stopping.code(), Code::Unavailable);
     let detail_of: ReplicaFailed = detail(&stopping).expect("detail");

@@ -137,6 +137,7 @@ impl EdgeIdentity {
             true => None,
             false => Some((self.own_server_verifier()?, self.own_cluster()?)),
         };
+
         Ok(verify_servers(builder, move |chain, dialled, now| {
             let own = own.as_ref().map(|(verifier, cluster)| {
                 verifier.verify_server_cert(chain.leaf, chain.intermediates, dialled, &[], now)?;
@@ -182,11 +183,13 @@ impl ClientTrust {
                 if revoked.names(chain.leaf) {
                     return Err(rustls::CertificateError::Revoked.into());
                 }
+
                 for other in required {
                     if other.verify(chain, at)? != kind {
                         return Err(refusal("its CA has moved to the other trust"));
                     }
                 }
+
                 // A client may send a revoked certificate that its path does not need.
                 let rest: Vec<_> = chain.intermediates.iter().filter(|ca| !revoked.names(ca)).cloned().collect();
                 let accepts_rest = |one: &Self| one.verify(Chain { intermediates: &rest, ..chain }, at) == Ok(kind);

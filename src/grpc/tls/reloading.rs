@@ -99,6 +99,7 @@ impl ClientTls {
         let Some(Reloading(state)) = self.reloading.clone() else {
             return self;
         };
+
         let mut state = lock(&state);
         let now = Clock::system().now();
         let loaded = state.renew(now);
@@ -108,6 +109,7 @@ impl ClientTls {
             Err(_) if was_failing => {}
             Err(why) => tracing::warn!(why, "certificates refused: the client keeps the old ones"),
         }
+
         let mut tls = state.latest.clone().unwrap_or(self);
         // The files may have been unusable since before the new certificate began.
         tls.fallback = tls.fallback.filter(|_| state.begins > Some(now));

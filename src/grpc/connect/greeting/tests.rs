@@ -22,21 +22,25 @@ async fn the_preface_is_sent_ahead_only_to_a_silent_server_and_never_twice() {
                 let mut first = [0; 9];
                 stream.read_exact(&mut first).await.expect("read");
                 assert_eq!(first, SETTINGS);
+
                 let mut rest = &[PREFACE, &SETTINGS].concat()[..];
                 while !rest.is_empty() {
                     let slices = [&[][..], &rest[..piece.min(rest.len())]].map(io::IoSlice::new);
                     rest = &rest[stream.write_vectored(&slices).await.expect("written")..];
                 }
             };
+
             let server = async {
                 let mut received = Vec::new();
                 let silence = Duration::from_millis(silence_ms);
                 timeout(silence, far.read_to_end(&mut received)).await.expect_err("still open");
                 assert_eq!(received, expected);
+
                 far.write_all(&SETTINGS).await.expect("written");
                 far.read_to_end(&mut received).await.expect("read");
                 assert_eq!(received, [PREFACE, &SETTINGS].concat());
             };
+
             tokio::join!(client, server);
         }
     }
@@ -81,6 +85,7 @@ async fn a_server_that_waits_for_the_preface_is_reached_over_tls() {
     let (client, config) = client_and_server(false);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let endpoint = listener.local_addr().expect("an address").to_string();
+
     let server = tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;
         let mut stream = tokio_rustls::TlsAcceptor::from(config).accept(stream).await?;
@@ -90,6 +95,7 @@ async fn a_server_that_waits_for_the_preface_is_reached_over_tls() {
         stream.read_exact(&mut received[24..]).await?;
         Ok::<_, io::Error>((received, stream))
     });
+
     let _channel = connect(&endpoint, Some(&client)).await.expect("connected");
     let (received, _) = server.await.expect("no panic").expect("served");
     assert_eq!(received[..24], *PREFACE);
@@ -105,6 +111,7 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
     let (client, config) = client_and_server(true);
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let endpoint = listener.local_addr().expect("an address").to_string();
+
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().expect("accepted");
         stream.set_nodelay(true).expect("set");
@@ -119,6 +126,7 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
                 tls.write_tls(&mut stream).expect("written");
             }
         }
+
         let mut unread = [0; 4096];
         for _ in 0..1000 {
             let length = stream.peek(&mut unread).expect("open");
@@ -130,6 +138,7 @@ async fn the_refusal_of_a_slow_server_keeps_its_reason() {
         }
         panic!("no preface has come");
     });
+
     let refused = connect(&endpoint, Some(&client)).await.expect_err("revoked");
     assert!(
         matches!(&refused, ConnectError::Certificate { why, .. } if why.contains("CertificateRevoked")),

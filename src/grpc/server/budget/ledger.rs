@@ -199,6 +199,7 @@ mod tests {
             for _ in 0..stalled {
                 begin(&mut ledger, SIZE - 1).expect("room");
             }
+
             let mut callers = vec![None; 40];
             for _ in 0..(40 / places + 2) * SIZE {
                 callers.retain_mut(|caller| {
@@ -209,6 +210,7 @@ mod tests {
                     !is_served
                 });
             }
+
             assert_eq!(callers.len(), 0, "{places} places, {stalled} stalled");
         }
     }

@@ -183,6 +183,7 @@ impl BodyCounter {
         if self.kind != RequestKind::Unary {
             return Ok(());
         }
+
         while self.seen < PREFIX {
             let Some(byte) = data.split_off_first() else {
                 return Ok(());
@@ -190,6 +191,7 @@ impl BodyCounter {
             self.prefix[self.seen] = *byte;
             self.seen += 1;
         }
+
         let missing = message_len(self.prefix) - (self.seen - PREFIX);
         let part = &data[..data.len().min(missing)];
         if !part.is_empty() {
@@ -203,16 +205,19 @@ impl BodyCounter {
         let before = self.seen - PREFIX;
         let arrived = before + part.len();
         self.seen += part.len();
+
         let compression = self.compression.filter(|_| self.prefix[0] == 1);
         if compression.is_some() {
             self.compressed.extend_from_slice(part);
         }
+
         if arrived < len {
             if arrived / STEP > before / STEP {
                 self.account.advance(arrived, len)?;
             }
             return Ok(());
         }
+
         let size = compression.map_or(0, |compression| self.expanded_len(compression)).max(len);
         if size > STEP {
             self.account.advance(size, size)?;

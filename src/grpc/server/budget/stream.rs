@@ -70,6 +70,7 @@ impl StreamAccount {
             _of_stream: of_stream,
         };
         drop(waiting);
+
         // New unary requests leave this room alone from now on, but those in progress may still use it.
         lock(&budget.ledger).streamed += size;
         loop {
@@ -181,6 +182,7 @@ impl Reader {
         if !self.body.has_more().await? {
             return Ok(None);
         }
+
         let mut prefix = Vec::new();
         self.body.fill(&mut prefix, PREFIX).await?;
         let compression = match (prefix[0], self.compression) {
@@ -189,12 +191,14 @@ impl Reader {
             _ => return Err(invalid("message", "its flag of compression is wrong")),
         };
         let len = self.checked(message_len(prefix.try_into().expect("it was filled")))?;
+
         let mut room = None;
         if len > MAX_COMMAND {
             // Asking for more room after decompression could deadlock.
             let size = compression.map_or(len, |_| self.limit.min(self.account.budget.limit).max(len));
             room = Some(self.account.room(size).await);
         }
+
         let mut bytes = Vec::with_capacity(len);
         while room.is_some() && bytes.len() < len {
             let goal = len.min(bytes.len() + STEP);
@@ -202,6 +206,7 @@ impl Reader {
             step.await.ok_or_else(refusal)??;
         }
         self.body.fill(&mut bytes, len).await?;
+
         if let Some(compression) = compression {
             let malformed = |error| invalid("message", format!("cannot be decompressed: {error}"));
             let size = compression.expand(&bytes, self.limit, &mut std::io::sink());
@@ -212,6 +217,7 @@ impl Reader {
             let compressed = std::mem::replace(&mut bytes, Vec::with_capacity(size));
             compression.expand(&compressed, size, &mut bytes).map_err(malformed)?;
         }
+
         Ok(Some(match room.map(Arc::new) {
             Some(room) => StreamMessage {
                 room: Arc::downgrade(&room),

@@ -265,6 +265,7 @@ mod tests {
         assert_eq!(meter.runnable_tasks(), 1);
         poll_once(&mut task);
         assert_eq!(meter.runnable_tasks(), 0);
+
         (0..10).for_each(|_| meter.add_work(LONGEST_POLL));
         drop(event);
         meter.add_work(LONGEST_POLL);

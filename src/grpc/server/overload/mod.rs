@@ -155,6 +155,7 @@ impl Overload {
         let mut last_step = self.meter.read();
         let mut is_logged = false;
         let mut batch = LEAST_BATCH;
+
         loop {
             let now = Instant::now();
             if now >= next_step {
@@ -171,12 +172,14 @@ impl Overload {
                     );
                 }
             }
+
             let reading = self.meter.read();
             if !self.give_turns(batch) {
                 batch = LEAST_BATCH;
                 let _ = timeout_at(next_step, self.turn_wanted.notified()).await;
                 continue;
             }
+
             // Tokio resumes this task only after it has run other tasks and polled its sockets and timers. No other
             // worker can take it over until then, unless a timer wakes it.
             let _ = timeout(LONGEST_YIELD, yield_now()).await;
@@ -219,6 +222,7 @@ impl Overload {
         let count = wanted.saturating_sub(self.meter.runnable_tasks()).max(2);
         // Heartbeats need a turn each, so the same number of turns would give them too little.
         let mut work = count as u64 * USUAL_TURN;
+
         let mut waiters = lock(&self.waiters);
         if let Some(since) = waiters.turns.oldest_handshake() {
             self.meter.note_wait(since);
@@ -231,6 +235,7 @@ impl Overload {
             next.push(waiter);
         }
         drop(waiters);
+
         for waiter in &next {
             self.meter.note_wait(waiter.since);
         }
@@ -278,6 +283,7 @@ impl Flow {
     pub(super) fn poll_turn(&mut self, context: &mut Context<'_>, backlog: usize) -> Poll<Option<usize>> {
         let wanted = CALL_WORK * backlog.min(CALLS_PER_TURN) as u64;
         let backlog = backlog.min(self.overload.share());
+
         loop {
             if let Some(turn) = &mut self.turn {
                 if Pin::new(turn).poll(context).is_ready() {
@@ -294,6 +300,7 @@ impl Flow {
                     return Poll::Pending;
                 }
             }
+
             self.turn = self.queue(wanted, backlog);
             if self.turn.is_none() {
                 return Poll::Ready(None);
@@ -316,6 +323,7 @@ impl Flow {
         if !self.overload.is_on() {
             return None;
         }
+
         let (turn, waiting) = oneshot::channel();
         self.is_busy = wanted > QUIET_CREDIT;
         let waiter = Waiter {
@@ -327,6 +335,7 @@ impl Flow {
             turn,
         };
         self.finish = waiters.turns.push(self.class, self.finish, waiter);
+
         // The share falls at once. While a new flood is being read, the regulator may not run for seconds.
         if !self.overload.is_limiting() && self.overload.waiting_calls.total() >= CROWD_CALLS {
             waiters.budget.get_or_insert(CROWD_CALLS);
@@ -335,6 +344,7 @@ impl Flow {
             let share = (budget / waiters.turns.flows().max(1)).max(LEAST_SHARE);
             self.overload.share.fetch_min(share, Relaxed);
         }
+
         drop(waiters);
         self.overload.turn_wanted.notify_one();
         Some(waiting)
@@ -465,6 +475,7 @@ mod tests {
         let new_flow = |backlog: usize| (Flow::new(&overload, Class::Fair), backlog);
         let mut flows = Vec::from_iter(backlogs.map(new_flow));
         flows[40].0.is_weighted = is_weighted;
+
         let mut begun = [0; 2];
         for _ in 0..300 {
             // Tokio lets a task take only 128 turns from its channels before it yields.

@@ -34,6 +34,7 @@ impl Announced {
         if limit == 0 {
             return rewritten;
         }
+
         let [a, b, c, d] = limit.to_be_bytes();
         let setting = [0, MAX_CONCURRENT_STREAMS, a, b, c, d];
         let mut frames = written.clone();
@@ -157,10 +158,12 @@ mod tests {
             let calls = OpenCalls { waiting: std::mem::take(&mut waiting), in_progress, responding };
             limit.wanted(calls, &mut Context::from_waker(std::task::Waker::noop()))
         };
+
         assert_eq!(wanted(0, 0), share);
         assert_eq!(wanted(0, 300), share + 300);
         assert_eq!(wanted(0, 2000), 1024);
         assert_eq!(wanted(20, 0), share);
+
         sleep(2 * LONG_POLL_AGE).await;
         assert_eq!(wanted(20, 0), share + 30);
         assert_eq!(wanted(2, 0), share + 3);
@@ -183,9 +186,11 @@ mod tests {
             let head = b"\0\0\x06\x04\0\0\0\0\0";
             [&data[..], acknowledgement, head, setting, data].concat()
         };
+
         let queued = connection(b"\0\x04\0\x10\0\0");
         let announced = Announced::default();
         assert_eq!(announced.rewrite(&Frames::default(), &queued), queued);
+
         announced.0.store(0x0102, Relaxed);
         for (offered, taken) in [(1, 1), (4, 3), (7, 7), (100, 5), (100, 100)] {
             let mut frames = Frames::default();

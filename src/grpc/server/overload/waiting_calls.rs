@@ -141,10 +141,12 @@ impl Lane<'_> {
         while self.must_skip_turn() {
             self.begin_oldest(begin);
         }
+
         if let Some((oldest, arrival, _)) = self.calls.front() {
             let headers = oldest.request.headers();
             self.flow.is_weighted = !deadline::has_time_to_spare(headers, arrival.elapsed());
         }
+
         while !self.calls.is_empty()
             && let Poll::Ready(most) = self.flow.poll_turn(context, self.calls.len())
         {
@@ -225,6 +227,7 @@ mod tests {
         let budget = RequestBudget::new(1000 * STEP, 1, false, &Default::default());
         let kinds = Hosted::default().request_kinds();
         let routed = RoutedCalls::new(Default::default(), metrics, &overload, budget, kinds);
+
         for (steps, others, left) in [
             (&[1][..], 2000, 1),
             (&[2], 499, 1),
@@ -239,6 +242,7 @@ mod tests {
             for steps in steps {
                 assert!(waiting.admit(call(steps * STEP).await).is_none());
             }
+
             waiting.poll_turns(&mut Context::from_waker(Waker::noop()), drop);
             assert_eq!(waiting.len(), left, "{steps:?} steps beside {others} calls");
         }

@@ -161,6 +161,7 @@ async fn an_unfit_certificate_is_refused_with_its_cause() {
             assert!(caller.starts_with("no connection") && caller.contains(cause), "{caller}");
         }
     }
+
     let trust = site.trust(&site.edges(&site.servers.issue(&[HOST]))[1]);
     for (leaf, cause) in [
         (request().expired().issue(), "expired"),
@@ -261,6 +262,7 @@ async fn a_reload_keeps_a_client_only_under_the_trust_of_its_handshake() {
     });
     let with_cas = |cas| EdgeIdentity::from_company(server.certificate(), cas);
     let revoking = site.clients.bundle_with(&site.clients.list(&[leaf.serial]));
+
     for (client, edge, closed) in [
         (&of_company, &after, 0),
         (&of_company, &with_cas(revoking), 1),
@@ -286,6 +288,7 @@ async fn a_reloading_client_presents_what_was_last_usable() {
     let files = Arc::new(Mutex::new(named(BILLING)));
     let read = Arc::clone(&files);
     let client = EdgeIdentity::reloading(move || lock(&read).clone()).expect("loaded");
+
     for (next, expected) in [
         (Err("half replaced"), Role::Writer),
         (named("ops.test"), Role::Operator),
@@ -313,6 +316,7 @@ async fn a_client_keeps_its_certificate_until_the_new_one_is_valid_but_takes_new
     let files = Arc::new(Mutex::new(identity(BILLING, 0, &[])));
     let read = Arc::clone(&files);
     let client = EdgeIdentity::reloading(move || Ok::<_, String>(lock(&read).clone())).expect("loaded");
+
     for (now, revoked, expected) in
         [(999, &[][..], BILLING), (999, &[server.serial], "Revoked"), (1000, &[], "ops.test")]
     {
@@ -335,6 +339,7 @@ fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun(
         Ok(identity.expecting_server(ExpectedServer::DialledHost))
     };
     let old = site.clients.leaf(&[BILLING]).valid(0, 1 << 33).issue();
+
     for new in
         [site.clients.leaf(&[BILLING]).valid(1000, 2000).issue(), late_issuer.leaf(&[BILLING]).valid(0, 2000).issue()]
     {
@@ -347,6 +352,7 @@ fn a_client_falls_back_only_until_its_new_certificate_and_its_issuer_have_begun(
             let files = Arc::new(Mutex::new(identity(&old)));
             let read = Arc::clone(&files);
             let client = EdgeIdentity::reloading(move || lock(&read).clone()).expect("loaded");
+
             for &(now, is_readable, falls_back) in dials {
                 *lock(&files) = if is_readable { identity(&new) } else { Err("half replaced") };
                 WRONG_CLOCK.set(Some(Duration::from_secs(now)));

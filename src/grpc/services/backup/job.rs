@@ -42,6 +42,7 @@ impl JobCall {
             drop(permit);
             done
         });
+
         let mut work = std::pin::pin!(work);
         let in_time = match until {
             Some(until) => timeout_at(until.into(), &mut work).await.ok(),
@@ -55,6 +56,7 @@ impl JobCall {
                 work.await
             }
         };
+
         match done.map_err(|panic| internal(&panic))? {
             Err(cancelled) if late && cancelled.code() == Code::Cancelled => Err(too_late()),
             // The work may still have finished after the deadline.

@@ -205,6 +205,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !id.as_ref().is_some_and(BackupId::is_unconfirmed) {
             self.confirm(until).await?;
         }
+
         let call = self.reserve_job(until)?;
         let cut = self.freeze().await?;
         let id = match id {
@@ -269,6 +270,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let applied = cut.id;
         let time_us = cut.time_us;
         let digest = cut.digest;
+
         let check = move |scratch: &mut AnyReplica, written: &mut dyn io::Read| {
             let counts = read_back(scratch, written, digest).map_err(|why| {
                 // A store without room for the check says nothing about the backup.
@@ -285,6 +287,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 feature_level,
             })
         };
+
         let create = move |job: &Job| {
             let job = match trigger {
                 Trigger::Call => disk.sparing_the_reserve(job, 0),
@@ -293,6 +296,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let failed = |why| disk.explain(errors::internal(&why), &job, trigger, false);
             let mut scratch = empty().map_err(failed)?;
             let check = move |written: &mut dyn io::Read| check(&mut scratch, written);
+
             let store = &disk.store;
             let state = attempt.observe(cut.frozen);
             let made = store.create_rereading(&id, state, compression, &job, check).map_err(|error| {
@@ -305,6 +309,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             remove_replaced(&disk.store, &made);
             Ok(made)
         };
+
         let made = call.run(create).await?;
         tracing::info!(snapshot = %made.id, index = applied.index, size = made.size, "snapshot made");
         if made.id.is_unconfirmed() {
@@ -411,6 +416,7 @@ impl<S: 'static> Backup for BackupServiceImpl<S> {
             ReadError::Failed(why) => errors::state_failed(Code::Unavailable, &why),
             error => unread(&error, &self.node),
         })?;
+
         let counts = Counts::of(|section| self.node.count_section(&now.view, section));
         Ok(Response::new(StateMetadata {
             commit_index: now.id.index,

@@ -33,6 +33,7 @@ impl Preparation {
         let (for_start, result) = mpsc::channel();
         let prepared = Arc::clone(store);
         let span = tracing::Span::current();
+
         let prepare = move || {
             let _entered = span.enter();
             if let Err(error) = prepared.prepare() {
@@ -44,6 +45,7 @@ impl Preparation {
             drop(for_calls);
             let _ = for_start.send(());
         };
+
         // A runtime would wait for a blocking task of its own when it ends.
         let thread = std::thread::Builder::new().name("raft-backup-dir".to_owned());
         let dir = store.dir().display();

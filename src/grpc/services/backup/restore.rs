@@ -30,6 +30,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         let target = if request.validate_only { None } else { Some(self.target(&request.target_cluster_id)?) };
         let disk = self.disk();
         let mut replica = self.scratch().await?;
+
         let restore = move |job: &Job| {
             let state = replica.state();
             let check = match target {
@@ -38,6 +39,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 None => disk.sparing_the_reserve(job, 0),
             };
             let verified = disk.store.verify_into(&id, &check, &mut state.machine).map_err(|error| explain(&error))?;
+
             let mut answer = response_with_counts(&id, &verified, &state.machine);
             if let Some(target) = target {
                 let me = target.found(&id, &verified.info, state, job)?;
@@ -46,6 +48,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             }
             Ok(answer)
         };
+
         call.run(restore).await
     }
 
@@ -56,6 +59,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let why = format!("this node's certificates are for cluster {own}: name it in full");
             return Err(invalid("target_cluster_id", why));
         }
+
         let blank = self.node.membership().is_none() && self.node.status().last.index == 0;
         if !blank {
             return Err(refused(
@@ -63,6 +67,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                  directory and certificates of a new cluster, or offline with `conveyor-raft backup restore`",
             ));
         }
+
         let waiting = self
             .waiting
             .clone()
@@ -129,11 +134,13 @@ impl Target {
                  setting `large_commands`, then try again",
             ));
         }
+
         let into = restored_directory(&self.waiting.data_dir);
         let me = backup.found(state, &into, &self.cluster, job).map_err(|error| match job.go_on() {
             Ok(()) => founding_failure(&error),
             Err(_) => explain(&crate::backup::BackupError::Cancelled(id.clone())),
         })?;
+
         tracing::info!(snapshot = %id, %me, "restored; the node restarts as the first member");
         self.restored.send_replace(Some(me));
         drop(self.only);

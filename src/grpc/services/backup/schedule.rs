@@ -136,11 +136,13 @@ impl<S: 'static> BackupServiceImpl<S> {
             return;
         };
         describe_gauge!(DUE, "when the next automatic backup is or was due, in Unix time, 0 = the state is unchanged");
+
         describe_gauge!(LAST_SUCCESS, "when the newest automatic backup was made, in Unix time");
         describe_counter!(FAILURES, "attempts at an automatic backup that failed");
         // An alert on an increase needs the value before the first failure.
         let failures = counter!(FAILURES, &self.node.labels().with(&[]));
         failures.increment(0);
+
         let look = automatic.every.clamp(REST, LOOK);
         let mut rest = REST;
         let mut memory = Remembered::default();
@@ -183,6 +185,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let due = automatic.due_after(newest.as_ref(), &disk.store, index, now)?;
             Ok((newest, due, disk.free()))
         });
+
         let looked = match self.preparation.finished().await {
             Ok(()) => looked.await,
             Err(status) => Err(status),
@@ -268,6 +271,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 return Ok(false);
             }
         }
+
         let call = self.reserve_job(None)?;
         let cut = self.freeze().await?;
         // Commands may have been applied since `status`, so only the frozen state can give the name.
@@ -275,6 +279,7 @@ impl<S: 'static> BackupServiceImpl<S> {
         if !confirmed {
             id = parse_id(&format!("{}{id}", BackupId::UNCONFIRMED))?;
         }
+
         let written = self.write(id.clone(), cut, Compression::Zstd, call, Trigger::Schedule, attempt);
         match written.await {
             // Another member that shares the directory is making the same one.
@@ -283,10 +288,12 @@ impl<S: 'static> BackupServiceImpl<S> {
             }
             made => made?,
         };
+
         if confirmed {
             self.set_timestamp(LAST_SUCCESS, SystemTime::now());
             self.set_timestamp(DUE, SystemTime::UNIX_EPOCH);
         }
+
         let store = self.store.clone();
         let prune = move || Ok([automatic.prune_in(&store, cluster)?, Automatic::prune_unconfirmed(&store, cluster)?]);
         for snapshot in blocking(prune).await?.concat() {

@@ -50,6 +50,7 @@ impl Disk {
         if total(&dispensable) < self.log.segment_bytes {
             return;
         }
+
         for Listed { id, size, .. } in dispensable {
             match self.store.delete(&id) {
                 Ok(()) => {
@@ -135,6 +136,7 @@ impl Disk {
         };
         let dir = self.store.dir().to_owned();
         let mut text = format!("{}. The backup {needs}, and {} are free", BackupError::Full { dir }, room.free);
+
         let mut others = self.backups();
         others.retain(|backup| backup.info.cluster != self.cluster);
         if !others.is_empty() {
@@ -146,6 +148,7 @@ impl Disk {
                 text += &format!(" and {} more", others.len() - NAMED);
             }
         }
+
         full(text)
     }
 

@@ -64,6 +64,7 @@ async fn send_file(
     let size = reader.size();
     let sha256 = reader.sha256();
     let mut at = offset;
+
     loop {
         let pace = job.another();
         let read = tokio::task::spawn_blocking(move || {
@@ -84,6 +85,7 @@ async fn send_file(
                 return;
             }
         };
+
         reader = next;
         let first = at == offset;
         let len = data.len() as u64;
@@ -96,6 +98,7 @@ async fn send_file(
             sha256: if first { sha256.to_vec() } else { Vec::new() },
             data,
         };
+
         let last = chunk.is_last;
         if out.send_timeout(Ok(chunk), idle_timeout).await.is_err() || last {
             return;
@@ -109,6 +112,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     pub(super) async fn begin_download(&self, request: &StreamSnapshotRequest) -> Result<Sending, Status> {
         let id = parse_id(&request.snapshot_id)?;
         let permit = acquire(&self.sendings, "the number of snapshots sent at a time")?;
+
         let store = self.store().await?;
         let name = id.clone();
         // The permit moves along, so that it is held until the file has been read even if the caller is gone.
@@ -117,6 +121,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             let why = format!("is beyond the end, the file has {} bytes", reader.size());
             return Err(invalid("offset", why));
         }
+
         let (send, receive) = mpsc::channel(AHEAD);
         let job = self.job.another();
         let idle_timeout = self.idle_timeout;
@@ -137,6 +142,7 @@ impl<S: 'static> BackupServiceImpl<S> {
     ) -> Result<Listed, Status> {
         let permit = acquire(&self.jobs, "the number of backups at a time")?;
         let idle_timeout = self.idle_timeout;
+
         let first = next_chunk(&mut stream, idle_timeout).await?.ok_or_else(|| invalid("chunk", "nothing was sent"))?;
         let id = parse_id(&first.snapshot_id)?;
         audit.set_object(id.as_str());
@@ -144,11 +150,13 @@ impl<S: 'static> BackupServiceImpl<S> {
         let sha256 = sha256.map_err(|_| invalid("sha256", "the first chunk needs all 32 bytes"))?;
         let expected = Sum { len: first.total_size, sha256 };
         let from = first.offset;
+
         let mut replica = self.scratch().await?;
         let (send, chunks) = mpsc::channel(AHEAD);
         let disk = self.disk();
         let job = self.job.another();
         let _waits = job.cancel_on_drop();
+
         let mut work = std::pin::pin!(blocking(move || {
             let job = disk.sparing_the_reserve(&job, from);
             let mut arriving = Arriving::new(&id, from, chunks);
@@ -165,6 +173,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 (None, Err(error)) => Err(no_backup(&error)),
             })
         }));
+
         let forward = async move {
             let mut chunk = first;
             loop {
@@ -181,6 +190,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 }
             }
         };
+
         let broken = tokio::select! {
             biased;
             taken = &mut work => return taken?,
@@ -269,6 +279,7 @@ impl Read for Arriving {
             self.data = chunk.data;
             self.given = 0;
         }
+
         let rest = self.data.get(self.given..).unwrap_or_default();
         let now = rest.len().min(out.len());
         if let (Some(to), Some(from)) = (out.get_mut(..now), rest.get(..now)) {

@@ -40,12 +40,14 @@ impl<S: 'static> BackupServiceImpl<S> {
         let (send, mut receive) = mpsc::channel::<Vec<u8>>(AHEAD);
         let mut replica = self.scratch().await?;
         let disk = self.disk();
+
         let taken = self.reserve_job(None)?.run(move |job| {
             let job = &disk.sparing_the_reserve(job, 0);
             let broken = |error: io::Error| errors::internal(&error);
             let mut file = tempfile::tempfile_in(store.dir()).map_err(broken)?;
             let mut hash = Context::new(&SHA256);
             let mut len = 0;
+
             while let Some(piece) = receive.blocking_recv() {
                 len += piece.len() as u64;
                 if len > most {
@@ -61,15 +63,18 @@ impl<S: 'static> BackupServiceImpl<S> {
                     written => written.map_err(broken)?,
                 }
             }
+
             file.rewind().map_err(broken)?;
             let mut sha256 = [0; 32];
             sha256.copy_from_slice(hash.finish().as_ref());
             let start = sha256.iter().take(8).map(|byte| format!("{byte:02x}"));
             let id = parse_id(&format!("uploaded-{}", start.collect::<String>()))?;
+
             let listed = store.list().map_err(|error| explain(&error))?;
             if let Some(known) = listed.whole.into_iter().find(|known| known.id == id) {
                 return Ok(known);
             }
+
             let sum = Sum { len, sha256 };
             let taken = store.receive_into(&id, (0, &mut file), sum, job, &mut replica.state().machine);
             drop(file);
@@ -79,6 +84,7 @@ impl<S: 'static> BackupServiceImpl<S> {
                 Err(error) => Err(no_backup(&error)),
             }
         });
+
         let idle_timeout = self.idle_timeout;
         let late = |_: Elapsed| {
             let failed = ErrorBuilder::new(Code::DeadlineExceeded, "Silent").for_now();
@@ -94,6 +100,7 @@ impl<S: 'static> BackupServiceImpl<S> {
             }
             Ok(())
         };
+
         // A stream that broke off leaves a file that fails its checks, but the stream is the reason.
         let (taken, fed) = tokio::join!(taken, fed);
         fed.and(taken)
