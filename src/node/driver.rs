@@ -305,10 +305,13 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// Includes callers' deadlines: they are to be answered in time, and the next heartbeat may be seconds away.
     fn next_deadline(&self, now: Micros) -> Micros {
-        let deadline = self.core.deadline().min(self.reads.deadline());
-        let deadline = deadline.min(self.snapshots.deadline());
-        let deadline = deadline.min(self.context.pending.next_deadline());
-        deadline.min(self.proposals.queued_deadline).max(now)
+        self.core
+            .deadline()
+            .min(self.reads.deadline())
+            .min(self.snapshots.deadline())
+            .min(self.context.pending.next_deadline())
+            .min(self.proposals.queued_deadline)
+            .max(now)
     }
 
     /// Lets a simulation inspect the core.

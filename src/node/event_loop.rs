@@ -150,8 +150,7 @@ impl<M: Medium, N: RaftNetwork> EventLoop<M, N> {
                 return None;
             }
         }
-        let deadline = deadline.min(self.stop_at);
-        let left = deadline.saturating_sub(self.context.clock.now());
+        let left = deadline.min(self.stop_at).saturating_sub(self.context.clock.now());
         Some(Duration::from_micros(left.min(LONGEST_SLEEP)))
     }
 }

@@ -152,8 +152,7 @@ impl<S> std::fmt::Debug for RaftNode<S> {
 /// # Status
 impl<S> RaftNode<S> {
     fn of(inner: Arc<Inner>) -> Self {
-        let machine = PhantomData;
-        Self { inner, machine }
+        Self { inner, machine: PhantomData }
     }
 
     pub(crate) fn untyped(&self) -> AnyNode {
@@ -409,8 +408,7 @@ impl<S: StateMachine> RaftNode<S> {
         match self.queue_command(&timer, self.encode(None, &command), options, Proposer::Submit) {
             Ok(answer) => Ok(Proposal { answer, metrics: Arc::clone(&self.context().proposal_metrics), timer }),
             Err(error) => {
-                let metrics = &self.context().proposal_metrics;
-                metrics.finish(&timer, &Err(error.clone()));
+                self.context().proposal_metrics.finish(&timer, &Err(error.clone()));
                 Err(error)
             }
         }
@@ -430,8 +428,7 @@ impl<S: StateMachine> RaftNode<S> {
                 Ok(answer) => ready!(Pin::new(answer).poll(cx)).unwrap_or(Err(UNANSWERED)),
                 Err(refusal) => Err(ProposeError::clone(refusal)),
             };
-            let metrics = &self.context().proposal_metrics;
-            metrics.finish_as(&timer, &result, S::response_kind);
+            self.context().proposal_metrics.finish_as(&timer, &result, S::response_kind);
             Poll::Ready(result)
         })
     }

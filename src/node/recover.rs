@@ -199,8 +199,7 @@ impl SurvivingDirectory {
     /// This replica in its newest configuration.
     fn member(&self) -> Option<&MemberInfo> {
         let me = self.plan.replica;
-        let mut all = self.configuration.members();
-        let same = all.find(|member| member.replica == me);
+        let same = self.configuration.members().find(|member| member.replica == me);
         same.or_else(|| self.configuration.member(me.node))
     }
 }
@@ -211,8 +210,7 @@ pub(crate) fn is_blank(dir: &Path) -> Result<bool, RecoverError> {
     let files = Arc::new(DirReader::open(dir).map_err(RecoverError::of)?);
     let _lock = files.lock().map_err(RecoverError::of)?;
     let log = OfflineLog::read(&*files, false).map_err(RecoverError::of)?;
-    let snapshots = SnapshotFolder::new(&files).list();
-    let snapshots = snapshots.map_err(RecoverError::io("listing the snapshots"))?;
+    let snapshots = SnapshotFolder::new(&files).list().map_err(RecoverError::io("listing the snapshots"))?;
     Ok(log.verified.last.index == 0 && snapshots.is_empty())
 }
 

@@ -59,8 +59,7 @@ impl MemberSupport {
 
     /// The newest versions that any member supports.
     pub(crate) fn newest(&self) -> Option<Versions> {
-        let known = self.members.iter().filter_map(|(_, support)| *support);
-        known.map(|support| support.newest).reduce(Versions::highest)
+        self.members.iter().filter_map(|(_, support)| *support).map(|support| support.newest).reduce(Versions::highest)
     }
 
     /// Names the members that do not support `wanted`.
@@ -86,8 +85,7 @@ impl MemberSupport {
     /// Whether a follower whose log is below the level of large commands can tell that the cluster is too. If it sees
     /// no obstacle, the leader may have raised the level a moment ago.
     pub(crate) fn rules_out_large_commands(&self, log_is_current: bool) -> bool {
-        let mut members = self.members.iter();
-        let waits = members.any(|(_, support)| support.is_none_or(|support| support.holds));
+        let waits = self.members.iter().any(|(_, support)| support.is_none_or(|support| support.holds));
         log_is_current && (waits || self.without_large_commands().is_some())
     }
 

@@ -245,8 +245,7 @@ impl<S: StateMachine> Applier<S> {
             }
         }
         if !to_peers.is_empty() {
-            let inbox = &self.context.inbox;
-            inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
+            self.context.inbox.enqueue(|queues| queues.peer_answers.append(&mut to_peers));
         }
         let forwarded = &self.context.forwarded;
         let later = self.outcomes.drain(..);

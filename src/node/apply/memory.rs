@@ -44,8 +44,7 @@ impl Memory {
                 let cached = ["active_file", "inactive_file"].map(|list| number(&stat, &format!("{prefix}{list}")));
                 Some(limit.saturating_sub(usage.saturating_sub(cached.iter().flatten().sum())))
             };
-            let all = Path::new(own.unwrap_or_default().1).ancestors();
-            free = all.filter_map(room).fold(free, u64::min);
+            free = Path::new(own.unwrap_or_default().1).ancestors().filter_map(room).fold(free, u64::min);
         }
         let heap = number(&status, "RssAnon:").or_else(|| number(&status, "VmRSS:"))? << 10;
         Some(Self { free, heap })

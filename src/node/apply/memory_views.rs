@@ -192,8 +192,7 @@ impl<V> MemoryViews<V> {
     /// The number of readers that wait, exactly.
     pub(crate) fn waiting(&self) -> usize {
         let readers = self.readers();
-        let waiting = readers.waiting.iter();
-        waiting.filter(|reader| !reader.has_left()).count()
+        readers.waiting.iter().filter(|reader| !reader.has_left()).count()
     }
 
     /// Gives the view to the readers that wait, and to later ones. Returns the previous view.

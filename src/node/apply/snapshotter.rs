@@ -191,10 +191,7 @@ impl<F: Files> Snapshotter<F> {
                 let done = self.folder.name_written(stored.last);
                 self.written(done, stored, Step::SyncNames)
             }
-            Step::SyncNames(stored) => {
-                let done = self.folder.sync_names();
-                Some(SnapshotEvent::Written(done.map(|()| stored)))
-            }
+            Step::SyncNames(stored) => Some(SnapshotEvent::Written(self.folder.sync_names().map(|()| stored))),
             Step::CheckReceived(from, id) => self.check_received(from, id),
             Step::SyncReceived(inbound) => {
                 let done = self.receiver.sync();

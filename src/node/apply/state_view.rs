@@ -42,8 +42,7 @@ impl<S: StateMachine> CurrentState<S> {
 
     /// Makes a view of a state in memory, unless the state machine panics.
     pub(super) fn try_view(&self) -> Result<View<S::View>, ApplyError> {
-        let view = catch_unwind(AssertUnwindSafe(|| self.view()));
-        view.map_err(|panic| failed_after(self.at.index, &panic))
+        catch_unwind(AssertUnwindSafe(|| self.view())).map_err(|panic| failed_after(self.at.index, &panic))
     }
 
     /// Opens a view of a store. If that fails, only this reader is refused: a shortage of file descriptors, for

@@ -38,8 +38,7 @@ fn with_store<D: StoreControl + ?Sized, T>(
     work: impl FnOnce(&mut D) -> Result<T, StoreError>,
 ) -> Result<T, StoreFailure> {
     let store = store.ok_or(StoreFailure::NotOnDisk)?;
-    let done = catch_unwind(AssertUnwindSafe(|| work(store)));
-    let done = done.unwrap_or_else(|panic| Err(panic_text(&panic).into()));
+    let done = catch_unwind(AssertUnwindSafe(|| work(store))).unwrap_or_else(|panic| Err(panic_text(&panic).into()));
     done.map_err(|why| {
         if why.is::<TemporaryError>() {
             return StoreFailure::Temporary(describe(&why));

@@ -92,8 +92,7 @@ impl Progress {
         let skipped = <[U64]>::ref_from_bytes(skipped).map_err(|_| DAMAGED)?;
         let configuration = records.remove(&CONFIGURATION).ok_or(DAMAGED)?;
         let (index, payload) = U64::read_from_prefix(&configuration).map_err(|_| DAMAGED)?;
-        let sessions = Sessions::from_records(limits, fixed.leaderless_us.get(), records);
-        let sessions = sessions.ok_or(DAMAGED)?;
+        let sessions = Sessions::from_records(limits, fixed.leaderless_us.get(), records).ok_or(DAMAGED)?;
         if sessions.digest() != fixed.sessions_digest.get() || index != fixed.configuration_index {
             return Err(DAMAGED);
         }

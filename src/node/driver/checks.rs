@@ -19,8 +19,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(paused) = self.health.speed.note_wakeup(now.mono, heartbeat) else {
             return;
         };
-        let incidents = &mut self.health.incidents;
-        incidents.note_pause(&self.core, now.mono, paused);
+        self.health.incidents.note_pause(&self.core, now.mono, paused);
         if self.log.oldest_unsynced().is_some() {
             self.health.disk.excuse(paused);
         }

@@ -164,8 +164,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
             published.syncs = self.log.counters().syncs;
             published.log_start = self.core.log_start();
             published.repairing = self.core.is_repairing();
-            let stopped_at = self.core.quarantined();
-            published.stopped_at = stopped_at.filter(|_| !self.core.failed());
+            published.stopped_at = self.core.quarantined().filter(|_| !self.core.failed());
             published.snapshot = self.snapshots.newest();
             published.snapshots = self.snapshots.counters();
             published.stopping = self.stopping;

@@ -221,8 +221,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let core = &self.core;
         let shown = self.context.published();
         let members = core.configuration().into_iter().flat_map(|configuration| configuration.members());
-        let nodes = members.map(|member| member.replica.node);
-        let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
+        let peers = members.map(|member| member.replica.node).filter_map(|node| Some((node, core.peer(node)?)));
         let listed = self.membership.listed.iter().filter(|_| core.configuration().is_none());
         let connected = |node| core.peer(node).is_some_and(|peer| peer.connected);
         let listed = listed.map(|peer| (peer.node, &peer.address, connected(peer.node)));

@@ -197,8 +197,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
     /// stopped a moment before.
     fn begin_change(&mut self, now: Now, mut request: ChangeRequest) {
         self.take_levels_from_hellos(&mut request.changes);
-        let refusal = self.change_refusal(&request.changes);
-        if let Some(why) = refusal.or_else(|| self.refuse_early_skip(now)) {
+        if let Some(why) = self.change_refusal(&request.changes).or_else(|| self.refuse_early_skip(now)) {
             return request.reply.send(Err(why));
         }
         if now.mono < request.at + HELLO_WAIT && self.lacks_hello(&request.changes) {

@@ -196,8 +196,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         }
         if protocol_log::is_notable(&message) {
             protocol_log::received(self.context.me.node, from.node, &message);
-            let incidents = &mut self.health.incidents;
-            incidents.note_received(now.mono, from.node, &message);
+            self.health.incidents.note_received(now.mono, from.node, &message);
         }
         let summary = EntrySummary {
             first: entries.first(),

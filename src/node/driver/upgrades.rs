@@ -38,8 +38,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         if self.core.leader().is_none() || in_force.is_none_or(|version| version >= machine) {
             return Err(self.refusal());
         }
-        let members = self.member_support();
-        Err(members.refusal(Versions { machine, ..current }, current).into())
+        Err(self.member_support().refusal(Versions { machine, ..current }, current).into())
     }
 
     /// Whether this node may neither append nor forward a large command now. Ask at the last moment, since a rise that

@@ -91,8 +91,7 @@ impl<S> RaftNode<S> {
         let over_quic = self.transport().into_iter().flat_map(|transport| transport.blank_nodes());
         let in_process = self.context().hub.iter();
         let blank = over_quic.chain(in_process.flat_map(|hub| hub.blank_nodes(self.id())));
-        let waiting = blank.filter(|(replica, _)| !known(*replica));
-        waiting.map(|(who, facts)| member_info(who, &facts)).collect()
+        blank.filter(|(replica, _)| !known(*replica)).map(|(who, facts)| member_info(who, &facts)).collect()
     }
 
     /// Makes every state machine skip the committed entry `index`: a command that the state machines of a majority,
@@ -186,8 +185,7 @@ impl<S> RaftNode<S> {
             // The connection to a leader ends with its removal, before it can answer.
             Err(ChangeError::Unknown) => {
                 let is_done = |at, now: &Configuration| at > before && Some(now) == wanted.as_ref();
-                let done = self.await_members(end, is_done).await;
-                done.ok_or(ChangeError::Unknown)
+                self.await_members(end, is_done).await.ok_or(ChangeError::Unknown)
             }
             Err(refusal) => Err(refusal),
         }

@@ -111,15 +111,13 @@ impl<S: StateMachine> RaftNode<S> {
             Some(session) => session,
             None => {
                 let taking = self.inner.sessions.take(open, pause_after);
-                let taken = tokio::time::timeout(attempts.left(), taking).await;
-                taken.unwrap_or(Err(refusal))?
+                tokio::time::timeout(attempts.left(), taking).await.unwrap_or(Err(refusal))?
             }
         };
         // A follower that has just started may not know yet which commands the cluster's version allows.
         let opened_at = session.at().session;
         if self.applied_index() < opened_at {
-            let applied = self.wait_applied(opened_at, attempts.left()).await;
-            applied.map_err(|error| match error {
+            self.wait_applied(opened_at, attempts.left()).await.map_err(|error| match error {
                 WaitError::Deadline { .. } => ProposeError::Deadline,
                 WaitError::Stopped => ProposeError::ShuttingDown,
             })?;

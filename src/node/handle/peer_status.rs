@@ -63,8 +63,7 @@ impl<S> RaftNode<S> {
         let queried: Vec<_> = queried.collect();
         let mut all = vec![member(self.id(), Answer::Status(mine))];
         for (node, answer) in queried {
-            let heard = timeout_at(until, answer).await;
-            let heard = heard.ok().and_then(Result::ok);
+            let heard = timeout_at(until, answer).await.ok().and_then(Result::ok);
             let silent = || Answer::Unreachable(NO_ANSWER.to_owned());
             all.push(member(node, heard.map_or_else(silent, status)));
         }

@@ -182,8 +182,7 @@ impl UntypedPipeline {
         let permits = Arc::clone(&self.node.context().forward_permits);
         let permit = permits.acquire_many_owned(len.div_ceil(FORWARD_GRAIN).clamp(1, MAX_FORWARDS_IN_FLIGHT) as u32);
         // The semaphore is never closed. Without a permit the time is over.
-        let permit = tokio::time::timeout_at(end, permit).await;
-        let permit = permit.ok().and_then(Result::ok);
+        let permit = tokio::time::timeout_at(end, permit).await.ok().and_then(Result::ok);
         let deadline = Some(end.saturating_duration_since(Instant::now()));
         let options = ProposeOptions { deadline, ..options };
         self.propose(at, kind, payload, options, permit, awaits_local_apply);
@@ -216,8 +215,7 @@ impl UntypedPipeline {
         proposal.awaits_local_apply = awaits_local_apply;
         proposal.trace = trace;
         proposal.position = (!at.unordered).then(|| StreamPosition::next_of(&self.stream));
-        let position = proposal.position.as_ref();
-        if position.is_some_and(StreamPosition::is_overtaking) {
+        if proposal.position.as_ref().is_some_and(StreamPosition::is_overtaking) {
             proposal.answer(Err(ProposeError::Overtaking));
         } else if let Some(error) = invalid {
             proposal.answer(Err(error.into()));

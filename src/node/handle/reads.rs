@@ -74,8 +74,7 @@ impl<S: StateMachine> RaftNode<S> {
     /// # Errors
     /// See [`ReadError`]. Nothing was read.
     pub async fn read(&self, consistency: ReadConsistency) -> Result<Arc<Applied<S::View>>, ReadError> {
-        let deadline = None;
-        self.read_with(ReadOptions { consistency, deadline }).await
+        self.read_with(ReadOptions { consistency, deadline: None }).await
     }
 
     /// Reads the state as [`read`](Self::read) does, with a deadline of your choice.
@@ -98,8 +97,7 @@ impl<S> RaftNode<S> {
     /// The applied state, for a read that has [reached](Self::reach) its index.
     pub(crate) async fn open_view(&self, timeout: Duration) -> Result<Arc<Applied<AnyView>>, ReadError> {
         let opened = within(timeout, self.context().applied_untyped()).await;
-        let opened = opened.ok_or(ReadError::Deadline)?;
-        opened.map_err(|why| ReadError::Failed(why.to_string()))
+        opened.ok_or(ReadError::Deadline)?.map_err(|why| ReadError::Failed(why.to_string()))
     }
 
     /// Whether the holder of `view` may use it in place of one that it would [open](Self::open_view) now.
@@ -147,8 +145,7 @@ impl<S> RaftNode<S> {
             let applied = within(left, applied).await.ok_or(ReadError::Deadline)?;
             return applied.map_err(|why| ReadError::Failed(why.to_string()));
         }
-        let applied = self.wait_for_view(index, left, applied).await;
-        applied.map_err(|error| match error {
+        self.wait_for_view(index, left, applied).await.map_err(|error| match error {
             WaitError::Deadline { .. } => ReadError::Deadline,
             WaitError::Stopped => ReadError::Stopped,
         })

@@ -43,8 +43,7 @@ impl<S> RaftNode<S> {
     /// As [`propose`](Self::propose), and if there is no such session.
     pub async fn close_session(&self, session: LogIndex, options: ProposeOptions) -> Result<(), ProposeError> {
         let entry = SystemEntry::CloseSession(session);
-        let closed = self.submit_system(entry, options);
-        closed.await.map(drop)
+        self.submit_system(entry, options).await.map(drop)
     }
 
     /// Keeps an idle session open, as a command would.
@@ -53,8 +52,7 @@ impl<S> RaftNode<S> {
     /// As [`propose`](Self::propose), and if there is no such session. Safe to call again.
     pub async fn keep_session(&self, session: LogIndex, options: ProposeOptions) -> Result<(), ProposeError> {
         let entry = SystemEntry::KeepAlive(session);
-        let kept = self.submit_system(entry, options);
-        kept.await.map(drop)
+        self.submit_system(entry, options).await.map(drop)
     }
 
     /// Queues an entry at once. The future returns its index, and does not keep the node open.

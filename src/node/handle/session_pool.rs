@@ -34,8 +34,7 @@ pub(crate) struct SessionId {
 
 impl From<LogIndex> for SessionId {
     fn from(index: LogIndex) -> Self {
-        let founding = None;
-        Self { index, founding }
+        Self { index, founding: None }
     }
 }
 

@@ -119,8 +119,7 @@ impl<S> RaftNode<S> {
 
     /// The feature level that this node knows to be committed; 0 without a configuration.
     pub(crate) fn committed_level(&self) -> u32 {
-        let committed = self.context().published().versions();
-        committed.map_or(0, |versions| versions.level)
+        self.context().published().versions().map_or(0, |versions| versions.level)
     }
 
     /// Refuses a command whose `needed` feature level would stop the members which still run an older release.

@@ -150,8 +150,7 @@ impl Fingerprints {
         if context.machine.digest_tag == 0 {
             return work;
         }
-        let digests = core.digests_differ_in_upgrade();
-        context.advise(Check::Digests, digests.map(Finding::Digests));
+        context.advise(Check::Digests, core.digests_differ_in_upgrade().map(Finding::Digests));
         let compares = context.takes_fingerprints() && !facts.has_failed && !facts.is_stopping;
         let Some(members) = core.configuration().filter(|_| compares) else {
             return work;

@@ -279,8 +279,6 @@ pub(super) fn longest_election(core: &RaftCore) -> Micros {
 /// The other members, if this node leads.
 fn followers(core: &RaftCore) -> BTreeMap<NodeId, PeerProgress> {
     let led = core.configuration().filter(|_| core.is_leader());
-    let members = led.into_iter().flat_map(|configuration| configuration.members());
-    let nodes = members.map(|member| member.replica.node);
-    let peers = nodes.filter_map(|node| Some((node, core.peer(node)?)));
-    peers.collect()
+    let nodes = led.into_iter().flat_map(|configuration| configuration.members()).map(|member| member.replica.node);
+    nodes.filter_map(|node| Some((node, core.peer(node)?))).collect()
 }

@@ -147,8 +147,7 @@ impl Speed {
             commit: core.commit(),
             applied: core.applied(),
         };
-        let race = self.race.get_or_insert_default();
-        race.observe(facts.now, own, || core.applied_by_other_voters())
+        self.race.get_or_insert_default().observe(facts.now, own, || core.applied_by_other_voters())
     }
 
     /// Takes a sample if one is due, and then returns how slow the node is.

@@ -175,8 +175,7 @@ mod tests {
         });
         let seconds: Vec<_> = records.iter().map(|(second, _)| *second).collect();
         assert_eq!(seconds, [0, 1, 2, 3, 4, 5, 15, 35, 75, 155, 315]);
-        let changes = records.iter().map(|(_, record)| record.changes);
-        assert_eq!(changes.sum::<u32>(), 301);
+        assert_eq!(records.iter().map(|(_, record)| record.changes).sum::<u32>(), 301);
         let (_, last) = &records[10];
         assert_eq!((last.line, last.age), (300, 15 * SECOND));
     }

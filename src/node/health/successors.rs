@@ -21,8 +21,7 @@ impl Successors {
             return Vec::new();
         };
         self.0.retain(|node, _| members.member(*node).is_some());
-        let voters = members.incoming.iter().map(|voter| voter.replica.node);
-        voters.filter(|voter| *voter != core.me().node).collect()
+        members.incoming.iter().map(|voter| voter.replica.node).filter(|voter| *voter != core.me().node).collect()
     }
 
     /// Whether `voter` has room, if it has answered since the last call.

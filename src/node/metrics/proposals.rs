@@ -125,8 +125,7 @@ impl ProposalMetrics {
     }
 
     fn name(&self, command: usize) -> &'static str {
-        let mut names = self.machine.commands.iter().chain(&SYSTEM);
-        names.nth(command).copied().unwrap_or_default()
+        self.machine.commands.iter().chain(&SYSTEM).nth(command).copied().unwrap_or_default()
     }
 
     fn count(&self, command: usize, outcome: usize) {

@@ -135,10 +135,7 @@ impl ForwardedProposals {
 
     /// Takes the leader's answers. Returns the last entry that they report as applied.
     pub(crate) fn answered(&self, answers: impl Iterator<Item = LeaderAnswer>) -> Option<LogId> {
-        self.change(|inner| {
-            let applied = answers.filter_map(|answer| inner.take_answer(answer));
-            applied.max_by_key(|id| id.index)
-        })
+        self.change(|inner| answers.filter_map(|answer| inner.take_answer(answer)).max_by_key(|id| id.index))
     }
 
     /// Readers see all entries up to `last`, of which the applier had these outcomes.

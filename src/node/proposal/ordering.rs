@@ -158,8 +158,7 @@ impl PeerStreams {
 
     /// Streams with a proposal that waits here.
     pub(crate) fn held(&self) -> usize {
-        let streams = self.0.values();
-        streams.filter(|stream| Arc::strong_count(stream) > 1).count()
+        self.0.values().filter(|stream| Arc::strong_count(stream) > 1).count()
     }
 
     /// The position of a proposal that `from` forwarded; none if it is not the next of its stream.

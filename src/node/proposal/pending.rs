@@ -242,8 +242,7 @@ impl PendingProposals {
     pub(crate) fn trace(&self, first: LogIndex, last: LogIndex, mut update: impl FnMut(&mut Trace)) {
         let mut proposals = self.lock();
         let before = proposals.partition_point(|proposal| proposal.id.index < first);
-        let from = proposals.range_mut(before..);
-        for proposal in from.take_while(|proposal| proposal.id.index <= last) {
+        for proposal in proposals.range_mut(before..).take_while(|proposal| proposal.id.index <= last) {
             if let Some(trace) = &mut proposal.trace {
                 update(trace);
             }

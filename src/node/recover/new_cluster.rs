@@ -88,10 +88,8 @@ impl SurvivingDirectory {
     /// See [`Survivor::check`].
     pub(crate) fn check(&self, into: &Path, new: &NewCluster) -> Result<(), RecoverError> {
         new.check(self.plan.cluster, into)?;
-        let real = |path: &Path| {
-            let real = path.canonicalize();
-            real.map_err(RecoverError::io(format!("looking at {}", path.display())))
-        };
+        let real =
+            |path: &Path| path.canonicalize().map_err(RecoverError::io(format!("looking at {}", path.display())));
         if real(parent(into))?.starts_with(real(&self.plan.directory)?) {
             return Err(RecoverError::Within(into.to_owned()));
         }
@@ -164,8 +162,7 @@ impl SavedState<()> {
         pace: &mut Pace,
     ) -> Result<ReplicaId, RecoverError> {
         new.check(self.cluster, into)?;
-        let stored = state.stored_version();
-        let stored = stored.map_err(|why| RecoverError::State(why.to_string()))?;
+        let stored = state.stored_version().map_err(|why| RecoverError::State(why.to_string()))?;
         let mut versions = Versions::unpack(self.feature_level);
         versions.machine = stored.unwrap_or(versions.machine);
         let origin = Origin {
@@ -206,8 +203,7 @@ impl SavedState<()> {
 /// # Errors
 /// If `cluster` is not a cluster of one or has no such address, or if its directory exists or cannot be written.
 pub fn seed<S: StateMachine>(machine: S, cluster: &Cluster) -> Result<ReplicaId, RecoverError> {
-    let address = cluster.advertise.clone();
-    let address = address.unwrap_or_else(|| cluster.listen.to_string());
+    let address = cluster.advertise.clone().unwrap_or_else(|| cluster.listen.to_string());
     if !cluster.single {
         let why = "seed one node, with `Cluster::single`, and let the others join it";
         return Err(RecoverError::Member(why.to_owned()));
@@ -360,11 +356,9 @@ impl NewLog {
 
     /// Starts the log after the snapshot, and closes it.
     fn install(mut self, last: LogId) -> Result<(), RecoverError> {
-        let installed = self.log.install_snapshot(INSTALLED, 0, last);
-        installed.map_err(|error| RecoverError::Log(error.to_string()))?;
+        self.log.install_snapshot(INSTALLED, 0, last).map_err(|error| RecoverError::Log(error.to_string()))?;
         self.until(|new| new.durable >= INSTALLED)?;
-        let closed = self.log.close();
-        closed.map_err(|error| RecoverError::Log(error.to_string()))
+        self.log.close().map_err(|error| RecoverError::Log(error.to_string()))
     }
 
     fn until(&mut self, done: impl Fn(&Self) -> bool) -> Result<(), RecoverError> {
@@ -380,10 +374,8 @@ impl NewLog {
             if self.log.has_shortage() {
                 return Err(failed("descriptors or memory ran out".to_owned()));
             }
-            let event = self.events.recv();
-            let event = event.map_err(|_| failed("its threads have ended".to_owned()))?;
-            let handled = self.log.handle(event);
-            let id = handled.map_err(|error| failed(error.to_string()))?;
+            let event = self.events.recv().map_err(|_| failed("its threads have ended".to_owned()))?;
+            let id = self.log.handle(event).map_err(|error| failed(error.to_string()))?;
             self.durable = self.durable.max(id.unwrap_or(0));
         }
     }

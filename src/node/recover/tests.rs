@@ -39,8 +39,7 @@ impl Place {
         let cluster = Cluster::single(self.path(name), credentials);
         let snapshots =
             SnapshotOptions { every_entries: 30, times_last: 0, keep_tail_entries: 5, ..SnapshotOptions::default() };
-        let builder = builder().snapshots(snapshots);
-        let node = builder.start(RouterStateMachine::new(), cluster).await;
+        let node = builder().snapshots(snapshots).start(RouterStateMachine::new(), cluster).await;
         let node = node.expect("starts");
         while !node.is_leader() {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -164,8 +163,7 @@ async fn a_directory_in_use_damaged_or_without_state_is_refused() {
     assert!(!place.path("nothing").exists());
     let credentials = certificates().credentials(1).expect("credentials");
     let waits = Cluster::joining(place.path("blank"), credentials, ([127, 0, 0, 1], 0).into(), []);
-    let node = builder().start(RouterStateMachine::new(), waits).await;
-    node.expect("starts").shutdown().await;
+    builder().start(RouterStateMachine::new(), waits).await.expect("starts").shutdown().await;
     assert!(refusal(&place.path("blank")).contains("never a member"));
 }
 
@@ -237,8 +235,7 @@ fn by_hand(dir: &Path, entries: &[NewEntry], snapshot: Option<LogId>) {
         };
         let folder = SnapshotFolder::new(log.files());
         let blank = RouterStateMachine::new().freeze();
-        let written = folder.write(&head, blank, &mut |_| Ok(()));
-        written.expect("written");
+        folder.write(&head, blank, &mut |_| Ok(())).expect("written");
         folder.name_written(last).expect("named");
     }
     log.close().expect("closes");

@@ -109,8 +109,7 @@ fn needed_by_peers(core: &RaftCore, now: Micros, has_snapshot: bool) -> Option<L
         return None;
     }
     let alive = live_peers(core, now).filter(|(node, _)| has_snapshot || !core.needs_snapshot(*node));
-    let needs = alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index));
-    needs.min()
+    alive.map(|(_, peer)| peer.snapshot.unwrap_or(peer.match_index)).min()
 }
 
 /// The newest entry up to `covered` that raised the state machine's version, or 0 if the log shows none. Compaction

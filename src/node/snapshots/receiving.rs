@@ -215,8 +215,7 @@ impl Snapshots {
 
     /// The snapshot that only waits for the log.
     pub(crate) fn ready_to_install(&self) -> Option<SnapshotMark> {
-        let whole = self.receiving.whole.filter(|_| self.receiving.restored);
-        whole.map(|stored| stored.mark())
+        self.receiving.whole.filter(|_| self.receiving.restored).map(|stored| stored.mark())
     }
 
     /// The log starts after the received snapshot once `write` is durable.

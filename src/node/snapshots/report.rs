@@ -32,16 +32,13 @@ impl Snapshots {
     }
 
     fn copy_troubles(&self, store: &Store, now: Micros) -> Vec<String> {
-        let recipients = store.recipients.iter();
-        let sent = recipients.filter_map(|(node, recipient)| trouble(now, *node, recipient));
-        let refusal = self.incoming.refusal.iter();
-        let own = refusal.map(|why| format!("this node has no room for an export: {why}"));
+        let sent = store.recipients.iter().filter_map(|(node, recipient)| trouble(now, *node, recipient));
+        let own = self.incoming.refusal.iter().map(|why| format!("this node has no room for an export: {why}"));
         sent.chain(own).collect()
     }
 
     fn copy_progress(&self, store: &Store, now: Micros) -> Option<String> {
-        let recipients = store.recipients.iter();
-        let healthy = recipients.filter(|(node, peer)| trouble(now, **node, peer).is_none());
+        let healthy = store.recipients.iter().filter(|(node, peer)| trouble(now, **node, peer).is_none());
         let mut sentences = Vec::from_iter(healthy.map(|(node, peer)| describe(store, *node, peer)));
         if let Some(arrival) = &self.incoming.arrival {
             let progress = progress(arrival.received, arrival.size);

@@ -176,8 +176,7 @@ impl Snapshots {
             .filter(|(to, (stored, _))| core.snapshot_for(**to).is_none_or(|mark| mark != stored.mark()));
         let ended: Vec<_> = ended.map(|(to, (stored, _))| (*to, *stored)).collect();
         for (to, stored) in ended {
-            let has_it = core.peer(to);
-            let has_it = has_it.is_some_and(|peer| peer.match_index >= stored.last.index);
+            let has_it = core.peer(to).is_some_and(|peer| peer.match_index >= stored.last.index);
             self.transfers.ended(if has_it { Transfer::Sent } else { Transfer::GivenUp });
             self.sending.to.remove(&to);
             self.actions.push(Action::WantBulk(to, false));

@@ -297,8 +297,7 @@ impl NodeBuilder {
     /// If a setting, the directory, the credentials or the listener cannot be used. The message says what to do, and
     /// nothing on disk was damaged.
     pub async fn start<S: StateMachine>(self, state_machine: S, cluster: Cluster) -> Result<RaftNode<S>, StartError> {
-        let started = self.start_untyped(any_replica(state_machine), cluster);
-        started.await.map(AnyNode::into_typed)
+        self.start_untyped(any_replica(state_machine), cluster).await.map(AnyNode::into_typed)
     }
 
     /// As [`start`](Self::start), for any state machine.
@@ -322,8 +321,7 @@ impl NodeBuilder {
         cluster: Cluster,
         bind: impl FnOnce(TransportOptions, EventSink) -> Result<Bound<N>, TransportError> + Send + 'static,
     ) -> Result<RaftNode<S>, StartError> {
-        let started = self.start_bound(any_replica(state_machine), cluster, bind);
-        started.await.map(AnyNode::into_typed)
+        self.start_bound(any_replica(state_machine), cluster, bind).await.map(AnyNode::into_typed)
     }
 
     async fn start_bound<N: RaftNetwork>(
@@ -489,14 +487,12 @@ fn start_blocking<M: Medium, N: RaftNetwork>(
 }
 
 fn stored_members(restored: &Restored) -> Option<&Configuration> {
-    let newest = restored.recovered.configurations.last();
-    newest.map(|(_, members)| &**members)
+    restored.recovered.configurations.last().map(|(_, members)| &**members)
 }
 
 /// A dead connection is closed after three election timeouts. Elections do not depend on that.
 fn idle_timeout(config: &RaftConfig) -> Duration {
-    let timeout = Duration::from_millis(3 * config.election_timeout_max_ms);
-    timeout.clamp(Duration::from_millis(500), Duration::from_secs(10))
+    Duration::from_millis(3 * config.election_timeout_max_ms).clamp(Duration::from_millis(500), Duration::from_secs(10))
 }
 
 fn open_log<M: Medium>(
@@ -717,8 +713,7 @@ mod tests {
         }
         valid = valid.log(LogOptions { segment_bytes: 9 << 20, allow_unsupported_fs: true, ..LogOptions::default() });
         let builder = valid.digest_every(0).lease_reads(1000);
-        let node = builder.start(DefaultStateMachine::new(), cluster).await;
-        let node = node.expect("starts");
+        let node = builder.start(DefaultStateMachine::new(), cluster).await.expect("starts");
         let leased = async {
             while node.context().lease_index(|| 0).is_none() {
                 tokio::time::sleep(REPLAY_POLL).await;

@@ -34,8 +34,7 @@ impl NodeBuilder {
             segment_bytes: if self.large_commands { limits::TWO_LARGE_FRAMES as u64 } else { 8 << 20 },
             ..LogOptions::default()
         };
-        let builder = self.log(smallest);
-        Box::pin(builder.start_on(replica, cluster, open, attach))
+        Box::pin(self.log(smallest).start_on(replica, cluster, open, attach))
     }
 }
 

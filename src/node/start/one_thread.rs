@@ -175,6 +175,5 @@ fn address(node: NodeId) -> String {
 
 fn listed(node: NodeId, nodes: NodeId) -> Vec<PeerAddress> {
     let others = (1..=nodes).filter(|other| *other != node);
-    let listed = others.map(|node| PeerAddress { node, incarnation: None, address: address(node) });
-    listed.collect()
+    others.map(|node| PeerAddress { node, incarnation: None, address: address(node) }).collect()
 }

@@ -144,8 +144,7 @@ fn recovered<M: Medium>(
     knows_level: u32,
 ) -> Result<Recovered, ReplicaRestoreError> {
     let read = |index: LogIndex, payload: &[u8]| {
-        let read = Configuration::decode(payload);
-        let read = read.map_err(|why| ReplicaRestoreError::Configuration { index, why })?;
+        let read = Configuration::decode(payload).map_err(|why| ReplicaRestoreError::Configuration { index, why })?;
         Ok::<_, ReplicaRestoreError>((index, Arc::new(read)))
     };
     let mut configurations = Vec::new();
@@ -156,8 +155,7 @@ fn recovered<M: Medium>(
     if stored.is_some() {
         configurations.push(read(*known, payload)?);
     }
-    let in_log = log.configurations();
-    for entry in in_log.iter().filter(|entry| entry.id.index > *known) {
+    for entry in log.configurations().iter().filter(|entry| entry.id.index > *known) {
         configurations.push(read(entry.id.index, &entry.payload)?);
     }
     // The versions of the first configuration are no rise.

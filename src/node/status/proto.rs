@@ -38,11 +38,13 @@ impl NodeContext {
         let commit_index = self.commit_index();
         let transport = self.transport.as_ref();
         let published: PublishedStatus = self.published().clone();
-        let advice = published.all_advice().into_iter();
-        let advice = advice.chain(self.other_addresses(&published));
-        let advice = advice.chain(self.wrong_addresses(&published));
-        let advice = advice.chain(self.contested_members(&published));
-        let advice = advice.chain(self.may_be_stranded(&published).then(|| STRANDED.to_owned()));
+        let advice = published
+            .all_advice()
+            .into_iter()
+            .chain(self.other_addresses(&published))
+            .chain(self.wrong_addresses(&published))
+            .chain(self.contested_members(&published))
+            .chain(self.may_be_stranded(&published).then(|| STRANDED.to_owned()));
         NodeStatus {
             id: self.me,
             cluster: self.cluster,
@@ -233,10 +235,8 @@ fn certificates(ends: Vec<(String, u64)>, now: i64) -> Vec<proto::CertificateEnd
 
 /// A row for each connection that the node dials, open or not, and for each that it accepted from the peer.
 fn links(peer: &PeerTransport) -> Vec<proto::PeerLink> {
-    let live = |class: LinkClass, dialled: bool| {
-        let mut links = peer.links.iter();
-        links.find(|link| link.class == class && link.dialled == dialled)
-    };
+    let live =
+        |class: LinkClass, dialled: bool| peer.links.iter().find(|link| link.class == class && link.dialled == dialled);
     let dialled = peer.dialled.iter().map(|of| {
         let mut row = live(of.class, true).map_or_else(proto::PeerLink::default, figures);
         wanted(&mut row, of);
@@ -287,8 +287,7 @@ fn frames(peer: &PeerTransport) -> Vec<proto::FrameCount> {
 }
 
 fn reasons(counts: &[(&'static str, u64)]) -> Vec<proto::ReasonCount> {
-    let counts = counts.iter();
-    counts.map(|&(reason, count)| proto::ReasonCount { reason: reason.to_owned(), count }).collect()
+    counts.iter().map(|&(reason, count)| proto::ReasonCount { reason: reason.to_owned(), count }).collect()
 }
 
 #[cfg(test)]

@@ -36,8 +36,7 @@ impl<S: StateMachine> DynReplica for ReplicaState<S> {
     }
 
     fn replay(&mut self, entry: EntryRef<'_>, before_us: Micros) -> Result<(), EntryError> {
-        let applied = self.apply(entry, before_us, &mut Changes::disabled());
-        applied.map(drop)
+        self.apply(entry, before_us, &mut Changes::disabled()).map(drop)
     }
 
     fn into_view(self: Box<Self>, applied: (LogId, Micros)) -> (Arc<dyn DynView>, NewApplier) {

@@ -38,8 +38,7 @@ impl AnyView {
     }
 
     fn applied<V: 'static>(&self) -> &Applied<V> {
-        let applied = self.0.downcast_ref();
-        applied.expect("a node has one type of view")
+        self.0.downcast_ref().expect("a node has one type of view")
     }
 }
 

@@ -222,8 +222,7 @@ impl Topics {
             }
         }
         let topics = &mut self.topics;
-        let touched = self.touched.drain(..);
-        let woken = touched.filter_map(|id| {
+        let woken = self.touched.drain(..).filter_map(|id| {
             let topic = topics.get_mut(&id)?;
             topic.push(segment, most);
             Some(Arc::clone(&topic.news))
@@ -245,15 +244,16 @@ impl Topics {
 
     /// Drops everything that waits. Returns whom to wake.
     pub(super) fn clear(&mut self) -> Vec<Arc<Notify>> {
-        let each = self.topics.values_mut();
-        each.map(|topic| {
-            topic.base += topic.waiting.len() as u64;
-            topic.cleared = topic.base;
-            topic.waiting.clear();
-            topic.bytes = 0;
-            Arc::clone(&topic.news)
-        })
-        .collect()
+        self.topics
+            .values_mut()
+            .map(|topic| {
+                topic.base += topic.waiting.len() as u64;
+                topic.cleared = topic.base;
+                topic.waiting.clear();
+                topic.bytes = 0;
+                Arc::clone(&topic.news)
+            })
+            .collect()
     }
 
     /// Whether the next segment at `position` was dropped.
@@ -445,8 +445,7 @@ mod tests {
             let nth = random.below(7) as usize;
             match (random.below(20), all.get_mut(nth)) {
                 (0..=5, _) => {
-                    let keys = ["/a1", "/a2", "/b1"].into_iter();
-                    let keys: Vec<_> = keys.filter(|_| random.chance(400)).collect();
+                    let keys: Vec<_> = ["/a1", "/a2", "/b1"].into_iter().filter(|_| random.chance(400)).collect();
                     topics.publish(number, &mut changes(&keys), MOST);
                     all.iter_mut().for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
                 }

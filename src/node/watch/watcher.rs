@@ -145,11 +145,7 @@ impl ChangedEntry {
     pub fn changes(&self) -> impl ExactSizeIterator<Item = Change<'_>> {
         let nothing =
             Change { index: self.index, time_us: self.time_us, key: "".into(), value: None, cause: Cause::Command };
-        let each = self.which.iter();
-        each.map(move |nth| {
-            let change = self.segment.get(*nth as usize);
-            change.unwrap_or_else(|| nothing.clone())
-        })
+        self.which.iter().map(move |nth| self.segment.get(*nth as usize).unwrap_or_else(|| nothing.clone()))
     }
 }
 

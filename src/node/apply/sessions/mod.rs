@@ -127,8 +127,7 @@ impl Sessions {
         if !self.unhashed.is_empty() {
             return self.open.iter().map(hash).fold(clock, u128::wrapping_add);
         }
-        let current = self.current.and_then(|id| self.open.get_key_value(&id));
-        let current = current.map_or(0, hash);
+        let current = self.current.and_then(|id| self.open.get_key_value(&id)).map_or(0, hash);
         self.records.wrapping_add(current).wrapping_add(clock)
     }
 

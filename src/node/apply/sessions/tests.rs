@@ -21,8 +21,7 @@ fn send(table: &mut Sessions, time_us: Micros, at: InSession, answer: &'static s
 }
 
 fn apply(table: &mut Sessions, time_us: Micros, at: InSession, answer: Option<&[u8]>) -> Verdict {
-    let verdict = table.apply(time_us, at, true, || Ok::<_, ()>(answer.map(Vec::from)));
-    verdict.expect("it is applied")
+    table.apply(time_us, at, true, || Ok::<_, ()>(answer.map(Vec::from))).expect("it is applied")
 }
 
 fn repeat(answer: &'static str) -> Verdict {
@@ -43,8 +42,7 @@ fn assert_sound(table: &Sessions) {
     }
     assert_eq!(anew.bytes, table.bytes);
     let none = Sessions::new(table.limits);
-    let records = table.changes_since(&none);
-    let records = records.map(|(session, record)| (session, record.expect("none is removed")));
+    let records = table.changes_since(&none).map(|(session, record)| (session, record.expect("none is removed")));
     let stored = Sessions::from_records(table.limits, table.leaderless_us(), records.collect());
     assert_eq!(stored.expect("its own records").encode(), bytes);
 }

@@ -41,8 +41,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
                 }
             }
             let differs = |listed: &&PeerAddress| {
-                let mut known = addresses.iter();
-                known.any(|peer| peer.node == listed.node && peer.address != listed.address)
+                addresses.iter().any(|peer| peer.node == listed.node && peer.address != listed.address)
             };
             moved = self.membership.listed.iter().filter(differs).cloned().collect();
             addresses
@@ -64,8 +63,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
 
     /// This node as the configuration in force has it.
     pub(in crate::node::driver) fn own_entry(&self) -> Option<&MemberInfo> {
-        let mut members = self.core.configuration()?.members();
-        members.find(|member| member.replica == self.context.me)
+        self.core.configuration()?.members().find(|member| member.replica == self.context.me)
     }
 
     /// At the start and after each change of the configuration: ends the offer once an operator or the leader changed
@@ -124,8 +122,7 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let Some(current) = self.core.configuration() else {
             return;
         };
-        let moved = self.network.moved_peers().into_iter();
-        let moved = moved.filter_map(|(who, facts)| {
+        let moved = self.network.moved_peers().into_iter().filter_map(|(who, facts)| {
             let member = current.members().find(|member| member.replica == who)?;
             (member.peer_address != facts.peer_address).then(|| at_new_address(member, facts))
         });

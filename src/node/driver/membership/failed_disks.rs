@@ -61,9 +61,8 @@ impl<M: Medium, N: RaftNetwork> Driver<M, N> {
         let waited = now.mono.saturating_sub(at);
         let answer_time = self.core.time_for_voters();
         let limit = self.core.time_to_store(now.mono);
-        let voters = self.core.configuration().into_iter();
-        let voters = voters.flat_map(|current| &current.incoming).map(|voter| voter.replica.node);
-        let voters: Vec<_> = voters.collect();
+        let voters = self.core.configuration().into_iter().flat_map(|current| &current.incoming);
+        let voters: Vec<_> = voters.map(|voter| voter.replica.node).collect();
         let mut failed = Vec::new();
         let mut doubtful = Vec::new();
         for &node in &voters {

@@ -240,8 +240,7 @@ impl Passing {
             if self.tokens / TOKENS_PER_PASS < reserved.saturating_add(work) {
                 continue;
             }
-            let allowed = urgent.first_position(&late.command);
-            let allowed = allowed.max(groups.first_position(&late.command));
+            let allowed = urgent.first_position(&late.command).max(groups.first_position(&late.command));
             // A busy proposer also leaves room behind it, since a command with a similar deadline cannot pass it.
             let limit = late.limit - u64::from(is_busy) * deadline_tolerance(late.limit);
             // Those that have passed in this check count as if they were all at the front.
@@ -345,8 +344,7 @@ impl Groups {
 
     fn first_position(&self, command: &PendingProposal) -> usize {
         let groups = groups_of(command.proposer.stays_behind(), command);
-        let ends = groups.filter_map(|group| Some(self.0.get(&group)?.end));
-        ends.max().unwrap_or(0)
+        groups.filter_map(|group| Some(self.0.get(&group)?.end)).max().unwrap_or(0)
     }
 }
 

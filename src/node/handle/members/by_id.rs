@@ -131,8 +131,7 @@ async fn pursue(node: AnyNode, goal: Goal, deadline: Duration) -> Result<(), Mem
         }
         Ok(())
     };
-    let ended = timeout(deadline, rounds).await;
-    ended.unwrap_or_else(|_| Err(call.why_late()))
+    timeout(deadline, rounds).await.unwrap_or_else(|_| Err(call.why_late()))
 }
 
 impl Call {
@@ -252,8 +251,7 @@ impl Call {
 
     fn reaches(&self, node: NodeId) -> bool {
         let status = self.node.context().published();
-        let mut peers = status.peers.iter();
-        node == self.node.id() || peers.any(|(id, peer)| *id == node && peer.connected)
+        node == self.node.id() || status.peers.iter().any(|(id, peer)| *id == node && peer.connected)
     }
 
     /// Waits until a majority of `voters` serve and have applied entry `index`. Each is asked at its own pace, so that

@@ -106,16 +106,14 @@ impl Incarnations {
 
     fn replace(&mut self, node: NodeId, members: &Configuration, waiting: &[Waiting]) -> Outcome<Step> {
         self.check_not_removed(node, members)?;
-        let mut voters = members.incoming.iter();
-        let Some(old) = voters.find(|voter| voter.replica.node == node) else {
+        let Some(old) = members.incoming.iter().find(|voter| voter.replica.node == node) else {
             return Err(MembersError::Refused(ChangeError::Invalid(
                 "no voter has that id: remove a lost learner with `remove_member`, and add a new node with \
                  `add_learner` or `set_voters`",
             )));
         };
         let voter = old.replica;
-        let mut promotions = members.promotions.iter();
-        if promotions.any(|promotion| promotion.replaces == voter && promotion.learner.node != node) {
+        if members.promotions.iter().any(|promotion| promotion.replaces == voter && promotion.learner.node != node) {
             return Err(MembersError::ReplacementPending(node));
         }
         let successor = find(&members.learners, node);
@@ -162,8 +160,7 @@ impl Incarnations {
     fn missing(&mut self, node: NodeId, members: &Configuration, waiting: &[Waiting]) -> Outcome<Option<MemberInfo>> {
         self.check_not_removed(node, members)?;
         let Some(member) = members.member(node) else {
-            let new = self.waiting(node, waiting)?;
-            return new.ok_or(MembersError::NotWaiting(node)).map(Some);
+            return self.waiting(node, waiting)?.ok_or(MembersError::NotWaiting(node)).map(Some);
         };
         self.keep_to(member.replica)?;
         if waiting.iter().any(|new| new.info.replica.node == node) {
@@ -209,8 +206,7 @@ fn changes(changes: impl IntoIterator<Item = Change>) -> Step {
 }
 
 fn find(members: &[MemberInfo], node: NodeId) -> Option<ReplicaId> {
-    let mut replicas = members.iter().map(|member| member.replica);
-    replicas.find(|replica| replica.node == node)
+    members.iter().map(|member| member.replica).find(|replica| replica.node == node)
 }
 
 #[cfg(test)]

@@ -71,8 +71,7 @@ mod tests {
         campaigns.note_reply(2, round, VoteReason::LogBehind);
         campaigns.note_reply(3, round - 1, VoteReason::Granted);
         campaigns.observe(look, false);
-        let record = campaigns.subject.take_due(look.now)?;
-        Some(record.line)
+        Some(campaigns.subject.take_due(look.now)?.line)
     }
 
     #[test]

@@ -54,8 +54,7 @@ mod tests {
         let mut catch_up = CatchUp::default();
         let mut observe = |ms, needs_snapshot, match_index, commit| {
             catch_up.observe(Look::at(ms), 2, needs_snapshot, match_index, commit);
-            let record = catch_up.subject.take_due(ms * 1000)?;
-            Some(record.line)
+            Some(catch_up.subject.take_due(ms * 1000)?.line)
         };
         assert_eq!(observe(0, true, 0, 100), Some(Line::NeedsSnapshot { peer: 2 }));
         assert_eq!(observe(100, true, 0, 200), None);

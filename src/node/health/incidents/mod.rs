@@ -175,13 +175,11 @@ impl Incidents {
     fn observe_followers(&mut self, core: &RaftCore, look: Look) {
         for peer in core.tracked() {
             let follower = self.followers.entry(peer.node).or_default();
-            let contact = &mut follower.contact;
-            let answers = contact.observe(look, peer.node, peer.answered_at, peer.allowance);
+            let answers = follower.contact.observe(look, peer.node, peer.answered_at, peer.allowance);
             // A member that is down has its own line, whatever it lacks.
             if answers && core.is_leader() {
                 let needs = peer.sending == Sending::Snapshot || core.needs_snapshot(peer.node);
-                let catch_up = &mut follower.catch_up;
-                catch_up.observe(look, peer.node, needs, peer.match_index, core.commit());
+                follower.catch_up.observe(look, peer.node, needs, peer.match_index, core.commit());
             }
         }
     }
@@ -216,8 +214,7 @@ impl Incidents {
 
     #[cold]
     fn log_changes(&mut self, core: &RaftCore) {
-        let configurations = core.configurations().iter();
-        for (index, configuration) in configurations.filter(|(index, _)| *index <= core.commit()) {
+        for (index, configuration) in core.configurations().iter().filter(|(index, _)| *index <= core.commit()) {
             for change in self.changes.note(core.me(), *index, configuration) {
                 change.log(core.me().node, core.leader(), core.term(), *index);
                 // A member with the same id may be added later, and has its own history.
@@ -231,8 +228,7 @@ impl Incidents {
 fn asks_for_vote(core: &RaftCore, node: NodeId) -> bool {
     let campaigns = matches!(core.role(), RaftRole::PreCandidate | RaftRole::Candidate);
     let is_voter = core.configuration().is_some_and(|configuration| {
-        let mut voters = configuration.incoming.iter().chain(&configuration.outgoing);
-        voters.any(|voter| voter.replica.node == node)
+        configuration.incoming.iter().chain(&configuration.outgoing).any(|voter| voter.replica.node == node)
     });
     campaigns && is_voter
 }
