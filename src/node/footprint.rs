@@ -116,7 +116,7 @@ fn a_store_is_measured_with_its_directories_unless_it_has_links_or_many_files() 
 #[cfg(test)]
 #[test]
 fn the_size_of_a_store_counts_only_during_an_export() {
-    let reserve = |it: &Footprint| it.reserve(8 << 20, 100 << 20) >> 20;
+    let reserve = |footprint: &Footprint| footprint.reserve(8 << 20, 100 << 20) >> 20;
     let mut footprint = Footprint { segment_bytes: 8 << 20, ..Footprint::default() };
     assert_eq!(reserve(&footprint), 400 + 100 + 300 + 32);
     footprint.on_disk = true;

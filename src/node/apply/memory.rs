@@ -67,8 +67,8 @@ fn the_tightest_limit_counts_and_cached_pages_are_free() {
             ("/proc/self/cgroup", "4:memory:/outside\n0::/pod/app"),
         ];
         let read = |path: &Path| {
-            let file = always.iter().chain(more).find(|it| Path::new(it.0) == path);
-            file.map_or("", |it| it.1).to_owned()
+            let file = always.iter().chain(more).find(|file| Path::new(file.0) == path);
+            file.map_or("", |file| file.1).to_owned()
         };
         Memory::from_files(read).expect("known").free
     };

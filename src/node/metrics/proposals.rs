@@ -202,7 +202,7 @@ mod tests {
             let json = serde_json::to_value(&command).expect("prints");
             let name = match &json {
                 serde_json::Value::String(name) => name,
-                fields => fields.as_object().and_then(|it| it.keys().next()).expect("a name"),
+                fields => fields.as_object().and_then(|object| object.keys().next()).expect("a name"),
             };
             let nth = RouterStateMachine::command_kind(&command);
             assert_eq!(RouterStateMachine::COMMANDS[nth], name);

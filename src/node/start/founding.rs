@@ -196,11 +196,11 @@ mod tests {
     fn only_the_founder_of_a_cluster_that_has_never_grown_yields() {
         let yields = |core| yields_to_claims(&core, &MemoryDisk::new());
         assert!(yields(running(OWN, |_| ())));
-        assert!(yields(running(OWN, |it| it.learners.push(member(2)))));
+        assert!(yields(running(OWN, |members| members.learners.push(member(2)))));
         assert!(!yields(running(OTHER, |_| ())));
-        assert!(!yields(running(OWN, |it| it.incoming.push(member(2)))));
-        assert!(!yields(running(OWN, |it| it.outgoing.push(member(2)))));
-        assert!(!yields(running(OWN, |it| it.tombstones.push(member(2).replica))));
+        assert!(!yields(running(OWN, |members| members.incoming.push(member(2)))));
+        assert!(!yields(running(OWN, |members| members.outgoing.push(member(2)))));
+        assert!(!yields(running(OWN, |members| members.tombstones.push(member(2).replica))));
     }
 
     /// With a raised term the core would take the node for the leader of an established cluster.

@@ -447,7 +447,7 @@ mod tests {
                 (0..=5, _) => {
                     let keys: Vec<_> = ["/a1", "/a2", "/b1"].into_iter().filter(|_| random.chance(400)).collect();
                     topics.publish(number, &mut changes(&keys), MOST);
-                    all.iter_mut().for_each(|it: &mut Watcher| it.add(number, &keys, MOST));
+                    all.iter_mut().for_each(|watcher: &mut Watcher| watcher.add(number, &keys, MOST));
                 }
                 (_, None) => {
                     let prefixes = random.pick(&FILTERS).expect("one");
@@ -469,7 +469,7 @@ mod tests {
                     }
                 }
                 (_, Some(Watcher(at, _, Some(queue)))) => {
-                    assert_eq!(take(&mut topics, at), queue.pop_front().map(|it| it.0));
+                    assert_eq!(take(&mut topics, at), queue.pop_front().map(|queued| queued.0));
                 }
                 _ => {}
             }
@@ -478,14 +478,14 @@ mod tests {
                 assert_eq!(topics.is_behind(*id, *position), queue.is_none());
             }
             for (id, topic) in &topics.topics {
-                assert_eq!(topic.bytes, topic.waiting.iter().map(|it| it.bytes).sum::<usize>());
+                assert_eq!(topic.bytes, topic.waiting.iter().map(|waiting| waiting.bytes).sum::<usize>());
                 for (waiting, position) in topic.waiting.iter().zip(topic.base..) {
-                    let lacking = all.iter().filter(|it| it.0.0 == *id && it.0.1 <= position);
+                    let lacking = all.iter().filter(|watcher| watcher.0.0 == *id && watcher.0.1 <= position);
                     assert!(waiting.watchers > 0 && waiting.watchers == lacking.count());
                 }
             }
         }
-        all.iter().for_each(|it| topics.leave(it.0.0, it.0.1));
+        all.iter().for_each(|watcher| topics.leave(watcher.0.0, watcher.0.1));
         assert_eq!(topics.held(), 0);
     }
 
@@ -498,7 +498,7 @@ mod tests {
             if let Some(queue) = self.2.as_mut().filter(|_| bytes > 0) {
                 queue.push_back((segment, bytes));
             }
-            self.2.take_if(|queue| queue.iter().map(|it| it.1).sum::<usize>() > most);
+            self.2.take_if(|queue| queue.iter().map(|queued| queued.1).sum::<usize>() > most);
         }
     }
 }

@@ -12,7 +12,7 @@ struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        String::deserialize(from).inspect(|it| assert!(!it.is_empty())).map(Self)
+        String::deserialize(from).inspect(|text| assert!(!text.is_empty())).map(Self)
     }
 }
 

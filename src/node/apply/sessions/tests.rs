@@ -291,7 +291,7 @@ fn responses_in_any_order_are_found_and_stored_by_number() {
             assert_eq!(responses.get(seq), expected, "{step}");
             if let Some((_, response)) = expected {
                 stored.extend(seq.to_le_bytes());
-                stored.extend(response.map_or(u32::MAX, |it| it.len() as u32).to_le_bytes());
+                stored.extend(response.map_or(u32::MAX, |bytes| bytes.len() as u32).to_le_bytes());
                 stored.extend(response.unwrap_or_default());
             }
         }
